@@ -15,6 +15,7 @@ from echo_server import AMPLE, HEAD, exchange, listening
 from peer_pairs import until
 
 from raftkit_core.errors import ConfigError
+from raftkit_http import connection as connection_module
 from raftkit_http import listener as listener_module
 from raftkit_http import server as server_module
 from raftkit_http.server import HttpServer
@@ -36,7 +37,7 @@ async def test_a_body_that_does_not_arrive_ends_in_408(monkeypatch: pytest.Monke
 
 
 async def test_half_a_header_does_not_hold_a_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listener_module, "HEADER_DEADLINE", 0.2)
+    monkeypatch.setattr(connection_module, "HEADER_DEADLINE", 0.2)
     async with listening() as server:
         assert await exchange(server, HEAD) == b""
         # Bytes one by one move no deadline, and a request that was answered before buys no second one.
@@ -55,15 +56,15 @@ async def test_half_a_header_in_the_turn_of_the_connection_has_the_deadline_too(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """TLS, and loops other than asyncio's, hand over the first bytes before aiohttp waits for a request."""
-    monkeypatch.setattr(listener_module, "HEADER_DEADLINE", 0.2)
-    made = listener_module.GuardedHandler.connection_made
+    monkeypatch.setattr(connection_module, "HEADER_DEADLINE", 0.2)
+    made = connection_module.GuardedConnection.connection_made
     loop = asyncio.get_running_loop()
 
-    def at_once(handler: listener_module.GuardedHandler, transport: asyncio.BaseTransport) -> None:
+    def at_once(handler: connection_module.GuardedConnection, transport: asyncio.BaseTransport) -> None:
         made(handler, transport)
         handler.data_received(first)
 
-    monkeypatch.setattr(listener_module.GuardedHandler, "connection_made", at_once)
+    monkeypatch.setattr(connection_module.GuardedConnection, "connection_made", at_once)
     async with listening() as server:
         began = loop.time()
         first = HEAD
@@ -82,7 +83,7 @@ async def trickle(writer: asyncio.StreamWriter) -> None:
 
 async def test_a_connection_may_be_opened_before_there_is_a_request(monkeypatch: pytest.MonkeyPatch) -> None:
     """Load balancers do so, and would lose a request on one that the node closes."""
-    monkeypatch.setattr(listener_module, "HEADER_DEADLINE", 0.05)
+    monkeypatch.setattr(connection_module, "HEADER_DEADLINE", 0.05)
     async with listening() as server:
         reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
         await asyncio.sleep(0.3)
@@ -92,7 +93,8 @@ async def test_a_connection_may_be_opened_before_there_is_a_request(monkeypatch:
 
 
 async def test_an_idle_connection_is_closed_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server_module, "KEEPALIVE_TIMEOUT", 0.05)
+    for module in (server_module, connection_module):
+        monkeypatch.setattr(module, "KEEPALIVE_TIMEOUT", 0.05)
     async with listening() as server:
         kept = HEAD.replace(b"Connection: close\r\n", b"") + b"Content-Length: 2\r\n\r\nhi"
         assert (await exchange(server, kept)).endswith(b"hi")
@@ -104,9 +106,24 @@ async def test_a_header_is_bounded_in_lines_and_bytes(caplog: pytest.LogCaptureF
         for lines in (b"A: " + b"x" * 9000 + b"\r\n", b"A: b\r\n" * 65):
             assert (await exchange(server, HEAD + lines + b"Content-Length: 0\r\n\r\n")).startswith(b"HTTP/1.0 400")
         assert b"GGG" not in await exchange(server, b"G" * 100_000)
-        assert server.listener is not None
-        assert server.listener.malformed == 3
     assert not caplog.records, "a stranger must not be able to fill the log"
+
+
+async def test_a_header_of_many_long_lines_is_not_read_to_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection_module, "HEADER_DEADLINE", 0.2)
+    lines = (b"A: " + b"x" * 8000 + b"\r\n") * 50
+    async with listening() as server:
+        with suppress(ConnectionResetError):
+            assert await exchange(server, HEAD + lines + b"Content-Length: 0\r\n\r\n") == b""
+
+
+async def test_large_bodies_right_behind_their_headers_arrive_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Their first parts come before the handler has begun, and are held back like a header that is too long."""
+    monkeypatch.setattr(connection_module, "HEADER_BYTES_MAX", 1000)
+    body = bytes(range(256)) * 1024
+    last = HEAD + b"Content-Length: %d\r\n\r\n" % len(body) + body
+    async with listening() as server:
+        assert (await exchange(server, last.replace(b"Connection: close\r\n", b"") + last)).count(body) == 2
 
 
 async def test_a_compressed_body_is_refused() -> None:
@@ -202,8 +219,7 @@ async def test_a_slow_websocket_message_ends_the_connection(monkeypatch: pytest.
     async def echo(request: web.Request) -> web.WebSocketResponse:
         made = web.WebSocketResponse(autoping=False)
         await made.prepare(request)
-        handler = request.protocol
-        assert isinstance(handler, listener_module.GuardedHandler)
+        handler = request[connection_module.CONNECTION]
         handler.message_arrived()
         async for message in made:
             handler.message_arrived()

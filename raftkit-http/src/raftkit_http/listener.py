@@ -6,7 +6,7 @@ A connection is counted before its TLS handshake. If there are too many, :mod:`r
 stage          ends after                       then
 =============  ===============================  ======================================================
 TLS handshake  :data:`HANDSHAKE_DEADLINE`       closed
-header         :data:`HEADER_DEADLINE`          closed
+header         ``connection.HEADER_DEADLINE``   closed
 body           its handler's deadline           408
 answer         :data:`STALL_DEADLINE` with less closed
                than :data:`ANSWER_RATE_MIN`
@@ -28,26 +28,17 @@ import ssl
 import sys
 from asyncio.sslproto import SSLProtocol
 from collections.abc import Callable
-from typing import Any, cast
-
-from aiohttp import web
-from aiohttp.http_exceptions import HttpProcessingError
-from aiohttp.web_protocol import RequestHandler
+from typing import Any
 
 from raftkit_core.forks import close_in_children
 from raftkit_core.turns import take_turn
+from raftkit_http.connection import GuardedConnection
 from raftkit_http.descriptors import connections_allowed
-from raftkit_http.frames import abort, bytes_unsent
 from raftkit_http.places import Places
 
 logger = logging.getLogger(__name__)
 
 HANDSHAKE_DEADLINE = 5.0
-HEADER_DEADLINE = 5.0
-"""Seconds from the first byte of a request to the end of its header."""
-HEADER_BYTES_MAX = 64 * 1024
-READ_BYTES = 64 * 1024
-"""Maximum size of one read. Hundreds of clients may begin to send large bodies in the same turn of the event loop."""
 STALL_DEADLINE = 30.0
 """Close a connection if its client has read too little of an answer for this many seconds."""
 ANSWER_RATE_MIN = 8 * 1024
@@ -76,154 +67,10 @@ _NOT_OF_THIS_MACHINE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 _TCP_NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None)
 
 
-class GuardedHandler(RequestHandler):
-    """aiohttp's protocol for one connection, with a deadline and a size limit for headers."""
-
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        self.is_peer = False
-        """An authenticated node of this cluster: its connection is never closed to make room."""
-        self.is_surplus = False
-        """There are too many connections: serve only peers and health probes on this one, and close it after that."""
-        self.received_bytes = 0
-        self.messages: int | None = None
-        """Complete messages received; None before this is a WebSocket. See :meth:`message_arrived`."""
-        self._whole_bytes = 0
-        self._has_begun = False
-        self._first_timer: asyncio.TimerHandle | None = None
-        self._header_timer: asyncio.TimerHandle | None = None
-        self._header_bytes = 0
-        self._on_lost: Callable[[], None] | None = None
-        self._on_malformed: Callable[[], None] | None = None
-        self._writable: asyncio.Future[None] | None = None
-        self._held: asyncio.Transport | None = None  # aiohttp drops its own reference when it begins to close
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        super().connection_made(transport)
-        self._held = cast(asyncio.Transport, transport)
-        if hasattr(transport, "max_size"):  # of asyncio's own TCP transports
-            transport.max_size = READ_BYTES
-        # Load balancers and browsers open connections in advance: these may be idle as long as others.
-        patience = HEADER_DEADLINE if self.is_surplus else self._keepalive_timeout
-        self._first_timer = asyncio.get_running_loop().call_later(patience, self.drop)
-
-    async def start(self) -> None:
-        self._has_begun = True
-        await super().start()
-
-    def connection_lost(self, exc: BaseException | None) -> None:
-        self._header_ended()
-        self._stop_first_timer()
-        self._held = None
-        self._tell_writable()
-        answered = self._task_handler if self._current_request is None else None
-        super().connection_lost(exc)
-        if answered is not None:
-            answered.cancel()  # else aiohttp waits for the rest of a refused body
-        if self._on_lost is not None:
-            self._on_lost()
-
-    def data_received(self, data: bytes) -> None:
-        self.received_bytes += len(data)
-        self._stop_first_timer()
-        super().data_received(data)
-        if self.is_idle and data:
-            # Data has arrived but no request has begun: the header is incomplete.
-            self._header_bytes += len(data)
-            if self._header_bytes > HEADER_BYTES_MAX:
-                self.drop()
-            elif self._header_timer is None:
-                self._start_header_timer()
-        elif self._header_timer is not None:
-            self._header_ended()
-
-    def handle_error(
-        self,
-        request: web.BaseRequest,
-        status: int = 500,
-        exc: BaseException | None = None,
-        message: str | None = None,
-    ) -> web.StreamResponse:
-        """Answer invalid HTTP briefly. aiohttp would log a traceback for each, so anyone could fill the log."""
-        if not isinstance(exc, HttpProcessingError):
-            return super().handle_error(request, status, exc, message)
-        if self._on_malformed is not None:
-            self._on_malformed()
-        response = web.Response(status=400, text="this is no valid HTTP request\n")
-        response.force_close()
-        return response
-
-    @property
-    def is_idle(self) -> bool:
-        """Whether no request is being handled."""
-        waiter = self._waiter
-        if waiter is None:
-            # The first bytes can arrive before aiohttp's task for the connection has started.
-            return not self._has_begun and not self._messages
-        return not waiter.done()
-
-    @property
-    def idle_since(self) -> float | None:
-        """When the last request ended, or the connection was opened; None while one is handled or its answer sent."""
-        if not self.is_idle or self.unread_bytes:
-            return None
-        return self._next_keepalive_close_time - self._keepalive_timeout
-
-    def message_arrived(self) -> None:
-        """Must be called after the upgrade to a WebSocket, and after each message, pings and pongs included."""
-        self.messages = 0 if self.messages is None else self.messages + 1
-        self._whole_bytes = self.received_bytes
-
-    @property
-    def is_amid_message(self) -> bool:
-        """Whether part of another message has arrived."""
-        return self.messages is not None and self.received_bytes != self._whole_bytes
-
-    def drop(self) -> None:
-        """Close at once."""
-        if self._held is not None:
-            abort(self._held)
-
-    @property
-    def unread_bytes(self) -> int:
-        """Bytes written that the client has not read."""
-        return 0 if self._held is None else bytes_unsent(self._held)
-
-    async def writable(self) -> None:
-        """Wait until the client has read most of what was written, or the connection ends."""
-        while self.writing_paused and self._held is not None:
-            if self._writable is None:
-                self._writable = asyncio.get_running_loop().create_future()
-            await asyncio.wait([self._writable])
-
-    def resume_writing(self) -> None:
-        super().resume_writing()
-        self._tell_writable()
-
-    def _tell_writable(self) -> None:
-        waiter, self._writable = self._writable, None
-        if waiter is not None:
-            waiter.set_result(None)
-
-    def _stop_first_timer(self) -> None:
-        if self._first_timer is not None:
-            self._first_timer.cancel()
-            self._first_timer = None
-
-    def _start_header_timer(self) -> None:
-        self._header_timer = asyncio.get_running_loop().call_later(HEADER_DEADLINE, self.drop)
-
-    def _header_ended(self) -> None:
-        self._header_bytes = 0
-        if self._header_timer is not None:
-            self._header_timer.cancel()
-            self._header_timer = None
-
-
 class _Accepted:
     """An accepted connection, from before its TLS handshake."""
 
-    def __init__(self, host: str, handler: GuardedHandler, sock: socket.socket) -> None:
+    def __init__(self, host: str, handler: GuardedConnection, sock: socket.socket) -> None:
         self.host = host
         self.handler = handler
         self.socket = sock
@@ -302,7 +149,7 @@ def _wake(came: asyncio.Future[None]) -> None:
         came.set_result(None)
 
 
-async def _take_over(sock: socket.socket, handler: GuardedHandler, tls: ssl.SSLContext | None) -> None:
+async def _take_over(sock: socket.socket, handler: GuardedConnection, tls: ssl.SSLContext | None) -> None:
     """Connect ``handler`` to ``sock``, after a TLS handshake if ``tls`` is given. Raises: OSError, TimeoutError."""
     loop = asyncio.get_running_loop()
     if tls is None:
@@ -325,10 +172,10 @@ async def _take_over(sock: socket.socket, handler: GuardedHandler, tls: ssl.SSLC
 
 
 class Listener:
-    """Listening sockets. ``make_handler`` makes the protocol of each connection."""
+    """Listening sockets. ``make_handler`` makes aiohttp's protocol for each connection."""
 
     def __init__(
-        self, make_handler: Callable[[], GuardedHandler], tls: ssl.SSLContext | None, *, listeners: int = 1
+        self, make_handler: Callable[[], asyncio.Protocol], tls: ssl.SSLContext | None, *, listeners: int = 1
     ) -> None:
         """``listeners``: how many there are in this process, which share its file descriptors."""
         self._make_handler = make_handler
@@ -343,8 +190,6 @@ class Listener:
         )
         self._sockets: list[socket.socket] = []
         self._tasks: list[asyncio.Task[None]] = []
-        self.malformed = 0
-        """Requests that were not valid HTTP."""
 
     @property
     def port(self) -> int:
@@ -457,7 +302,8 @@ class Listener:
 
     def _arrived(self, connection: socket.socket, host: str) -> None:
         loop = asyncio.get_running_loop()
-        accepted = _Accepted(host, self._make_handler(), connection)
+        handler = GuardedConnection(self._make_handler(), lambda: self._places.remove(accepted))
+        accepted: _Accepted = _Accepted(host, handler, connection)
         if self._places.has_room(host, loop.time()):
             self._places.add(accepted)
         elif self._places.add_surplus(accepted, loop.time()):
@@ -469,8 +315,6 @@ class Listener:
         if _TCP_NOTSENT_LOWAT is not None:
             with contextlib.suppress(OSError):
                 connection.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
-        accepted.handler._on_lost = lambda: self._places.remove(accepted)
-        accepted.handler._on_malformed = self._count_malformed
         taking_over = _take_over(connection, accepted.handler, self._tls)
         accepted.opening = loop.create_task(taking_over, name="open connection")
         accepted.opening.add_done_callback(lambda task: self._opened(accepted, task))
@@ -489,9 +333,6 @@ class Listener:
                 logger.debug("a connection from %s was not opened: %s", accepted.host, error)
         accepted.socket.close()
         self._places.remove(accepted)
-
-    def _count_malformed(self) -> None:
-        self.malformed += 1
 
     async def _sweep(self) -> None:
         """Close connections of clients that do not read their answers, or do not finish a message."""

@@ -16,8 +16,8 @@ from raftkit_core.network.wire import CONTROL_KINDS, DATA_KINDS, FrameError
 from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.ids import MAX_FRAME_BYTES, NodeId
 from raftkit_http.certificates import certified_ids
+from raftkit_http.connection import CONNECTION
 from raftkit_http.frames import SWITCHING, UPGRADE_HEADERS, FrameProtocol
-from raftkit_http.listener import GuardedHandler
 from raftkit_http.snapshots import SnapshotReceiver
 
 logger = logging.getLogger(__name__)
@@ -56,8 +56,8 @@ class PeerAdmission:
                 )
             if not service.admits(node_id):
                 raise AccessDenied(f"{node_id} is no member", hint="add it: raftkit member add")
-        if isinstance(self._request.protocol, GuardedHandler):
-            self._request.protocol.is_peer = True  # not closed to make room
+        if CONNECTION in self._request:
+            self._request[CONNECTION].is_peer = True  # not closed to make room
 
 
 class PeerEndpoint:
@@ -142,7 +142,7 @@ class _Accepted:
         self._waiting: asyncio.Task[None] | None = None
         self._lane = request.match_info["lane"]
         kinds, self._max_frame_bytes = LANES[self._lane]
-        transport, former = request.transport, request.protocol
+        transport = request.transport
         assert transport is not None, "a request that is being handled has a connection"
         find: Callable[[], RaftService | None] = lambda: endpoint.services.get(self.group)  # noqa: E731
         self._served = ServedConnection(
@@ -157,7 +157,7 @@ class _Accepted:
         )
         self._frames = FrameProtocol(
             transport,
-            former,
+            transport.get_protocol(),
             max_frame_bytes=CONTROL_FRAME_BYTES,  # until the hello is accepted
             received=self._received,
             broken=self._broken,

@@ -12,7 +12,8 @@ from typing import Any
 from aiohttp import web
 
 from raftkit_core.errors import AddressInUse, ConfigError
-from raftkit_http.listener import READ_BYTES, GuardedHandler, Listener
+from raftkit_http.connection import KEEPALIVE_TIMEOUT, READ_BYTES, GuardedConnection
+from raftkit_http.listener import Listener
 from raftkit_http.settings import Address
 
 logger = logging.getLogger(__name__)
@@ -23,13 +24,6 @@ CLIENT_BODY_BYTES_MAX = 24 * 1024 * 1024
 """Enough for an entry of 16 MiB as base64 in JSON."""
 BODY_DEADLINE = 20.0
 """Seconds in which a client must send a body. aiohttp has no such deadline."""
-KEEPALIVE_TIMEOUT = 3660.0
-"""Seconds a connection may idle between requests: longer than any proxy keeps one.
-
-A proxy sends a request on a connection that it believes open. If the node closes it at that moment, the request is
-lost. So the proxy must be the one that closes: by default nginx and AWS do after 1 minute, Google Cloud after 10,
-Envoy after 60. Idle connections cost little, and the listener closes the oldest ones when there are too many.
-"""
 SHUTDOWN_TIMEOUT = 2.0
 """Seconds for running handlers at :meth:`HttpServer.close` (aiohttp's default: 60)."""
 HEADERS_MAX = 64
@@ -48,7 +42,9 @@ class HttpServer:
     def __init__(self, listen: Address, tls: ssl.SSLContext | None = None, *, listeners: int = 1) -> None:
         """``listeners``: how many listeners the node has."""
         self.listen = listen
-        self.app = web.Application(client_max_size=CLIENT_BODY_BYTES_MAX, middlewares=[_body_guard], logger=logger)
+        self.app = web.Application(
+            client_max_size=CLIENT_BODY_BYTES_MAX, middlewares=[_tell_connection, _body_guard], logger=logger
+        )
         self.listener: Listener | None = None
         self._tls = tls
         self._listeners = listeners
@@ -102,7 +98,7 @@ class HttpServer:
         assert server is not None, "setup() makes the server"
         loop = asyncio.get_running_loop()
         listener = Listener(
-            lambda: GuardedHandler(server, loop=loop, logger=logger, **options), self._tls, listeners=self._listeners
+            lambda: _QuietHandler(server, loop=loop, logger=logger, **options), self._tls, listeners=self._listeners
         )
         try:
             await listener.start(self.listen.host, self.listen.port)
@@ -134,6 +130,19 @@ class HttpServer:
         await self.listener.close()
 
 
+class _QuietHandler(web.RequestHandler):
+    """Answers invalid HTTP briefly. aiohttp would repeat it and log a traceback, so anyone could fill the log."""
+
+    def handle_error(
+        self, request: web.BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
+    ) -> web.StreamResponse:
+        if status != 400:
+            return super().handle_error(request, status, exc, message)
+        response = web.Response(status=400, text="this is no valid HTTP request\n")
+        response.force_close()
+        return response
+
+
 def _listen_error(listen: Address, error: OSError) -> Exception:
     """The error for the user, with a hint."""
     if error.errno == errno.EADDRINUSE:
@@ -149,6 +158,20 @@ def _listen_error(listen: Address, error: OSError) -> Exception:
         f"cannot listen on {listen.url}: {error.strerror or error}",
         hint="listen on an address of this machine, and put the name others use in ?advertise=",
     )
+
+
+@web.middleware
+async def _tell_connection(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Tell the connection when a request begins and ends."""
+    transport = request.transport
+    connection = None if transport is None or transport.is_closing() else transport.get_protocol()
+    if not isinstance(connection, GuardedConnection):
+        return await handler(request)
+    connection.request_began(request)
+    try:
+        return await handler(request)
+    finally:
+        connection.request_ended()
 
 
 @web.middleware

@@ -26,9 +26,8 @@ class FrameLink(Link):
         self, response: aiohttp.ClientResponse, connection: Connection, name: str, max_frame_bytes: int
     ) -> None:
         assert response.connection is not None, "the dial checked it"
-        transport, former = response.connection.transport, response.connection.protocol
+        transport = response.connection.transport
         assert transport is not None, "the dial checked it"
-        assert former is not None, "an open connection has one"
         self._response = response
         self._connection = connection
         self._name = name
@@ -38,7 +37,7 @@ class FrameLink(Link):
         self._max_frame_bytes = max_frame_bytes
         self._frames = FrameProtocol(
             transport,
-            former,
+            transport.get_protocol(),
             max_frame_bytes=min(max_frame_bytes, HELLO_ANSWER_BYTES_MAX),
             received=connection.received_many,
             broken=self._broken,

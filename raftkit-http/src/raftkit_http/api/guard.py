@@ -31,8 +31,8 @@ from raftkit_http.api.metrics import ApiMetrics
 from raftkit_http.api.room import Room
 from raftkit_http.api.schema import JSON_TYPE
 from raftkit_http.api.sending import refuse_body, send_in_pieces
+from raftkit_http.connection import CONNECTION
 from raftkit_http.frames import abort
-from raftkit_http.listener import GuardedHandler
 
 if TYPE_CHECKING:
     from raftkit_core.raft import Raft
@@ -439,7 +439,8 @@ class ClientApi:
 
 def is_surplus(request: web.Request) -> bool:
     """Whether the listener has no regular place for the connection of ``request``."""
-    return isinstance(request.protocol, GuardedHandler) and request.protocol.is_surplus
+    connection = request.get(CONNECTION)
+    return connection is not None and connection.is_surplus
 
 
 def _refused(request: web.Request, error: errors.AccessDenied) -> web.Response:

@@ -39,7 +39,7 @@ from raftkit_http.api.guard import GRACE_SECONDS, Call, log
 from raftkit_http.api.kv import answer_read, confirm_position, read_keys
 from raftkit_http.api.schema import MAX_SAFE_INT, ConsistencyName, ReadRequest
 from raftkit_http.api.write import command_of_bytes, propose, propose_many, session_ref
-from raftkit_http.listener import GuardedHandler
+from raftkit_http.connection import CONNECTION
 from raftkit_http.printable import clean
 
 PING_SECONDS = 20.0
@@ -134,8 +134,7 @@ class SocketConnection:
         self._call = call
         self._api = call.api
         self._socket = socket
-        handler = call.request.protocol
-        self._handler = handler if isinstance(handler, GuardedHandler) else None
+        self._connection = call.request.get(CONNECTION)
         self._looking_up = asyncio.Lock()
         self._running = 0
         self._running_bytes = 0
@@ -156,8 +155,8 @@ class SocketConnection:
 
     async def _read(self) -> None:
         while True:
-            if self._handler is not None:
-                self._handler.message_arrived()
+            if self._connection is not None:
+                self._connection.message_arrived()
             message = await self._socket.receive()
             if message.type is WSMsgType.PING:
                 await self._send_pong(message.data)
@@ -245,8 +244,8 @@ class SocketConnection:
                 await self._writable()
 
     async def _writable(self) -> None:
-        if self._handler is not None:
-            await self._handler.writable()
+        if self._connection is not None:
+            await self._connection.writable()
 
     async def _send_pong(self, data: bytes) -> None:
         with suppress(ConnectionError):  # the next receive() reports it
