@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import zlib
 from collections.abc import Callable, Iterable
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -21,6 +23,7 @@ from raftkit_core.network.wire import ANSWER_TYPES, REQUEST_TYPES, FrameError, K
 from raftkit_core.plugins.url import AdapterUrl
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.state_machine.kv import KvStateMachine
+from raftkit_core.state_machine.places import PLACE_RECORD, Place, Places
 from raftkit_core.state_machine.sessions import Sessions
 from raftkit_core.state_machine.system_commands import OpenSession, decode_system_command, encode_system_command
 from raftkit_core.storage.snapshot_format import SnapshotDecoder, _decode_header
@@ -202,6 +205,11 @@ def _entries() -> dict[str, Target]:
             decode_system_command, [encode_system_command(sample(OpenSession))], (msgspec.DecodeError,)
         ),
         "sessions.records": Target(_session_records, [_records()], (StorageError,)),
+        "places.record": Target(
+            lambda data: Places.from_records({PLACE_RECORD + bytes(16): data}),
+            [_encode(Place("semaphore/a", b"v", 3, 7, 9, 2))],
+            (StorageError,),
+        ),
         "redis.entry": Target(
             with_checksum(lambda body: sealed((7).to_bytes(8, "big"))(body), lambda blob: codec.decode_entry(blob, 7)),
             [codec.encode_entry(entry)[4:]],
@@ -272,17 +280,20 @@ def _snapshot(data: bytes) -> object:
     return found
 
 
-def _kv_stream(data: bytes) -> object:
+def _restored(machine: Any, data: bytes) -> object:
     async def chunks() -> Any:
         yield data
 
-    machine = KvStateMachine()
-    coroutine = machine.restore(META, chunks())
-    try:
-        coroutine.send(None)
-    except StopIteration:
-        return machine
-    raise AssertionError("restoring from memory waits for nothing")
+    with closing(asyncio.new_event_loop()) as loop:
+        try:
+            loop.run_until_complete(machine.restore(META, chunks()))
+        finally:
+            loop.run_until_complete(loop.shutdown_asyncgens())
+    return machine
+
+
+def _kv_stream(data: bytes) -> object:
+    return _restored(KvStateMachine(), data)
 
 
 class Shelves(Replicated):
@@ -303,16 +314,7 @@ def _replicated_snapshot() -> bytes:
 
 
 def _replicated_stream(data: bytes) -> object:
-    async def chunks() -> Any:
-        yield data
-
-    machine = machine_type(Shelves)()
-    coroutine = machine.restore(META, chunks())
-    try:
-        while True:
-            coroutine.send(None)
-    except StopIteration:
-        return machine
+    return _restored(machine_type(Shelves)(), data)
 
 
 # --- HTTP -----------------------------------------------------------------------------------------------------------
