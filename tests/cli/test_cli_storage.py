@@ -107,7 +107,7 @@ def test_a_restored_store_of_a_durable_machine_is_recovered_before_the_machine_h
 def test_a_store_of_a_replicated_class_is_checked_copied_and_recovered(
     raftkit: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    Path("tally.py").write_text(
+    Path("stored_tally.py").write_text(
         "from raftkit_core import Replicated, command\n"
         "class Tally(Replicated):\n"
         "    counts: dict[str, int]\n"
@@ -117,8 +117,8 @@ def test_a_store_of_a_replicated_class_is_checked_copied_and_recovered(
         "        return self.counts[name]\n"
     )
     monkeypatch.syspath_prepend(Path.cwd())
-    tally: Any = import_module("tally").Tally
-    machine = ["--state-machine", "import:tally:Tally"]
+    tally: Any = import_module("stored_tally").Tally
+    machine = ["--state-machine", "import:stored_tally:Tally"]
 
     def add(folder: str, **options: Any) -> int:
         with open_raft(

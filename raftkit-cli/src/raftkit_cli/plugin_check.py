@@ -151,7 +151,7 @@ def _checks(plugins: LoadedPlugins, target: str) -> dict[tuple[str, str], type[C
 def _kind_of(plugins: LoadedPlugins, url: AdapterUrl, kinds: list[str]) -> str:
     """What kind of adapter ``import:`` names. Raises: BrokenPlugin if it names none."""
     from raftkit_core.clock import SystemClock
-    from raftkit_core.errors import BrokenPlugin
+    from raftkit_core.errors import BrokenPlugin, ConfigError
     from raftkit_core.types.adapter import AdapterContext
 
     makers = {
@@ -165,7 +165,7 @@ def _kind_of(plugins: LoadedPlugins, url: AdapterUrl, kinds: list[str]) -> str:
     for kind in kinds:
         try:
             makers[kind](url, context)
-        except BrokenPlugin as error:
+        except (BrokenPlugin, ConfigError) as error:  # a replicated class refuses to be called as another kind
             refusals.append(error)
         else:
             return kind
