@@ -9,7 +9,6 @@ import random
 import secrets
 import time
 import uuid
-from collections.abc import Callable
 from itertools import count
 from typing import Any
 
@@ -205,4 +204,15 @@ async def test_in_an_event_loop_it_can_be_awaited_too() -> None:
     assert rehearse(Warehouse).add("bolt").result() == 1
 
 
-_: Callable[..., Any] = rehearse
+class Capped(Replicated, new_in={2: []}):
+    total: int
+
+    @command
+    def add(self, count: int) -> int:
+        self.total += min(count, 10) if self.cluster_level >= 2 else count
+        return self.total
+
+
+def test_commands_run_at_the_newest_level_unless_another_is_named() -> None:
+    assert rehearse(Capped).add(50).result() == 10
+    assert rehearse(Capped, level=1).add(50).result() == 50

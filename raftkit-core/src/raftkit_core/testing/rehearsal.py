@@ -17,25 +17,30 @@ from raftkit_core.errors import CommandRejected
 from raftkit_core.replicated.base import Replicated
 from raftkit_core.replicated.machine import ReplicatedMachine, machine_type
 from raftkit_core.replicated.schema import MethodCall
+from raftkit_core.state_machine.levels import Levels
 
 R = TypeVar("R", bound=Replicated)
 
 
-def rehearse(kind: type[R], *, step_ms: int = 1000) -> R:
+def rehearse(kind: type[R], *, step_ms: int = 1000, level: int | None = None) -> R:
     """An object of the class ``kind`` for tests of its methods: ``rehearse(Inventory).add("bolt", 10).result()``.
 
     There is no cluster. Each command runs on two copies of the state, ``step_ms`` of cluster time after the one before.
     AssertionError names the method if it reads the clock, draws random numbers, does I/O, or if the copies differ, as
     they do if it depends on the order of a set. (Of a set that is written as ``{a, b}`` this is not seen.)
+    ``level`` is what methods see as ``cluster_level``; default: the newest of the class.
     """
-    return kind(Rehearsal(kind, step_ms))
+    return kind(Rehearsal(kind, step_ms, level))
 
 
 class Rehearsal:
     """What :func:`rehearse` runs the methods on."""
 
-    def __init__(self, kind: type[Replicated], step_ms: int = 1000) -> None:
+    def __init__(self, kind: type[Replicated], step_ms: int = 1000, level: int | None = None) -> None:
         self.machine: ReplicatedMachine = machine_type(kind)()  # type: ignore[arg-type]  # a class is hashable
+        levels = Levels.of(self.machine)
+        self.machine.cluster_level = levels.newest if level is None else level
+        levels.check(self.machine.cluster_level)
         self.commands: list[MethodCall] = []
         """All commands so far."""
         self._name = kind.__name__
@@ -80,6 +85,7 @@ class Rehearsal:
     def _copy(self) -> ReplicatedMachine:
         """The machine of a node that has restored a snapshot. Its sets have another order."""
         other = type(self.machine)()
+        other.cluster_level = self.machine.cluster_level
         encoded = msgspec.msgpack.encode(self.machine.get_state())
         state = msgspec.msgpack.decode(encoded, type=self.machine.state_type)
         for field in state.__struct_fields__:
