@@ -25,7 +25,7 @@ INSTALLS = (
     "python3 -m venv ",
     "/opt/raftkit/bin/pip ",
     "useradd ",
-    "export PATH",
+    "ln -s /opt/raftkit/",
     "chown ",
     "cp /var/lib/raftkit/raftkit.service ",
 )

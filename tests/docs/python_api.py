@@ -20,6 +20,8 @@ from raftkit_core.plugins import registry, url
 from raftkit_core.state_machine import interface as machine
 from raftkit_core.state_machine import simple
 from raftkit_core.storage import interface as storage
+from raftkit_core.storage.identity import check_store_identity
+from raftkit_core.testing.conformance import kit, log_case, machine_case
 from raftkit_core.types import adapter, entry, identity, kv, response, security, snapshot
 
 ROLE = re.compile(r":\w+:`[~.]?([^`]+)`")
@@ -53,8 +55,10 @@ def sections() -> dict[str, list[tuple[str, Any]]]:
         ),
         "raftkit_http": named(raftkit_http),
         "raftkit_core.testing": named(testing),
+        "raftkit_core.testing.conformance: what an adapter's test may override": defined(kit, log_case, machine_case),
         "raftkit_core.state_machine: contracts of state machines": defined(machine, simple),
         "raftkit_core.storage.interface: contracts of storage": defined(storage),
+        "raftkit_core.storage.identity": [("check_store_identity", check_store_identity)],
         "raftkit_core.network.interface: contracts of networks": defined(network),
         "raftkit_core.plugins, raftkit_core.instrument: what hooks get and give": defined(registry, url, instrument),
     }

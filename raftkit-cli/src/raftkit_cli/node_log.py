@@ -71,7 +71,7 @@ class NodeLog:
             others = [name for name in sorted(initial_cluster) if name != self._node_id]
             self.say("begins the cluster" + (f" as soon as {', '.join(others)} answer" if others else ""))
         else:
-            self.say(f"waits for {min(initial_cluster)} to begin the cluster")
+            self.say(f"waits for {min(initial_cluster)} to begin the cluster, or to be added to one")
 
     def elsewhere(self, listed: str) -> None:
         """Warn that ``--initial-cluster`` has another address for this node than it listens on."""

@@ -330,7 +330,7 @@ def _tell(invocation: Invocation, change: dict[str, Any]) -> None:
         voters = change[f"voters_{moment}"]
         invocation.out.note(
             f"{moment:6}: {len(voters)} voters ({', '.join(voters)}), quorum {change[f'quorum_{moment}']},"
-            f" tolerates {change[f'tolerates_{moment}']} failed"
+            f" tolerates {change[f'tolerates_{moment}']} failed, counting those that are down now"
         )
     if change["voters_before"] != change["voters_after"] and len(change["voters_after"]) == 2:
         invocation.out.warn("two voters tolerate no failure; three tolerate one")

@@ -219,7 +219,8 @@ def restore(invocation: Invocation, /, file: Path, network: str | None, **flags:
             out.line(f"would make a new cluster {settings.config.cluster} of {where}; repeat it with --yes")
             return
         out.line(f"new cluster {data['cluster_id']}: {where}")
-        out.note(f"start it: {_start_command(invocation, settings)}\nthen add members: raftkit member add ID URL")
+        out.note(f"start it: {_start_command(invocation, settings)}")
+        out.note("then add members: raftkit member add ID URL --voter")
 
     invocation.out.result("snapshot.restore", data, human)
 
