@@ -283,6 +283,10 @@ class FakeClient(ClusterClient):
             raise errors.PreconditionFailed(f"{key} does not hold {expected!r}")
         return self._put(key, value)
 
+    async def kv_transaction(self, commands: Any) -> list[WriteResult]:
+        self._called("kv_transaction", tuple(commands))
+        return [WriteResult(9) for _ in commands]
+
     async def kv_list(
         self,
         prefix: str = "",

@@ -48,6 +48,7 @@ SUCCESS = {
     "kv put": ["k", "v"],
     "kv get": ["known"],
     "kv delete": ["known"],
+    "kv transaction": ["put a 1", "delete b"],
     "kv cas": ["known", "value", "other"],
     "kv list": [],
     "kv watch": ["--limit", "1"],

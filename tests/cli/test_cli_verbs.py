@@ -12,6 +12,7 @@ import pytest
 
 from raftkit_cli.main import cli
 from raftkit_core import errors, hookimpl
+from raftkit_core.types.kv import CompareAndSet, Delete, Put
 
 
 def test_status_shows_every_node_and_one_verdict(raftkit: Any) -> None:
@@ -187,6 +188,22 @@ def test_if_revision_and_cas_exit_3_when_they_do_not_hold(raftkit: Any) -> None:
     assert raftkit("kv", "cas", "k", "a", "b").exit_code == 0
     assert raftkit("kv", "cas", "new", "x", "--absent").exit_code == 0
     assert raftkit("kv", "cas", "k", "x", "y", "--absent").exit_code == 2
+
+
+def test_a_transaction_takes_the_arguments_of_put_delete_and_cas(raftkit: Any) -> None:
+    lines = ["put 'a b' - --if-revision 0", "delete c", "cas d 1 2", "cas e --absent -- -1"]
+    commands = Put("a b", b"-", 0), Delete("c"), CompareAndSet("d", b"1", b"2"), CompareAndSet("e", None, b"-1")
+    assert [each["key"] for each in raftkit.json("kv", "transaction", *lines)["data"]["results"]] == ["a b", *"cde"]
+    assert raftkit("kv", "transaction", "-", stdin="\r\n\n".join(lines)).stdout == "ok  revision 9\n"
+    assert [given for name, given in raftkit.cluster.calls if name == "kv_transaction"] == [commands] * 2
+
+
+@pytest.mark.parametrize("line", ["", "get a", "put a", "put 'a", "cas a 1", "delete a --if-revision x", "put --help"])
+def test_a_wrong_command_of_a_transaction_is_named_and_nothing_is_sent(raftkit: Any, line: str) -> None:
+    done = raftkit("kv", "transaction", "put first 1", line)
+    assert done.exit_code == 2
+    assert "command 2" in done.stderr
+    assert not raftkit.cluster.calls
 
 
 def test_list_goes_on_through_all_pages(raftkit: Any) -> None:

@@ -27,6 +27,7 @@ from raftkit_core.state_machine.places import PLACE_RECORD, Place, Places
 from raftkit_core.state_machine.sessions import Sessions
 from raftkit_core.state_machine.system_commands import OpenSession, decode_system_command, encode_system_command
 from raftkit_core.storage.snapshot_format import SnapshotDecoder, _decode_header
+from raftkit_core.testing.conformance.machine_case import batch_of
 from raftkit_core.types.entry import (
     MEMBERSHIP,
     NORMAL,
@@ -38,7 +39,7 @@ from raftkit_core.types.entry import (
     encode_membership,
 )
 from raftkit_core.types.identity import StoreIdentity
-from raftkit_core.types.kv import CompareAndSet, Delete, Put
+from raftkit_core.types.kv import CompareAndSet, Delete, Put, Transaction
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import Membership, Node, StoredMembership
 from raftkit_core.types.messages import AppendEntriesRequest
@@ -193,6 +194,7 @@ def _entries() -> dict[str, Target]:
     commands = [
         kv.encode_command(command) for command in (Put("k", b"v", 3), Delete("k"), CompareAndSet("k", None, b"v"))
     ]
+    transaction = kv.encode_command(Transaction([Put("a", b"v", 0), Delete("b"), CompareAndSet("c", None, b"v")]))
     identity = sample(StoreIdentity)
     entry = Entry(LOG_ID, 1, NORMAL, b"payload")
     return {
@@ -201,6 +203,7 @@ def _entries() -> dict[str, Target]:
         ),
         "entry.membership": Target(decode_membership, [encode_membership(MEMBERS)], (msgspec.DecodeError,)),
         "kv.command": Target(kv.decode_command, commands, (BadCommand,)),
+        "kv.transaction": Target(_applied_kv, [transaction], (BadCommand,)),
         "system.command": Target(
             decode_system_command, [encode_system_command(sample(OpenSession))], (msgspec.DecodeError,)
         ),
@@ -280,6 +283,14 @@ def _snapshot(data: bytes) -> object:
     return found
 
 
+def _applied_kv(data: bytes) -> object:
+    """Whatever can be decoded can be applied, and a refusal changes nothing."""
+    machine = KvStateMachine()
+    [result] = machine.apply(batch_of(1, machine.codec.decode_commands([data])))
+    assert not (isinstance(result, Exception) and len(machine))
+    return result
+
+
 def _restored(machine: Any, data: bytes) -> object:
     async def chunks() -> Any:
         yield data
@@ -331,6 +342,7 @@ _BODIES: dict[str, list[bytes]] = {
         b'{"command": {"put": {"key": "k", "value": "v"}}}',
         b'{"command_b64": "aGk="}',
     ],
+    "TransactionRequest": [b'{"commands": [{"put": {"key": "a", "value": "v"}}, {"delete": {"key": "b"}}]}'],
     "InitializeRequest": [b'{"members": {"n1": {"peer": "http://n1:1", "tags": {"a": "b"}}}}'],
     "AddLearnerRequest": [b'{"id": "n4", "node": {"peer": "http://n4:1"}, "blocking": true}'],
     "ChangeMembersRequest": [b'{"voters": ["n1", "n2"], "retain": false, "force": false}'],

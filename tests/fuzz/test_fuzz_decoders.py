@@ -98,6 +98,7 @@ def test_every_decoder_of_the_sources_is_fuzzed_or_named_here() -> None:
         "raftkit-core/src/raftkit_core/state_machine/system.py": "a snapshot's system section: sessions.records",
         "raftkit-core/src/raftkit_core/state_machine/simple.py": "a snapshot of the user's own state",
         "raftkit-core/src/raftkit_core/state_machine/interface.py": "kv.command",
+        "raftkit-core/src/raftkit_core/state_machine/kv_codec.py": "kv.command",
         "raftkit-core/src/raftkit_core/replicated/": "replicated.snapshot",
         "raftkit-core/src/raftkit_core/state_machine/places.py": "places.record",
         "raftkit-core/src/raftkit_core/state_machine/sessions.py": "sessions.records",

@@ -6,6 +6,7 @@ import uuid
 from pathlib import Path
 from typing import Any
 
+from kv_transactions import check_transactions
 from raftkit_core import Config, Node, open_raft
 from raftkit_core.types.kv import Get, ListKeys, Put
 from raftkit_core.types.metrics import RaftMetrics
@@ -71,6 +72,10 @@ async def test_what_sessions_remember_is_kept_with_the_data_in_redis(redis_serve
                 told.append((done.log_id, done.data))
             assert (await raft.read(Get("k"))).revision == told[0][0].index
     assert len(set(map(str, told))) == 1
+
+
+async def test_transactions_are_as_in_every_kv_machine(redis_server: Any, tmp_path: Path) -> None:
+    await check_transactions(f"redis-kv://127.0.0.1:{redis_server.port}/0?prefix=t-{uuid.uuid4().hex[:12]}", tmp_path)
 
 
 def _leads(metrics: RaftMetrics) -> bool:

@@ -82,6 +82,7 @@ OPERATIONS: dict[str, Callable[[Raft], Awaitable[Any]]] = {
     "client_write_ff": lambda raft: all_of(raft.client_write_ff),
     "write_many": lambda raft: raft.write_many(puts(10_000)),
     "client_write_many": lambda raft: raft.client_write_many(puts(10_000)),
+    "kv_transaction": lambda raft: asyncio.gather(*map(raft.kv_transaction, [puts(128)] * 300)),
     "open_session": lambda raft: asyncio.gather(*(raft.open_session() for _ in range(1_000))),
 }
 """What takes longer the more is stored or asked for, at ten times the usual size, by the method of ``Raft``."""

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from kv_transactions import check_transactions
 from raftkit_core import Config, Node, Raft, ReadPolicy, SnapshotPolicy, open_raft
 from raftkit_core.errors import Compacted, Stopped, StoreLostWrites
 from raftkit_core.types.kv import Delete, Get, ListKeys, Put
@@ -262,3 +263,8 @@ async def test_a_watch_sees_what_sqlite_applied_and_after_a_restart_begins_behin
         watch = raft.watch("", last + 1)
         await raft.write(Put("b", b""))
         assert (await anext(watch)).key == "b"
+
+
+@pytest.mark.parametrize("machine", ["kv", "sqlite-kv"])
+async def test_transactions_are_as_in_every_kv_machine(machine: str, tmp_path: Path) -> None:
+    await check_transactions(machine, tmp_path)

@@ -17,6 +17,7 @@ from raftkit_core import (
     Raft,
     ReadPolicy,
     Replicated,
+    SyncRaft,
     WriteCondition,
     command,
     open_raft,
@@ -25,7 +26,7 @@ from raftkit_core import (
 from raftkit_core.errors import ConfigError, LeadershipLost
 from raftkit_core.testing import Simulation, rehearse
 from raftkit_core.testing.ports import free_ports
-from raftkit_core.types.kv import Delete, Get, KeyValue, ListKeys, Put, WriteResult
+from raftkit_core.types.kv import CompareAndSet, Delete, Get, KeyValue, ListKeys, Put, Transaction, WriteResult
 from raftkit_http import Client, SyncClient
 
 
@@ -95,6 +96,18 @@ async def test_a_replicated_class_is_typed_on_a_node_and_over_a_client() -> None
 def blocking(client: SyncClient) -> None:
     assert_type(Tasks(client).add("paint").result(), int)
     assert_type(client.read(Get("a")), KeyValue | None)
+
+
+async def transactions(raft: Raft, sync_raft: SyncRaft, client: Client, sync_client: SyncClient) -> None:
+    puts = [Put("a", b"1")]
+    assert_type(await raft.kv_transaction([CompareAndSet("a", None, b"1"), Delete("b")]), list[WriteResult])
+    assert_type((await raft.write(Transaction(puts))).data, tuple[WriteResult, ...])
+    assert_type(sync_raft.kv_transaction(puts), list[WriteResult])
+    assert_type(await client.kv_transaction(puts), list[WriteResult])
+    assert_type(await (await client.open_session()).kv_transaction(puts), list[WriteResult])
+    assert_type(sync_client.kv_transaction(puts), list[WriteResult])
+    assert_type(sync_client.open_session().kv_transaction(puts), list[WriteResult])
+    await client.kv_transaction([Get("a")])  # type: ignore[list-item]
 
 
 def test_a_new_release_extends_the_methods_of_the_old_one() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftkit_core.state_machine.system import SYSTEM_MACHINE
+from raftkit_core.types.kv import KV_MACHINE
 
 if TYPE_CHECKING:
     from raftkit_cli.survey import Survey
@@ -26,7 +27,8 @@ def release_lines(survey: Survey) -> list[str]:
     for name in sorted({name for answer in answers.values() for name in answer.levels}):
         known = [answer.levels[name] for answer in answers.values() if name in answer.levels]
         reached, newest = max(level.level for level in known), max(level.newest for level in known)
-        if name == SYSTEM_MACHINE and all(_is_ready(answer.levels.get(name), newest) for answer in answers.values()):
+        is_built_in = name in (SYSTEM_MACHINE, KV_MACHINE)
+        if is_built_in and all(_is_ready(answer.levels.get(name), newest) for answer in answers.values()):
             continue  # it rises by itself, and its commands are none of the application's
         if reached < newest:
             behind = _behind(survey, name, newest)

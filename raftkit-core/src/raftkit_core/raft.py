@@ -46,7 +46,7 @@ from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.condition import WriteCondition
 from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.ids import DEFAULT_GROUP, NodeId, is_node_id
-from raftkit_core.types.kv import Get, KeyValue, KvCommand, ListKeys, WriteResult
+from raftkit_core.types.kv import KV_MACHINE, Get, KeyValue, KvCommand, ListKeys, Transaction, WriteResult
 from raftkit_core.types.log_id import LogId, index_of, log_id_le
 from raftkit_core.types.membership import ChangeMembers, Node
 from raftkit_core.types.messages import (
@@ -371,6 +371,10 @@ class Raft(LockClient):
     ) -> ClientWriteResponse[WriteResult]: ...
     @overload
     async def client_write(
+        self, command: Transaction, *, timeout: float = WRITE_TIMEOUT, condition: WriteCondition | None = None
+    ) -> ClientWriteResponse[tuple[WriteResult, ...]]: ...
+    @overload
+    async def client_write(
         self, command: Any, *, timeout: float = WRITE_TIMEOUT, condition: WriteCondition | None = None
     ) -> ClientWriteResponse: ...
     async def client_write(
@@ -381,6 +385,8 @@ class Raft(LockClient):
         Raises: ForwardToLeader, QuorumNotEnough, Overloaded, BadCommand, ConditionFailed (nothing entered the log);
         CommandRejected (the machine refused it); NotApplied; OutcomeUnknown (deadline, shutdown).
         """
+        if type(command) is Transaction:
+            timeout = await self._writes.reach_transactions(timeout)
         payload, decoded = self._envelopes.of(command)
         return await self._core.propose(payload, timeout, condition, decoded)
 
@@ -419,6 +425,10 @@ class Raft(LockClient):
     ) -> ClientWriteResponse[WriteResult]: ...
     @overload
     async def write(
+        self, command: Transaction, *, session: ClientSession | SessionSerial | None = None, timeout: float = ...
+    ) -> ClientWriteResponse[tuple[WriteResult, ...]]: ...
+    @overload
+    async def write(
         self, command: Any, *, session: ClientSession | SessionSerial | None = None, timeout: float = WRITE_TIMEOUT
     ) -> ClientWriteResponse: ...
     async def write(
@@ -433,6 +443,22 @@ class Raft(LockClient):
         SessionExpired, SerialReused, SessionFull, ResultForgotten in a session.
         """
         return await self._writes.write(command, session, timeout)
+
+    async def kv_transaction(
+        self,
+        commands: Sequence[KvCommand],
+        *,
+        session: ClientSession | SessionSerial | None = None,
+        timeout: float = WRITE_TIMEOUT,
+    ) -> list[WriteResult]:
+        """Apply all of ``commands`` or none, from any node: 1 to 128, each for another key. Returns their results.
+
+        Raises: PreconditionFailed; LevelTooLow while a member has no transactions; CommandRejected for another machine
+        than ``kv/1``; as :meth:`write`.
+        """
+        if self.machine.name != KV_MACHINE:
+            raise CommandRejected(f"the machine {self.machine.name} has no keys", hint="use raft.write(command)")
+        return list((await self.write(Transaction(commands), session=session, timeout=timeout)).data)
 
     def open_session(
         self, ttl: float = DEFAULT_TTL_MS / 1000, *, timeout: float = WRITE_TIMEOUT

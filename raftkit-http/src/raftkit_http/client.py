@@ -7,8 +7,8 @@ A change is sent again only if it provably had no effect: it was never sent, or 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Mapping, Sequence
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Awaitable, Mapping, Sequence
+from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import Any, TypeVar, overload
 
@@ -16,9 +16,22 @@ import aiohttp
 import msgspec
 
 from raftkit_core.config import AnyReadPolicy, ReadPolicy, read_policy
-from raftkit_core.errors import BadCommand, ConfigError, OutcomeUnknown, RaftError, UnknownOption
+from raftkit_core.errors import BadCommand, ConfigError, LevelTooLow, OutcomeUnknown, RaftError, UnknownOption
 from raftkit_core.network.client import ClusterClient, Consistency, MembershipResult, NodeReport, NodeStatus
-from raftkit_core.types.kv import CompareAndSet, Delete, Get, KeyValue, KvEvent, ListKeys, Put, WriteResult
+from raftkit_core.state_machine.kv_codec import KvCodec
+from raftkit_core.types.kv import (
+    KV_MACHINE,
+    CompareAndSet,
+    Delete,
+    Get,
+    KeyValue,
+    KvCommand,
+    KvEvent,
+    ListKeys,
+    Put,
+    Transaction,
+    WriteResult,
+)
 from raftkit_core.types.membership import Node
 from raftkit_http.api.schema import (
     MAX_LIST_KEYS,
@@ -43,6 +56,7 @@ T = TypeVar("T")
 DEFAULT_TIMEOUT = 5.0
 
 _encoder = msgspec.json.Encoder()
+kv_codec = KvCodec()
 
 
 class HttpClusterClient(ClusterClient):
@@ -183,6 +197,8 @@ class HttpClusterClient(ClusterClient):
 
     async def write(self, command: Any, *, timeout: float | None = None) -> Any:
         """JSON-like data as the machine's codec reads it, a kv command, or bytes its codec has encoded already."""
+        if isinstance(command, Transaction):
+            return await self._transact(self.write(kv_codec.encode_command(command), timeout=timeout))
         if isinstance(command, bytes):
             outgoing = Outgoing(method="POST", path="/v1/write", body=command, content_type=MSGPACK_TYPE)
         elif isinstance(command, Put | Delete | CompareAndSet):
@@ -199,6 +215,39 @@ class HttpClusterClient(ClusterClient):
 
     async def kv_cas(self, key: str, expected: bytes | None, value: bytes) -> WriteResult:
         return write_result(await self.write(CompareAndSet(key, expected, value)))
+
+    async def kv_transaction(self, commands: Sequence[KvCommand]) -> list[WriteResult]:
+        return write_results(await self.write(Transaction(commands)))
+
+    async def _transact(self, writing: Awaitable[T]) -> T:
+        """Await the write of a valid transaction. Raises: LevelTooLow if an older node cannot decode it."""
+        try:
+            return await writing
+        except BadCommand as error:
+            older = await self._nodes_without_transactions()
+            if not older:
+                raise
+            raise LevelTooLow(
+                f"Transaction needs level 2 of {KV_MACHINE}, the cluster is at 1"
+                f" ({', '.join(f'{node_id} knows 1' for node_id in older)}); nothing was written",
+                hint="the level rises when every member runs the newer raftkit: raftkit status",
+            ) from error
+
+    async def _nodes_without_transactions(self) -> list[str]:
+        """Ids of the nodes that know only level 1 of ``kv/1``, among those that answer soon."""
+        older: set[str] = set()
+
+        async def ask(endpoint: str | None) -> None:
+            with suppress(RaftError):
+                status = await self._call(_get_status(False), NodeStatus, only=endpoint, timeout=self._timeout / 5)
+                self._endpoints.learn(status.members)
+                level = status.levels.get(KV_MACHINE)
+                if status.state_machine == KV_MACHINE and (level is None or level.newest == 1):
+                    older.add(status.id)
+
+        await ask(None)
+        await asyncio.gather(*map(ask, self._endpoints.order()))
+        return sorted(older)
 
     # --- Reads ------------------------------------------------------------------------------------------------------
 
@@ -335,7 +384,15 @@ def _kv_write(command: Put | Delete | CompareAndSet) -> Outgoing:
 
 
 def write_result(data: Any) -> WriteResult:
+    return _result_as(data, WriteResult)
+
+
+def write_results(data: Any) -> list[WriteResult]:
+    return _result_as(data, list[WriteResult])
+
+
+def _result_as(data: Any, into: type[T]) -> T:
     try:
-        return msgspec.convert(data, WriteResult, strict=True)
+        return msgspec.convert(data, into, strict=True)
     except msgspec.ValidationError as error:
         raise OutcomeUnknown(f"the change happened, but its result cannot be read: {error}") from error

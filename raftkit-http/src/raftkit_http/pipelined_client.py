@@ -16,8 +16,16 @@ from raftkit_core.network.client_session import ClientSession, OpeningSession
 from raftkit_core.network.places import PlaceKeeper
 from raftkit_core.network.repeating import Attempts
 from raftkit_core.replicated.schema import MethodCall, encode_call
-from raftkit_core.state_machine.kv_codec import KvCodec
-from raftkit_core.types.kv import MAX_KEY_BYTES, CompareAndSet, Delete, KeyValue, Put, WriteResult
+from raftkit_core.types.kv import (
+    MAX_KEY_BYTES,
+    CompareAndSet,
+    Delete,
+    KeyValue,
+    KvCommand,
+    Put,
+    Transaction,
+    WriteResult,
+)
 from raftkit_core.types.places import Enter, Entered
 from raftkit_core.types.session import DEFAULT_TTL_MS, MAX_TTL_MS, SessionRef, SessionSerial
 from raftkit_http.api.place_schema import EnteredAnswer
@@ -28,7 +36,7 @@ from raftkit_http.api.schema import (
     WriteAnswer,
 )
 from raftkit_http.attempt import Attempt, Send, crowded
-from raftkit_http.client import DEFAULT_TIMEOUT, HttpClusterClient, json_post, write_result
+from raftkit_http.client import DEFAULT_TIMEOUT, HttpClusterClient, json_post, kv_codec, write_result, write_results
 from raftkit_http.data_path import DataPath
 from raftkit_http.exchange import Answer, QueueTimeout, exchange
 from raftkit_http.place_calls import HttpPlaces, enter_request, older_nodes_named
@@ -37,8 +45,6 @@ from raftkit_http.waiting_requests import Kind
 T = TypeVar("T")
 
 CONSISTENCIES = frozenset(policy.value for policy in ReadPolicy)
-
-_codec = KvCodec()
 
 
 class Client(HttpClusterClient):
@@ -169,6 +175,8 @@ class Client(HttpClusterClient):
         return Entered(answer.token, answer.slot)
 
     async def _write_once(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> Any:
+        if isinstance(command, Transaction):
+            return await self._transact(self._write_once(kv_codec.encode_command(command), once, timeout))
         data, http = self._data(), self._http()
         encoded = _encoded(command)
 
@@ -235,6 +243,9 @@ class HttpSession(ClientSession):
     async def kv_cas(self, key: str, expected: bytes | None, value: bytes) -> WriteResult:
         return write_result(await self.write(CompareAndSet(key, expected, value)))
 
+    async def kv_transaction(self, commands: Sequence[KvCommand]) -> list[WriteResult]:
+        return write_results(await self.write(Transaction(commands)))
+
     async def _send_keep_alive(self, timeout: float) -> None:
         outgoing = json_post("/v1/sessions/keep-alive", {"session": self.ref.token})
         await self._client._call(outgoing, SessionAnswer, timeout=timeout)
@@ -263,4 +274,4 @@ def _encoded(command: Any) -> bytes | None:
         return command
     if isinstance(command, MethodCall):
         return encode_call(command)
-    return _codec.encode_command(command) if isinstance(command, Put | Delete | CompareAndSet) else None
+    return kv_codec.encode_command(command) if isinstance(command, Put | Delete | CompareAndSet) else None

@@ -17,7 +17,7 @@ from raftkit_core.loop_thread import LoopEnded, LoopThread
 from raftkit_core.network.client import Consistency, NodeStatus
 from raftkit_core.network.client_session import WRITE_TIMEOUT
 from raftkit_core.network.sync_locks import SyncLockClient
-from raftkit_core.types.kv import Get, KeyValue, KvEvent, ListKeys, WriteResult
+from raftkit_core.types.kv import Get, KeyValue, KvCommand, KvEvent, ListKeys, WriteResult
 from raftkit_core.types.session import DEFAULT_TTL_MS
 from raftkit_http.client import DEFAULT_TIMEOUT
 from raftkit_http.pipelined_client import Client, HttpSession
@@ -184,6 +184,10 @@ class SyncClient(SyncLockClient):
     def kv_cas(self, key: str, expected: bytes | None, value: bytes) -> WriteResult:
         return self._run(lambda client: client.kv_cas(key, expected, value))
 
+    def kv_transaction(self, commands: Sequence[KvCommand]) -> list[WriteResult]:
+        """See :meth:`Client.kv_transaction`."""
+        return self._run(lambda client: client.kv_transaction(commands))
+
     def watch(self, prefix: str = "", *, from_revision: int | None = None) -> Iterator[KvEvent]:
         """See :meth:`Client.watch`."""
         return self._iterated(lambda client: client.watch(prefix, from_revision=from_revision))
@@ -251,6 +255,9 @@ class SyncSession:
 
     def kv_cas(self, key: str, expected: bytes | None, value: bytes) -> WriteResult:
         return self._run(self._session.kv_cas(key, expected, value))
+
+    def kv_transaction(self, commands: Sequence[KvCommand]) -> list[WriteResult]:
+        return self._run(self._session.kv_transaction(commands))
 
     def close(self) -> None:
         if not self._session.is_closed:

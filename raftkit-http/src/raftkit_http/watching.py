@@ -16,7 +16,7 @@ import aiohttp
 import msgspec
 
 from raftkit_core.errors import BadRequest, Compacted, ErrorInfo, RaftError, Unreachable, from_info
-from raftkit_core.types.kv import KvEvent
+from raftkit_core.types.kv import MAX_TRANSACTION_COMMANDS, KvEvent
 from raftkit_core.types.response import QueryAnswer
 from raftkit_http.api.schema import KvEventBody, Revision
 from raftkit_http.endpoints import Endpoints
@@ -96,6 +96,8 @@ class Follower:
         self._endpoints = endpoints
         self._params = params
         self._next = from_revision
+        self._begun: list[KvEvent] = []
+        """Events of a transaction whose last event has not arrived. A new stream sends them again."""
         self._timeout = timeout
         self._now = asyncio.get_running_loop().time
         self._answered_at = self._now()
@@ -152,7 +154,7 @@ class Follower:
                 answering = await self._session.get(
                     f"{endpoint}/v1/watch",
                     params=params,
-                    headers={"Accept": "text/event-stream"},
+                    headers={"Accept": "text/event-stream", "User-Agent": "raftkit"},
                     allow_redirects=False,
                     timeout=limits,
                 )
@@ -161,21 +163,31 @@ class Follower:
                     answer = await answer_of(response, dict)
                     raise answer.error or Lost("the answer is no event stream")
                 decoder = SseDecoder()
+                self._begun = []
                 async for chunk in response.content.iter_any():
                     for name, payload in decoder.feed(chunk):
-                        event = self._take(endpoint, name, payload)
-                        if event is not None:
+                        for event in self._take(endpoint, name, payload):
                             yield event
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise Lost(reason_of(error)) from error
 
-    def _take(self, endpoint: str, name: str, payload: bytes) -> KvEvent | QueryAnswer | None:
-        """Handle an event. Returns a change, if it is one. Raises: Lost if it is invalid; the error of an ``end``
-        event."""
+    def _take(self, endpoint: str, name: str, payload: bytes) -> list[KvEvent | QueryAnswer]:
+        """Handle an event. Returns the changes that it completes. Raises: Lost if it is invalid; the error of an
+        ``end`` event."""
         said = read_event(name, payload)
         if isinstance(said, RaftError):
             raise said
-        if isinstance(said, Progress):
+        if (
+            self._begun
+            and said is not None
+            and not (isinstance(said, KvEvent) and said.revision == self._begun[0].revision)
+        ):
+            raise Lost(f"the transaction of revision {self._begun[0].revision} is incomplete")
+        if isinstance(said, KvEvent) and said.more:
+            self._begun.append(said)
+            if len(self._begun) >= MAX_TRANSACTION_COMMANDS:
+                raise Lost(f"revision {said.revision} has more than {MAX_TRANSACTION_COMMANDS} changes")
+        elif isinstance(said, Progress):
             self._next = max(self._next or 1, said.revision + 1)
             self._heard(endpoint)
         elif said is not None:
@@ -183,8 +195,9 @@ class Follower:
                 raise Lost(f"revision {said.revision} came after {self._next - 1}")
             self._next = said.revision + 1
             self._heard(endpoint)
-            return said
-        return None
+            begun, self._begun = self._begun, []
+            return [*begun, said]
+        return []
 
     def _heard(self, endpoint: str) -> None:
         self._answered_at = self._now()

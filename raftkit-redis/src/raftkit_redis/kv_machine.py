@@ -13,7 +13,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from typing import Any, TypeVar
 
 from raftkit_core.errors import StorageError, StoreLostWrites
-from raftkit_core.state_machine.interface import AppliedState, ApplyBatch, RaftStateMachine
+from raftkit_core.state_machine.interface import AppliedState, ApplyBatch
+from raftkit_core.state_machine.kv_base import KvMachineBase
 from raftkit_core.state_machine.kv_codec import KvCodec
 from raftkit_core.state_machine.kv_rules import (
     Cell,
@@ -29,7 +30,7 @@ from raftkit_core.state_machine.kv_rules import (
 from raftkit_core.state_machine.kv_stream import RowDecoder
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.identity import StoreIdentity
-from raftkit_core.types.kv import KV_MACHINE, Get, KeyValue, ListKeys
+from raftkit_core.types.kv import KV_MACHINE, KV_NEW_IN, Get, KeyValue, ListKeys
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_redis import codec, kv_scripts
@@ -50,10 +51,10 @@ _SUBJECT = "state machine"
 T = TypeVar("T")
 
 
-class RedisKvStateMachine(RaftStateMachine):
+class RedisKvStateMachine(KvMachineBase):
     """Changes run one at a time, in their own tasks, so that a cancelled caller cannot interrupt them."""
 
-    name = KV_MACHINE
+    new_in = KV_NEW_IN
     durable = True
 
     def __init__(self, options: RedisOptions) -> None:

@@ -14,12 +14,13 @@ from pathlib import Path
 from typing import Any
 
 from raftkit_core.errors import StorageError
-from raftkit_core.state_machine.interface import AppliedState, ApplyBatch, RaftStateMachine
+from raftkit_core.state_machine.interface import AppliedState, ApplyBatch
+from raftkit_core.state_machine.kv_base import KvMachineBase
 from raftkit_core.state_machine.kv_codec import KvCodec
 from raftkit_core.state_machine.kv_rules import check_query, digest_of
 from raftkit_core.state_machine.kv_stream import RowDecoder
 from raftkit_core.types.adapter import AdapterContext
-from raftkit_core.types.kv import KV_MACHINE, Get, KeyValue, ListKeys
+from raftkit_core.types.kv import KV_NEW_IN, Get, KeyValue, ListKeys
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_sqlite.database import Database
@@ -30,10 +31,10 @@ from raftkit_sqlite.translate import translate
 _SUBJECT = "state machine"
 
 
-class SqliteKvStateMachine(RaftStateMachine):
+class SqliteKvStateMachine(KvMachineBase):
     """Keys and values in the file ``path``; a relative path is in the node's ``data_dir``, if it has one."""
 
-    name = KV_MACHINE
+    new_in = KV_NEW_IN
     durable = True
 
     def __init__(self, path: str | Path, options: SqliteKvOptions | None = None) -> None:

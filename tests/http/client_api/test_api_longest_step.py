@@ -42,6 +42,9 @@ GROWING: dict[tuple[str, str], Request] = {
     ("POST", "/v1/write"): {"json": {"put": {"key": "new", "value": VALUE.decode()}}},
     ("PUT", "/v1/kv/{key}"): {"path": "/v1/kv/new", "data": VALUE},
     ("POST", "/v1/kv/{key}/cas"): {"path": "/v1/kv/big1/cas", "json": {"expected": "v", "value": VALUE.decode()}},
+    ("POST", "/v1/transaction"): {
+        "json": {"commands": [{"put": {"key": f"t{n}", "value": "v" * 7000}} for n in range(128)]}
+    },
     ("POST", "/v1/read"): {"json": {"list": {"prefix": "big"}}},
     ("GET", "/v1/kv"): {"path": "/v1/kv?prefix=big"},
     ("GET", "/v1/kv/{key}"): {"path": "/v1/kv/big1"},

@@ -14,7 +14,7 @@ from raftkit_cli.output import bytes_fields, is_terminal, printable
 
 if TYPE_CHECKING:
     from raftkit_core.network.client import ClusterClient, Consistency
-    from raftkit_core.types.kv import KeyValue, KvEvent, WriteResult
+    from raftkit_core.types.kv import KeyValue, KvCommand, KvEvent, WriteResult
 
 PAGE = 1000
 FOREVER_S = 10 * 365 * 86400.0
@@ -121,11 +121,56 @@ def cas(invocation: Invocation, key: str, values: tuple[str, ...], absent: bool)
     raftkit kv cas KEY EXPECTED VALUE
     raftkit kv cas KEY VALUE --absent
     """
-    if len(values) != (1 if absent else 2):
-        raise click.UsageError("give EXPECTED and VALUE, or --absent and VALUE")
-    wanted = None if absent else values[0].encode("utf-8", "surrogateescape")
+    wanted = _expected(values, absent)
     content = _read_value(values[-1])
     _written(invocation, "kv.cas", key, lambda client: client.kv_cas(key, wanted, content))
+
+
+@kv.command("transaction")
+@click.argument("lines", nargs=-1, required=True, metavar="COMMAND...")
+@pass_invocation
+def transaction(invocation: Invocation, lines: tuple[str, ...]) -> None:
+    """Change several keys, all or none. Exit 3 if a condition does not hold.
+
+    \b
+    raftkit kv transaction 'cas stock 1 0' 'put order/17 ann --if-revision 0'
+
+    Each COMMAND is put, delete or cas with its usual arguments, quoted as in a shell: at most 128, each for another
+    key. A single - reads them from standard input, one a line. Deleting an absent key is no error.
+    """
+    if lines == ("-",):
+        lines = tuple(line for line in _read_value("-").decode("utf-8", "surrogateescape").split("\n") if line.strip())
+    commands = []
+    for number, line in enumerate(lines, start=1):
+        try:
+            commands.append(_command_of(line))
+        except (click.UsageError, ValueError) as error:
+            why = error.format_message() if isinstance(error, click.UsageError) else error
+            raise click.UsageError(f"command {number}, {line[:40]!r}: {why}") from error
+    results = with_client(invocation, lambda client: client.kv_transaction(commands), changes="the transaction")
+    revision = results[0].revision
+    told = [_result_fields(command.key, result) for command, result in zip(commands, results, strict=True)]
+    data = {"revision": revision, "results": told}
+    invocation.out.result("kv.transaction", data, lambda: invocation.out.line(f"ok  revision {revision}"))
+
+
+def _command_of(line: str) -> KvCommand:
+    """Parse a command of a transaction with the parameters of its verb. Raises: UsageError, ValueError."""
+    import shlex
+
+    from raftkit_core.types.kv import CompareAndSet, Delete, Put
+
+    name, *words = shlex.split(line) or [""]
+    verb = {"put": put, "delete": delete, "cas": cas}.get(name)
+    if verb is None:
+        raise click.UsageError("it must begin with put, delete or cas")
+    parser = click.Command(name, params=[each for each in verb.params if each.expose_value], add_help_option=False)
+    given = parser.make_context(name, words).params
+    if verb is put:
+        return Put(given["key"], _bytes_of(given["value"]), given["if_revision"])
+    if verb is delete:
+        return Delete(given["key"], given["if_revision"])
+    return CompareAndSet(given["key"], _expected(given["values"], given["absent"]), _bytes_of(given["values"][-1]))
 
 
 @kv.command("list")
@@ -214,6 +259,7 @@ def _show_event(invocation: Invocation, event: KvEvent) -> None:
         **value,
         "revision": event.revision,
         "previous_revision": event.previous_revision,
+        **({"more": True} if event.more else {}),
     }
 
     def human() -> None:
@@ -223,10 +269,19 @@ def _show_event(invocation: Invocation, event: KvEvent) -> None:
     invocation.out.streamed("kv.watch", data, human)
 
 
+def _expected(values: tuple[str, ...], absent: bool) -> bytes | None:
+    """The value that a compare-and-set expects. Raises: UsageError."""
+    if len(values) != (1 if absent else 2):
+        raise click.UsageError("give EXPECTED and VALUE, or --absent and VALUE")
+    return None if absent else _bytes_of(values[0])
+
+
 def _read_value(argument: str) -> bytes:
-    if argument != "-":
-        return argument.encode("utf-8", "surrogateescape")
-    return sys.stdin.buffer.read()
+    return sys.stdin.buffer.read() if argument == "-" else _bytes_of(argument)
+
+
+def _bytes_of(argument: str) -> bytes:
+    return argument.encode("utf-8", "surrogateescape")
 
 
 def _written(invocation: Invocation, verb: str, key: str, write: Any) -> None:
@@ -238,13 +293,17 @@ def _written(invocation: Invocation, verb: str, key: str, write: Any) -> None:
 
 
 def _show_written(invocation: Invocation, verb: str, key: str, result: WriteResult) -> None:
-    data = {
+    data = _result_fields(key, result)
+    invocation.out.result(verb, data, lambda: invocation.out.line(f"ok  revision {result.revision}"))
+
+
+def _result_fields(key: str, result: WriteResult) -> dict[str, Any]:
+    return {
         "key": key,
         "revision": result.revision,
         "previous_revision": result.previous_revision,
         "changed": result.changed,
     }
-    invocation.out.result(verb, data, lambda: invocation.out.line(f"ok  revision {result.revision}"))
 
 
 def _fields(item: KeyValue) -> dict[str, Any]:

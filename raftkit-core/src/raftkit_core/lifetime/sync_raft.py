@@ -74,6 +74,7 @@ class SyncRaft(SyncLockClient):
 
     write = _blocking(Raft.write)
     write_many = _blocking(Raft.write_many)
+    kv_transaction = _blocking(Raft.kv_transaction)
     read = _blocking(Raft.read)
     status = _blocking(Raft.status)
     initialize = _blocking(Raft.initialize)

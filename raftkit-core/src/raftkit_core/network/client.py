@@ -10,7 +10,7 @@ import msgspec
 
 from raftkit_core.errors import ConfigError, Fatal, NeedsRejoin, QuorumNotEnough
 from raftkit_core.network.locks import LockClient
-from raftkit_core.types.kv import KeyValue, KvEvent, WriteResult
+from raftkit_core.types.kv import KeyValue, KvCommand, KvEvent, WriteResult
 from raftkit_core.types.membership import Node
 from raftkit_core.types.metrics import NodeEvent
 
@@ -199,6 +199,13 @@ class ClusterClient(LockClient, ABC):
     @abstractmethod
     async def kv_cas(self, key: str, expected: bytes | None, value: bytes) -> WriteResult:
         """Set ``value`` if the key holds ``expected`` (None: does not exist). Raises: PreconditionFailed."""
+
+    async def kv_transaction(self, commands: Sequence[KvCommand]) -> list[WriteResult]:
+        """Apply all of ``commands`` or none: 1 to 128, each for another key. Returns their results.
+
+        Raises: PreconditionFailed; LevelTooLow while a member has no transactions.
+        """
+        raise ConfigError(f"{type(self).__name__} has no transactions", hint="talk to the cluster over http")
 
     @abstractmethod
     async def kv_list(

@@ -19,6 +19,7 @@ from raftkit_core.state_machine.interface import (
     RaftStateMachine,
     decoder_of,
 )
+from raftkit_core.state_machine.kv_codec import batch_length
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.state_machine.sessions import Remembered
 from raftkit_core.state_machine.system import SYSTEM_MACHINE, SystemMachine, raises_level
@@ -35,6 +36,7 @@ from raftkit_core.types.entry import (
     entries_of,
     plain_decoder,
 )
+from raftkit_core.types.kv import KV_MACHINE
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import Membership, StoredMembership
 
@@ -132,6 +134,7 @@ class BatchMaker:
         self._levels = Levels.of(machine)
         self._is_too_new = False
         """Whether the machine's code no longer supports the cluster's level."""
+        self._has_transactions = False
         self._decode_plain = plain_decoder(machine.name)
         self._codec: object = None
         self._decode_commands: Callable[[list[bytes]], list[Any]] = list
@@ -145,6 +148,8 @@ class BatchMaker:
         An unreadable command is refused, on every node alike, instead of stopping them all. An entry that raises a
         level is a batch of its own. Raises: LevelMismatch.
         """
+        if self._has_transactions and (length := batch_length(entries.payloads, entries.size_bytes)) < len(entries):
+            entries = entries.part(0, length)
         first, last = entries.first, entries.last
         assert first.index == applied_index + 1, f"{first} does not follow index {applied_index}"
         commands = self.commands_of(first, last)
@@ -175,6 +180,7 @@ class BatchMaker:
         levels.check(level)
         self._machine.cluster_level = level
         self._is_too_new = level < levels.oldest
+        self._has_transactions = levels.name == KV_MACHINE and level > 1
 
     def _too_new(self) -> LevelMismatch:
         levels = self._levels

@@ -11,6 +11,7 @@ from typing import Any
 
 from raftkit_core.errors import BadCommand, LevelMismatch, LevelTooLow
 from raftkit_core.state_machine.interface import MsgspecCodec, RaftStateMachine
+from raftkit_core.state_machine.kv_codec import KvCodec
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.state_machine.system import (
     PLACES_LEVEL,
@@ -22,6 +23,7 @@ from raftkit_core.state_machine.system import (
 from raftkit_core.state_machine.system_commands import RaiseLevel
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.ids import NodeId
+from raftkit_core.types.kv import KV_NEW_IN, CompareAndSet, Delete, Put
 from raftkit_core.types.levels import CodeLevels, StoredLevel
 
 HEARD_KEPT = 16
@@ -69,8 +71,16 @@ class ClusterLevels:
             for levels in self._codes.values()
         }
         self._state_machine = machine
+        self.built_in = (SYSTEM_MACHINE, machine.name) if machine.new_in == KV_NEW_IN else (SYSTEM_MACHINE,)
+        """The machines whose levels come with raftkit. These rise after a settling time, or when they are needed."""
+        self.needed: set[str] = set()
+        """Those of them whose newest level a caller has asked for."""
         self.is_typed = isinstance(machine.codec, MsgspecCodec)
         """Whether the codec encodes commands by their types alone."""
+        self.never_new = frozenset((Put, Delete, CompareAndSet) if isinstance(machine.codec, KvCodec) else ())
+        """Types of commands that every level has, so that they need no check."""
+        self.unprepared: set[NodeId] = set()
+        """Members that have not answered this leader's last order to prepare for a raise."""
         self._system = system
         self._stored = stored
         self._is_held = is_held
@@ -116,12 +126,13 @@ class ClusterLevels:
 
     def checking(self, encode: Callable[[Any], tuple[bytes, Any]]) -> Callable[[Any], tuple[bytes, Any]]:
         """Make ``encode`` refuse commands above the cluster's level. Raises: LevelTooLow."""
-        if self._machine.newest == 1:
+        levels = self._machine
+        if levels.most_needed == 1:
             return encode
 
         def encode_checked(command: Any) -> tuple[bytes, Any]:
             body, decoded = encode(command)
-            if not self.are_newest:
+            if type(decoded) not in self.never_new and self._system.level(levels.name) < levels.most_needed:
                 # As the codec knows it: the caller's classes may come from another import of the same module.
                 self.check(self._state_machine.codec.decode_command(body) if decoded is None else decoded)
             return body, decoded
@@ -146,15 +157,23 @@ class ClusterLevels:
         return self._machine.as_read_at(1, command)
 
     def check(self, command: Any) -> None:
-        """Check that a command may be written. Raises: LevelTooLow."""
+        """Check that a command may be written. Raises: LevelTooLow, which is retryable if the level only waits for
+        its settling time; that ends now."""
         levels = self._machine
         reached = max(self._system.level(levels.name), levels.oldest)  # this code runs in no cluster below that
-        if reached < levels.newest and (needed := levels.needed(command)) > reached:
-            behind = ", ".join(self._behind(levels.name, needed))
+        if reached < levels.most_needed and (needed := levels.needed(command)) > reached:
+            silent = [f"{member} does not answer" for member in sorted(self.unprepared) if member in self._members()]
+            behind = ", ".join(self._behind(levels.name, needed) or silent)
+            can_rise = levels.name in self.built_in and not self._behind(levels.name, needed, is_last_word=False)
+            if can_rise:
+                self.needed.add(levels.name)
             raise LevelTooLow(
                 f"{type(command).__name__} needs level {needed} of {levels.name}, the cluster is at {reached}"
                 f"{f' ({behind})' if behind else ''}; nothing was written",
-                hint="the level rises when every member runs the newer code: raftkit status",
+                hint="the level rises when every member is up and runs the newer code: raftkit status"
+                if needed <= levels.newest
+                else f"{type(self._state_machine).__name__} must apply this command, and name it in new_in",
+                retryable=can_rise,
             )
 
     def check_places(self, *, is_last_word: bool) -> None:
@@ -266,7 +285,7 @@ class ClusterLevels:
                 silent.append(member)  # two followers need not have met
             elif theirs.newest < level:
                 found.append(f"{member} knows {theirs.newest}" if theirs.known else f"{member} runs an older raftkit")
-            elif theirs.known.get(level) != mine.known.get(level):
+            elif level in mine.known and theirs.known.get(level) != mine.known[level]:
                 found.append(f"{member} knows another {level}")
             elif theirs.is_held:
                 found.append(f"{member} holds it")

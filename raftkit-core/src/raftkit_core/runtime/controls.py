@@ -27,7 +27,7 @@ from raftkit_core.storage.interface import RaftSnapshotStorage
 from raftkit_core.types.condition import WriteCondition
 from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.ids import NodeId
-from raftkit_core.types.kv import KvCommand, WriteResult
+from raftkit_core.types.kv import KvCommand, Transaction, WriteResult
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.messages import InstallSnapshotRequest, InstallSnapshotResponse
 from raftkit_core.types.metrics import RaftMetrics
@@ -132,6 +132,10 @@ class LeadershipTerm:
 
     @overload
     async def write(self, command: KvCommand, *, timeout: float = ...) -> ClientWriteResponse[WriteResult]: ...
+    @overload
+    async def write(
+        self, command: Transaction, *, timeout: float = ...
+    ) -> ClientWriteResponse[tuple[WriteResult, ...]]: ...
     @overload
     async def write(self, command: Any, *, timeout: float = ...) -> ClientWriteResponse: ...
     async def write(self, command: Any, *, timeout: float = WRITE_TIMEOUT) -> ClientWriteResponse:

@@ -28,7 +28,7 @@ from raftkit_core.types.operations import LevelsPrepared, PrepareLevels
 log = logging.getLogger("raftkit.runtime")
 
 SETTLING_SECONDS = 60.0
-"""The level of the system machine rises so long after every member knows the next one, or as soon as it is needed:
+"""The level of a built-in machine rises so long after every member knows the next one, or as soon as it is needed:
 until then a node that fails after its upgrade can run its former release again."""
 RAISE_SECONDS = 5.0
 """Timeout for each step of a raise; a failed one is repeated."""
@@ -50,10 +50,8 @@ class LevelRaising:
         self._task: asyncio.Task[None] | None = None
         self._found = core.engine.state.committed
         """Commit index at the start of this process."""
-        self._known_since: float | None = None
-        """Since when this leader knows that the level of the system machine may rise."""
-        self._is_needed = False
-        """Whether somebody waits for the newest level of the system machine."""
+        self._known_since: dict[str, float] = {}
+        """Since when this leader knows that the level of a built-in machine may rise."""
         self._asked = 0
         """Index of the raise for which a snapshot was last requested."""
 
@@ -91,15 +89,11 @@ class LevelRaising:
         return self._is_compacted() and levels.are_stored and levels.are_newest
 
     def _due(self, raised: dict[str, int]) -> dict[str, int]:
-        """``raised`` without the system machine while that settles."""
-        if SYSTEM_MACHINE not in raised:
-            self._known_since = None
-            return raised
-        now = self._core.clock.monotonic()
-        self._known_since = now if self._known_since is None else self._known_since
-        if self._is_needed or now - self._known_since >= SETTLING_SECONDS:
-            return raised
-        return {name: level for name, level in raised.items() if name != SYSTEM_MACHINE}
+        """``raised`` without the built-in machines that still settle."""
+        levels, now = self._levels, self._core.clock.monotonic()
+        self._known_since = {name: self._known_since.get(name, now) for name in raised if name in levels.built_in}
+        settling = {name for name, since in self._known_since.items() if now - since < SETTLING_SECONDS} - levels.needed
+        return {name: level for name, level in raised.items() if name not in settling}
 
     async def reach_places(self, timeout: float) -> None:
         """Leader only: raise the system machine to the level that has places, unless it is there.
@@ -110,7 +104,7 @@ class LevelRaising:
         deadline = loop.time() + timeout
         while self._core.worker.system.level(SYSTEM_MACHINE) < PLACES_LEVEL:
             self._levels.check_places(is_last_word=loop.time() >= deadline)
-            self._is_needed = True
+            self._levels.needed.add(SYSTEM_MACHINE)
             await asyncio.sleep(WAIT_SECONDS)
             self._core.check_running()
 
@@ -132,7 +126,9 @@ class LevelRaising:
         if member == self._core.engine.config.id:
             await self.prepare(order)
         else:
+            self._levels.unprepared.add(member)
             await self._forwarder.ask(member, order, RAISE_SECONDS)
+            self._levels.unprepared.discard(member)
 
     async def prepare(self, order: PrepareLevels) -> LevelsPrepared:
         """Prepare the store for a raise to these levels. Raises: LevelMismatch if this code does not know them."""

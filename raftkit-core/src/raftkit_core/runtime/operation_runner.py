@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from raftkit_core.errors import ForwardToLeader
 from raftkit_core.network.client import NodeReport
 from raftkit_core.runtime.membership_changes import MembershipChanges
 from raftkit_core.runtime.place_service import PlaceService
@@ -20,12 +21,14 @@ from raftkit_core.types.operations import (
     EnterPlace,
     KeepSession,
     LeavePlace,
+    LevelReached,
     LevelsPrepared,
     LookAt,
     MembershipDone,
     OpenSession,
     Operation,
     PrepareLevels,
+    RequestLevel,
     SetClientAddress,
     TransferDone,
     TransferLeader,
@@ -93,9 +96,18 @@ class OperationRunner:
                 return await self._places.leave(operation, timeout)
             case PrepareLevels():
                 return await self._prepare_levels(operation)
+            case RequestLevel():
+                return self._request_level(operation)
             case SetClientAddress():
                 await self._members.set_client_address(operation.node_id, operation.address, timeout=timeout)
                 return ClientAddressSet()
+
+    def _request_level(self, operation: RequestLevel) -> LevelReached:
+        engine = self._core.engine
+        if not engine.is_leader:
+            raise ForwardToLeader(f"{engine.config.id} does not lead", leader=engine.known_leader)
+        self._envelopes.encode(self._envelopes.decode(operation.body))  # checks the level
+        return LevelReached(self._core.worker.system.raised_at(self._machine.name))
 
     async def _write(self, operation: Write, timeout: float) -> WriteDone:
         command = self._envelopes.decode(operation.body)  # raises for a bad command

@@ -12,23 +12,35 @@ from typing import Any
 
 from raftkit_core.clock import Clock
 from raftkit_core.config import Config
-from raftkit_core.errors import BadCommand, ForwardToLeader, Overloaded, QuorumNotEnough, RaftError
+from raftkit_core.errors import (
+    BadCommand,
+    ForwardToLeader,
+    LevelTooLow,
+    OutcomeUnknown,
+    Overloaded,
+    QuorumNotEnough,
+    RaftError,
+)
 from raftkit_core.network.client_session import ClientSession, OpeningSession
 from raftkit_core.network.repeating import Attempts
 from raftkit_core.runtime.cluster_levels import ClusterLevels
 from raftkit_core.runtime.inbox import ClientWrite
+from raftkit_core.runtime.limits import within
 from raftkit_core.runtime.operations import OPERATION_SHARE, Forwarder
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.runtime.session_service import SessionService
 from raftkit_core.state_machine.interface import RaftStateMachine, checked_encoder_of
 from raftkit_core.turns import take_turn
 from raftkit_core.types.entry import ENVELOPE_VERSION, Envelope, encode_body, encode_envelope, envelope_head
+from raftkit_core.types.kv import Delete, Transaction
 from raftkit_core.types.operations import (
     CloseSession,
     EnterPlace,
     KeepSession,
+    LevelReached,
     OpenSession,
     Operation,
+    RequestLevel,
     SessionOpened,
     Write,
     WriteDone,
@@ -40,6 +52,8 @@ from raftkit_core.types.session import SessionSerial
 SHORT_BYTES = 255
 STEP_COMMANDS = 1024
 STEP_BYTES = 1024 * 1024
+_ANY_TRANSACTION = Transaction([Delete("key")])
+"""Stands for all transactions when their level is checked; never written."""
 
 
 class Envelopes:
@@ -49,7 +63,9 @@ class Envelopes:
         self, machine: RaftStateMachine, levels: ClusterLevels, sessions: SessionService, *, max_entry_bytes: int
     ) -> None:
         self._machine_name = machine.name
-        self.encode = levels.checking(checked_encoder_of(machine.codec))
+        self._never_new = levels.never_new
+        self._encode_unchecked = checked_encoder_of(machine.codec)
+        self.encode = levels.checking(self._encode_unchecked)
         """Encodes a command; returns the body and the decoded command (None if the codec does not give it). Raises:
         BadCommand, LevelTooLow."""
         self.decode = levels.decode
@@ -65,7 +81,7 @@ class Envelopes:
     def of(self, command: Any) -> tuple[bytes, Any]:
         """The payload for ``command`` outside a session, and the decoded command (None if the codec does not give it).
         Raises: BadCommand."""
-        encode = self.encode  # a call through a local variable is faster
+        encode = self._encode_unchecked if type(command) in self._never_new else self.encode
         body, decoded = encode(command)
         size = len(body)
         return self._short_heads[size] + body if size <= self._short_bytes else self.around(body), decoded
@@ -109,6 +125,25 @@ class Writes:
         self._envelopes = envelopes
         self._forwarder = forwarder
 
+    async def reach_transactions(self, timeout: float) -> float:
+        """Let the leader raise the level for transactions, if it still settles. Waits half of ``timeout`` at most, and
+        returns the time left. Raises: BadCommand, LevelTooLow, QuorumNotEnough."""
+        try:
+            self._envelopes.encode(_ANY_TRANSACTION)
+        except LevelTooLow as error:
+            if not error.retryable:
+                raise
+        else:
+            return timeout
+        now = asyncio.get_running_loop().time
+        began = now()
+        request = RequestLevel(self._machine.codec.encode_command(_ANY_TRANSACTION))
+        with suppress(OutcomeUnknown, TimeoutError):  # nothing was written, and the write checks the level again
+            reached: LevelReached = await self._forwarder.call_again(lambda: request, timeout / 2)
+            left = max(began + timeout / 2 - now(), 0.001)
+            await within(self._core.worker.wait_applied(reached.index), left, "the raise of a level")
+        return max(began + timeout - now(), 0.001)
+
     async def write(
         self, command: Any, session: ClientSession | SessionSerial | None, timeout: float
     ) -> ClientWriteResponse:
@@ -119,6 +154,8 @@ class Writes:
         if session is not None:
             done: ClientWriteResponse = await session.write(command, timeout=timeout)
             return done
+        if type(command) is Transaction:
+            timeout = await self.reach_transactions(timeout)
         self._core.inbox.check_room_for_writes()  # before the cost of encoding
         body, decoded = self._envelopes.encode(command)
         if self._core.engine.is_leader:
@@ -128,6 +165,8 @@ class Writes:
 
     async def write_once(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> ClientWriteResponse:
         """Repeat a session write until its outcome is known; ``once`` gives the serial for each attempt."""
+        if type(command) is Transaction:
+            timeout = await self.reach_transactions(timeout)
         body = self._envelopes.encode_once(command)
 
         async def here(operation: Write, timeout: float) -> ClientWriteResponse:
@@ -154,6 +193,8 @@ class Writes:
     async def append_commands(self, commands: Iterable[Any], timeout: float) -> list[ClientWriteResponse | RaftError]:
         """Write ``commands`` in one append, in order, on the leader; returns each one's result or error."""
         commands = list(commands)
+        if Transaction in map(type, commands):
+            timeout = await self.reach_transactions(timeout)
         made = await self._encoded(commands, [None] * len(commands))
         for payload in made:
             if isinstance(payload, RaftError):
@@ -167,6 +208,10 @@ class Writes:
         self._core.check_running()
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
+        if Transaction in map(type, commands):
+            with suppress(RaftError):  # each transaction gets its own error below
+                await self.reach_transactions(timeout)
+            timeout = max(deadline - loop.time(), 0.001)
         once: Sequence[SessionSerial | None] = [None] * len(commands) if serials is None else serials
         results: list[ClientWriteResponse | RaftError | None] = [None] * len(commands)
         made: dict[int, tuple[bytes, Any]] = {}

@@ -30,6 +30,7 @@ class Codec(Protocol):
     - ``encode_checked(command) -> (body, decoded)``: as ``encode_command``, plus the result of ``decode_command`` for
     that
       body, which must not change later. It saves the leader from decoding its own proposals.
+    - ``optional_types``: commands that it can encode, but that are written only if the machine's ``new_in`` has them.
     """
 
     def encode_command(self, command: Any) -> bytes:

@@ -8,14 +8,35 @@ from itertools import count, islice, takewhile
 from typing import Any, overload
 from weakref import ref
 
-from raftkit_core.state_machine.interface import AppliedEntries, AppliedEntry, ApplyBatch, NoneRefused, RaftStateMachine
+from raftkit_core.state_machine.interface import AppliedEntries, AppliedEntry, ApplyBatch, NoneRefused
+from raftkit_core.state_machine.kv_base import KvMachineBase
 from raftkit_core.state_machine.kv_codec import KvCodec
-from raftkit_core.state_machine.kv_rules import KvResult, check_query, check_revision, cut, decide, digest_of, wanted
+from raftkit_core.state_machine.kv_rules import (
+    KvResult,
+    TransactionResult,
+    check_query,
+    check_revision,
+    commands_in,
+    cut,
+    decide,
+    decide_all,
+    digest_of,
+    wanted,
+)
 from raftkit_core.state_machine.kv_stream import RowDecoder, encode_rows
 from raftkit_core.state_machine.kv_view import Cells, KvView
 from raftkit_core.state_machine.ordered_keys import OrderedKeys
 from raftkit_core.turns import in_turns, take_turn
-from raftkit_core.types.kv import KV_MACHINE, Get, KeyValue, KvCommand, ListKeys, Put, WriteResult
+from raftkit_core.types.kv import (
+    KV_NEW_IN,
+    Get,
+    KeyValue,
+    KvCommand,
+    ListKeys,
+    Put,
+    Transaction,
+    WriteResult,
+)
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
 
@@ -59,11 +80,11 @@ class Overwritten(NoneRefused[WriteResult]):
         return repr(list(self))
 
 
-class KvStateMachine(RaftStateMachine):
+class KvStateMachine(KvMachineBase):
     """Keys are non-empty strings of at most 4096 UTF-8 bytes, values are bytes; a revision is the log index of the last
     change. A failed precondition is returned as ``PreconditionFailed`` and changes nothing."""
 
-    name = KV_MACHINE
+    new_in = KV_NEW_IN
 
     def __init__(self) -> None:
         self.codec = KvCodec()
@@ -78,12 +99,12 @@ class KvStateMachine(RaftStateMachine):
     def apply(self, batch: ApplyBatch) -> Sequence[Any]:
         cells = self._cells
         held = cells.get
-        results: list[KvResult] = []
+        results: list[KvResult | TransactionResult] = []
         give = results.append
         entries = batch.entries
         if self._views:
             self._keep(entries)
-        commands: Iterable[tuple[int, KvCommand]]
+        commands: Iterable[tuple[int, Any]]
         if type(entries) is AppliedEntries:
             first, listed = entries.first_index, entries.commands
             if len(listed) > 1:
@@ -97,6 +118,9 @@ class KvStateMachine(RaftStateMachine):
         else:
             commands = [(entry.log_id.index, entry.command) for entry in entries]
         for index, command in commands:
+            if type(command) is Transaction:
+                give(self._transact(command, index))
+                continue
             key = command.key
             before = held(key)
             result, after = decide(command, index, before)
@@ -110,6 +134,19 @@ class KvStateMachine(RaftStateMachine):
                     if before is None:
                         self._keys.add(key)
         return results
+
+    def _transact(self, transaction: Transaction, index: int) -> TransactionResult:
+        cells = self._cells
+        result, changed = decide_all(transaction, index, cells)
+        for key, cell in changed.items():
+            if cell is None:
+                del cells[key]
+                self._keys.remove(key)
+            else:
+                if key not in cells:
+                    self._keys.add(key)
+                cells[key] = cell
+        return result
 
     def _overwrite(self, commands: Sequence[KvCommand], first: int) -> Sequence[int]:
         """Apply ``commands`` as long as each is a plain put to an existing key, which is the usual case. Returns the
@@ -170,7 +207,7 @@ class KvStateMachine(RaftStateMachine):
         for reference in self._views:
             view = reference()
             if view is not None:
-                view.keep(self._cells, [command.key for command in commands])
+                view.keep(self._cells, [each.key for command in commands for each in commands_in(command)])
 
     async def restore(self, meta: SnapshotMeta, chunks: AsyncIterator[bytes]) -> None:
         """See :meth:`RaftStateMachine.restore`. Raises: StorageCorrupt; the state is then unchanged."""

@@ -2,32 +2,50 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
 
 from raftkit_core.errors import BadCommand
 from raftkit_core.state_machine.interface import MsgspecCodec
-from raftkit_core.types.kv import MAX_KEY_BYTES, CompareAndSet, Delete, KvCommand, Put, WriteResult
+from raftkit_core.types.kv import (
+    MAX_KEY_BYTES,
+    MAX_TRANSACTION_COMMANDS,
+    CompareAndSet,
+    Delete,
+    KvCommand,
+    Put,
+    Transaction,
+    WriteResult,
+)
 
 _CERTAINLY_SHORT = MAX_KEY_BYTES // 4
 """Keys with at most this many characters cannot have too many bytes, so they need no check."""
+_TRANSACTION_TAG = msgspec.msgpack.encode(Transaction.__struct_config__.tag)
+_SHORTEST_BYTES = len(msgspec.msgpack.encode(Put("k", b"")))
+BATCH_COMMANDS = 4096
+"""Limit of commands in a batch, counting those inside transactions: applying them blocks the event loop."""
 
 
 class KvCodec(MsgspecCodec):
     """Codec of all ``kv/1`` machines. Refusals are sent as errors, not as results.
 
-    The field types let decoding check everything except the byte length of a long key.
+    The field types let decoding check everything except the byte length of a long key, and repeated keys.
     """
 
+    optional_types = (Transaction,)
+
     def __init__(self) -> None:
-        super().__init__(KvCommand, WriteResult)
+        super().__init__(KvCommand | Transaction, WriteResult)
+        self._result = msgspec.msgpack.Decoder(WriteResult | tuple[WriteResult, ...])
         self._encode = self._encoder.encode
 
     def encode_command(self, command: Any) -> bytes:
         return self.encode_checked(command)[0]
 
-    def encode_checked(self, command: Any) -> tuple[bytes, KvCommand]:
+    def encode_checked(self, command: Any) -> tuple[bytes, KvCommand | Transaction]:
         """Return the body and the command it decodes to. Raises: BadCommand."""
         if type(command) is Put and type(command.value) is bytes and command.if_revision is None:
             key = command.key
@@ -44,6 +62,8 @@ class KvCodec(MsgspecCodec):
         except BadCommand:
             if isinstance(command, Put | Delete | CompareAndSet) and isinstance(command.key, str):
                 check_command(command)  # has a clearer message
+            elif isinstance(command, Transaction):
+                _check_count(command)
             raise
         check_command(decoded)
         return body, decoded
@@ -53,7 +73,7 @@ class KvCodec(MsgspecCodec):
             command = self._command.decode(body)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise BadCommand(f"the command cannot be decoded: {error}") from error
-        if len(command.key) > _CERTAINLY_SHORT:
+        if type(command) is Transaction or len(command.key) > _CERTAINLY_SHORT:
             check_command(command)
         return command
 
@@ -63,15 +83,30 @@ class KvCodec(MsgspecCodec):
             commands = list(map(self._command.decode, bodies))
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise BadCommand(f"a command cannot be decoded: {error}") from error
-        if max(map(len, bodies), default=0) > _CERTAINLY_SHORT:
+        if max(map(len, bodies), default=0) > _CERTAINLY_SHORT or Transaction in map(type, commands):
             for command in commands:
-                if len(command.key) > _CERTAINLY_SHORT:
+                if type(command) is Transaction or len(command.key) > _CERTAINLY_SHORT:
                     check_command(command)
         return commands
 
 
-def check_command(command: KvCommand) -> None:
-    """Raises: BadCommand for an empty or too long key, or a revision no entry can have."""
+def batch_length(payloads: Sequence[bytes], size_bytes: int) -> int:
+    """How many of these log entries certainly stay within ``BATCH_COMMANDS``. Decodes nothing."""
+    if size_bytes > BATCH_COMMANDS * _SHORTEST_BYTES and _TRANSACTION_TAG in b"".join(payloads):
+        commands = 0
+        for position, payload in enumerate(payloads):
+            most = MAX_TRANSACTION_COMMANDS if _TRANSACTION_TAG in payload else 1
+            commands += min(most, len(payload) // _SHORTEST_BYTES)
+            if commands > BATCH_COMMANDS:
+                return position
+    return len(payloads)
+
+
+def check_command(command: KvCommand | Transaction) -> None:
+    """Raises: BadCommand for an empty, too long or repeated key, or a revision no entry can have."""
+    if isinstance(command, Transaction):
+        _check_keys(command)
+        return
     try:
         size = len(command.key.encode())
     except UnicodeEncodeError as error:
@@ -83,4 +118,30 @@ def check_command(command: KvCommand) -> None:
     if not isinstance(command, CompareAndSet) and command.if_revision is not None and command.if_revision < 0:
         raise BadCommand(
             f"if_revision is {command.if_revision}", hint="give the key's revision, or 0 if it must not exist"
+        )
+
+
+def _check_count(transaction: Transaction) -> None:
+    if not isinstance(transaction.commands, list | tuple):
+        raise BadCommand(
+            f"a transaction takes a list of commands, not {type(transaction.commands).__name__}",
+            hint="kv_transaction([Put(…), Delete(…)])",
+        )
+    count = len(transaction.commands)
+    if not 1 <= count <= MAX_TRANSACTION_COMMANDS:
+        raise BadCommand(
+            f"the transaction has {count} commands, 1 to {MAX_TRANSACTION_COMMANDS} are allowed",
+            hint="split it" if count else "give at least one command",
+        )
+
+
+def _check_keys(transaction: Transaction) -> None:
+    keys = [command.key for command in transaction.commands]
+    if max(map(len, keys)) > _CERTAINLY_SHORT:
+        for command in transaction.commands:
+            check_command(command)
+    if len(set(keys)) < len(keys):
+        key, count = Counter(keys).most_common(1)[0]
+        raise BadCommand(
+            f"the transaction has {count} commands for the key {key[:60]!a}", hint="give one command for each key"
         )

@@ -9,7 +9,7 @@ import msgspec
 
 from raftkit_core.state_machine.kv_codec import KvCodec
 from raftkit_core.types.entry import Entries, decode_envelope
-from raftkit_core.types.kv import KvCommand
+from raftkit_core.types.kv import KvCommand, Transaction
 
 _CODEC = KvCodec()
 
@@ -21,9 +21,11 @@ class KvPart(msgspec.Struct, eq=False):
     entries: Entries
     results: Sequence[Any]
     size_bytes: int
-    _commands: list[KvCommand] | None = None
+    changes: int
+    """Number of results, counting each one of a transaction."""
+    _commands: list[KvCommand | Transaction] | None = None
 
-    def commands(self) -> list[KvCommand]:
+    def commands(self) -> list[KvCommand | Transaction]:
         """The commands; decoded at the first call."""
         if self._commands is None:
             self._commands = _CODEC.decode_commands([decode_envelope(each).body for each in self.entries.payloads])

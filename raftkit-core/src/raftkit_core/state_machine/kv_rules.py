@@ -7,7 +7,7 @@ down to the error messages. So they look up cells, call this module, and store w
 from __future__ import annotations
 
 import hashlib
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from typing import TypeAlias
 
 from raftkit_core.errors import CommandRejected, PreconditionFailed, StorageCorrupt
@@ -21,6 +21,7 @@ from raftkit_core.types.kv import (
     KvCommand,
     ListKeys,
     Put,
+    Transaction,
     WriteResult,
 )
 
@@ -28,6 +29,7 @@ Cell: TypeAlias = tuple[bytes, int]
 """Value and revision of a key that exists."""
 
 KvResult: TypeAlias = WriteResult | PreconditionFailed
+TransactionResult: TypeAlias = tuple[WriteResult, ...] | PreconditionFailed
 
 
 def decide(command: KvCommand, index: int, cell: Cell | None) -> tuple[KvResult, Cell | None]:
@@ -55,25 +57,54 @@ def decide(command: KvCommand, index: int, cell: Cell | None) -> tuple[KvResult,
     return WriteResult(revision=index, previous_revision=revision), (command.value, index)
 
 
+def decide_all(
+    transaction: Transaction, index: int, cells: Mapping[str, Cell | None]
+) -> tuple[TransactionResult, dict[str, Cell | None]]:
+    """Return the result of ``transaction``, and the new cell of every key that it changes (None: deleted)."""
+    results: list[WriteResult] = []
+    changed: dict[str, Cell | None] = {}
+    for number, command in enumerate(transaction.commands, start=1):
+        before = cells.get(command.key)
+        result, after = decide(command, index, before)
+        if isinstance(result, PreconditionFailed):
+            where = f"command {number} of {len(transaction.commands)}"
+            return PreconditionFailed(f"{where}: {result.message}; nothing was changed"), {}
+        results.append(result)
+        if after is not before:
+            changed[command.key] = after
+    return tuple(results), changed
+
+
+def commands_in(command: KvCommand | Transaction) -> Sequence[KvCommand]:
+    """The commands of a transaction, or ``command`` itself."""
+    return command.commands if isinstance(command, Transaction) else (command,)
+
+
 def keys_of(entries: Iterable[AppliedEntry]) -> dict[str, bool]:
     """The keys that ``entries`` touch; True if the value is needed, not just the revision."""
     keys: dict[str, bool] = {}
     for entry in entries:
-        key = entry.command.key
-        keys[key] = keys.get(key, False) or isinstance(entry.command, CompareAndSet)
+        for command in commands_in(entry.command):
+            keys[command.key] = keys.get(command.key, False) or isinstance(command, CompareAndSet)
     return keys
 
 
 def apply_to_cells(
     entries: Iterable[AppliedEntry], cells: dict[str, Cell | None]
-) -> tuple[list[KvResult], dict[str, Cell | None]]:
+) -> tuple[list[KvResult | TransactionResult], dict[str, Cell | None]]:
     """Return the results of ``entries``, and the new cell of every changed key (None: deleted).
 
     ``cells`` must have an item for each of :func:`keys_of`, and is updated.
     """
-    results: list[KvResult] = []
+    results: list[KvResult | TransactionResult] = []
     changed: dict[str, Cell | None] = {}
     for entry in entries:
+        if type(entry.command) is Transaction:
+            outcome, changes = decide_all(entry.command, entry.log_id.index, cells)
+            results.append(outcome)
+            cells.update(changes)
+            changed.update(changes)
+            continue
         key = entry.command.key
         before = cells[key]
         result, after = decide(entry.command, entry.log_id.index, before)
@@ -160,12 +191,15 @@ def _shown(key: str) -> str:
 __all__ = [
     "Cell",
     "KvResult",
+    "TransactionResult",
     "apply_to_cells",
     "bytes_of",
     "check_query",
     "check_revision",
+    "commands_in",
     "cut",
     "decide",
+    "decide_all",
     "digest_of",
     "is_enough",
     "key_range",

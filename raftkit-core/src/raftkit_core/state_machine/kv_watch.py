@@ -14,10 +14,12 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from raftkit_core.errors import Compacted, RaftError, Stopped
 from raftkit_core.state_machine.kv_part import KvPart
 from raftkit_core.types.entry import Entries, indexes_of
-from raftkit_core.types.kv import Delete, KvCommand, KvEvent, WriteResult
+from raftkit_core.types.kv import Delete, KvCommand, KvEvent, Transaction, WriteResult
 
 RING_ENTRIES = 16_384
 RING_BYTES = 16 * 1024 * 1024
@@ -45,8 +47,13 @@ class ChangeRing:
         """Add an applied batch: all its entries, those that reached the machine, and the machine's results."""
         self.position = position = log.last.index
         if commands is not None:
-            self._parts.append(KvPart(position, commands, results, log.size_bytes))
-            self._entries += len(commands)
+            changes = len(commands)
+            if type(results) is list:
+                for result in results:
+                    if type(result) is tuple:
+                        changes += len(result) - 1
+            self._parts.append(KvPart(position, commands, results, log.size_bytes, changes))
+            self._entries += changes
             self._bytes += log.size_bytes
             if self._entries > self._max_entries or self._bytes > self._max_bytes:
                 self._drop_oldest()
@@ -58,7 +65,7 @@ class ChangeRing:
         parts = self._parts
         while (self._entries > self._max_entries or self._bytes > self._max_bytes) and len(parts) > 1:
             dropped = parts.popleft()
-            self._entries -= len(dropped.entries)
+            self._entries -= dropped.changes
             self._bytes -= dropped.size_bytes
             self.oldest = dropped.last + 1
 
@@ -132,7 +139,7 @@ class KvWatch:
 
     async def __anext__(self) -> KvEvent:
         if not self._ready:
-            self._ready.extend(await self.take(64))
+            self._ready.extendleft(reversed(await self.take(64)))
         return self._ready.popleft()
 
     async def take(self, limit: int = 256, *, timeout: float | None = None) -> list[KvEvent]:
@@ -148,7 +155,8 @@ class KvWatch:
                     self._check()
                     found, is_at_end = self._scan(limit)
                     if found:
-                        return found
+                        self._ready.extend(found[limit:])  # the rest of a transaction
+                        return found[:limit]
                     await (self._ring.changed() if is_at_end else asyncio.sleep(0))
         except TimeoutError:
             return []
@@ -170,13 +178,16 @@ class KvWatch:
         found: list[KvEvent] = []
         looked = 0
         for part in self._ring.parts_from(self._next):
-            commands = part.commands()
+            commands: Sequence[Any] = part.commands()
             indexes = indexes_of(part.entries)
             for at in range(bisect_left(indexes, self._next), len(indexes)):
                 command, index = commands[at], indexes[at]
                 self._next = index + 1
                 looked += 1
-                if command.key.startswith(self._prefix):
+                if type(command) is Transaction:
+                    looked += len(command.commands)
+                    found += _events_of(command, index, part.results[at], self._prefix)
+                elif command.key.startswith(self._prefix):
                     event = event_of(command, index, part.results[at])
                     if event is not None:
                         found.append(event)
@@ -192,6 +203,18 @@ def event_of(command: KvCommand, index: int, result: Any) -> KvEvent | None:
         return None
     value = None if isinstance(command, Delete) else command.value
     return KvEvent(key=command.key, value=value, revision=index, previous_revision=result.previous_revision)
+
+
+def _events_of(transaction: Transaction, index: int, results: Any, prefix: str) -> list[KvEvent]:
+    """What a transaction changed of the keys with ``prefix``; all events but the last have ``more``."""
+    if isinstance(results, RaftError):
+        return []
+    events = [
+        event
+        for command, result in zip(transaction.commands, results, strict=True)
+        if command.key.startswith(prefix) and (event := event_of(command, index, result)) is not None
+    ]
+    return [replace(event, more=True) for event in events[:-1]] + events[-1:]
 
 
 __all__ = ["RING_BYTES", "RING_ENTRIES", "ChangeRing", "KvWatch", "event_of"]

@@ -40,11 +40,18 @@ _NOTHING: Mapping[int, Sequence[Any]] = MappingProxyType({})
 class Levels:
     """The levels that the code of one machine supports, ``oldest`` to ``newest``.
 
+    ``optional`` types that ``new_in`` does not have need a level above ``newest``, which this code never reaches.
+
     Raises: ConfigError for an invalid ``new_in`` or ``oldest``.
     """
 
     def __init__(
-        self, name: str, types: Mapping[str, Any], new_in: Mapping[int, Sequence[Any]] = _NOTHING, oldest: int = 1
+        self,
+        name: str,
+        types: Mapping[str, Any],
+        new_in: Mapping[int, Sequence[Any]] = _NOTHING,
+        oldest: int = 1,
+        optional: Iterable[type] = (),
     ) -> None:
         self.name = name
         self.oldest = oldest
@@ -62,6 +69,10 @@ class Levels:
                 raise self._wrong(f"names level {level!r}; new levels start at 2")
             for addition in additions:
                 self._declare(level, addition)
+        for type_ in optional:
+            self._new.setdefault(type_, self.newest + 1)
+        self.most_needed = max([self.newest, *self._new.values()])
+        """No command needs a higher level."""
         for type_, new in self._new_fields.items():
             info = inspect.type_info(type_)
             order = [new.get(field.name, 1) for field in getattr(info, "fields", ())]
@@ -81,7 +92,9 @@ class Levels:
             "result": getattr(machine.codec, "result_type", Any),
             "state": getattr(machine, "state_type", Any),
         }
-        return cls(machine.name, types, machine.new_in, machine.oldest_level)
+        return cls(
+            machine.name, types, machine.new_in, machine.oldest_level, getattr(machine.codec, "optional_types", ())
+        )
 
     def _declare(self, level: int, addition: Any) -> None:
         if not isinstance(addition, tuple):
@@ -193,6 +206,8 @@ class Levels:
 
     def as_read_at(self, level: int, value: Any) -> Any:
         """``value`` without newer fields that have their default value, so that it encodes as in code of ``level``."""
+        if not self._new_fields:
+            return value
         kind: Any = type(value)
         if kind is dict:
             return {self.as_read_at(level, key): self.as_read_at(level, each) for key, each in value.items()}

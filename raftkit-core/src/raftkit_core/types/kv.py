@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated, TypeAlias
 
 import msgspec
@@ -10,6 +11,8 @@ KV_MACHINE = "kv/1"
 
 MAX_KEY_BYTES = 4096
 """A longer key (in UTF-8) is a ``BadCommand``."""
+
+MAX_TRANSACTION_COMMANDS = 128
 
 Key: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_KEY_BYTES)]
 """Type for decoding. Its limit is in characters; the limit in bytes is checked separately."""
@@ -40,6 +43,20 @@ class CompareAndSet(msgspec.Struct, frozen=True, tag="cas", array_like=True, gc=
 
 
 KvCommand: TypeAlias = Put | Delete | CompareAndSet
+"""A command for one key."""
+
+
+class Transaction(msgspec.Struct, frozen=True, tag="transaction", array_like=True):
+    """Apply all of ``commands``, or none if a precondition fails: 1 to 128, each for another key.
+
+    The result is a tuple with a :class:`WriteResult` for each. All changes have the same revision.
+    """
+
+    commands: Annotated[Sequence[KvCommand], msgspec.Meta(min_length=1, max_length=MAX_TRANSACTION_COMMANDS)]
+
+
+KV_NEW_IN = {2: [Transaction]}
+"""``new_in`` of a ``kv/1`` machine that applies transactions. A machine without it never gets one."""
 
 
 class Get(msgspec.Struct, frozen=True):
@@ -72,12 +89,14 @@ class KvEvent(msgspec.Struct, frozen=True, kw_only=True):
     """A change of a key, reported by a watch. ``value`` is None if the key was deleted.
 
     ``revision`` is the log index of the change, ``previous_revision`` that of the one before (0: the key was absent).
+    ``more``: another event of the same transaction, with the same revision, follows in this watch.
     """
 
     key: str
     value: bytes | None
     revision: int
     previous_revision: int = 0
+    more: bool = False
 
 
 class WriteResult(msgspec.Struct, frozen=True, gc=False):

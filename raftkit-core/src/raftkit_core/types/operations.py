@@ -131,6 +131,19 @@ class LevelsPrepared(msgspec.Struct, frozen=True, array_like=True):
     """The mark is durable."""
 
 
+class RequestLevel(msgspec.Struct, frozen=True, array_like=True, tag="request_level"):
+    """End the settling time of the level that the encoded command ``body`` needs. Writes nothing. Result:
+    :class:`LevelReached`, or ``LevelTooLow``, which is retryable while the level rises."""
+
+    body: bytes
+
+
+class LevelReached(msgspec.Struct, frozen=True, array_like=True):
+    """A node that has applied the log up to ``index`` accepts the command."""
+
+    index: int
+
+
 class SetClientAddress(msgspec.Struct, frozen=True, array_like=True, tag="set_client_address"):
     """Set the client address of the member ``node_id``, unless the membership has one.
 
@@ -155,6 +168,7 @@ Operation = (
     | CloseSession
     | LookAt
     | PrepareLevels
+    | RequestLevel
     | SetClientAddress
     | EnterPlace
     | LeavePlace

@@ -1,4 +1,4 @@
-"""``/v1/kv`` and ``POST /v1/read``: access to the key-value machine."""
+"""``/v1/kv``, ``/v1/transaction`` and ``POST /v1/read``: access to the key-value machine."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ from raftkit_http.api.schema import (
     ListAnswer,
     PutValueRequest,
     ReadRequest,
+    TransactionRequest,
 )
 from raftkit_http.api.write import once_of_headers, propose, require_kv
 from raftkit_http.printable import quoted
@@ -118,6 +119,12 @@ async def cas_key(call: Call) -> web.Response:
     key = key_in_path(call.request, before="cas")
     body = await call.json(CasValueRequest, limit_bytes=call.command_limit_bytes)
     return success(call.request, "write", await propose(call, body.command_for(key), once_of_headers(call.request)))
+
+
+async def post_transaction(call: Call) -> web.Response:
+    require_kv(call.raft)
+    body = await call.json(TransactionRequest, limit_bytes=call.command_limit_bytes)
+    return success(call.request, "transaction", await propose(call, body.command(), once_of_headers(call.request)))
 
 
 async def read_key(call: Call, key: str, policy: ReadPolicy) -> KeyValueAnswer:

@@ -114,6 +114,19 @@ def _data_routes() -> list[Route]:
         ),
         Route(
             "POST",
+            "/v1/transaction",
+            "write",
+            "Change several keys, all or none",
+            kv.post_transaction,
+            body=schema.TransactionRequest,
+            example={"commands": [{"put": {"key": "done/17", "value": "ann"}}, {"delete": {"key": "open/17"}}]},
+            headers=ONCE_HEADERS,
+            answers={"transaction": schema.TransactionAnswer},
+            about="Each command is one of put, delete and cas, each for another key. If a precondition fails, the"
+            " answer is PRECONDITION_FAILED and no key changes. All changes have the same revision.",
+        ),
+        Route(
+            "POST",
             "/v1/read",
             "read",
             "Read a key or a list, or ask the state machine",
@@ -277,7 +290,8 @@ def _data_routes() -> list[Route]:
             about="Events put, delete, progress and end; `id` is a revision. Ends with COMPACTED when what comes next"
             " is no longer kept here: HTTP 410 if that is known at once, or an `end` event for who accepts"
             " text/event-stream. With `query` (JSON, as in POST /v1/read) there is an `answer` at first, and again each"
-            " time it has changed.",
+            " time it has changed. The events of a transaction share a revision; all but the last have `more` and no"
+            " `id`.",
         ),
         Route(
             "GET",

@@ -14,7 +14,17 @@ from msgspec import UNSET, Meta, UnsetType
 
 from raftkit_core.errors import BadRequest
 from raftkit_core.network.client import MemberStatus, NodeStatus
-from raftkit_core.types.kv import CompareAndSet, Delete, KeyValue, KvCommand, KvEvent, Put
+from raftkit_core.types.kv import (
+    MAX_TRANSACTION_COMMANDS,
+    CompareAndSet,
+    Delete,
+    KeyValue,
+    KvCommand,
+    KvEvent,
+    Put,
+    Transaction,
+    WriteResult,
+)
 from raftkit_core.types.membership import Membership, Node
 from raftkit_core.types.metrics import NodeEvent
 from raftkit_core.types.session import DEFAULT_TTL_MS, MAX_TTL_MS, MIN_TTL_MS
@@ -134,6 +144,15 @@ class KvWriteRequest(Request):
         return kv_command(self.put, self.delete, self.cas)
 
 
+class TransactionRequest(Request):
+    """Body of ``POST /v1/transaction``: commands for different keys."""
+
+    commands: Annotated[list[KvWriteRequest], Meta(min_length=1, max_length=MAX_TRANSACTION_COMMANDS)]
+
+    def command(self) -> Transaction:
+        return Transaction([each.to_command() for each in self.commands])
+
+
 ConsistencyName: TypeAlias = Literal["linearizable", "lease", "stale"]
 
 
@@ -177,7 +196,7 @@ class KeyValueBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 class KvEventBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A change of a key as ``/v1/watch`` sends it; a delete has no value."""
+    """A change of a key as ``/v1/watch`` sends it; a delete has no value. ``more``: its transaction goes on."""
 
     type: Literal["put", "delete"]
     key: str
@@ -185,6 +204,7 @@ class KvEventBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     value: str | UnsetType = UNSET
     value_b64: bytes | UnsetType = UNSET
     previous_revision: Revision
+    more: bool = False
 
     @classmethod
     def of(cls, event: KvEvent) -> KvEventBody:
@@ -200,11 +220,14 @@ class KvEventBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
             value=value,
             value_b64=value_b64,
             previous_revision=event.previous_revision,
+            more=event.more,
         )
 
     def to_event(self) -> KvEvent:
         value = None if self.type == "delete" else one_of_bytes("value", self.value, self.value_b64)
-        return KvEvent(key=self.key, value=value, revision=self.revision, previous_revision=self.previous_revision)
+        return KvEvent(
+            key=self.key, value=value, revision=self.revision, previous_revision=self.previous_revision, more=self.more
+        )
 
 
 class KeyValueAnswer(msgspec.Struct, frozen=True, kw_only=True):
@@ -230,6 +253,12 @@ class WriteAnswer(msgspec.Struct, frozen=True, kw_only=True):
     log_index: int
     term: int
     result: Any = None
+
+
+class TransactionAnswer(WriteAnswer, frozen=True, kw_only=True):
+    """``result`` has an item for each command, in order."""
+
+    result: list[WriteResult]
 
 
 class QueryResult(msgspec.Struct, frozen=True, kw_only=True):

@@ -10,6 +10,9 @@ The first event is a ``progress`` with the revision before the first change. ``i
 cannot continue, it sends ``end`` with an error: ``COMPACTED`` (with ``oldest``) or ``STOPPED``. It is closed if the
 client does not read.
 
+The changes of a transaction share a revision. All but the last have ``more`` and no ``id``, so that a watch that breaks
+between them continues with the whole transaction.
+
 An ``EventSource`` does not reconnect after any status but 200. So if the request accepts ``text/event-stream``, an
 error at the beginning is sent as an ``end`` event too. With the ``id`` of ``COMPACTED`` it continues at the oldest
 change.
@@ -118,6 +121,11 @@ class WatchStream:
         self._limits = call.api.limits
         self._watch = watch
         self._response = response
+        headers = call.request.headers
+        self._is_older_client = (
+            "aiohttp/" in headers.get(hdrs.USER_AGENT, "") and headers.get(hdrs.ACCEPT) == EVENT_STREAM
+        )
+        """The client of raftkit 0.1.0 sends these headers. It would silently skip all but one change of a revision."""
 
     async def run(self) -> None:
         """Run until the watch ends, the client disconnects, or the API is closed."""
@@ -151,9 +159,15 @@ class WatchStream:
         for event in events:
             if isinstance(event, QueryAnswer):
                 pending += _frame("answer", event, event.revision)
+            elif event.more and self._is_older_client:
+                await self._send(bytes(pending))
+                raise BadRequest(
+                    f"revision {event.revision} is a transaction, and this client takes one change for each revision",
+                    hint="upgrade raftkit-http in this program; with aiohttp alone, send a User-Agent of your own",
+                )
             else:
                 body = KvEventBody.of(event)
-                pending += _frame(body.type, body, event.revision)
+                pending += _frame(body.type, body, None if event.more else event.revision)
             if len(pending) >= WRITE_BYTES:
                 await self._send(bytes(pending))
                 pending.clear()
