@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
 import sys
 import time
 from pathlib import Path
@@ -10,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from raftkit_cli.locked_command import LockedCommand
 from raftkit_core import Node, open_raft
 from raftkit_core.errors import WaitTimeout
 from raftkit_core.testing.ports import free_urls
@@ -38,28 +41,38 @@ def test_a_command_that_does_not_exist_and_a_lock_that_is_held_are_said(raftkit:
 
 def test_a_command_is_ended_before_the_lock_can_be_lost(raftkit: Any) -> None:
     raftkit.cluster.held.seconds_left = 2.0
-    began = time.monotonic()
-    assert raftkit("elect", "boss", "--value", "me", "--", "sleep", "60").exit_code == 128 + 15
-    assert time.monotonic() - began < 30
+    ended = raftkit("elect", "boss", "--value", "me", "--", "sleep", "600")
+    assert ended.exit_code == 8
+    assert "boss could not be renewed, so the command was ended" in ended.stderr
     assert raftkit.cluster.calls[-1] == ("elect", ("boss", b"me"))
 
 
-async def test_it_holds_a_real_lock_while_the_command_runs(tmp_path: Path) -> None:
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL], ids=lambda number: number.name)
+async def test_the_children_of_the_command_end_before_the_lock_is_free(tmp_path: Path, number: signal.Signals) -> None:
     (url,) = free_urls(1)
+    (tmp_path / "child").write_text("trap 'sleep 0.2; : >cleaned; exit' TERM; echo runs; while :; do sleep 0.1; done")
     async with open_raft("n1", storage="memory:", network=url, initial_cluster={"n1": Node(url)}) as raft:
         await raft.wait(20).any_leader()
-        words = [PYTHON, "-m", "raftkit_cli", "-e", url, "lock", "report", "--", "sleep", "60"]
-        process = await asyncio.create_subprocess_exec(*words)
-        try:
-            line = await raft.line("lock/report")
-            while not line.holders:
-                line = await raft.line("lock/report", after=line.revision, timeout=30)
-            process.terminate()
-            async with raft.lock("report", wait=10):
-                pass
-        finally:
-            ended = asyncio.ensure_future(process.wait())
-            await asyncio.wait([ended], timeout=20)
-            if not ended.done():
-                process.kill()
-        assert await ended == 143
+        words = [PYTHON, "-m", "raftkit_cli", "-e", url, "lock", "report", "--"]
+        words += ["sh", "-c", "trap : TERM; sleep 0.2; sh child; :"]
+        process = await asyncio.create_subprocess_exec(*words, cwd=tmp_path, stdout=asyncio.subprocess.PIPE)
+        assert process.stdout is not None
+        assert await process.stdout.readline() == b"runs\n"
+        assert (await raft.line("lock/report")).holders
+        process.send_signal(number)
+        if number != signal.SIGKILL:
+            async with raft.lock("report", wait=60):
+                assert (tmp_path / "cleaned").exists()
+        await process.communicate()  # until no process has the pipe
+        assert (tmp_path / "cleaned").exists()
+        assert process.returncode == (-9 if number == signal.SIGKILL else 128 + number)
+
+
+def test_a_command_is_killed_at_its_deadline_although_raftkit_does_nothing() -> None:
+    reading, writing = os.pipe()
+    running = LockedCommand(["sh", "-c", "trap '' TERM; sleep 600; :"], os.environ, writing, time.monotonic() + 0.2)
+    os.close(writing)
+    with open(reading, "rb") as output:
+        assert output.read() == b""  # the shell and its child have ended
+    running.close(0)
+    assert running.status in (-signal.SIGKILL, -signal.SIGTERM)

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import os
-from asyncio.subprocess import Process
+import time
 from collections.abc import Callable
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from raftkit_cli.client import with_client
 from raftkit_cli.failures import CliError
+from raftkit_cli.locked_command import LockedCommand
 from raftkit_cli.options import Duration, Invocation, Verb, pass_invocation
+from raftkit_core.errors import LockLost
 
 if TYPE_CHECKING:
     from raftkit_core.network.client import ClusterClient
@@ -23,8 +24,7 @@ if TYPE_CHECKING:
 FOREVER_S = 10 * 365 * 86400.0
 TERM_S = 3.0
 """The command is asked to end so long before the lock can be lost."""
-LOOK_S = 0.5
-KILLED_S = 5.0
+LOOK_S = 0.05
 STDERR = 2
 TOKEN_VARIABLE = "RAFTKIT_FENCING_TOKEN"
 
@@ -50,8 +50,8 @@ def lock(invocation: Invocation, name: str, command: tuple[str, ...], wait: floa
     raftkit lock backup --wait 0 -- ./backup.sh
 
     Exits with the status of COMMAND. In its environment, RAFTKIT_FENCING_TOKEN is a number that grows with every
-    holder. If the cluster cannot be reached, COMMAND gets SIGTERM 3 seconds before the lock can be lost, and SIGKILL
-    when it can.
+    holder. If the cluster cannot be reached, COMMAND and its children get SIGTERM 3 seconds before the lock can be
+    lost, and SIGKILL when it can. They also end if raftkit is killed or paused. COMMAND cannot open /dev/tty.
     """
     return _run_under(invocation, "lock", name, command, lambda client: client.lock(name, wait=wait))
 
@@ -69,7 +69,7 @@ def elect(invocation: Invocation, name: str, command: tuple[str, ...], value: st
 
     Start it on every machine: one runs COMMAND, the others wait to take over. Otherwise as raftkit lock.
     """
-    return _run_under(invocation, "elect", name, command, lambda client: client.elect(name, value.encode()))
+    return _run_under(invocation, "elect", name, command, lambda client: client.elect(name, os.fsencode(value)))
 
 
 def _run_under(
@@ -79,13 +79,15 @@ def _run_under(
 
     async def work(client: ClusterClient) -> tuple[int, int]:
         async with make(client) as held:
+            environment = {**os.environ, TOKEN_VARIABLE: str(held.token)}
             try:
-                process = await asyncio.create_subprocess_exec(
-                    *command, stdout=output, env={**os.environ, TOKEN_VARIABLE: str(held.token)}
-                )
+                running = LockedCommand(command, environment, output, _end_of(held))
             except (OSError, ValueError) as error:
                 raise CliError("USAGE", f"{command[0]} cannot be started: {error}") from error
-            return held.token, await _supervise(process, held)
+            try:
+                return held.token, await _supervise(running, held, name)
+            finally:
+                running.close(_end_of(held))  # blocks, so that no cancellation gives the lock back before
 
     invocation.is_endless = True
     token, status = with_client(invocation, work, limit_s=FOREVER_S, locks=True)
@@ -94,28 +96,16 @@ def _run_under(
     return status
 
 
-async def _supervise(process: Process, held: Held) -> int:
-    """Wait for the process, which never outlives the lock. Returns its exit status."""
-    ended = asyncio.ensure_future(process.wait())
-    is_told = False
-    try:
-        while not ended.done():
-            if held.seconds_left <= TERM_S and not is_told:
-                is_told = True
-                _signal(process.terminate)
-            await asyncio.wait([ended], timeout=LOOK_S)
-        return ended.result()
-    except asyncio.CancelledError:
-        if held.is_valid:  # interrupted by the user
-            _signal(process.terminate)
-            await asyncio.wait([ended], timeout=max(held.seconds_left - 1, 0))
-        raise
-    finally:
-        if not ended.done():
-            _signal(process.kill)
-            await asyncio.wait([ended], timeout=KILLED_S)
+async def _supervise(running: LockedCommand, held: Held, name: str) -> int:
+    """Wait for the command and return its exit status. Raises: LockLost if it must be ended."""
+    while (status := running.status) is None:
+        if held.seconds_left <= TERM_S:
+            raise LockLost(f"{name} could not be renewed, so the command was ended", hint="look at: raftkit status")
+        running.allow(_end_of(held))
+        await asyncio.sleep(LOOK_S)
+    return status
 
 
-def _signal(send: Callable[[], None]) -> None:
-    with suppress(ProcessLookupError):
-        send()
+def _end_of(held: Held) -> float:
+    """The monotonic time at which the lock can be lost."""
+    return time.monotonic() + held.seconds_left
