@@ -19,6 +19,8 @@ from raftkit_core.types.session import SessionRef
 
 TOKENS_PER_SECOND = 2**20
 """A cluster made from a backup begins with tokens above those that the former one can have given out since."""
+WITHOUT_CLOCK = 2**40
+"""The base of tokens rises by this much if the wall clock is behind the former base."""
 MAX_BASE = 2**52
 CONFIRM_SECONDS = 5.0
 """Time to confirm that this node belongs to the cluster's majority side."""
@@ -66,8 +68,10 @@ class PlaceService:
         system, core = self._core.worker.system, self._core
         if self._are_tokens_raised() or system.level(SYSTEM_MACHINE) < PLACES_LEVEL:
             return True
-        base = int(core.clock.wall()) * TOKENS_PER_SECOND
-        raising = RaiseTokens(self._cluster_id() or "", max(0, min(base, MAX_BASE)))
+        base = min(int(core.clock.wall() * TOKENS_PER_SECOND), MAX_BASE)
+        if base <= system.tokens.base:
+            base = system.tokens.base + WITHOUT_CLOCK
+        raising = RaiseTokens(self._cluster_id() or "", base)
         await core.propose(system_payload(raising), timeout)
         return False
 
@@ -75,10 +79,12 @@ class PlaceService:
         return self._core.worker.system.tokens.cluster == self._cluster_id()
 
     async def leave(self, operation: LeavePlace, timeout: float) -> PlaceLeft:
-        """Raises: SessionExpired for a session of another cluster, SessionFull, and what a write raises."""
+        """Raises: SessionExpired for another cluster's session, LevelTooLow, SessionFull, and what a write raises."""
+        deadline = asyncio.get_running_loop().time() + timeout
         self._sessions.check(operation.session)
+        await self._prepare(deadline)
         leave = Leave(operation.session.id, operation.place, operation.acknowledged_floor)
-        done = await self._core.propose(system_payload(leave), timeout)
+        done = await self._core.propose(system_payload(leave), self._left(deadline))
         return PlaceLeft(bool(done.data[0]))
 
     async def granted(self, session: SessionRef, after: int, timeout: float) -> list[Granted]:
@@ -88,7 +94,7 @@ class PlaceService:
         """
         self._sessions.check(session)
         deadline = asyncio.get_running_loop().time() + timeout
-        await self._reads.confirm(ReadPolicy.LEASE, max(timeout, CONFIRM_SECONDS))
+        await self._reads.confirm(ReadPolicy.LEASE, CONFIRM_SECONDS)
         worker = self._core.worker
         while True:
             if session.id not in worker.system.sessions:
@@ -108,7 +114,7 @@ class PlaceService:
         Raises: QuorumNotEnough.
         """
         deadline = asyncio.get_running_loop().time() + timeout
-        await self._reads.confirm(ReadPolicy.READ_INDEX, max(timeout, CONFIRM_SECONDS))
+        await self._reads.confirm(ReadPolicy.READ_INDEX, CONFIRM_SECONDS)
         worker = self._core.worker
         while after is not None and worker.place_waits.changed_at(name) <= after:
             left = deadline - asyncio.get_running_loop().time()

@@ -58,8 +58,9 @@ LEVEL_RECORD = b"level/"
 TOKENS_RECORD = b"tokens"
 """Key of the record with the base of fencing tokens."""
 
-TOKENS_APART = 2**40
-"""A new cluster's tokens are at least so far above those of the snapshot or store it was made from."""
+TOKENS_APART = 2**10
+"""A new cluster's tokens are at least so far above those of the snapshot or store it was made from. It is small, so
+that the proposed base decides: two clusters made from one backup must not get the same."""
 
 
 class _SystemState(msgspec.Struct, frozen=True):
