@@ -19,6 +19,8 @@ from raftkit_core.types.session import SessionRef
 PATIENCE_SECONDS = 1.0
 LOCK_SECONDS = 5.0
 """How long a client waits for a lock."""
+CAPACITIES = {"k1": 2}
+"""Names that are semaphores. Each of their slots has a counter of its own."""
 
 
 class Client(Protocol):
@@ -81,31 +83,38 @@ class SimLocks:
     def __init__(self, sim: SimCluster) -> None:
         self._sim = sim
         self._keepers: dict[str, PlaceKeeper] = {}
+        self._names: dict[str, None] = {}
+        self._tokens: dict[str, int] = {}
+        """The last token of each slot."""
         self._inside: dict[str, str] = {}
-        """The client that runs under each lock."""
+        """The client that runs in each slot."""
         self._counters: dict[str, Counter] = {}
         self._counted: dict[str, int] = {}
 
     async def count(self, client: Client, name: str, seconds: float, *, wait: float = LOCK_SECONDS) -> None:
         """Add one to the counter ``name`` under its lock. Raises: RaftError.
 
-        S35: no other client believes to hold the lock, and no update is lost.
+        S35: no other client believes to hold the slot, its tokens grow, and no update is lost.
         """
         sim = self._sim
         keeper = self._keepers.get(client.name)
         if keeper is None:
             keeper = self._keepers[client.name] = PlaceKeeper(SimPlaces(client), timeout=PATIENCE_SECONDS)
-        counter = self._counters.setdefault(name, Counter())
+        self._names[name] = None
+        capacity = CAPACITIES.get(name, 1)
         try:
-            async with Lock(keeper, Enter(LOCK + name), wait) as held:
-                if name in self._inside:
-                    sim.oracle.breach("S35", "", f"{client.name} gets {held!r}, and {self._inside[name]} goes on")
-                self._inside[name] = client.name
-                sim.trace.event("lock", client.name, (name, held.token))
+            async with Lock(keeper, Enter(LOCK + name, capacity=capacity), wait) as held:
+                slot = f"{name}/{held.slot}"
+                if slot in self._inside:
+                    sim.oracle.breach("S35", "", f"{client.name} gets {held!r}, and {self._inside[slot]} goes on")
+                if held.slot >= capacity or held.token <= self._tokens.get(slot, 0):
+                    sim.oracle.breach("S35", "", f"{client.name} gets {held!r} as {slot} after {self._tokens}")
+                self._inside[slot], self._tokens[slot] = client.name, held.token
+                sim.trace.event("lock", client.name, (slot, held.token))
                 try:
-                    await self._count(name, counter, held, seconds)
+                    await self._count(slot, self._counters.setdefault(slot, Counter()), held, seconds)
                 finally:
-                    del self._inside[name]
+                    del self._inside[slot]
         except RaftError as error:
             sim.trace.seen(f"lock.{error.code.lower()}")
             raise
@@ -122,7 +131,7 @@ class SimLocks:
     async def are_free(self, client: Client, seconds: float) -> None:
         """V16: ``client`` gets every lock within ``seconds``, whichever nodes it asks. Raises: RaftError."""
         loop = asyncio.get_running_loop()
-        for name in list(self._counters):
+        for name in list(self._names):
             deadline = loop.time() + seconds
             while True:
                 try:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from raftkit_core.network.places import PlaceKeeper
 from raftkit_core.state_machine.places import Line, Place, Places
 from raftkit_core.state_machine.sessions import Sessions
+from raftkit_core.state_machine.system import SystemMachine, Tokens
 from raftkit_core.testing.simulation.mutants.mutant import Patch, mutant
+from raftkit_core.types.log_id import LogId
 
 
 @mutant(
@@ -83,7 +85,7 @@ def _(patch: Patch) -> None:
     profile="locks",
 )
 def _(patch: Patch) -> None:
-    async def leave(self: PlaceKeeper, session: Any, place: int) -> None:
+    async def leave(self: PlaceKeeper, *arguments: Any) -> None:
         return None
 
     patch.set(PlaceKeeper, "_leave", leave)
@@ -106,3 +108,40 @@ def _(patch: Patch) -> None:
         return refused
 
     patch.set(Places, "enter", enter)
+
+
+@mutant(
+    "grants-before-ends",
+    "safety",
+    "runtime",
+    "An entry that ends sessions grants places before it has removed theirs.",
+    profile="locks",
+)
+def _(patch: Patch) -> None:
+    def end(self: SystemMachine, log_id: LogId, sessions: Sequence[int]) -> int:
+        for session in sessions:
+            names = [place.name for place in self.places.of_session(session).values()]
+            self.places.grant(names, self.tokens.base + log_id.index)
+            self.places.end(session)
+        return sum(self.sessions.end(session) for session in sessions)
+
+    patch.set(SystemMachine, "_end", end)
+
+
+@mutant(
+    "token-base-not-raised",
+    "safety",
+    "runtime",
+    "A new cluster counts its fencing tokens from the base of the one it was made from.",
+    profile="locks",
+)
+def _(patch: Patch) -> None:
+    original = SystemMachine.apply
+
+    def apply(self: SystemMachine, *arguments: Any) -> Any:
+        base = self.tokens.base
+        result = original(self, *arguments)
+        self.tokens = Tokens(self.tokens.cluster, base)
+        return result
+
+    patch.set(SystemMachine, "apply", apply)
