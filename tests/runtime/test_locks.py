@@ -10,11 +10,12 @@ import pytest
 from raftkit_core.errors import BadRequest, LevelTooLow, LockHeld, LockLost, Stopped, WaitTimeout
 from raftkit_core.network.places import Held
 from raftkit_core.raft import Raft
-from raftkit_core.runtime import cluster_levels
+from raftkit_core.runtime import cluster_levels, place_service
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.state_machine.system import SYSTEM_LEVELS
-from raftkit_core.state_machine.system_commands import CloseSession, ExpireSessions, OpenSession, RaiseLevel
+from raftkit_core.state_machine.system_commands import CloseSession, ExpireSessions, Leave, OpenSession, RaiseLevel
 from raftkit_core.testing.cluster import MemoryCluster, memory_cluster
+from raftkit_core.types import operations
 from raftkit_core.types.kv import Get, Put
 from raftkit_core.types.places import Holder
 
@@ -269,11 +270,16 @@ async def test_a_node_that_shuts_down_gives_its_locks_back_at_once() -> None:
 async def test_a_write_of_a_lost_lock_is_refused_in_log_order() -> None:
     async with memory_cluster(3) as cluster:
         leader, second, _ = clients(cluster)
-        async with leader.lock("report") as held:
-            await held.write(Put("report", b"done"))
-            await held.session.close()
-            with pytest.raises(LockLost, match="nothing was written"):
+
+        async def hold() -> None:
+            async with leader.lock("report") as held:
+                await held.write(Put("report", b"done"))
+                await second.call(operations.CloseSession(held.session.ref))
+                assert held.is_valid  # as far as it knows
                 await held.write(Put("report", b"late"))
+
+        with pytest.raises(LockLost, match="nothing was written"):
+            await hold()
         found = await second.read(Get("report"))
         assert found is not None
         assert found.value == b"done"
@@ -300,9 +306,13 @@ async def test_an_older_member_is_named_and_the_lock_works_once_it_is_upgraded(m
         await cluster.raft("n1").initialize(cluster.members("n1", "n2", "n3"))
         await cluster.leader()
         await asyncio.sleep(2)
+        left: list[object] = []
+        monkeypatch.setattr(place_service, "Leave", lambda *fields: left.append(fields) or Leave(*fields))
         for node_id in ("n1", "n3"):
             with pytest.raises(LevelTooLow, match=r"the cluster is at 1 \(n2 knows 1\); nothing was written"):
                 await enter(cluster.raft(node_id), "report")
+        await asyncio.sleep(10)
+        assert not left, "the older member got a command that it does not know"
         await cluster.restart("n2")
         await asyncio.sleep(2)  # until the leader has heard of it
         assert await enter(cluster.raft("n3"), "report") > 0

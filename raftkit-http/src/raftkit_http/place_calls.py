@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Protocol, TypeVar
@@ -14,13 +15,18 @@ from raftkit_core.types.places import Enter, Granted, Line
 from raftkit_core.types.session import SessionRef, SessionSerial
 from raftkit_http.api.place_schema import GrantedAnswer, LineAnswer, PlaceLeftAnswer
 from raftkit_http.client import json_post
-from raftkit_http.exchange import Outgoing
+from raftkit_http.exchange import CALLS_MAX, Outgoing
 
 T = TypeVar("T")
 
 PLACES = "/v1/places"
 MARGIN_SECONDS = 5.0
 """Time for an answer, beside the wait that it was asked for."""
+SHARES = 4
+"""A call divides its time among the nodes. With so many times the wait, the first of three can wait all of it."""
+WATCHES_MAX = CALLS_MAX // 2
+"""Watches of one client that wait at a node. More would leave no connection for keep-alives, so they poll."""
+POLL_SECONDS = 1.0
 
 
 @contextmanager
@@ -46,6 +52,7 @@ class HttpPlaces(PlaceCalls):
         self._ask = ask
         self._open_session = open_session
         self._timeout = timeout
+        self._watches = 0
 
     async def open_session(self, ttl: float) -> ClientSession:
         return await self._open_session(ttl)
@@ -56,14 +63,30 @@ class HttpPlaces(PlaceCalls):
 
     async def granted(self, session: SessionRef, after: int, timeout: float) -> list[Granted]:
         body = {"session": session.token, "after": after, "wait_ms": int(timeout * 1000)}
-        answer = await self._ask(json_post(f"{PLACES}/granted", body), GrantedAnswer, timeout=timeout + MARGIN_SECONDS)
+        try:
+            async with asyncio.timeout(timeout + MARGIN_SECONDS):
+                answer = await self._ask(json_post(f"{PLACES}/granted", body), GrantedAnswer, timeout=SHARES * timeout)
+        except TimeoutError:
+            return []
         return [Granted(each.place, each.token, each.slot) for each in answer.granted]
 
     async def line(self, name: str, after: int | None, timeout: float) -> Line:
-        query = "" if after is None else f"?after={after}&wait_ms={int(timeout * 1000)}"
-        outgoing = Outgoing(method="GET", path=f"{PLACES}/{quote(name, safe='/')}{query}")
+        if after is None:
+            return await self._line(name, "", timeout)
+        if self._watches >= WATCHES_MAX:
+            await asyncio.sleep(POLL_SECONDS)
+            return await self._line(name, "", self._timeout)
+        self._watches += 1
+        try:
+            return await self._line(name, f"?after={after}&wait_ms={int(timeout * 1000)}", timeout + MARGIN_SECONDS)
+        finally:
+            self._watches -= 1
+
+    async def _line(self, name: str, query: str, timeout: float) -> Line:
+        # Slashes are quoted too, or "a/../b" would become "b".
+        outgoing = Outgoing(method="GET", path=f"{PLACES}/{quote(name, safe='')}{query}")
         with older_nodes_named():
-            return (await self._ask(outgoing, LineAnswer, timeout=timeout + MARGIN_SECONDS)).to_line()
+            return (await self._ask(outgoing, LineAnswer, timeout=timeout)).to_line()
 
 
 def enter_request(enter: Enter, once: SessionSerial) -> Outgoing:

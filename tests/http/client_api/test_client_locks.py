@@ -5,17 +5,20 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from contextlib import aclosing
+from contextlib import AsyncExitStack, aclosing
 from pathlib import Path
 from typing import Any
 
 import aiohttp
 import pytest
-from library_nodes import cluster
+from library_nodes import cluster, proxy
 
 from raftkit_core.errors import LevelTooLow, LockHeld, LockLost, RaftError, Unreachable, WaitTimeout
+from raftkit_core.network import places
 from raftkit_core.types.kv import Put
 from raftkit_http import Client, SyncClient
+from raftkit_http.api.guard import ApiLimits
+from raftkit_http.exchange import CALLS_MAX
 
 
 async def test_clients_take_turns_whichever_nodes_they_ask(tmp_path: Path) -> None:
@@ -198,6 +201,15 @@ async def test_plain_http_enters_waits_and_leaves(tmp_path: Path) -> None:
         assert granted["granted"][0]["place"] == 1
         assert granted["granted"][0]["token"] > entered["token"]
         assert await post("/v1/places", session=ann, serial=2, name="") == "BAD_REQUEST"
+        assert await post("/v1/places", session=ann, serial=2, name="a", value="v" * 1025) == "BAD_REQUEST"
+
+        other = await post("/v1/places", session=ann, serial=2, name="lock/other")
+        again = {"session": ann, "serial": 3, "name": "lock/a b"}
+        assert (await post("/v1/places", **again, wait_ms=10))["token"] == 0
+        waiting = asyncio.create_task(post("/v1/places?timeout_ms=60000", **again, wait_ms=40_000))
+        await post("/v1/places/leave", session=ben, place=1)
+        assert (await waiting)["token"] > other["token"]
+        assert await post("/v1/places", **again, wait_ms=1) == await waiting
         assert await post("/v1/sessions/close", session=ben) == {"existed": True}
         assert await post("/v1/places/granted", session=ben) == "SESSION_EXPIRED"
 
@@ -209,3 +221,96 @@ async def test_a_node_without_these_routes_is_an_older_one(api_node: Any, monkey
             await _enter(client, "report")
         with pytest.raises(LevelTooLow, match="a node runs an older raftkit"):
             await client.elected("boss")
+
+
+async def test_a_name_may_look_like_a_path_or_a_query(tmp_path: Path) -> None:
+    async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]]) as client:
+        for name in ("..", "a/../b", "a//b/", "100%2F ?#+", "größe", "😀" * 500):
+            async with client.elect(name, b"me"):
+                assert await client.elected(name) is not None, name
+
+
+async def test_one_client_of_a_module_serves_two_event_loops(tmp_path: Path) -> None:
+    async with cluster(tmp_path, machine="kv") as nodes:
+        client = Client([nodes.urls["n1"]])
+
+        async def main() -> list[int]:
+            async with client:
+                return await asyncio.gather(*(_enter(client, "report") for _ in range(2)))
+
+        first, second = [await asyncio.to_thread(asyncio.run, main()) for _ in range(2)]
+        assert max(first) < min(second)
+
+
+async def test_many_watches_leave_connections_for_other_calls(tmp_path: Path) -> None:
+    async with (
+        cluster(tmp_path, machine="kv") as nodes,
+        Client([nodes.urls["n1"]]) as client,
+        AsyncExitStack() as stack,
+    ):
+        watches = [await stack.enter_async_context(aclosing(client.watch_members("web"))) for _ in range(CALLS_MAX)]
+        for watch in watches:
+            assert await anext(watch) == []
+        following = asyncio.gather(*(anext(watch) for watch in watches))
+        async with client.register("web", b"one"):
+            assert {members[0].value for members in await following} == {b"one"}
+
+
+async def test_a_watch_outlasts_the_restart_of_all_nodes(tmp_path: Path) -> None:
+    async with (
+        cluster(tmp_path, machine="kv") as nodes,
+        Client([nodes.urls["n1"]]) as client,
+        aclosing(client.watch_members("web")) as lists,
+    ):
+        assert await anext(lists) == []
+        following = asyncio.ensure_future(anext(lists))
+        await asyncio.sleep(0.05)
+        await nodes.stop("n1")
+        await asyncio.sleep(0.3)
+        await nodes.start("n1")
+        async with client.register("web", b"one"):
+            assert len(await following) == 1
+
+
+async def test_who_waits_keeps_its_place_while_its_node_restarts(tmp_path: Path) -> None:
+    async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]]) as client:
+        async with client.lock("report") as held:
+            waiting = asyncio.create_task(_enter(client, "report"))
+            await _until_one_waits(nodes.rafts["n1"])
+            await nodes.stop("n1")
+            await nodes.start("n1")
+        assert await waiting > held.token
+
+
+async def _until_one_waits(raft: Any) -> None:
+    line = await raft.line("lock/report")
+    while not line.waiting:
+        line = await raft.line("lock/report", after=line.revision)
+    await asyncio.sleep(0.1)
+
+
+@pytest.mark.process
+async def test_who_waits_at_a_silent_node_hears_of_its_turn_from_another(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(places, "WAIT_SECONDS", 60.0)
+    async with (
+        cluster(tmp_path, machine="kv") as nodes,
+        proxy(nodes.urls["n1"]) as first,
+        Client([first.url, nodes.urls["n1"]], discover=False) as client,
+    ):
+        async with nodes.rafts["n1"].lock("report") as held:
+            waiting = asyncio.create_task(_enter(client, "report", 50))
+            await _until_one_waits(nodes.rafts["n1"])
+            first.frozen.clear()
+        assert await waiting > held.token
+
+
+async def test_a_node_refuses_to_let_too_many_requests_wait(api_node: Any) -> None:
+    async with (
+        api_node(limits=ApiLimits(max_waiting=0)) as node,
+        aiohttp.ClientSession(node.url) as http,
+        http.get("/v1/places/lock/report?after=0&wait_ms=1000") as response,
+    ):
+        error = (await response.json())["error"]
+        assert (error["code"], "0 requests wait at" in error["message"]) == ("OVERLOADED", True)

@@ -26,6 +26,8 @@ WINDOW = 512
 """Limit of serials in use at a time; the cluster remembers twice as many results."""
 WRITE_TIMEOUT = 5.0
 RETRY_SECONDS = 0.1
+LATE_SECONDS = 0.5
+"""A keep-alive that takes longer has probably met a node that is silent or cut off."""
 RESULTS_LEFT = 8
 """Results that an idle session may leave in the cluster: it keeps 100,000 of 10,000 sessions."""
 IDLE_SECONDS = 1.0
@@ -65,6 +67,8 @@ class ClientSession(ABC):
         self.ref = ref
         self.ttl = ttl_ms / 1000
         """Time to live, in seconds."""
+        self.setbacks = 0
+        """Number of keep-alives that failed or were answered late."""
         self._clock = clock
         self._valid_seconds = self.ttl * (1 - max_clock_drift)
         self._valid_until = sent_at + self._valid_seconds
@@ -130,7 +134,7 @@ class ClientSession(ABC):
         self, command: Any, *, timeout: float = WRITE_TIMEOUT, on_serial: Callable[[int], None] | None = None
     ) -> Any:
         """Write ``command`` so that it takes effect once, however often it must be sent. ``on_serial`` is called with
-        its serial before it is sent.
+        its serial before it is sent; if that raises, nothing is sent.
 
         Raises: SessionExpired (nothing was written; open another session); OutcomeUnknown if the outcome is not known
         within ``timeout``, or the session expired after an attempt without an answer; the machine's refusal.
@@ -143,8 +147,6 @@ class ClientSession(ABC):
         if self._ended is not None:
             raise SessionExpired(self._ended.message, hint=self._ended.hint)
         serial = self._serials.take()
-        if on_serial is not None:
-            on_serial(serial)
         floor = 0
 
         def once() -> SessionSerial:
@@ -153,6 +155,8 @@ class ClientSession(ABC):
             return SessionSerial(self.ref, serial, floor)
 
         try:
+            if on_serial is not None:
+                on_serial(serial)
             result = await self._send_write(command, once, max(deadline - loop.time(), 0.001))
             self._done(serial, command, floor)
             return result
@@ -287,8 +291,11 @@ class ClientSession(ABC):
                 self._wake()
                 return
             except RaftError:
+                self.setbacks += 1
                 delay = min(RETRY_SECONDS, interval)
                 continue
+            if self._clock.monotonic() - sent_at > LATE_SECONDS:
+                self.setbacks += 1
             self._valid_until = max(self._valid_until, sent_at + self._valid_seconds)
             delay = max(interval - (self._clock.monotonic() - sent_at), interval / 10)
 

@@ -5,18 +5,22 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import suppress
+from math import isnan
 from types import TracebackType
 from typing import Self
 
 from raftkit_core.errors import BadRequest, ConfigError, LockHeld, LockLost, RaftError
 from raftkit_core.network.interruption import Interruption
-from raftkit_core.network.places import PAUSE_SECONDS, WAIT_SECONDS, Held, PlaceKeeper
+from raftkit_core.network.places import PAUSE_SECONDS, Held, PlaceKeeper, is_final
 from raftkit_core.types.places import MAX_CAPACITY, MAX_NAME_CHARS, MAX_VALUE_BYTES, Enter, Holder
 
 LOCK = "lock/"
 SEMAPHORE = "semaphore/"
 ELECTION = "elect/"
 REGISTRY = "register/"
+
+WATCH_SECONDS = 10.0
+"""A watcher asks again after so long, so that it leaves a node that is silent or cut off."""
 
 
 class Lock:
@@ -26,6 +30,8 @@ class Lock:
     """
 
     def __init__(self, keeper: PlaceKeeper, enter: Enter, wait: float | None) -> None:
+        if wait is not None and not _is_seconds(wait):
+            raise BadRequest(f"wait is a number of seconds or None, not {wait!r}")
         self._keeper = keeper
         self._enter = enter
         self._wait = wait
@@ -37,10 +43,12 @@ class Lock:
         """Raises: WaitTimeout, LockHeld, TooManyPlaces, LevelTooLow, Unreachable."""
         owners = self._keeper.owners
         owner = self._enter.name, asyncio.current_task()
-        if self._owner is not None or (owner in owners and self._enter.capacity == 1):
+        if owner in owners:
             raise LockHeld(f"{self._enter.name} is held by this task already: it would wait for itself")
+        if self._owner is not None:
+            raise LockHeld(f"another task uses this object for {self._enter.name}", hint="make one for each block")
         self._owner = owner
-        owners[owner] = owners.get(owner, 0) + 1
+        owners.add(owner)
         interruption = Interruption()
         try:
             self._held = await self._keeper.enter(self._enter, self._wait, interruption.request)
@@ -59,20 +67,17 @@ class Lock:
         assert interruption is not None, "the block was entered"
         self._held = self._interruption = None
         is_ours = interruption.withdraw()
-        was_lost = held.is_lost
         try:
             await self._keeper.leave(held)
         finally:
             self._disown()
-        if was_lost and (error is None or (is_ours and isinstance(error, asyncio.CancelledError))):
-            raise LockLost(f"{held.name} was lost; its block was cancelled") from error
+        if held.is_lost and (error is None or (is_ours and isinstance(error, asyncio.CancelledError))):
+            raise LockLost(f"{held.name} was lost before the end of its block") from error
 
     def _disown(self) -> None:
         owner, self._owner = self._owner, None
         assert owner is not None, "the block was entered"
-        self._keeper.owners[owner] -= 1
-        if not self._keeper.owners[owner]:
-            del self._keeper.owners[owner]
+        self._keeper.owners.remove(owner)
 
 
 class Registration:
@@ -102,10 +107,10 @@ class Registration:
         keeping, self._keeping = self._keeping, None
         assert keeping is not None, "the block was entered"
         keeping.cancel()
-        await asyncio.wait([keeping])
         held, self._held = self._held, None
         if held is not None:
-            await self._keeper.leave(held)
+            await self._keeper.leave(held)  # before any other await, at which this task could be cancelled
+        await asyncio.wait([keeping])
 
     async def _register(self) -> None:
         self._lost.clear()
@@ -154,7 +159,8 @@ class LockClient:
 
     async def elected(self, name: str) -> Holder | None:
         """Who is elected, with its value; None if nobody is."""
-        line = await self._place_keeper().calls.line(_enter(ELECTION, name).name, None, WAIT_SECONDS)
+        keeper = self._place_keeper()
+        line = await keeper.calls.line(_enter(ELECTION, name).name, None, keeper.timeout)
         return line.holders[0] if line.holders else None
 
     def register(self, name: str, value: bytes) -> Registration:
@@ -164,23 +170,33 @@ class LockClient:
 
     async def members(self, name: str) -> list[Holder]:
         """The registered values, in the order in which they came."""
-        line = await self._place_keeper().calls.line(_enter(REGISTRY, name).name, None, WAIT_SECONDS)
+        keeper = self._place_keeper()
+        line = await keeper.calls.line(_enter(REGISTRY, name).name, None, keeper.timeout)
         return line.holders
 
     async def watch_members(self, name: str) -> AsyncGenerator[list[Holder], None]:
         """The list of :meth:`members`, now and after each change; never an older one after a newer. Fast changes may be
-        skipped. It never ends by itself: leave it by ``break`` in an ``aclosing`` block."""
-        calls = self._place_keeper().calls
+        skipped. After the first list it outlasts times in which no node answers. It never ends by itself: leave it by
+        ``break`` in an ``aclosing`` block."""
+        keeper = self._place_keeper()
         known = _enter(REGISTRY, name).name
-        line = await calls.line(known, None, WAIT_SECONDS)
-        yield line.holders
+        line = await keeper.calls.line(known, None, keeper.timeout)
+        yield list(line.holders)
         while True:
-            newer = await calls.line(known, line.revision, WAIT_SECONDS)
-            is_changed = newer.holders != line.holders
-            if newer.revision > line.revision:
-                line = newer
-                if is_changed:
-                    yield line.holders
+            former = line
+            try:
+                # Each answer is linearizable. Revisions are not compared: they fall when a backup is restored.
+                line = await self._place_keeper().calls.line(known, former.revision, WATCH_SECONDS)
+            except RaftError as error:
+                if is_final(error):
+                    raise
+                await asyncio.sleep(PAUSE_SECONDS)
+            if line.holders != former.holders:
+                yield list(line.holders)
+
+
+def _is_seconds(wait: object) -> bool:
+    return isinstance(wait, int | float) and not isinstance(wait, bool) and not isnan(wait)
 
 
 def _enter(prefix: str, name: str, value: bytes = b"", *, capacity: int = 1) -> Enter:

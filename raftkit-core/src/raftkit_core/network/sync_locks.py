@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Callable, Generator, Iterator
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
 from typing import Any
 
-from raftkit_core.errors import LockHeld
+from raftkit_core.errors import LockHeld, LockLost
 from raftkit_core.loop_thread import LoopThread
 from raftkit_core.network.locks import Lock, LockClient, Registration
 from raftkit_core.network.places import Held
@@ -57,6 +56,8 @@ class SyncHeld:
 
     def write(self, command: Any) -> Any:
         """See ``Held.write``."""
+        if self._thread.is_stopped:
+            raise self._held.not_written()
         return self._thread.run(self._held.write(command))
 
 
@@ -75,8 +76,8 @@ class SyncLockClient:
     ) -> AbstractContextManager[SyncHeld]:
         """``with client.lock("import") as held``: a block that runs in one client at a time. See ``Client.lock``.
 
-        ``on_lost`` is called in the client's thread as soon as the lock is lost. The block goes on then, and raises
-        LockLost at its end.
+        ``on_lost`` is called in the client's thread as soon as the lock is lost; it must not block or use the client.
+        The block goes on then, and raises LockLost at its end.
         """
         return self._hold(f"lock/{name}", lambda client: client.lock(name, wait=wait), on_lost)
 
@@ -84,7 +85,7 @@ class SyncLockClient:
         self, name: str, limit: int, *, wait: float | None = None, on_lost: Callable[[], object] | None = None
     ) -> AbstractContextManager[SyncHeld]:
         """See ``Client.semaphore`` and :meth:`lock`."""
-        return self._hold("", lambda client: client.semaphore(name, limit, wait=wait), on_lost)
+        return self._hold(f"semaphore/{name}", lambda client: client.semaphore(name, limit, wait=wait), on_lost)
 
     def elect(
         self,
@@ -113,18 +114,18 @@ class SyncLockClient:
         with self._running() as (client, thread):
             return thread.run(client.members(name))
 
-    def watch_members(self, name: str) -> Iterator[list[Holder]]:
+    def watch_members(self, name: str) -> Generator[list[Holder], None, None]:
         """See ``Client.watch_members``."""
         with self._running() as (client, thread):
             yield from thread.iterated(lambda: client.watch_members(name))
 
     @contextmanager
     def _hold(
-        self, exclusive: str, make: Callable[[LockClient], Lock], on_lost: Callable[[], object] | None
+        self, name: str, make: Callable[[LockClient], Lock], on_lost: Callable[[], object] | None
     ) -> Iterator[SyncHeld]:
-        owner = exclusive, threading.get_ident()
-        if exclusive and owner in self._lock_owners:
-            raise LockHeld(f"this thread holds {exclusive} already, and would wait for itself")
+        owner = name, threading.get_ident()
+        if owner in self._lock_owners:
+            raise LockHeld(f"this thread holds {name} already, and would wait for itself")
         with self._running() as (client, thread):
             self._lock_owners.add(owner)
             try:
@@ -134,20 +135,16 @@ class SyncLockClient:
                 self._lock_owners.discard(owner)
 
 
-def _telling(lock: Lock, on_lost: Callable[[], object] | None) -> AbstractAsyncContextManager[Held]:
-    """``lock``, which calls ``on_lost`` when its block is cancelled."""
-
-    @asynccontextmanager
-    async def entered() -> AsyncIterator[Held]:
+@asynccontextmanager
+async def _telling(lock: Lock, on_lost: Callable[[], object] | None) -> AsyncIterator[Held]:
+    """``lock``, which calls ``on_lost`` when it is lost."""
+    try:
         async with lock as held:
-            try:
-                yield held
-            except asyncio.CancelledError:
-                if held.is_lost and on_lost is not None:
-                    try:
-                        on_lost()
-                    except Exception:
-                        log.exception("on_lost of %s failed", held.name)
-                raise
-
-    return entered()
+            yield held
+    except LockLost:
+        try:
+            if on_lost is not None:
+                on_lost()
+        except Exception:
+            log.exception("on_lost of %s failed", held.name)
+        raise

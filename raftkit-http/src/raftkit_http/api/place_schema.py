@@ -18,7 +18,8 @@ WaitMs = Annotated[int, Meta(ge=0, le=MAX_WAIT_MS)]
 
 class EnterRequest(Request, kw_only=True):
     """Body of ``POST /v1/places``. ``serial`` is a new one of the session, and names the place from then on.
-    ``capacity``: so many holders at most, 0 for any number."""
+    ``capacity``: so many holders at most, 0 for any number. ``wait_ms``: answer when the place is granted, or after so
+    long; the same request asks again."""
 
     session: SessionText
     serial: Serial
@@ -28,6 +29,7 @@ class EnterRequest(Request, kw_only=True):
     value_b64: bytes | UnsetType = UNSET
     capacity: Capacity = 1
     now_or_never: bool = False
+    wait_ms: WaitMs = 0
 
     def to_enter(self) -> Enter:
         """Raises: BadRequest."""

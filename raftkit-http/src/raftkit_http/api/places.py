@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from aiohttp import web
 
+from raftkit_core.errors import RaftError, SessionExpired
 from raftkit_core.types.operations import EnterPlace, LeavePlace, PlaceLeft
 from raftkit_core.types.places import Entered
 from raftkit_core.types.session import SessionSerial
@@ -33,7 +36,27 @@ async def post_place(call: Call) -> web.Response:
     once = SessionSerial(session_ref(body.session), body.serial, body.acknowledged_floor)
     operation = EnterPlace(body.to_enter(), once)
     entered: Entered = await call.change(call.raft.call(operation, timeout=call.remaining))
+    if entered.token == 0 and body.wait_ms:
+        entered = await _granted(call, once, _seconds(call, body.wait_ms))
     return success(call.request, "place-entered", EnteredAnswer(token=entered.token, slot=entered.slot))
+
+
+async def _granted(call: Call, place: SessionSerial, seconds: float) -> Entered:
+    """Wait for the grant of one place. Raises: SessionExpired."""
+    now = asyncio.get_running_loop().time
+    until, after = now() + seconds, 0
+    try:
+        with call.api.waiting():
+            while found := await call.raft.granted_places(place.session, after=after, timeout=until - now()):
+                for each in found:
+                    if each.place == place.serial:
+                        return Entered(each.token, each.slot)
+                    after = max(after, each.token)
+    except SessionExpired:
+        raise
+    except RaftError:
+        pass  # the error would say that nothing was changed, but the place stands in line
+    return Entered(0)
 
 
 async def post_granted(call: Call) -> web.Response:
