@@ -1,0 +1,72 @@
+"""Counts under a lock for ever: ``lock_worker.py KIND NAME PORT URL…``.
+
+One counter is behind a fence at ``PORT``; the other is the key ``NAME``, written by ``held.write``. ``KIND`` is
+``async``, ``sync``, or ``shell`` for a command of ``raftkit lock``. No worker checks whether it still has the lock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import sys
+import time
+
+from raftkit_core.errors import RaftError
+from raftkit_core.types.kv import KeyValue, Put
+from raftkit_http import Client, SyncClient
+
+WORK_SECONDS = 0.1
+KIND, NAME, PORT, *URLS = sys.argv[1:]
+PID = os.getppid() if KIND == "shell" else os.getpid()
+
+
+def ask(verb: str, token: int, value: int = 0) -> int:
+    with socket.create_connection(("127.0.0.1", int(PORT))) as connection:
+        connection.sendall(f"{NAME} {verb} {PID} {token} {value}\n".encode())
+        return int(connection.recv(100))
+
+
+def count(token: int) -> None:
+    seen = ask("read", token)
+    time.sleep(WORK_SECONDS)
+    ask("write", token, seen + 1)
+
+
+def following(found: KeyValue | None) -> int:
+    return 1 if found is None else int(found.value) + 1
+
+
+async def with_a_loop() -> None:
+    async with Client(URLS) as client:
+        while True:
+            try:
+                async with client.lock(NAME) as held:
+                    value = following(await client.kv_get(NAME))
+                    count(held.token)
+                    await held.write(Put(NAME, b"%d" % value))
+                    ask("stored", held.token, value)
+            except RaftError:
+                await asyncio.sleep(WORK_SECONDS)
+
+
+def without_a_loop() -> None:
+    client = SyncClient(URLS)
+    while True:
+        try:
+            with client.lock(NAME) as held:
+                value = following(client.kv_get(NAME))
+                count(held.token)
+                held.write(Put(NAME, b"%d" % value))
+                ask("stored", held.token, value)
+        except RaftError:
+            time.sleep(WORK_SECONDS)
+
+
+if KIND == "async":
+    asyncio.run(with_a_loop())
+elif KIND == "sync":
+    without_a_loop()
+else:
+    while True:
+        count(int(os.environ["RAFTKIT_FENCING_TOKEN"]))
