@@ -102,6 +102,14 @@ async def test_a_task_that_is_cancelled_at_any_step_leaves_no_place(kind: str) -
             assert len(Inside(raft).places) == 0, steps
         assert not task.cancelled(), "the last ones ran to their end"
 
+        async def cancelled_at_the_end() -> None:
+            async with getattr(raft, kind)("web", b"me"):
+                asyncio.current_task().cancel()
+
+        await asyncio.wait([asyncio.create_task(cancelled_at_the_end())])
+        await asyncio.sleep(0.5)
+        assert len(Inside(raft).places) == 0
+
 
 @virtual_time
 async def test_twenty_tasks_without_a_quorum_fail_after_one_timeout() -> None:

@@ -263,9 +263,8 @@ async def test_a_watch_outlasts_the_restart_of_all_nodes(tmp_path: Path) -> None
         aclosing(client.watch_members("web")) as lists,
     ):
         assert await anext(lists) == []
-        following = asyncio.ensure_future(anext(lists))
-        await asyncio.sleep(0.05)
         await nodes.stop("n1")
+        following = asyncio.ensure_future(anext(lists))
         await asyncio.sleep(0.3)
         await nodes.start("n1")
         async with client.register("web", b"one"):
