@@ -259,3 +259,36 @@ async def test_leaders_that_die_around_the_raise_leave_equal_states() -> None:
                 await cluster.start(victim, machine=Release2)
             await risen(cluster)
             assert len({str(state) for state in await states(cluster)}) == 1
+
+
+@pytest.mark.parametrize(("running", "wrong"), [(Release3, Release1), (Release1, Undeclared)])
+async def test_a_member_that_starts_empty_with_wrong_code_stops_no_other(running: type, wrong: type) -> None:
+    async with memory_cluster(3, machine=running) as cluster:
+        await cluster.eventually(lambda: all(disk.identity.levels for disk in cluster.disks.values()), "stored")
+        members = dict(cluster.rafts["n1"].metrics().value.membership.membership.nodes)
+        await cluster.stop("n3")
+        del cluster.disks["n3"]
+        empty = await cluster.start("n3", machine=wrong)
+
+        assert isinstance(await outcome(empty.initialize(members)), LevelMismatch)
+
+        await asyncio.sleep(5)
+        assert [cluster.rafts[node_id].fatal for node_id in ("n1", "n2")] == [None, None]
+
+
+async def test_an_undeclared_change_does_not_stop_a_node_that_has_not_stored_its_levels_yet() -> None:
+    """Such a node is new, or ran a raftkit without levels until now."""
+    async with memory_cluster(3, machine=Release1) as cluster:
+        await cluster.eventually(lambda: all(disk.identity.levels for disk in cluster.disks.values()), "stored")
+        for node_id in ("n1", "n2", "n3"):
+            await cluster.stop(node_id)
+        cluster.disks["n1"].identity = msgspec.structs.replace(cluster.disks["n1"].identity, levels=None)
+        right = await cluster.start("n1", machine=Release1)
+        wrong = await cluster.start("n3", machine=Undeclared)
+        await asyncio.sleep(5)
+        assert right.fatal is None
+
+        await cluster.start("n2", machine=Release1)
+        await cluster.eventually(lambda: wrong.fatal is not None, "n3 to stop")
+        await cluster.stop("n3")
+        assert (await right.write(Sell("a", 1))).data == 1

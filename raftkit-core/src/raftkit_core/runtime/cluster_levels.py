@@ -7,7 +7,7 @@ current level alike. ``level_raising`` raises it.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from raftkit_core.errors import BadCommand, LevelMismatch, LevelTooLow
 from raftkit_core.state_machine.interface import MsgspecCodec, RaftStateMachine
@@ -47,6 +47,13 @@ def first_payloads(machine: RaftStateMachine) -> list[bytes]:
     """The first entries of a new cluster's log; they set the level if this code does not support level 1."""
     levels = Levels.of(machine)
     return [system_payload(RaiseLevel(levels.name, levels.oldest))] if levels.oldest > 1 else []
+
+
+class _Conflict(NamedTuple):
+    """Why two nodes cannot work together on one machine, and whether this node's code is the wrong one."""
+
+    error: LevelMismatch
+    is_own_fault: bool
 
 
 class ClusterLevels:
@@ -194,43 +201,44 @@ class ClusterLevels:
 
     def hear(self, peer: NodeId, theirs: Mapping[str, CodeLevels]) -> None:
         """Record the levels from a peer's hello. Raises: LevelMismatch if the two nodes cannot work together."""
-        mine = self.said()
         members = self._members()
         if len(self._heard) > 2 * len(members) + HEARD_KEPT:
             self._heard = {known: said for known, said in self._heard.items() if known in members}
         self._heard[peer] = theirs
-        for name in mine:
-            self._compare(name, peer, mine[name], theirs.get(name, OLDER))
+        if conflicts := self._conflicts(peer):
+            raise conflicts[0].error
 
     def is_at_fault(self, peer: NodeId) -> bool:
-        """Whether this node is the one that must stop: its code is too old for the cluster, or a quorum works with the
-        peer's code but never did with this one's."""
-        return any(
-            mine.newest < theirs.reached
-            or theirs.oldest <= theirs.reached < mine.oldest
-            or (theirs.is_proven and not mine.is_proven)
-            for name, mine in self.said().items()
-            for theirs in (self._heard[peer].get(name, OLDER),)
-        )
+        """Whether this node is the one that must stop: its code does not support the cluster's level, or a quorum works
+        with the peer's code but never did with this one's."""
+        return any(conflict.is_own_fault for conflict in self._conflicts(peer))
 
-    def _compare(self, name: str, peer: NodeId, mine: CodeLevels, theirs: CodeLevels) -> None:
+    def _conflicts(self, peer: NodeId) -> list[_Conflict]:
+        theirs = self._heard[peer]
+        found = (self._compare(name, peer, mine, theirs.get(name, OLDER)) for name, mine in self.said().items())
+        return [conflict for conflict in found if conflict is not None]
+
+    def _compare(self, name: str, peer: NodeId, mine: CodeLevels, theirs: CodeLevels) -> _Conflict | None:
         level = max(mine.reached, theirs.reached)
         codes = {self._node_id: mine, peer: theirs}
         for node, code in codes.items():
             if code.newest < level:
-                raise LevelMismatch(
+                error = LevelMismatch(
                     f"{name} is at level {level}, the code of {node} knows up to {code.newest}",
                     hint=f"start {node} with the newer code that the cluster runs",
                 )
+                return _Conflict(error, node == self._node_id)
         ahead = [node for node, code in codes.items() if code.oldest > level]
         if len(ahead) == 1:
-            raise LevelMismatch(
+            error = LevelMismatch(
                 f"{name} is at level {level}, the code of {ahead[0]} needs {codes[ahead[0]].oldest} or higher",
                 hint="first run a release that knows both, on every node, until raftkit status shows the higher level",
             )
+            return _Conflict(error, ahead[0] == self._node_id)
         level = max(level, mine.oldest, theirs.oldest)
-        if theirs.known and mine.known[level] != theirs.known.get(level):
-            raise self._other_code(name, peer, level)
+        if theirs.known and mine.known.get(level) != theirs.known.get(level):
+            return _Conflict(self._other_code(name, peer, level), theirs.is_proven and not mine.is_proven)
+        return None
 
     def _other_code(self, name: str, peer: NodeId, level: int) -> LevelMismatch:
         stored, code = self._stored.get(name), self._codes[name]
