@@ -10,6 +10,7 @@ from random import Random
 from typing import Any
 
 from raftkit_core.config import Config
+from raftkit_core.engine.progress import ProgressState
 from raftkit_core.errors import WaitTimeout
 from raftkit_core.raft import Raft
 from raftkit_core.replicated.machine import MachineChoice, machine_maker
@@ -316,11 +317,14 @@ class SimCopies:
         return True
 
     def _is_about_to_be_retired(self, node_id: NodeId) -> bool:
-        """Whether the survivor lacks entries that the other process has acknowledged."""
+        """Whether the survivor lacks entries that the other process has acknowledged, or a leader has seen
+        that the other process lacked some."""
         sim, copy = self._sim, copy_of(node_id)
         left, other = (copy, node_id) if sim.is_up(copy) else (node_id, copy)
         acknowledged = max(sim.oracle.acks.get(other, {}).values(), default=-1)
-        return sim.is_up(left) and index_of(sim.disk(left).last_log_id) < acknowledged
+        seen = [(sim.inside(node).engine.progress or {}).get(node_id) for node in sim.running]
+        is_reverted = any(entry is not None and entry.state is ProgressState.REVERTED for entry in seen)
+        return sim.is_up(left) and (is_reverted or index_of(sim.disk(left).last_log_id) < acknowledged)
 
     async def keep(self, process: str) -> None:
         """Remove the other process of the same member. If ``process`` is the copy, the node is restarted on its

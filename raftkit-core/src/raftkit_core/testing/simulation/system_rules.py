@@ -215,8 +215,14 @@ class LevelRules:
         )
 
     def is_behind(self, node: NodeId) -> bool:
-        """Whether the release of ``node`` is too old for the cluster."""
-        return self._runs.get(node, 1) < self.reached
+        """Whether the release of ``node`` is too old for the cluster, or for a raise that it may have committed as
+        the leader without telling anybody yet."""
+        untold = [
+            level
+            for log_id, level in self._raises.items()
+            if log_id.leader_id.node_id == node and log_id.index not in self._committed
+        ]
+        return self._runs.get(node, 1) < max([self.reached, *untold])
 
     def appended(self, node: NodeId, entry: Entry, members: Membership) -> None:
         """``node`` is the first with ``entry`` in its log. S33: every member supports the new level."""

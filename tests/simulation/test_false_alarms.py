@@ -1,0 +1,13 @@
+"""Runs in which the nodes did right, and that the simulator once called violations."""
+
+from __future__ import annotations
+
+from raftkit_core.testing.simulation.runtime_run import run_seed
+
+
+def test_a_copy_may_be_retired_for_what_its_stopped_original_lacked() -> None:
+    assert run_seed(912269, "stores").violation is None
+
+
+def test_older_code_may_refuse_a_raise_that_only_its_own_node_knew_as_committed() -> None:
+    assert run_seed(912247, "upgrades").violation is None
