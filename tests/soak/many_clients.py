@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import random
 import sys
 from collections import Counter
 from contextlib import aclosing, suppress
+from typing import Any
 
 from raftkit_core.errors import RaftError
 from raftkit_http import Client
@@ -21,6 +23,8 @@ PAUSE_SECONDS = 30.0
 """The average time between two calls of a program."""
 CALLS = 20
 """The average number of calls of a program; another one follows it."""
+END_SECONDS = 30.0
+"""The time that programs have to end after they were cancelled."""
 KEYS = 10_000
 VALUE = b"v" * 100
 LIST = json.dumps({"list": {"limit": 1000}})
@@ -35,6 +39,8 @@ class Program:
 
     async def run(self) -> None:
         actions = [self.write, self.write_once, self.list, self.watch, self.stop_reading, self.vanish]
+        task = asyncio.current_task()
+        assert task is not None
         await asyncio.sleep(self.chance.uniform(0, PAUSE_SECONDS))
         while True:
             async with Client(self.urls) as client:
@@ -47,6 +53,7 @@ class Program:
                         outcome = f"{OUTCOMES[error.outcome]} {error.code}"
                     except OSError as error:
                         outcome = f"refused {type(error).__name__}"
+                    assert not task.cancelling(), f"{action.__name__} has swallowed a cancellation: {outcome}"
                     self.outcomes[f"{action.__name__}: {outcome}"] += 1
                     await asyncio.sleep(self.chance.uniform(0, 2 * PAUSE_SECONDS))
 
@@ -93,8 +100,20 @@ class Program:
         return await asyncio.open_connection(host, int(port))
 
 
+def give_up() -> None:
+    """Say where the tasks wait that have not ended, and exit."""
+    for task in asyncio.all_tasks():
+        print(f"{task.get_name()} has not ended:", file=sys.stderr)
+        waiting: Any = task.get_coro()
+        while frame := getattr(waiting, "cr_frame", None):
+            print(f"  {frame.f_code.co_filename}:{frame.f_lineno}", file=sys.stderr)
+            waiting = waiting.cr_await
+    os._exit(1)
+
+
 async def main(urls: str, first: str, count: str, seconds: str) -> None:
     outcomes: Counter[str] = Counter()
+    asyncio.get_running_loop().call_later(float(seconds) + END_SECONDS, give_up)
     with suppress(TimeoutError):
         async with asyncio.timeout(float(seconds)), asyncio.TaskGroup() as programs:
             for number in range(int(first), int(first) + int(count)):
