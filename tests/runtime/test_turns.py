@@ -46,3 +46,12 @@ async def test_a_cancelled_caller_does_not_hold_up_the_others() -> None:
     given_up.cancel()
     await asyncio.wait_for(last, 1)
     assert given_up.cancelled()
+
+
+async def test_steps_one_after_the_other_do_not_each_wait_for_the_crowd_in_another_line() -> None:
+    crowd = [asyncio.create_task(take_turn(line="crowd")) for _ in range(100)]
+    await crowd[0]
+    for _ in range(10):
+        await take_turn()
+    assert 10 <= sum(step.done() for step in crowd) < 50
+    await asyncio.gather(*crowd)

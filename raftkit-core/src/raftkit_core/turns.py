@@ -1,7 +1,8 @@
 """Shares the event loop: work that grows with what is stored or asked for runs in steps.
 
 Callers of :func:`take_turn` go on in the order of their calls, as many in each turn of the loop as fit. So all their
-steps together leave time for heartbeats, however many callers there are.
+steps together leave time for heartbeats, however many callers there are. Work that comes in crowds, such as watches,
+waits in a line of its own, and lines alternate: a write or a new connection does not wait for the whole crowd.
 """
 
 from __future__ import annotations
@@ -13,21 +14,22 @@ from weakref import WeakKeyDictionary
 
 
 class _Turns:
-    """The steps of one event loop, first come first served."""
+    """The steps of one event loop, first come first served in each line."""
 
     def __init__(self) -> None:
         self._left = 1.0
         """What is left of this turn."""
-        self._waiting: deque[tuple[float, asyncio.Future[None]]] = deque()
+        self._waiting: dict[str, deque[tuple[float, asyncio.Future[None]]]] = {}
+        """The lines that are not empty; the first is served next."""
         self._are_called = False
         """Whether some that waited go on in this turn: nobody may overtake them."""
         self._is_due = False
 
-    async def take(self, share: float) -> None:
+    async def take(self, share: float, line: str) -> None:
         loop = asyncio.get_running_loop()
         if self._waiting or self._are_called or self._left <= 0:
             turn = loop.create_future()
-            self._waiting.append((share, turn))
+            self._waiting.setdefault(line, deque()).append((share, turn))
             self._schedule(loop)
             await turn
             return
@@ -45,7 +47,11 @@ class _Turns:
         self._left = 1.0
         self._are_called = False
         while self._waiting and self._left > 0:
-            share, turn = self._waiting.popleft()
+            line = next(iter(self._waiting))
+            steps = self._waiting.pop(line)
+            share, turn = steps.popleft()
+            if steps:
+                self._waiting[line] = steps
             if not turn.done():  # else its caller was cancelled
                 self._left -= share
                 turn.set_result(None)
@@ -57,14 +63,14 @@ class _Turns:
 _turns: WeakKeyDictionary[asyncio.AbstractEventLoop, _Turns] = WeakKeyDictionary()
 
 
-async def take_turn(share: float = 1.0) -> None:
+async def take_turn(share: float = 1.0, *, line: str = "") -> None:
     """Wait until the event loop has time for another step of long work. ``share``: what the step takes of a turn, in
-    which about a millisecond is for such work."""
+    which about a millisecond is for such work. ``line``: the name of the line to wait in."""
     loop = asyncio.get_running_loop()
     turns = _turns.get(loop)
     if turns is None:
         turns = _turns[loop] = _Turns()
-    await turns.take(share)
+    await turns.take(share, line)
 
 
 async def in_turns(parts: Iterable[bytes]) -> AsyncIterator[bytes]:

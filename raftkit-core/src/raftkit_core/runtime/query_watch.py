@@ -68,7 +68,7 @@ class QueryWatch:
                     await self._worker.wait_applied(self._next)
             except TimeoutError:
                 return []
-            await take_turn()  # all watches may ask after the same entry
+            await take_turn(line="watches")  # all watches may ask after the same entry
             applied = self._worker.applied_index
             result = await self._ask(self._policy)
             self._policy, self._next = ReadPolicy.STALE, applied + 1

@@ -154,7 +154,7 @@ class WatchStream:
                 return
 
     async def _send_all(self, events: Sequence[KvEvent | QueryAnswer]) -> None:
-        await take_turn(1 / 4)  # all watches may have the same events to send
+        await take_turn(1 / 4, line="watches")  # all watches may have the same events to send
         pending = bytearray()
         for event in events:
             if isinstance(event, QueryAnswer):
