@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from raftkit_core import Replicated, command, query
+from raftkit_core.network.locks import LockClient
 from raftkit_core.raft import Raft
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.kv import ListKeys, Put
@@ -149,7 +150,7 @@ async def steps_of(operation: Callable[[Raft], Awaitable[Any]], raft: Raft) -> N
 
 
 def test_every_method_is_measured_or_constant() -> None:
-    methods = {name for name in vars(Raft) if not name.startswith("_")}
+    methods = {name for name in {*dir(Raft)} - {*dir(LockClient)} if not name.startswith("_")}
     assert methods == OPERATIONS.keys() | CONSTANT
     assert not OPERATIONS.keys() & CONSTANT
 

@@ -1,99 +1,69 @@
-"""``Raft``: an application's handle to one running node. Every call ends, at the latest by its timeout."""
+"""``Raft``: an application's handle to one running node. Every call ends, at the latest by its timeout.
+
+Start, writes, reads and the end are here. Its base classes have the calls that observe and administer the node.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Coroutine, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from pathlib import Path
 from random import Random
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from raftkit_core.clock import Clock, SystemClock
 from raftkit_core.config import AnyReadPolicy, Config, ReadPolicy, read_policy
-from raftkit_core.engine.engine import Engine
-from raftkit_core.engine.raft_state import RaftState
 from raftkit_core.errors import CommandRejected, ConfigError, RaftError, WaitTimeout
 from raftkit_core.instrument import Instruments
-from raftkit_core.network.client import NodeReport, NodeStatus
+from raftkit_core.network.client import NodeReport
 from raftkit_core.network.client_session import ClientSession, OpeningSession
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.network.locks import LockClient
 from raftkit_core.network.places import PlaceKeeper
 from raftkit_core.runtime.client_address import ClientAddress
-from raftkit_core.runtime.controls import FullSnapshots, LeadershipTerm, RuntimeConfig, Trigger, hold_leadership
-from raftkit_core.runtime.events import EVENTS_KEPT
-from raftkit_core.runtime.figures import NodeFigures
+from raftkit_core.runtime.controls import LeadershipTerm, RuntimeConfig, Trigger, hold_leadership
 from raftkit_core.runtime.level_raising import LevelRaising
 from raftkit_core.runtime.limits import within
-from raftkit_core.runtime.membership_changes import MEMBERSHIP_TIMEOUT, MembershipChanges
-from raftkit_core.runtime.metrics import Wait, Watch
-from raftkit_core.runtime.moved_cluster import MovedCluster
+from raftkit_core.runtime.membership_changes import MEMBERSHIP_TIMEOUT
 from raftkit_core.runtime.node_parts import Adapters, NodeParts, assemble, close_node, opened
 from raftkit_core.runtime.operation_runner import OperationRunner
 from raftkit_core.runtime.operations import Forwarder
 from raftkit_core.runtime.own_places import OwnPlaces
 from raftkit_core.runtime.place_service import PlaceService
 from raftkit_core.runtime.query_watch import QueryWatch
+from raftkit_core.runtime.raft_admin import RaftAdmin
 from raftkit_core.runtime.reads import LinearizableReads
 from raftkit_core.runtime.session_service import SessionService
-from raftkit_core.runtime.status import SURVEY_SECONDS, NodeView, Surveyor, node_status
+from raftkit_core.runtime.status import SURVEY_SECONDS, Surveyor
 from raftkit_core.runtime.writes import Envelopes, HeldSessions, Session, Writes
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.state_machine.kv_watch import KvWatch
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.condition import WriteCondition
-from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.ids import DEFAULT_GROUP, NodeId, is_node_id
 from raftkit_core.types.kv import KV_MACHINE, Get, KeyValue, KvCommand, ListKeys, Transaction, WriteResult
-from raftkit_core.types.log_id import LogId, index_of, log_id_le
-from raftkit_core.types.membership import ChangeMembers, Node
-from raftkit_core.types.messages import (
-    AppendEntriesRequest,
-    AppendEntriesResponse,
-    InstallSnapshotResponse,
-    VoteRequest,
-    VoteResponse,
-)
-from raftkit_core.types.metrics import NodeCounters, NodeEvent, RaftDataMetrics, RaftMetrics, RaftServerMetrics
+from raftkit_core.types.log_id import LogId
 from raftkit_core.types.operations import Operation
 from raftkit_core.types.places import Granted, Line
 from raftkit_core.types.response import ClientWriteResponse
 from raftkit_core.types.session import DEFAULT_TTL_MS, SessionRef, SessionSerial
-from raftkit_core.types.snapshot import SnapshotSource
-from raftkit_core.types.vote import Vote
-
-T = TypeVar("T")
 
 WRITE_TIMEOUT = 5.0
 
 
-class Raft(LockClient):
+class Raft(RaftAdmin, LockClient):
     """One running node. Created by :func:`raftkit_core.open_raft`, or by :meth:`Raft.start` from adapter objects.
 
     Timeouts are in seconds. Every method may raise ``Fatal`` (``Stopped`` after a shutdown).
     """
 
     def __init__(self, parts: NodeParts, adapters: Adapters, data_dir: Path | None) -> None:
-        core, identity, levels, service, self._events = parts
-        self._levels = levels
-        self._core = core
-        self._identity = identity
-        self._service = service
-        self._adapters = adapters
-        self.machine = adapters.machine
-        """The state machine; use :meth:`read` to query it."""
+        super().__init__(parts, adapters)
+        core, identity, levels = self._core, self._identity, self._levels
         self.data_dir = data_dir
-        self._started_at = core.clock.monotonic()
-        self._recovered_tail = core.engine.state.log.last_index
-        self._view = NodeView(core, identity)
-        self._metrics: Watch[RaftMetrics] = Watch(self._view.metrics, core.watchers)
-        self._data_metrics: Watch[RaftDataMetrics] = Watch(self._view.data_metrics, core.watchers)
-        self._server_metrics: Watch[RaftServerMetrics] = Watch(self._view.server_metrics, core.watchers)
         self._reads = LinearizableReads(core)
-        self._members = MembershipChanges(core, identity, service, adapters.network, self.wait)
-        self._moved_cluster = MovedCluster(core, identity, adapters.network.canonical)
         self._sessions = SessionService(core, self._reads, lambda: identity.current.cluster_id)
         envelopes = self._envelopes = Envelopes(
             self.machine, levels, self._sessions, max_entry_bytes=core.config.max_entry_bytes
@@ -124,9 +94,6 @@ class Raft(LockClient):
         self._held_sessions = HeldSessions(core, self._forwarder, self._writes)
         own_places = OwnPlaces(self._place_service, self._forwarder, self._held_sessions, WRITE_TIMEOUT)
         self._places = PlaceKeeper(own_places, timeout=WRITE_TIMEOUT)
-        self._full_snapshots = FullSnapshots(core, adapters.snapshots, service)
-        self._digesting = asyncio.Lock()
-        self._has_stopped = asyncio.Event()
         self._beside: list[asyncio.Task[None]] = []
         self._closing: asyncio.Task[None] | None = None
 
@@ -194,12 +161,6 @@ class Raft(LockClient):
         raft._client_address.announce(client_address)
         return raft
 
-    def _ended(self) -> None:
-        self._metrics.close(self._view.metrics())
-        self._data_metrics.close(self._view.data_metrics())
-        self._server_metrics.close(self._view.server_metrics())
-        self._has_stopped.set()
-
     def run_beside(self, job: Coroutine[Any, Any, None], name: str) -> None:
         """Run ``job`` until it ends or the node is shut down. If it fails, the node stops with its error."""
         task = asyncio.get_running_loop().create_task(job, name=name)
@@ -221,147 +182,6 @@ class Raft(LockClient):
 
     async def __aexit__(self, *exc_info: object) -> None:
         await self.shutdown()
-
-    # --- status -----------------------------------------------------------------------------------------------------
-
-    @property
-    def id(self) -> NodeId:
-        return self._core.engine.config.id
-
-    @property
-    def config(self) -> Config:
-        return self._core.config
-
-    @property
-    def store_id(self) -> str:
-        """Id of this node's store."""
-        return self._identity.current.store_id
-
-    @property
-    def cluster_id(self) -> str | None:
-        """Id of the cluster this node belongs to; None if it belongs to none yet."""
-        return self._identity.current.cluster_id
-
-    @property
-    def is_pristine(self) -> bool:
-        """Whether this node has no vote and no entry, and so was never part of a cluster."""
-        return self._core.engine.state.is_pristine
-
-    @property
-    def given_addresses(self) -> dict[NodeId, Node]:
-        """Member addresses that were set while the node was stopped; empty once the log has them."""
-        given, logged = self._identity.current.addresses, self._core.engine.state.membership.committed
-        return given.membership.nodes if given and log_id_le(logged.log_id, given.log_id) else {}
-
-    @property
-    def group(self) -> str:
-        return self._service.group
-
-    @property
-    def fatal(self) -> BaseException | None:
-        """Why the node has stopped; None while it runs."""
-        return self._core.fatal
-
-    async def stopped(self) -> BaseException:
-        """Wait until this node has stopped, and return why: ``Stopped`` after a shutdown, else what has failed."""
-        await self._has_stopped.wait()
-        assert self.fatal is not None, "a node stops for a reason"
-        return self.fatal
-
-    def metrics(self) -> Watch[RaftMetrics]:
-        """All metrics."""
-        return self._metrics
-
-    def data_metrics(self) -> Watch[RaftDataMetrics]:
-        """The metrics that change with every write."""
-        return self._data_metrics
-
-    def server_metrics(self) -> Watch[RaftServerMetrics]:
-        """The metrics that change with elections and membership changes."""
-        return self._server_metrics
-
-    def wait(self, timeout: float) -> Wait:
-        """Wait for conditions on the metrics: ``await raft.wait(5).current_leader("n1")``."""
-        return Wait(self._metrics, timeout)
-
-    async def wait_for_recovery(self, timeout: float) -> LogId | None:
-        """Wait until everything that was in this node's log at its start is committed, or replaced by committed
-        entries.
-
-        Before that, a local read may miss writes that this node acknowledged before its restart. Returns the committed
-        position. Raises: WaitTimeout, Stopped.
-        """
-        tail = self._recovered_tail
-        done = await self.wait(timeout).metrics(
-            lambda m: index_of(m.committed) >= tail, f"everything up to {tail} to be committed"
-        )
-        return done.committed
-
-    def current_leader(self) -> NodeId | None:
-        """The leader, as far as this node knows; may be outdated."""
-        return self._metrics.value.current_leader
-
-    async def is_initialized(self) -> bool:
-        """Whether this node has ever voted or held an entry."""
-        self._core.check_running()
-        return not self._core.engine.state.is_pristine
-
-    async def status(self, *, digest: bool = False) -> NodeStatus:
-        """Status of this node, without waiting for its queue or disk; ``digest`` reads the machine's whole state."""
-        self._core.check_loop()
-        return await node_status(
-            view=self._view,
-            core=self._core,
-            levels=self._levels,
-            identity=self._identity.current,
-            storage=self._adapters.storage,
-            machine=self.machine,
-            started_at=self._started_at,
-            digest=digest,
-            digesting=self._digesting,
-        )
-
-    def events(self, after: int = 0, limit: int = EVENTS_KEPT) -> list[NodeEvent]:
-        """Recent events of this node: role changes, elections, membership, snapshots, stalls."""
-        return self._events.since(after, limit)
-
-    def counters(self) -> NodeCounters:
-        """Event counts since the process started."""
-        return self._events.counters
-
-    def figures(self) -> NodeFigures:
-        """Durations of flushes, snapshots, calls and reads."""
-        return self._core.stalls.figures
-
-    @property
-    def is_storage_stalled(self) -> bool:
-        """Whether the storage has finished no log write for ``storage_stall_timeout_ms``, with one in progress."""
-        since = self._core.engine.state.io.idle_since()
-        return since is not None and self._core.clock.monotonic() - since >= self.config.storage_stall_timeout_ms / 1000
-
-    @property
-    def session_count(self) -> int:
-        """Number of open client sessions, as far as this node has applied the log."""
-        return len(self._core.worker.system.sessions)
-
-    async def report(self, events_after: int = 0) -> NodeReport:
-        """Status and events of this node, for a survey."""
-        return NodeReport(id=self.id, status=await self.status(), events=self.events(events_after))
-
-    async def survey(
-        self, events_after: dict[NodeId, int] | None = None, *, timeout: float = SURVEY_SECONDS
-    ) -> list[NodeReport]:
-        """Reports of all members, requested over peer connections; for one that does not answer, the error."""
-        self._core.check_running()
-        return await self._surveyor.survey(events_after or {}, timeout)
-
-    async def with_raft_state(self, function: Callable[[RaftState], T]) -> T:
-        """Run ``function`` on the engine's state, in the event loop, between two events."""
-        return await self._core.external(lambda engine, now: function(engine.state))
-
-    async def external_request(self, function: Callable[[Engine, float], T]) -> T:
-        """Run ``function(engine, now)`` in the event loop."""
-        return await self._core.external(function)
 
     # --- writes -----------------------------------------------------------------------------------------------------
 
@@ -575,27 +395,7 @@ class Raft(LockClient):
         self._core.check_running()
         return await self._place_service.line(name, after, timeout)
 
-    # --- the cluster ------------------------------------------------------------------------------------------------
-
-    async def initialize(self, members: Mapping[NodeId, Node] | Iterable[NodeId]) -> None:
-        """Make a cluster of ``members``, all voters, on pristine nodes. Asks every member for its store id first.
-
-        Simultaneous calls with the same list create one cluster; calls with different lists cannot both succeed.
-        Returns when the first entry and this node's vote for itself are durable, which may be before a leader exists.
-
-        Raises: NotAllowed, NotInMembers, Unreachable (a member does not answer), ConfigError; NeedsRejoin if a member
-        has lost its data of an existing cluster.
-        """
-        await self._members.initialize(members)
-
-    async def find_members(self, nodes: Mapping[NodeId, Node]) -> None:
-        """If all nodes of the cluster have moved, call them at ``nodes``: all members must be named there with other
-        addresses than before, a quorum must answer there, and nobody at the former ones. Returns when the members are
-        found, or if this node has not moved.
-
-        Raises: StoreInUse if another process of this store answers at this node's former address.
-        """
-        await self._moved_cluster.find(nodes)
+    # --- other nodes and the leadership -------------------------------------------------------------------------------
 
     async def call(self, operation: Operation, *, timeout: float = MEMBERSHIP_TIMEOUT) -> Any:
         """Run an operation of :mod:`raftkit_core.types.operations` here, or forward it to the leader.
@@ -604,61 +404,12 @@ class Raft(LockClient):
         """
         return await self._forwarder.call(operation, timeout)
 
-    async def add_learner(
-        self,
-        node_id: NodeId,
-        node: Node,
-        *,
-        blocking: bool = True,
-        bind: bool = True,
-        timeout: float = MEMBERSHIP_TIMEOUT,
-    ) -> ClientWriteResponse:
-        """Leader only: add ``node_id`` as a learner; ``blocking`` waits until it lags at most
-        ``Config.replication_lag_threshold`` entries. ``bind=False`` accepts any store at that address.
-
-        Raises: as change_membership; Unreachable if the node does not answer with its store id.
-        """
-        return await self._members.add_learner(node_id, node, blocking=blocking, bind=bind, timeout=timeout)
-
-    async def change_membership(
-        self,
-        change: ChangeMembers | Iterable[NodeId],
-        *,
-        retain: bool = False,
-        force: bool = False,
-        timeout: float = MEMBERSHIP_TIMEOUT,
-    ) -> ClientWriteResponse:
-        """Leader only: change voters or nodes, through a joint configuration if needed. A plain collection of ids
-        replaces all voters. ``retain`` keeps removed voters as learners; ``force`` allows a change whose voters mostly
-        do not answer now.
-
-        Raises: ForwardToLeader, InProgress, EmptyMembership, LearnerNotFound, QuorumWouldBeLost, StoreIdChange,
-        OutcomeUnknown.
-        """
-        return await self._members.change_membership(change, retain=retain, force=force, timeout=timeout)
-
-    async def set_members(
-        self,
-        goal: Mapping[NodeId, Node] | Iterable[NodeId],
-        *,
-        timeout: float = MEMBERSHIP_TIMEOUT,
-        on_step: Callable[[str], None] | None = None,
-    ) -> ClientWriteResponse:
-        """Leader only: make exactly ``goal`` the voters: add missing nodes, let them catch up, change the voters,
-        remove the rest.
-
-        Can be repeated after a failure at any step. ``on_step`` gets a description of each step. ``timeout`` is for
-        each step. Raises: ChangeMembershipError if ``goal`` has another address for a member; as change_membership.
-        """
-        return await self._members.set_members(goal, timeout=timeout, on_step=on_step)
-
-    async def transfer_leader(self, to: NodeId | None = None, *, timeout: float = WRITE_TIMEOUT) -> NodeId:
-        """Leader only: transfer leadership to ``to``; None: to the most up-to-date voter that answers, then to the next
-        one if it does not take over. Returns the new leader's id.
-
-        Raises: ForwardToLeader; TransferFailed (this node keeps leading).
-        """
-        return await self._members.transfer_leader(to, timeout=timeout)
+    async def survey(
+        self, events_after: dict[NodeId, int] | None = None, *, timeout: float = SURVEY_SECONDS
+    ) -> list[NodeReport]:
+        """Reports of all members, requested over peer connections; for one that does not answer, the error."""
+        self._core.check_running()
+        return await self._surveyor.survey(events_after or {}, timeout)
 
     def leadership(self, *, timeout: float = 365 * 86400.0) -> AbstractAsyncContextManager[LeadershipTerm]:
         """``async with raft.leadership() as term``: a block that runs only while this node leads.
@@ -668,42 +419,6 @@ class Raft(LockClient):
         token for writes to other systems.
         """
         return hold_leadership(self._core, self.wait(timeout), self, self._place_service.raise_tokens)
-
-    def trigger(self) -> Trigger:
-        """Start actions now, such as a snapshot. The calls return before the action is done."""
-        return Trigger(self._core)
-
-    def runtime_config(self) -> RuntimeConfig:
-        """Settings that may change while the node runs."""
-        return RuntimeConfig(self._core)
-
-    # --- snapshots --------------------------------------------------------------------------------------------------
-
-    async def get_snapshot(self) -> SnapshotSource | None:
-        """The published snapshot, readable until it is closed; None if there is none."""
-        return await self._full_snapshots.published()
-
-    async def install_full_snapshot(
-        self, vote: Vote, snapshot: SnapshotSource, *, timeout: float = MEMBERSHIP_TIMEOUT
-    ) -> InstallSnapshotResponse:
-        """Install a complete snapshot under a leader's ``vote``. If the answer has another vote, this node follows that
-        one and has refused; a snapshot with nothing new is not installed.
-
-        Raises: StorageCorrupt if the bytes are damaged; PeerBusy while another one is installed; OutcomeUnknown after
-        ``timeout`` seconds.
-        """
-        return await self._full_snapshots.install(vote, snapshot, timeout)
-
-    # --- server side of the RPCs, for transports --------------------------------------------------------------------
-
-    async def append_entries(self, request: AppendEntriesRequest, peer: PeerIdentity) -> AppendEntriesResponse:
-        return await self._service.append_entries(request, peer)
-
-    async def vote(self, request: VoteRequest, peer: PeerIdentity) -> VoteResponse:
-        return await self._service.vote(request, peer)
-
-    async def pre_vote(self, request: VoteRequest, peer: PeerIdentity) -> VoteResponse:
-        return await self._service.pre_vote(request, peer)
 
     # --- the end ----------------------------------------------------------------------------------------------------
 

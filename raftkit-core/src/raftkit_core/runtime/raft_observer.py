@@ -1,0 +1,183 @@
+"""The calls of ``Raft`` that observe a node: identity, metrics, status and events."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TypeVar
+
+from raftkit_core.config import Config
+from raftkit_core.engine.engine import Engine
+from raftkit_core.engine.raft_state import RaftState
+from raftkit_core.network.client import NodeReport, NodeStatus
+from raftkit_core.runtime.events import EVENTS_KEPT
+from raftkit_core.runtime.figures import NodeFigures
+from raftkit_core.runtime.metrics import Wait, Watch
+from raftkit_core.runtime.node_parts import Adapters, NodeParts
+from raftkit_core.runtime.status import NodeView, node_status
+from raftkit_core.types.ids import NodeId
+from raftkit_core.types.log_id import LogId, index_of, log_id_le
+from raftkit_core.types.membership import Node
+from raftkit_core.types.metrics import NodeCounters, NodeEvent, RaftDataMetrics, RaftMetrics, RaftServerMetrics
+
+T = TypeVar("T")
+
+
+class RaftObserver:
+    """Base class of :class:`~raftkit_core.raft.Raft`. No call here asks another node."""
+
+    def __init__(self, parts: NodeParts, adapters: Adapters) -> None:
+        core, identity, levels, service, self._events = parts
+        self._levels = levels
+        self._core = core
+        self._identity = identity
+        self._service = service
+        self._adapters = adapters
+        self.machine = adapters.machine
+        """The state machine; use :meth:`read` to query it."""
+        self._started_at = core.clock.monotonic()
+        self._recovered_tail = core.engine.state.log.last_index
+        self._view = NodeView(core, identity)
+        self._metrics: Watch[RaftMetrics] = Watch(self._view.metrics, core.watchers)
+        self._data_metrics: Watch[RaftDataMetrics] = Watch(self._view.data_metrics, core.watchers)
+        self._server_metrics: Watch[RaftServerMetrics] = Watch(self._view.server_metrics, core.watchers)
+        self._digesting = asyncio.Lock()
+        self._has_stopped = asyncio.Event()
+
+    def _ended(self) -> None:
+        self._metrics.close(self._view.metrics())
+        self._data_metrics.close(self._view.data_metrics())
+        self._server_metrics.close(self._view.server_metrics())
+        self._has_stopped.set()
+
+    @property
+    def id(self) -> NodeId:
+        return self._core.engine.config.id
+
+    @property
+    def config(self) -> Config:
+        return self._core.config
+
+    @property
+    def store_id(self) -> str:
+        """Id of this node's store."""
+        return self._identity.current.store_id
+
+    @property
+    def cluster_id(self) -> str | None:
+        """Id of the cluster this node belongs to; None if it belongs to none yet."""
+        return self._identity.current.cluster_id
+
+    @property
+    def is_pristine(self) -> bool:
+        """Whether this node has no vote and no entry, and so was never part of a cluster."""
+        return self._core.engine.state.is_pristine
+
+    @property
+    def given_addresses(self) -> dict[NodeId, Node]:
+        """Member addresses that were set while the node was stopped; empty once the log has them."""
+        given, logged = self._identity.current.addresses, self._core.engine.state.membership.committed
+        return given.membership.nodes if given and log_id_le(logged.log_id, given.log_id) else {}
+
+    @property
+    def group(self) -> str:
+        return self._service.group
+
+    @property
+    def fatal(self) -> BaseException | None:
+        """Why the node has stopped; None while it runs."""
+        return self._core.fatal
+
+    async def stopped(self) -> BaseException:
+        """Wait until this node has stopped, and return why: ``Stopped`` after a shutdown, else what has failed."""
+        await self._has_stopped.wait()
+        assert self.fatal is not None, "a node stops for a reason"
+        return self.fatal
+
+    def metrics(self) -> Watch[RaftMetrics]:
+        """All metrics."""
+        return self._metrics
+
+    def data_metrics(self) -> Watch[RaftDataMetrics]:
+        """The metrics that change with every write."""
+        return self._data_metrics
+
+    def server_metrics(self) -> Watch[RaftServerMetrics]:
+        """The metrics that change with elections and membership changes."""
+        return self._server_metrics
+
+    def wait(self, timeout: float) -> Wait:
+        """Wait for conditions on the metrics: ``await raft.wait(5).current_leader("n1")``."""
+        return Wait(self._metrics, timeout)
+
+    async def wait_for_recovery(self, timeout: float) -> LogId | None:
+        """Wait until everything that was in this node's log at its start is committed, or replaced by committed
+        entries.
+
+        Before that, a local read may miss writes that this node acknowledged before its restart. Returns the committed
+        position. Raises: WaitTimeout, Stopped.
+        """
+        tail = self._recovered_tail
+        done = await self.wait(timeout).metrics(
+            lambda m: index_of(m.committed) >= tail, f"everything up to {tail} to be committed"
+        )
+        return done.committed
+
+    def current_leader(self) -> NodeId | None:
+        """The leader, as far as this node knows; may be outdated."""
+        return self._metrics.value.current_leader
+
+    async def is_initialized(self) -> bool:
+        """Whether this node has ever voted or held an entry."""
+        self._core.check_running()
+        return not self._core.engine.state.is_pristine
+
+    async def status(self, *, digest: bool = False) -> NodeStatus:
+        """Status of this node, without waiting for its queue or disk; ``digest`` reads the machine's whole state."""
+        self._core.check_loop()
+        return await node_status(
+            view=self._view,
+            core=self._core,
+            levels=self._levels,
+            identity=self._identity.current,
+            storage=self._adapters.storage,
+            machine=self.machine,
+            started_at=self._started_at,
+            digest=digest,
+            digesting=self._digesting,
+        )
+
+    def events(self, after: int = 0, limit: int = EVENTS_KEPT) -> list[NodeEvent]:
+        """Recent events of this node: role changes, elections, membership, snapshots, stalls."""
+        return self._events.since(after, limit)
+
+    def counters(self) -> NodeCounters:
+        """Event counts since the process started."""
+        return self._events.counters
+
+    def figures(self) -> NodeFigures:
+        """Durations of flushes, snapshots, calls and reads."""
+        return self._core.stalls.figures
+
+    @property
+    def is_storage_stalled(self) -> bool:
+        """Whether the storage has finished no log write for ``storage_stall_timeout_ms``, with one in progress."""
+        since = self._core.engine.state.io.idle_since()
+        return since is not None and self._core.clock.monotonic() - since >= self.config.storage_stall_timeout_ms / 1000
+
+    @property
+    def session_count(self) -> int:
+        """Number of open client sessions, as far as this node has applied the log."""
+        return len(self._core.worker.system.sessions)
+
+    async def report(self, events_after: int = 0) -> NodeReport:
+        """Status and events of this node, for a survey."""
+        return NodeReport(id=self.id, status=await self.status(), events=self.events(events_after))
+
+    async def with_raft_state(self, function: Callable[[RaftState], T]) -> T:
+        """Run ``function`` on the engine's state, in the event loop, between two events."""
+        return await self._core.external(lambda engine, now: function(engine.state))
+
+    async def external_request(self, function: Callable[[Engine, float], T]) -> T:
+        """Run ``function(engine, now)`` in the event loop."""
+        return await self._core.external(function)
