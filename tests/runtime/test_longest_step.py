@@ -13,7 +13,9 @@ import pytest
 from raftkit_core import Replicated, command, query
 from raftkit_core.network.locks import LockClient
 from raftkit_core.raft import Raft
+from raftkit_core.state_machine.places import MAX_PLACES, Place
 from raftkit_core.testing.cluster import memory_cluster
+from raftkit_core.testing.inside import Inside
 from raftkit_core.types.kv import ListKeys, Put
 
 pytestmark = pytest.mark.virtual_time
@@ -64,6 +66,16 @@ async def watch(raft: Raft) -> None:
         seen += len(await changes.take(256, timeout=1))
 
 
+async def list_places(raft: Raft) -> None:
+    places = Inside(raft).places
+    for number in range(MAX_PLACES):
+        places.enter((number, 1), Place(f"lock/{number}", b"", 1, number))
+        if number % 1000 == 999:
+            await asyncio.sleep(0)
+    found = await raft.list_places(limit=1000)
+    assert (found.names, len(found.lines)) == (MAX_PLACES, 1000)
+
+
 def puts(count: int) -> list[Put]:
     return [Put(f"k{n}", b"") for n in range(count)]
 
@@ -75,6 +87,7 @@ def all_of(call: Callable[[Put], Awaitable[Any]]) -> Awaitable[Any]:
 OPERATIONS: dict[str, Callable[[Raft], Awaitable[Any]]] = {
     "status": lambda raft: raft.status(digest=True),
     "read": lambda raft: raft.read(ListKeys(limit=KEYS)),
+    "list_places": list_places,
     "trigger": snapshot,
     "watch": watch,
     "watch_query": lambda raft: asyncio.gather(*(raft.watch_query(ListKeys(limit=1_000)).take() for _ in range(100))),

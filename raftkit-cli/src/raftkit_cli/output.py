@@ -150,6 +150,15 @@ def _width(cell: str) -> int:
     return len(text) + wide - sum(unicodedata.combining(character) > 0 for character in text)
 
 
+def shortened(text: str, width: int) -> str:
+    """``text`` within ``width`` columns. The middle is left out, because names often differ at their end."""
+    short, kept = text, min(len(text), width)
+    while _width(short) > width:
+        kept -= 1
+        short = f"{text[: kept - kept // 3]}…{text[len(text) - kept // 3 :]}"
+    return short
+
+
 def printable(text: str) -> str:
     """``text`` on one line with control characters escaped, so that data cannot control the terminal."""
     return "".join(character if character.isprintable() else repr(character)[1:-1] for character in text)

@@ -17,7 +17,7 @@ from raftkit_core.config import AnyReadPolicy, Config, ReadPolicy, read_policy
 from raftkit_core.errors import CommandRejected, ConfigError, RaftError, WaitTimeout
 from raftkit_core.instrument import Instruments
 from raftkit_core.network.client import NodeReport
-from raftkit_core.network.client_session import ClientSession, OpeningSession
+from raftkit_core.network.client_session import WRITE_TIMEOUT, ClientSession, OpeningSession
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.network.locks import LockClient
 from raftkit_core.network.places import PlaceKeeper
@@ -49,8 +49,6 @@ from raftkit_core.types.operations import Operation
 from raftkit_core.types.places import Granted, Line
 from raftkit_core.types.response import ClientWriteResponse
 from raftkit_core.types.session import DEFAULT_TTL_MS, SessionRef, SessionSerial
-
-WRITE_TIMEOUT = 5.0
 
 
 class Raft(RaftAdmin, LockClient):

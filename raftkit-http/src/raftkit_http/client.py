@@ -11,13 +11,22 @@ from collections.abc import AsyncGenerator, Awaitable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import Any, TypeVar, overload
+from urllib.parse import quote
 
 import aiohttp
 import msgspec
 
 from raftkit_core.config import AnyReadPolicy, ReadPolicy, read_policy
 from raftkit_core.errors import BadCommand, ConfigError, LevelTooLow, OutcomeUnknown, RaftError, UnknownOption
-from raftkit_core.network.client import ClusterClient, Consistency, MembershipResult, NodeReport, NodeStatus
+from raftkit_core.network.client import (
+    LINES_SHOWN,
+    ClusterClient,
+    Consistency,
+    MembershipResult,
+    NodeReport,
+    NodeStatus,
+    PlacesStatus,
+)
 from raftkit_core.state_machine.kv_codec import KvCodec
 from raftkit_core.types.kv import (
     KV_MACHINE,
@@ -151,6 +160,12 @@ class HttpClusterClient(ClusterClient):
         return [
             NodeReport(id=node.id, status=node.status, events=node.events, error=node.error) for node in answer.nodes
         ]
+
+    async def list_places(
+        self, prefix: str = "", *, limit: int = LINES_SHOWN, address: str | None = None
+    ) -> PlacesStatus:
+        path = f"/v1/places?prefix={quote(prefix, safe='', errors='surrogatepass')}&limit={limit}"
+        return await self._call(Outgoing(method="GET", path=path), PlacesStatus, only=address)
 
     async def initialize(self, members: dict[str, Node]) -> None:
         await self._call(json_post("/v1/initialize", {"members": members}), dict, changes=True)

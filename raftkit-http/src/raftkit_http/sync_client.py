@@ -14,7 +14,7 @@ from raftkit_core.config import AnyReadPolicy, ReadPolicy
 from raftkit_core.errors import ConfigError, OutcomeUnknown, RaftError
 from raftkit_core.forks import close_in_children
 from raftkit_core.loop_thread import LoopEnded, LoopThread
-from raftkit_core.network.client import Consistency, NodeStatus
+from raftkit_core.network.client import LINES_SHOWN, Consistency, NodeStatus, PlacesStatus
 from raftkit_core.network.client_session import WRITE_TIMEOUT
 from raftkit_core.network.sync_locks import SyncLockClient
 from raftkit_core.types.kv import Get, KeyValue, KvCommand, KvEvent, ListKeys, WriteResult
@@ -139,6 +139,10 @@ class SyncClient(SyncLockClient):
 
     def status(self, *, digest: bool = False) -> NodeStatus:
         return self._run(lambda client: client.status(digest=digest))
+
+    def list_places(self, prefix: str = "", *, limit: int = LINES_SHOWN, address: str | None = None) -> PlacesStatus:
+        """See :meth:`Client.list_places`."""
+        return self._run(lambda client: client.list_places(prefix, limit=limit, address=address))
 
     def write(self, command: Any, *, timeout: float | None = None) -> Any:
         """See :meth:`Client.write`."""

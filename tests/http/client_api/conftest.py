@@ -17,7 +17,7 @@ from yarl import URL
 
 from raftkit_core.config import Config, ReadPolicy
 from raftkit_core.errors import RaftError
-from raftkit_core.network.client import MemberStatus, NodeReport, NodeStatus, PeerStatus
+from raftkit_core.network.client import MemberStatus, NodeReport, NodeStatus, PeerStatus, PlacesStatus
 from raftkit_core.runtime.figures import NodeFigures
 from raftkit_core.state_machine.interface import AppliedEntry, MsgspecCodec
 from raftkit_core.state_machine.kv import KvStateMachine
@@ -270,6 +270,10 @@ class FakeRaft:
     async def granted_places(self, session: SessionRef, *, after: int = 0, timeout: float) -> list[Granted]:
         await self._gate()
         return [Granted(1, 17, 0)] if after < 17 else []
+
+    async def list_places(self, prefix: str = "", *, limit: int = 10) -> PlacesStatus:
+        await self._gate()
+        return PlacesStatus(node=self.id, names=0, held=0, waiting=0, lines=[])
 
     async def line(self, name: str, *, after: int | None = None, timeout: float) -> Line:
         await self._gate()

@@ -50,6 +50,7 @@ GROWING: dict[tuple[str, str], Request] = {
     ("GET", "/v1/kv/{key}"): {"path": "/v1/kv/big1"},
     ("GET", "/v1/status"): {"path": "/v1/status?digest=1"},
     ("GET", "/v1/snapshot"): {},
+    ("GET", "/v1/places"): {},
     ("GET", "/v1/places/{name}"): {"path": "/v1/places/register/web"},
     ("GET", "/v1/ws"): {
         "frames": [

@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from held_places import fill_lines
 from raftkit_core import Node, Raft, open_raft
 from raftkit_core.errors import StorageFull
 from raftkit_core.network.tokens import new_token
@@ -136,6 +137,14 @@ async def test_the_page_shows_the_cluster_and_its_changes() -> None:
         assert f"{leader} won the election and leads" in await page.text("#events")
         assert await page.run(FITS)
         await picture(page, "wide.png", small)
+        # Holders and waiters appear; their names and values are text, never markup.
+        assert await page.run("return document.getElementById('places').hidden")
+        sessions = await fill_lines(rafts["n1"])
+        await page.until("return document.getElementById('places-note').innerText.includes('16 held')", "the holders")
+        assert "6 waiting · 10 of 13 names" in await page.text("#places-note")
+        first = " ".join(f"session {session}" for session in sessions[:4])
+        assert " ".join((await page.text("#lines tr")).split()) == f"lock/report {first} and 2 more"
+        assert await page.run("return document.querySelectorAll('#lines img, #lines b').length") == 0
         # The keyboard reaches everything in order, beginning with the way past the head.
         for wanted in ("skip", "pause", "token-open"):
             await page.press("\ue004")

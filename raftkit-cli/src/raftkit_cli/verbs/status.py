@@ -10,6 +10,7 @@ import click
 
 from raftkit_cli.client import opened, run, told_where, with_client
 from raftkit_cli.endpoints import resolve
+from raftkit_cli.holders import ask_places, show_places
 from raftkit_cli.options import Duration, Invocation, Verb, pass_invocation
 from raftkit_cli.output import Output, human_bytes, human_ms
 
@@ -17,7 +18,9 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from raftkit_cli.survey import Survey
-    from raftkit_core.network.client import ClusterClient
+    from raftkit_core.network.client import ClusterClient, PlacesStatus
+
+    Seen = tuple[Survey, PlacesStatus | None]
 
 HEADERS = ("NODE", "ROLE", "UP", "TERM", "LAST", "COMMIT", "APPLIED", "BEHIND", "SEEN", "SNAP", "SIZE")
 SPARE = ("SNAP", "SIZE", "LAST", "COMMIT", "TERM", "APPLIED", "SEEN", "BEHIND", "ROLE")
@@ -35,22 +38,24 @@ def status(invocation: Invocation, watch: bool, interval: float, digest: bool) -
     """Who leads, who follows, who is missing, and what that means.
 
     One endpoint is asked, then every member of its cluster. A node that does not answer stays in the list.
+    Locks, elections and registrations follow: the ten with the most waiters.
     """
     from raftkit_cli.survey import take_survey
 
     per_node_s = min(2.0, invocation.timeout_s)
 
-    async def once(client: ClusterClient) -> Survey:
-        return await take_survey(client, per_node_s=per_node_s, digest=digest)
+    async def once(client: ClusterClient) -> Seen:
+        survey = await take_survey(client, per_node_s=per_node_s, digest=digest)
+        return survey, await ask_places(client, survey, per_node_s)
 
     if not watch:
-        show(invocation, with_client(invocation, once, limit_s=invocation.timeout_s + 2 * per_node_s))
+        show(invocation, *with_client(invocation, once, limit_s=invocation.timeout_s + 3 * per_node_s))
         return
     invocation.is_endless = True
     run(_watch(invocation, once, interval))
 
 
-async def _watch(invocation: Invocation, once: Callable[[ClusterClient], Awaitable[Survey]], interval: float) -> None:
+async def _watch(invocation: Invocation, once: Callable[[ClusterClient], Awaitable[Seen]], interval: float) -> None:
     """Show the status repeatedly until interrupted, even if the cluster does not answer."""
     from raftkit_cli.failures import failure_of
     from raftkit_core.errors import RaftError, Unreachable
@@ -60,25 +65,28 @@ async def _watch(invocation: Invocation, once: Callable[[ClusterClient], Awaitab
     async with opened(invocation, target) as client:
         while True:
             try:
-                survey = await once(client)
+                seen = await once(client)
             except RaftError as error:
                 told = told_where(error, target) if isinstance(error, Unreachable) else error
                 out.failure("status", failure_of(told))
             else:
                 if out.is_coloured(sys.stdout):
                     click.clear()
-                show(invocation, survey)
+                show(invocation, *seen)
             await asyncio.sleep(interval)
 
 
-def show(invocation: Invocation, survey: Survey) -> None:
+def show(invocation: Invocation, survey: Survey, places: PlacesStatus | None) -> None:
     """Print a survey, as text or JSON."""
+    import msgspec
+
     from raftkit_cli.survey import as_data
 
-    invocation.out.result("status", as_data(survey), lambda: _show_human(invocation.out, survey))
+    data = {**as_data(survey), "places": msgspec.to_builtins(places)}
+    invocation.out.result("status", data, lambda: _show_human(invocation.out, survey, places))
 
 
-def _show_human(out: Output, survey: Survey) -> None:
+def _show_human(out: Output, survey: Survey, places: PlacesStatus | None) -> None:
     from raftkit_cli.releases import release_lines
     from raftkit_cli.survey import next_step, verdict
 
@@ -96,6 +104,9 @@ def _show_human(out: Output, survey: Survey) -> None:
     for node_id, answer in survey.answers.items():
         if answer is not None and answer.digest is not None:
             out.line(f"{node_id}  state at {_index(answer.applied)}: {answer.digest}")
+    if places is not None and places.names:
+        out.line("")
+        show_places(out, places)
     for node_id, error in survey.errors.items():
         out.note(f"{node_id}: {error}")
     step = next_step(survey)

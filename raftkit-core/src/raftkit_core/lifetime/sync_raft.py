@@ -77,6 +77,7 @@ class SyncRaft(SyncLockClient):
     kv_transaction = _blocking(Raft.kv_transaction)
     read = _blocking(Raft.read)
     status = _blocking(Raft.status)
+    list_places = _blocking(Raft.list_places)
     initialize = _blocking(Raft.initialize)
     set_members = _blocking(Raft.set_members)
     transfer_leader = _blocking(Raft.transfer_leader)

@@ -16,6 +16,9 @@ from raftkit_core.types.metrics import NodeEvent
 
 Consistency = Literal["linearizable", "lease", "stale"]
 
+LINES_SHOWN = 10
+"""Lines in an overview of the cluster."""
+
 
 class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The leader's view of one peer."""
@@ -92,6 +95,35 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     status: NodeStatus | None = None
     events: list[NodeEvent] = []
     error: str | None = None
+
+
+class PlaceStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """A holder or a waiter. ``token`` is 0 while it waits. ``label`` is the beginning of its value, as text."""
+
+    session: int
+    token: int
+    label: str
+
+
+class LineStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """How many hold a name and wait for it, and the first three of each."""
+
+    name: str
+    held: int
+    waiting: int
+    holders: list[PlaceStatus]
+    waiters: list[PlaceStatus]
+
+
+class PlacesStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """Locks, semaphores, elections and registrations, as far as ``node`` has applied the log. The numbers count all
+    names; ``lines`` may have fewer: those with the most waiters first, then by name."""
+
+    node: str
+    names: int
+    held: int
+    waiting: int
+    lines: list[LineStatus]
 
 
 class MembershipResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -222,6 +254,13 @@ class ClusterClient(LockClient, ABC):
         """Reports of all members, collected by the node that answers; events only with a number above
         ``events_after``."""
         raise ConfigError(f"{type(self).__name__} cannot survey a cluster", hint="talk to the cluster over http")
+
+    async def list_places(
+        self, prefix: str = "", *, limit: int = LINES_SHOWN, address: str | None = None
+    ) -> PlacesStatus:
+        """Who holds and who waits, for at most ``limit`` (1 to 1,000) names with ``prefix``, such as ``lock/``. For
+        display only: the node at ``address`` (None: the first that answers) may lag."""
+        raise ConfigError(f"{type(self).__name__} cannot list locks", hint="talk to the cluster over http")
 
     def watch(self, prefix: str = "", *, from_revision: int | None = None) -> AsyncGenerator[KvEvent, None]:
         """Changes of the keys with ``prefix``, in log order and without gaps, from ``from_revision`` on (None: from now

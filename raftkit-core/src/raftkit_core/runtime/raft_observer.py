@@ -9,9 +9,11 @@ from typing import TypeVar
 from raftkit_core.config import Config
 from raftkit_core.engine.engine import Engine
 from raftkit_core.engine.raft_state import RaftState
-from raftkit_core.network.client import NodeReport, NodeStatus
+from raftkit_core.errors import BadRequest
+from raftkit_core.network.client import LINES_SHOWN, NodeReport, NodeStatus, PlacesStatus
 from raftkit_core.runtime.events import EVENTS_KEPT
 from raftkit_core.runtime.figures import NodeFigures
+from raftkit_core.runtime.holders import places_status
 from raftkit_core.runtime.metrics import Wait, Watch
 from raftkit_core.runtime.node_parts import Adapters, NodeParts
 from raftkit_core.runtime.status import NodeView, node_status
@@ -169,6 +171,14 @@ class RaftObserver:
     def session_count(self) -> int:
         """Number of open client sessions, as far as this node has applied the log."""
         return len(self._core.worker.system.sessions)
+
+    async def list_places(self, prefix: str = "", *, limit: int = LINES_SHOWN) -> PlacesStatus:
+        """Who holds and who waits, for at most ``limit`` names with ``prefix``, such as ``lock/``. For display only:
+        this node may lag. Raises: BadRequest."""
+        self._core.check_running()
+        if limit < 1:
+            raise BadRequest(f"limit is {limit}", hint="ask for at least 1 name")
+        return await places_status(self.id, self._core.worker.system.places, prefix, limit)
 
     async def report(self, events_after: int = 0) -> NodeReport:
         """Status and events of this node, for a survey."""

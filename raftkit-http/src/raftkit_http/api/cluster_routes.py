@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftkit_core.network.client import MembershipResult, NodeStatus
+from raftkit_core.network.client import MembershipResult, NodeStatus, PlacesStatus
 from raftkit_http.api import (
     cluster,
     overview,
@@ -41,6 +41,16 @@ def cluster_routes() -> list[Route]:
             overview.get_events,
             query=("after", "limit"),
             answers={"events": schema.EventsAnswer},
+        ),
+        Route(
+            "GET",
+            "/v1/places",
+            "read",
+            "Who holds what, and who waits",
+            overview.get_places,
+            query=("prefix", "limit"),
+            answers={"places": PlacesStatus},
+            about="For display only: this node answers from what it has applied, also without a quorum.",
         ),
         Route(
             "GET",

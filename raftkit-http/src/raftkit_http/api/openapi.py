@@ -25,7 +25,7 @@ MAX_EVENTS = 512
 
 
 QUERY: dict[str, Json] = {
-    "prefix": {"schema": {"type": "string"}, "description": "Only keys that begin with it."},
+    "prefix": {"schema": {"type": "string"}, "description": "Only keys or names that begin with it."},
     "limit": {"schema": {"type": "integer", "minimum": 1, "maximum": MAX_LIST_KEYS}, "description": "At most so many."},
     "after": {"schema": {"type": "string"}, "description": "Only keys behind this one."},
     "consistency": {

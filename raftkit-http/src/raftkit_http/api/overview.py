@@ -1,4 +1,4 @@
-"""``/v1/cluster`` and ``/v1/events``: the whole cluster as this node sees it, and recent events of this node.
+"""``/v1/cluster``, ``/v1/events`` and ``GET /v1/places``: the cluster, its events and locks, as this node sees them.
 
 This node asks the other members over the peer connections. So clients need to reach only one node, and a browser only
 one origin.
@@ -9,7 +9,7 @@ from __future__ import annotations
 from aiohttp import web
 
 from raftkit_core.errors import BadRequest
-from raftkit_core.network.client import MemberStatus, NodeReport, NodeStatus
+from raftkit_core.network.client import MemberStatus, NodeReport, NodeStatus, PlacesStatus
 from raftkit_core.network.survey import Survey, contact_ms, lag_entries, next_step, verdict
 from raftkit_core.types.ids import is_node_id
 from raftkit_http.api.discretion import events_for, report_for
@@ -26,7 +26,14 @@ SURVEY_SHARE = 0.5
 async def get_cluster(call: Call) -> web.Response:
     reports = await call.raft.survey(_events_after(call), timeout=min(1.5, call.remaining * SURVEY_SHARE))
     told = [report_for(call.caller, report) for report in reports]
-    return success(call.request, "cluster", cluster_answer(call.raft.id, told))
+    return success(call.request, "cluster", cluster_answer(call.raft.id, told, await call.raft.list_places()))
+
+
+async def get_places(call: Call) -> web.Response:
+    call.require_answer_room()
+    places = await call.raft.list_places(call.query.text("prefix") or "", limit=call.query.limit())
+    call.require_answer_room()  # other answers were made meanwhile
+    return success(call.request, "places", places)
 
 
 async def get_events(call: Call) -> web.Response:
@@ -51,7 +58,7 @@ def _events_after(call: Call) -> dict[str, int]:
     return found
 
 
-def cluster_answer(asked: str, reports: list[NodeReport]) -> ClusterAnswer:
+def cluster_answer(asked: str, reports: list[NodeReport], places: PlacesStatus | None = None) -> ClusterAnswer:
     """Summarise the reports as ``raftkit status`` does."""
     own = next(report.status for report in reports if report.id == asked)
     assert own is not None, "a node always reports itself"
@@ -74,6 +81,7 @@ def cluster_answer(asked: str, reports: list[NodeReport]) -> ClusterAnswer:
         term=survey.term,
         joint=survey.is_joint,
         quorum=Quorum(working=working, needed=needed, voters=voters),
+        places=places,
         nodes=[
             ClusterNode(
                 id=node_id,

@@ -13,7 +13,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from raftkit_core.errors import BadRequest
-from raftkit_core.network.client import MemberStatus, NodeStatus
+from raftkit_core.network.client import MemberStatus, NodeStatus, PlacesStatus
 from raftkit_core.types.kv import (
     MAX_TRANSACTION_COMMANDS,
     CompareAndSet,
@@ -415,6 +415,7 @@ class ClusterAnswer(msgspec.Struct, frozen=True, kw_only=True):
     joint: bool
     quorum: Quorum
     nodes: list[ClusterNode]
+    places: PlacesStatus | None = None
 
 
 class EventsAnswer(msgspec.Struct, frozen=True, kw_only=True):

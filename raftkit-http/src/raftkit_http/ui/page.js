@@ -50,7 +50,7 @@ function bytes(size) {
 // --- what is known --------------------------------------------------------------------------------------------------
 
 const known = {colours: new Map(), cards: new Map(), lastEvent: new Map(), reached: new Map(), events: [], samples: [],
-  cluster: null, heardAt: 0, paused: false, wanted: ""};
+  cluster: null, heardAt: 0, paused: false, wanted: "", lines: ""};
 
 function colourOf(id) {
   if (!known.colours.has(id)) known.colours.set(id, `var(--s${known.colours.size % 7})`);
@@ -109,6 +109,7 @@ function heard(cluster) {
   sample(cluster, before);
   figures(cluster);
   members(cluster);
+  places(cluster.places);
   charts();
   foot(cluster);
 }
@@ -296,6 +297,31 @@ function bar(svg, node, {start, end}) {
   }
   svg.setAttribute("aria-label", label);
   svg.replaceChildren(...pieces);
+}
+
+// --- locks, elections, registrations ---------------------------------------------------------------------------------
+
+function places(all) {
+  $("places").hidden = !all || !all.names;
+  if (!all) return;
+  const some = all.lines.length < all.names ? ` · ${all.lines.length} of ${count(all.names)} names shown` : "";
+  say($("places-note"), `${count(all.held)} held, ${count(all.waiting)} waiting${some} · as ${all.node} sees it`);
+  const lines = JSON.stringify(all.lines);
+  if (lines === known.lines) return;  // keeps the reader's selection
+  known.lines = lines;
+  $("lines").replaceChildren(...all.lines.map((line) => make("tr", {},
+    make("th", {scope: "row", title: line.name}, make("p", {text: line.name})), who(line.holders, line.held), who(line.waiters, line.waiting))));
+}
+
+function who(first, total) {
+  const rows = first.map((place) => {
+    const session = `session ${place.session}`;
+    const row = make("p", {title: place.token ? `${session}, token ${place.token}` : session}, make("bdi", {text: place.label || session}));
+    if (place.label) row.append(" ", make("span", {class: "term", text: session}));
+    return row;
+  });
+  if (total > first.length) rows.push(make("p", {class: "quiet", text: `and ${count(total - first.length)} more`}));
+  return make("td", {}, ...(total ? rows : ["–"]));
 }
 
 // --- charts ---------------------------------------------------------------------------------------------------------
