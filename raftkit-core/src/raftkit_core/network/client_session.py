@@ -67,8 +67,8 @@ class ClientSession(ABC):
         self.ref = ref
         self.ttl = ttl_ms / 1000
         """Time to live, in seconds."""
-        self.setbacks = 0
-        """Number of keep-alives that failed or were answered late."""
+        self.was_late = False
+        """Whether the last answered keep-alive took long, or needed several attempts."""
         self._clock = clock
         self._valid_seconds = self.ttl * (1 - max_clock_drift)
         self._valid_until = sent_at + self._valid_seconds
@@ -281,6 +281,7 @@ class ClientSession(ABC):
     async def _keep_alive(self) -> None:
         interval = self._valid_seconds / 3
         delay = interval
+        has_failed = False
         while True:
             await asyncio.sleep(delay)
             sent_at = self._clock.monotonic()
@@ -291,11 +292,11 @@ class ClientSession(ABC):
                 self._wake()
                 return
             except RaftError:
-                self.setbacks += 1
+                has_failed = True
                 delay = min(RETRY_SECONDS, interval)
                 continue
-            if self._clock.monotonic() - sent_at > LATE_SECONDS:
-                self.setbacks += 1
+            self.was_late = has_failed or self._clock.monotonic() - sent_at > LATE_SECONDS
+            has_failed = False
             self._valid_until = max(self._valid_until, sent_at + self._valid_seconds)
             delay = max(interval - (self._clock.monotonic() - sent_at), interval / 10)
 

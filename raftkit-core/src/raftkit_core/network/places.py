@@ -133,8 +133,8 @@ class _Hearing:
 
     def __init__(self, session: ClientSession) -> None:
         self.session = session
-        self.setbacks = 0
-        """Those of the session when the current request was sent."""
+        self.was_late = False
+        """That of the session when the current request was sent."""
         self.after = 0
         """The greatest token heard."""
         self.waiting: dict[int, asyncio.Future[Granted | RaftError]] = {}
@@ -260,7 +260,7 @@ class PlaceKeeper:
     async def _hear(self, hearing: _Hearing) -> None:
         """Ask for grants, one request for all places of the session, while one of them waits."""
         while hearing.is_needed:
-            hearing.setbacks = hearing.session.setbacks
+            hearing.was_late = hearing.session.was_late
             try:
                 hearing.hear(await self.calls.granted(hearing.session.ref, hearing.after, WAIT_SECONDS))
             except RaftError as error:
@@ -344,8 +344,10 @@ class PlaceKeeper:
             self._retire(session)
             return
         self._timer = asyncio.get_running_loop().call_later(min(left, LOOK_SECONDS), self._look)
-        if self._hearing is not None and self._hearing.setbacks != session.setbacks:
-            self._ask_anew(self._hearing)  # its node may never answer, and the whole line would wait
+        # The node that was asked may never answer, and the whole line would wait. Only a change counts: an overloaded
+        # cluster, where every keep-alive is late, must not get more requests.
+        if self._hearing is not None and self._hearing.was_late != session.was_late:
+            self._ask_anew(self._hearing)
 
     def _retire(self, session: ClientSession) -> None:
         """The session may have ended: tell the holders of its places, and close it."""
