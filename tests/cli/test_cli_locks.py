@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import signal
 import sys
@@ -66,6 +67,28 @@ async def test_the_children_of_the_command_end_before_the_lock_is_free(tmp_path:
         await process.communicate()  # until no process has the pipe
         assert (tmp_path / "cleaned").exists()
         assert process.returncode == (-9 if number == signal.SIGKILL else 128 + number)
+
+
+def test_only_list_needs_no_command(raftkit: Any) -> None:
+    missing = raftkit("lock", "report")
+    assert (missing.exit_code, "COMMAND is missing" in missing.stderr) == (2, True)
+    assert raftkit("lock", "list", "--", "true").exit_code == 0
+    assert raftkit.cluster.calls[-1] == ("lock", ("list", None))
+
+
+async def test_list_shows_who_holds_what() -> None:
+    (url,) = free_urls(1)
+
+    async def listed(*options: str) -> str:
+        words = [PYTHON, "-m", "raftkit_cli", "-e", url, "lock", "list", *options]
+        process = await asyncio.create_subprocess_exec(*words, stdout=asyncio.subprocess.PIPE)
+        return (await process.communicate())[0].decode()
+
+    async with open_raft("n1", storage="memory:", network=url, initial_cluster={"n1": Node(url)}) as raft:
+        await raft.wait(20).any_leader()
+        async with raft.elect("boss", b"ann") as term:
+            assert (await listed()).splitlines()[-1].split() == ["elect/boss", "ann", "-"]
+            assert json.loads(await listed("--json"))["data"]["lines"][0]["holders"][0]["token"] == term.token
 
 
 def test_a_command_is_killed_at_its_deadline_although_raftkit_does_nothing() -> None:

@@ -9,9 +9,11 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
 
 from raftkit_cli.client import with_client
 from raftkit_cli.failures import CliError
+from raftkit_cli.holders import show_places
 from raftkit_cli.locked_command import LockedCommand
 from raftkit_cli.options import Duration, Invocation, Verb, pass_invocation
 from raftkit_core.errors import LockLost
@@ -27,8 +29,7 @@ TERM_S = 3.0
 LOOK_S = 0.05
 STDERR = 2
 TOKEN_VARIABLE = "RAFTKIT_FENCING_TOKEN"
-
-_command = click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
+NAMES_LISTED = 1000
 
 
 class _Wait(Duration):
@@ -40,7 +41,7 @@ class _Wait(Duration):
 
 @click.command(cls=Verb, name="lock")
 @click.argument("name")
-@_command
+@click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option("--wait", type=_Wait(), help="Longest time to wait; 0 tries once. Default: until it is free.")
 @pass_invocation
 def lock(invocation: Invocation, name: str, command: tuple[str, ...], wait: float | None) -> int:
@@ -48,17 +49,25 @@ def lock(invocation: Invocation, name: str, command: tuple[str, ...], wait: floa
 
     \b
     raftkit lock backup --wait 0 -- ./backup.sh
+    raftkit lock list    who holds what, and who waits
 
     Exits with the status of COMMAND. In its environment, RAFTKIT_FENCING_TOKEN is a number that grows with every
     holder. If the cluster cannot be reached, COMMAND and its children get SIGTERM 3 seconds before the lock can be
     lost, and SIGKILL when it can. They also end if raftkit is killed or paused. COMMAND cannot open /dev/tty.
     """
+    if not command:
+        if name != "list" or wait is not None:
+            raise click.UsageError("COMMAND is missing: raftkit lock NAME -- COMMAND, or raftkit lock list")
+        places = with_client(invocation, lambda client: client.list_places(limit=NAMES_LISTED))
+        out = invocation.out
+        out.result("lock.list", msgspec.to_builtins(places), lambda: show_places(out, places, is_short=False))
+        return 0
     return _run_under(invocation, "lock", name, command, lambda client: client.lock(name, wait=wait))
 
 
 @click.command(cls=Verb, name="elect")
 @click.argument("name")
-@_command
+@click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.option("--value", default="", help="What others see of the elected one, such as its address.")
 @pass_invocation
 def elect(invocation: Invocation, name: str, command: tuple[str, ...], value: str) -> int:
