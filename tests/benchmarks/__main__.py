@@ -6,6 +6,7 @@ import argparse
 import asyncio
 import os
 import platform
+import re
 import sys
 import time
 from collections.abc import Sequence
@@ -115,12 +116,19 @@ def report_of(pace: str, lines: Sequence[Done]) -> Report:
     return Report(
         started_at=time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
         python=platform.python_version(),
-        machine=platform.machine(),
+        machine=_processor(),
         cores=os.cpu_count() or 0,
         pace=pace,
         load_before=max([line.load_before for line in lines], default=os.getloadavg()[0]),
         rows=[row for line in sorted(lines, key=lambda line: order.index(line.case)) for row in line.rows],
     )
+
+
+def _processor() -> str:
+    """Its model, where Linux names it, and its architecture."""
+    info = Path("/proc/cpuinfo")
+    model = re.search(r"^model name\s*: (.+)", info.read_text(), re.MULTILINE) if info.exists() else None
+    return platform.machine() if model is None else f"{model[1]}, {platform.machine()}"
 
 
 def reports_of(pace: str, lines: Sequence[Done]) -> list[Report]:

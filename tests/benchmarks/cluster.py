@@ -11,12 +11,15 @@ import sys
 import tempfile
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 from raftkit_cli.cluster.layout import free_ports
 
 TESTS = Path(__file__).resolve().parent.parent
+HAS_UVLOOP = find_spec("uvloop") is not None
+"""Nodes use it where it is installed, as ``raftkit node run`` does."""
 
 
 class Worker:
@@ -103,6 +106,9 @@ class RaftkitCluster:
             await asyncio.sleep(0.05)
         raise TimeoutError("no leader")
 
+    async def leader_url(self) -> str:
+        return self.addresses[await self.leader()]
+
     async def stop(self) -> None:
         for worker in self.workers.values():
             await worker.stop()
@@ -110,7 +116,7 @@ class RaftkitCluster:
 
 @asynccontextmanager
 async def raftkit_cluster(
-    storage: str, *, size: int = 3, machine: str = "kv", uvloop: bool = False, **settings: Any
+    storage: str, *, size: int = 3, machine: str = "kv", uvloop: bool = HAS_UVLOOP, **settings: Any
 ) -> AsyncIterator[RaftkitCluster]:
     """``settings`` as in :class:`Config`, as JSON has them."""
     folder = Path(tempfile.mkdtemp(prefix="raftkit-bench-"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
 from typing import Any
 
 from raftkit_core.types.kv import Put
@@ -43,6 +44,26 @@ async def closed_loop(
     end = started + seconds
     await asyncio.gather(*(caller(number) for number in range(outstanding)))
     return sample(done, clock() - started, latencies)
+
+
+async def posts(url: str, body: bytes, media_type: str, outstanding: int, seconds: float) -> Sample:
+    """A closed loop of HTTP requests. Each caller keeps a connection of its own: with fewer, the client's pool would
+    decide who waits."""
+    import aiohttp
+
+    async with AsyncExitStack() as stack:
+        sessions = [
+            await stack.enter_async_context(aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=1)))
+            for _ in range(outstanding)
+        ]
+
+        async def post(number: int) -> None:
+            async with sessions[number].post(url, data=body, headers={"Content-Type": media_type}) as answer:
+                if answer.status != 200:
+                    raise RuntimeError(await answer.text())
+                await answer.read()
+
+        return await closed_loop(post, outstanding, seconds, every=True)
 
 
 class PacedWrites:

@@ -59,6 +59,9 @@ async def carry_out(raft: Raft, order: dict[str, Any]) -> dict[str, Any]:
             except RaftError:
                 return {"committed": False}
             return {"committed": True}
+        case "read once":
+            await raft.read(Get("key00001"), timeout=30)
+            return {}
         case "read":
             query = Get("key00001")
             policy = ReadPolicy(order["policy"])

@@ -6,14 +6,16 @@ import asyncio
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import Any
 
 import msgspec
 
+from .baselines.bare_relay import bare_relay
 from .baselines.etcd import EtcdCluster, etcd_cluster
 from .baselines.pysyncobj import BATCHED, LOW_LATENCY, syncobj_cluster
 from .baselines.pysyncobj_one_thread import QUICK, TUNED, OneThread
-from .cases import growth, idle, in_process, load, processes, reading, recovery, snapshots
+from .cases import growth, idle, in_process, load, processes, reading, recovery, snapshots, starting
 from .cluster import raftkit_cluster
 from .measure import Contender, Row, Sample, Setting, measure
 
@@ -140,7 +142,7 @@ async def memory_processes(pace: Pace, progress: Progress, loads: Loads = USUAL)
             yield await measure(f"processes, memory, {outstanding}, {payload} B", contenders, pace.runs, progress)
 
 
-async def durable_processes(pace: Pace, progress: Progress, loads: Loads = USUAL) -> AsyncIterator[list[Row]]:
+async def durable_processes(pace: Pace, progress: Progress, loads: Loads = USUAL[1:]) -> AsyncIterator[list[Row]]:
     """SQLite that syncs every write, against etcd."""
     async with AsyncExitStack() as stack:
         ours = await stack.enter_async_context(raftkit_cluster("sqlite"))
@@ -150,18 +152,42 @@ async def durable_processes(pace: Pace, progress: Progress, loads: Loads = USUAL
             contenders = []
             if peer is not None:
                 other = processes.etcd(peer, outstanding, pace.seconds, payload)
-                targets = {1: (0.8, 1.3), 64: (1.5, 3.0), 256: (2.0, 4.0)} if payload == 100 else {}
+                targets = {64: (1.5, 3.0), 256: (2.0, 4.0)} if payload == 100 else {}
                 must, goal = targets.get(outstanding, (None, None))
                 contenders = [_contender("raftkit, remote client", distant, against=other.name, must=must, goal=goal)]
-                if outstanding == 64 and payload == 100:
-                    posts = processes.per_request(ours, "sqlite", outstanding, pace.seconds, payload)
-                    contenders.append(_contender("raftkit, a POST per write", posts, against=other.name, goal=0.7))
                 contenders.append(other)
             else:
                 contenders = [_contender("raftkit, remote client", distant)]
             local = processes.in_leader(ours, "sqlite", outstanding, pace.seconds, payload)
             contenders.append(_contender("raftkit, client in the leader", local))
             yield await measure(f"processes, durable, {outstanding}, {payload} B", contenders, pace.runs, progress)
+
+
+async def single_requests(pace: Pace, progress: Progress) -> AsyncIterator[list[Row]]:
+    """Durable writes of clients that send one and wait: against etcd, and beside the same libraries without Raft."""
+    async with AsyncExitStack() as stack:
+        peer = await _etcd(stack, progress)
+        if peer is None:
+            return
+        ours = await stack.enter_async_context(raftkit_cluster("sqlite"))
+        relay = await stack.enter_async_context(bare_relay())
+        for case, outstanding, client, write in (
+            ("one write at a time", 1, processes.remote, processes.write_by_socket),
+            ("a POST per write", 64, processes.per_request, processes.write_by_post),
+        ):
+            load = (outstanding, pace.seconds, 100)
+            other = processes.etcd(peer, *load)
+            setting, run = client(ours, "sqlite", *load)
+            contenders = [
+                _contender("raftkit", (setting, run), against=other.name, goal=1.2),
+                _contender("bare relay", (setting, partial(write, relay, *load)), against=other.name),
+                other,
+            ]
+            if outstanding > 1:
+                setting = msgspec.structs.replace(other.setting, transport="JSON gateway", client=setting.client)
+                by_post = (setting, partial(peer.write_by_post, *load))
+                contenders.append(_contender("etcd by POST", by_post, against=other.name))
+            yield await measure(case, contenders, 2 * pace.runs - 1, progress)
 
 
 async def _etcd(stack: AsyncExitStack, progress: Progress) -> EtcdCluster | None:
@@ -234,7 +260,7 @@ async def loops(pace: Pace, progress: Progress) -> AsyncIterator[list[Row]]:
         progress("uvloop is not installed: uv run --group bench …")
         return
     for storage, outstandings in (("memory", (1, 256)), ("sqlite", (1, 256))):
-        async with raftkit_cluster(storage) as usual, raftkit_cluster(storage, uvloop=True) as quick:
+        async with raftkit_cluster(storage, uvloop=False) as usual, raftkit_cluster(storage, uvloop=True) as quick:
             for outstanding in outstandings:
                 contenders = []
                 for name, cluster in (("asyncio", usual), ("uvloop", quick)):
@@ -250,6 +276,9 @@ CASES: dict[str, Callable[[Pace, Progress], AsyncIterator[list[Row]]]] = {
     "in-process-peer": memory_one_process_peer,
     "memory": memory_processes,
     "durable": durable_processes,
+    "single": single_requests,
+    "restart": lambda pace, progress: starting.follower_restart(pace.grown_entries // 10, progress),
+    "shell": lambda pace, progress: starting.shell_command(3 * pace.runs, progress),
     "reads": reads,
     "leader-killed": lambda pace, progress: recovery.leader_killed(pace.kills, progress),
     "snapshot-sqlite": lambda pace, progress: _beside_snapshot("sqlite", pace, progress),

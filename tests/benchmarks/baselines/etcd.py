@@ -11,9 +11,11 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from raftkit_core.testing.ports import free_ports
 
-from ..drive import closed_loop
+from ..drive import closed_loop, posts
 from ..measure import Sample
 
 CONNECTIONS = 8
@@ -34,6 +36,11 @@ class EtcdCluster:
                 await clients[number % len(clients)].put(b"key%05d" % number, value)
 
             return await closed_loop(write, outstanding, seconds, every=True)
+
+    async def write_by_post(self, outstanding: int, seconds: float, payload: int) -> Sample:
+        """Through etcd's JSON gateway."""
+        body = msgspec.json.encode({"key": b"key00001", "value": b"v" * (payload - 12)})
+        return await posts(f"http://127.0.0.1:{self._port}/v3/kv/put", body, "application/json", outstanding, seconds)
 
     async def read(self, outstanding: int, seconds: float) -> Sample:
         """Linearizable reads."""

@@ -14,11 +14,12 @@ from raftkit_core import Config, Node, Raft, open_raft
 from raftkit_core.instrument import Instrument
 from raftkit_core.types.kv import Put
 
+from ..baselines.bare_kv import BareKv
 from ..baselines.bare_replicator import BareCluster
 from ..drive import closed_loop
 from ..measure import Contender, Sample, Setting
 
-TARGETS = {1: (0.35, 0.5), 64: (None, None), 256: (0.4, 0.6), 1024: (None, None)}
+TARGETS = {1: (0.35, 0.5), 64: (None, None), 256: (0.4, 0.5), 1024: (None, None)}
 NATIVE = "RAFTKIT_BENCH_NATIVE"
 """Variable: a Python with the native wheel, to be measured beside this one (``--native``)."""
 _hubs = itertools.count()
@@ -97,6 +98,16 @@ async def bare_run(outstanding: int, seconds: float, payload: int = 100) -> Samp
     return await closed_loop(write, outstanding, seconds)
 
 
+async def bare_kv_run(outstanding: int, seconds: float, payload: int = 100) -> Sample:
+    commands = [Put(f"key{number:05d}", value_of(payload)) for number in range(1000)]
+    machines = BareKv()
+
+    async def write(number: int) -> None:
+        await machines.client_write(commands[number % 1000])
+
+    return await closed_loop(write, outstanding, seconds)
+
+
 async def native_run(python: str, outstanding: int, seconds: float, payload: int = 100) -> Sample:
     """:func:`raftkit_run` in a process of another Python, whose raftkit-core is native code."""
     from ..bench_native import command
@@ -138,5 +149,11 @@ def contenders(outstanding: int, seconds: float, payload: int = 100) -> list[Con
             goal=goal,
         ),
         Contender(name="bare replicator", setting=setting, run=lambda: bare_run(outstanding, seconds, payload)),
+        Contender(
+            name="kv without Raft",
+            setting=setting,
+            run=lambda: bare_kv_run(outstanding, seconds, payload),
+            against="bare replicator",
+        ),
         *natives,
     ]

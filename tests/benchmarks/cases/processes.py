@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AsyncExitStack
 
 import msgspec
 
@@ -12,7 +11,7 @@ from raftkit_core.types.kv import Put
 from ..baselines.etcd import EtcdCluster
 from ..baselines.pysyncobj import SyncObjCluster
 from ..cluster import RaftkitCluster
-from ..drive import closed_loop
+from ..drive import closed_loop, posts
 from ..measure import Contender, Sample, Setting
 from ..pipelined import PipelinedClient
 
@@ -49,47 +48,34 @@ def in_leader(
 def remote(
     cluster: RaftkitCluster, storage: str, outstanding: int, seconds: float, payload: int
 ) -> tuple[Setting, Callable[[], object]]:
-    encoder = msgspec.msgpack.Encoder()
-    commands = [encoder.encode(Put(f"key{number:05d}", b"v" * (payload - 12))) for number in range(1000)]
-
     async def run() -> Sample:
-        async with PipelinedClient(cluster.addresses[await cluster.leader()]) as client:
-
-            async def write(number: int) -> None:
-                await client.write(commands[number % 1000])
-
-            return await closed_loop(write, outstanding, seconds, every=True)
+        return await write_by_socket(await cluster.leader_url(), outstanding, seconds, payload)
 
     return _setting(storage, payload, outstanding, "remote, one pipelined WebSocket"), run
+
+
+async def write_by_socket(url: str, outstanding: int, seconds: float, payload: int) -> Sample:
+    commands = [msgspec.msgpack.encode(Put(f"key{number:05d}", b"v" * (payload - 12))) for number in range(1000)]
+    async with PipelinedClient(url) as client:
+
+        async def write(number: int) -> None:
+            await client.write(commands[number % 1000])
+
+        return await closed_loop(write, outstanding, seconds, every=True)
 
 
 def per_request(
     cluster: RaftkitCluster, storage: str, outstanding: int, seconds: float, payload: int
 ) -> tuple[Setting, Callable[[], object]]:
-    """One HTTP request per write. A connection carries one at a time, so that each caller has its own, kept open: with
-    fewer, what is measured is whom the client's pool lets wait (aiohttp's prefers who has just had a connection)."""
-    import aiohttp
-
-    body = msgspec.msgpack.encode(Put("key00001", b"v" * (payload - 12)))
-
     async def run() -> Sample:
-        url = f"{cluster.addresses[await cluster.leader()]}/v1/write"
-        async with AsyncExitStack() as stack:
-            sessions = [
-                await stack.enter_async_context(aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=1)))
-                for _ in range(outstanding)
-            ]
-
-            async def write(number: int) -> None:
-                headers = {"Content-Type": "application/msgpack"}
-                async with sessions[number].post(url, data=body, headers=headers) as answer:
-                    if answer.status != 200:
-                        raise RuntimeError(await answer.text())
-                    await answer.read()
-
-            return await closed_loop(write, outstanding, seconds, every=True)
+        return await write_by_post(await cluster.leader_url(), outstanding, seconds, payload)
 
     return _setting(storage, payload, outstanding, f"remote, a POST per write, {outstanding} connections"), run
+
+
+async def write_by_post(url: str, outstanding: int, seconds: float, payload: int) -> Sample:
+    body = msgspec.msgpack.encode(Put("key00001", b"v" * (payload - 12)))
+    return await posts(f"{url}/v1/write", body, "application/msgpack", outstanding, seconds)
 
 
 def reads(

@@ -22,6 +22,7 @@ from ..measure import Row
 from . import processes
 
 MUST, GOAL = 10.0, 3.0
+PURGE_GOAL = 2.0
 VALUE_BYTES = 1024
 FILL_BATCH = 1024
 PHASE_LIMIT = 240.0
@@ -123,7 +124,7 @@ def _rows(storage: str, mib: int, rate: int, phases: dict[str, dict[str, Any]]) 
     for what, phase in phases.items():
         if what.startswith("without"):
             continue
-        must, goal = (None, None) if "purged" in what else (MUST, GOAL)
+        must, goal = (None, PURGE_GOAL) if "purged" in what else (MUST, GOAL)
         rows.append(
             Row(
                 contender=f"while it is {what}",
