@@ -5,6 +5,8 @@ Imports neither the core nor the commands, so that ``raftkit --help`` is fast.
 
 from __future__ import annotations
 
+import atexit
+import gc
 import os
 import sys
 from collections.abc import Sequence
@@ -20,6 +22,7 @@ from raftkit_cli.output import never_fail_to_encode
 _COMPLETE = "_RAFTKIT_COMPLETE"
 """Set by a shell that asks for completions."""
 _ASKED_PLUGINS = "raftkit_cli.asked_plugins"
+_OBJECTS_OF_IMPORTS = 100_000
 
 
 class Root(LazyGroup):
@@ -153,10 +156,25 @@ cli.params[:0] = global_options(hidden=False)
 
 def main() -> NoReturn:
     """Entry point of the ``raftkit`` script."""
+    _spare_garbage_collections()
     never_fail_to_encode(sys.stdout)
     if os.name == "posix":
         _turn_sigterm_into_an_exception()
     cli.main()
+
+
+def _spare_garbage_collections() -> None:
+    """Postpone the first garbage collection until the imports are over, and skip the one at exit. They find next to
+    nothing, and take a sixth of the time of a short command."""
+    usual = gc.get_threshold()
+
+    def restore(_phase: str, _info: dict[str, int]) -> None:
+        gc.set_threshold(*usual)
+        gc.callbacks.remove(restore)
+
+    gc.set_threshold(_OBJECTS_OF_IMPORTS)
+    gc.callbacks.append(restore)
+    atexit.register(gc.freeze)
 
 
 def _turn_sigterm_into_an_exception() -> None:
