@@ -164,7 +164,8 @@ class Call(Coroutine[Any, Any, T_co]):
 
     def __del__(self) -> None:
         if not self._is_begun:
-            warnings.warn(f"{self._method.name}() was never awaited, so nothing was sent", RuntimeWarning, stacklevel=2)
+            missing = "lacks .result()" if self._reach.is_blocking else "was never awaited"
+            warnings.warn(f"{self._method.name}() {missing}, so nothing was sent", RuntimeWarning, stacklevel=2)
 
 
 class Query(Call[T_co]):
