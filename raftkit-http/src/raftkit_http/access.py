@@ -10,6 +10,7 @@ from __future__ import annotations
 import ipaddress
 import logging
 from collections import OrderedDict
+from functools import lru_cache
 from typing import Literal
 from urllib.parse import urlsplit
 
@@ -169,6 +170,7 @@ def _to_allow(host: str) -> str:
     return f"if clients reach the cluster under it, add {name} to [security] allowed_hosts"
 
 
+@lru_cache(maxsize=64)
 def host_of(header: str) -> str:
     """The host of a ``Host`` header in lower case, without port and brackets; "" if it is not valid."""
     if any(char in header for char in "@/?#\\"):
@@ -179,6 +181,7 @@ def host_of(header: str) -> str:
         return ""
 
 
+@lru_cache(maxsize=64)
 def _is_ip(host: str) -> bool:
     try:
         ipaddress.ip_address(host)

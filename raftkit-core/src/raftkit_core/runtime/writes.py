@@ -281,7 +281,8 @@ class Writes:
         try:
             for future in futures:
                 if not future.done():
-                    await asyncio.wait([future])
+                    with suppress(RaftError):
+                        await future
                 elif len(results) % STEP_COMMANDS == STEP_COMMANDS - 1:
                     await take_turn()
                 results.append(_result_of(future))

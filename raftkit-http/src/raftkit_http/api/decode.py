@@ -61,6 +61,8 @@ async def read_body(request: web.Request, limit_bytes: int) -> bytes:
     chunks: list[bytes] = []
     size = 0
     try:
+        if request.content_length is not None and request.content.is_eof():  # it came with the header
+            return await request.content.read()
         async with asyncio.timeout(BODY_SECONDS):
             async for chunk in request.content.iter_chunked(CHUNK_BYTES):
                 size += len(chunk)

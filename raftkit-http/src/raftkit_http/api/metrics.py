@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from functools import cache
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -36,9 +37,10 @@ class ApiMetrics:
         self.registry = CollectorRegistry(auto_describe=False)
         self._node = NodeCollector()
         self.registry.register(self._node)
-        self._requests = Counter(
+        requests = Counter(
             "raftkit_http_requests", "Answered client requests.", ["route", "status"], registry=self.registry
         )
+        self._requests_of = cache(requests.labels)
         self._seconds = Histogram(
             "raftkit_proposal_seconds",
             "Time from a write's arrival at this node's client API to its result.",
@@ -50,7 +52,7 @@ class ApiMetrics:
         )
 
     def request(self, route: str, status: int) -> None:
-        self._requests.labels(route, str(status)).inc()
+        self._requests_of(route, status).inc()
 
     def proposal(self, seconds: float) -> None:
         self._seconds.observe(seconds)
