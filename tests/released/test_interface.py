@@ -134,3 +134,17 @@ def request_breaks(released: Iterable[str], today: Iterable[str]) -> list[str]:
 )
 def test_breaks_are_found(released: str, today: str, problems: list[str]) -> None:
     assert breaks(released, today) == problems
+
+
+def test_released_helpers_that_no_page_showed_still_work() -> None:
+    from raftkit_core.types.entry import NORMAL, ends_of, last_log_id, payloads_of, proposed
+    from raftkit_core.types.log_id import LogId
+    from raftkit_core.types.vote import LeaderId
+    from raftkit_http.api import ClientApi, attach
+
+    first, last = (LogId(LeaderId(1, "n1"), index) for index in (4, 5))
+    batch = proposed(first, 0, NORMAL, [b"a", b"b"])
+    for entries in (batch, list(batch)):
+        assert (ends_of(entries), last_log_id(entries)) == ((first, last), last)
+        assert list(payloads_of(entries)) == [b"a", b"b"]
+    assert inspect.signature(attach).return_annotation == ClientApi.__name__

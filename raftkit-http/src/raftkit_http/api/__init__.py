@@ -7,3 +7,25 @@
 
 Nothing here decides anything about consensus: every handler calls a method of ``Raft``.
 """
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from raftkit_http.api.guard import ClientApi
+    from raftkit_http.api.routes import attach
+
+__all__ = ["ClientApi", "attach"]
+
+
+def __getattr__(name: str) -> object:
+    # Imported on first use: clients need only `schema`, and must not pay for the server.
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(f"{__name__}.routes"), name)
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
