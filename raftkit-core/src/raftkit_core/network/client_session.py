@@ -259,7 +259,7 @@ class ClientSession(ABC):
     async def _acknowledge(self) -> None:
         """Let the cluster forget the results of an idle session: send its last write again. That has its result, so it
         is not carried out, and it acknowledges all before it."""
-        while (last := self._last_done) is not None and self._ended is None:
+        while (last := self._last_done) is not None and self._ended is None and not self._is_closed:
             await asyncio.sleep(IDLE_SECONDS)
             if self._last_done is not last or self._serials.ahead:
                 continue
@@ -282,7 +282,7 @@ class ClientSession(ABC):
         interval = self._valid_seconds / 3
         delay = interval
         has_failed = False
-        while True:
+        while not self._is_closed:
             await asyncio.sleep(delay)
             sent_at = self._clock.monotonic()
             try:

@@ -21,6 +21,21 @@ REGISTRY = "register/"
 
 WATCH_SECONDS = 10.0
 """A watcher asks again after so long, so that it leaves a node that is silent or cut off."""
+INSIST_SECONDS = 0.05
+"""Interval at which a lost block is checked for a cancellation that was taken back."""
+
+
+class _Insisting(Interruption):
+    """Cancels again if the block took the cancellation back. aiohttp does that if its own timeout is due at the same
+    moment, as it is after a pause; a block that retries would then go on without its lock."""
+
+    def _cancel(self) -> None:
+        if not self._is_requested:
+            super()._cancel()
+        elif self._task.cancelling() <= self._cancelled_before:
+            self._task.cancel()
+        if not self._task.done():
+            self._soon = asyncio.get_running_loop().call_later(INSIST_SECONDS, self._cancel)
 
 
 class Lock:
@@ -49,7 +64,7 @@ class Lock:
             raise LockHeld(f"another task uses this object for {self._enter.name}", hint="make one for each block")
         self._owner = owner
         owners.add(owner)
-        interruption = Interruption()
+        interruption = _Insisting()
         try:
             self._held = await self._keeper.enter(self._enter, self._wait, interruption.request)
         except BaseException:
@@ -107,6 +122,7 @@ class Registration:
         keeping, self._keeping = self._keeping, None
         assert keeping is not None, "the block was entered"
         keeping.cancel()
+        self._lost.set()
         held, self._held = self._held, None
         if held is not None:
             await self._keeper.leave(held)  # before any other await, at which this task could be cancelled
@@ -120,12 +136,16 @@ class Registration:
         """Register again after each loss."""
         while True:
             await self._lost.wait()
+            if self._keeping is None:
+                break
             self._held = None
             with suppress(RaftError):
                 await self._register()
             if self._held is None:
                 self._lost.set()
                 await asyncio.sleep(PAUSE_SECONDS)
+        if self._held is not None:  # the block ended, and the request dropped the cancellation
+            await self._keeper.leave(self._held)
 
 
 class LockClient:

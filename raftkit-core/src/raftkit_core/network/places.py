@@ -268,7 +268,8 @@ class PlaceKeeper:
                     hearing.end(error)
                 else:
                     await asyncio.sleep(PAUSE_SECONDS)
-        self._hearing = None
+        if self._hearing is hearing:
+            self._hearing = None
 
     async def leave(self, held: Held) -> None:
         """Leave a place, and wait until the cluster knows it, if that can be reached. Sets ``held.is_lost`` if the
