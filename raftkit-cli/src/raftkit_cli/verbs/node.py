@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from raftkit_cli import spare_memory
 from raftkit_cli.event_loop import CHOICES, INSTALL, LoopChoice, loop_factory
 from raftkit_cli.node_log import NodeLog, bare_address
 from raftkit_cli.node_settings import SHUTDOWN_LIMIT_S, NodeSettings
@@ -191,6 +192,7 @@ async def _serve(settings: NodeSettings, log: NodeLog, stack: contextlib.ExitSta
             # 46 ms.
             gc.collect()
             gc.freeze()
+            raft.run_beside(spare_memory.when_quiet(spare_memory.release), "release memory")
             await _until_stopped(raft, log, stop)
             stop.begin_countdown()
     except asyncio.CancelledError:

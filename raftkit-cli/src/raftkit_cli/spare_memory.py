@@ -1,0 +1,49 @@
+"""Returns memory to the system when a node has become quiet.
+
+Python collects cycles only while it allocates, and glibc keeps freed pages. So a node would keep what its busiest
+minute needed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import sys
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+INTERVAL_SECONDS = 10.0
+QUIET_CPU_SECONDS = 0.5
+"""A process is quiet if it has used less CPU time in an interval."""
+WORK_CPU_SECONDS = 5.0
+"""Minimum CPU time between two releases."""
+COLLECTED_BLOCKS_MAX = 1_000_000
+"""With more objects a full collection could delay heartbeats."""
+
+
+async def release() -> None:
+    """Collect garbage, and return free pages."""
+    if sys.getallocatedblocks() <= COLLECTED_BLOCKS_MAX:
+        gc.collect()
+    if sys.platform == "linux":
+        await asyncio.to_thread(_trim)
+
+
+def _trim() -> None:
+    with suppress(ImportError, OSError, AttributeError):  # a Python without ctypes, or another C library
+        import ctypes
+
+        ctypes.CDLL(None).malloc_trim(ctypes.c_size_t(0))
+
+
+async def when_quiet(do: Callable[[], Awaitable[None]], cpu_seconds: Callable[[], float] = time.process_time) -> None:
+    """Call ``do`` whenever the process is quiet after some work. Runs until it is cancelled."""
+    done_at = cpu_seconds()
+    while True:
+        before = cpu_seconds()
+        await asyncio.sleep(INTERVAL_SECONDS)
+        now = cpu_seconds()
+        if now - before < QUIET_CPU_SECONDS and now - done_at >= WORK_CPU_SECONDS:
+            done_at = now
+            await do()
