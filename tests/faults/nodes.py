@@ -97,7 +97,8 @@ class RealNode:
         finally:
             process.kill()
         has_begun = self.log.stat().st_size > self._log_bytes
-        assert code == 0 or (not has_begun and code == -signal.SIGTERM), f"{self.id} ended with {code}:\n{self.tail()}"
+        is_early = not has_begun and code in (-signal.SIGTERM, 128 + signal.SIGTERM)
+        assert code == 0 or is_early, f"{self.id} ended with {code}:\n{self.tail()}"
 
     def kill(self) -> None:
         """kill -9, and wait until it is gone."""
