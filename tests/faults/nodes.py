@@ -96,7 +96,7 @@ class RealNode:
             code = await asyncio.to_thread(process.wait, limit_s)
         finally:
             process.kill()
-        has_begun = self.log.stat().st_size > self._log_bytes
+        has_begun = b" starting: " in self.log.read_bytes()[self._log_bytes :]
         is_early = not has_begun and code in (-signal.SIGTERM, 128 + signal.SIGTERM)
         assert code == 0 or is_early, f"{self.id} ended with {code}:\n{self.tail()}"
 
