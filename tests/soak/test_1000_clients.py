@@ -21,6 +21,7 @@ from ledger import say
 from many_clients import KEYS, VALUE
 from node_processes import Nodes, cluster
 
+from raftkit_core.state_machine.kv_watch import RING_ENTRIES
 from raftkit_core.types.kv import Put
 from raftkit_http import Client
 
@@ -55,6 +56,12 @@ async def fill(client: Client) -> None:
                 raise answer
 
 
+async def fill_history(client: Client) -> None:
+    """Fill what nodes keep for watches with single writes, as the clients do: each takes more than one of a batch."""
+    for number in range(RING_ENTRIES):
+        await client.kv_put(f"key{number % KEYS:05d}", VALUE)
+
+
 async def terms(client: Client, nodes: Nodes) -> list[int]:
     return [(await client.status_of(url)).term for url in nodes.urls.values()]
 
@@ -83,13 +90,15 @@ async def use(nodes: Nodes, seconds: float) -> Counter[str]:
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(60 * MINUTES + 300)
+@pytest.mark.timeout(60 * MINUTES + 900)
 async def test_1000_clients_cost_no_leader_no_outcome_and_no_memory(tmp_path: Path) -> None:
     async with cluster(tmp_path) as nodes, Client(list(nodes.urls.values()), timeout=30) as client:
         for name in nodes.urls:
             await nodes.caught_up(client, name)
         await fill(client)
-        await asyncio.sleep(5)
+        say(f"with the keys: {told(memory(nodes))}")
+        await fill_history(client)
+        await asyncio.sleep(SETTLE_SECONDS)
         before, terms_before = memory(nodes), await terms(client, nodes)
         say(f"before: {told(before)}")
         outcomes = await use(nodes, 60 * MINUTES)
