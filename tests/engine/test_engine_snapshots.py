@@ -10,7 +10,7 @@ from snapshot_checks import DONE, installed, receive
 from raftkit_core.config import LogBytesSinceLast, LogsSinceLast, Never
 from raftkit_core.engine.commands import BuildSnapshot, Commit, DeleteConflictLog, PurgeLog, Respond
 from raftkit_core.engine.engine import Engine
-from raftkit_core.engine.handlers.snapshot import PURGE_STEP_ENTRIES
+from raftkit_core.engine.handlers.snapshot import PURGE_STEP_BYTES, PURGE_STEP_ENTRIES
 from raftkit_core.errors import StorageCorrupt
 from raftkit_core.testing.builders import entry, flush, log_id, log_ids, snapshot_meta
 from raftkit_core.types.messages import AppendEntriesRequest
@@ -211,6 +211,22 @@ def test_a_long_purge_goes_in_steps_each_after_the_one_before_is_durable() -> No
     assert flush(engine, 1.3) == [PurgeLog(3, log_id(2, "n2", 3000))]
     assert flush(engine, 1.4) == []
     assert engine.state.log.purged == log_id(2, "n2", 3000)
+
+
+@pytest.mark.parametrize(("size_bytes", "step"), [(PURGE_STEP_BYTES // 8, 8), (4 * PURGE_STEP_BYTES, 1)])
+def test_a_step_of_a_purge_deletes_fewer_entries_if_they_are_large(size_bytes: int, step: int) -> None:
+    engine = long_log(99)
+    engine.state.log_sizes.append(99, 100 * size_bytes)
+    engine.on_snapshot_built(snapshot_meta(log_id(2, "n2", 99), THREE), 1.0)
+    assert [order.upto.index for order in engine.take_commands() if isinstance(order, PurgeLog)] == [step - 1]
+
+
+def test_a_purge_keeps_up_with_batches_that_are_larger_than_its_steps() -> None:
+    engine = long_log(9000)
+    engine.on_snapshot_built(snapshot_meta(log_id(2, "n2", 9000), THREE), 1.0)
+    commit(engine, 9000 + 3000)
+    flush(engine, 1.1)
+    assert engine.state.log.first_index == 2 * PURGE_STEP_ENTRIES + 3000
 
 
 def test_a_synchronous_store_also_purges_in_steps() -> None:

@@ -366,6 +366,7 @@ async def test_the_settings_that_matter_are_in_force(tmp_path: Path, durability:
             ("synchronous", level),
             ("locking_mode", "exclusive"),
             ("auto_vacuum", 2),
+            ("secure_delete", 0),
             ("wal_autocheckpoint", 8000),
         ):
             (found,) = await storage._opened()[1].run(

@@ -181,6 +181,7 @@ def log_settings(options: SqliteOptions) -> dict[str, str | int]:
         "synchronous": SYNCHRONOUS[options.durability],
         "wal_autocheckpoint": options.wal_autocheckpoint,
         "busy_timeout": 0,
+        "secure_delete": 0,  # some builds, such as Debian's, would overwrite every purged page with zeros
     }
 
 

@@ -23,7 +23,8 @@ from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.snapshot import SnapshotMeta
 
 PURGE_STEP_ENTRIES = 1024
-"""A store deletes this many entries within a few milliseconds."""
+PURGE_STEP_BYTES = 256 * 1024
+"""A store deletes this many entries, or bytes, within a few milliseconds."""
 KEPT_SNAPSHOTS = 2
 KEPT_LEAST_BYTES = 128 * 1024 * 1024
 """Twice the log size at which the default policy builds a snapshot."""
@@ -37,6 +38,8 @@ class SnapshotHandler:
         self.step_io: IoId = 0
         """The last write of a purge that has more steps to come; 0 if no purge is in progress."""
         self._step_at = 0.0
+        self._last_at_step = 0
+        """The last index of the log at that step."""
         self._due_when_applied = False
         self.looks_at_applied = parts.config.machine_is_durable
         """Whether :meth:`on_applied` must be called."""
@@ -202,14 +205,25 @@ class SnapshotHandler:
         end = self._purgeable(upto.index)
         if end < upto.index and end - purged < self._parts.config.purge_batch_size:
             return
-        is_part = end - purged > PURGE_STEP_ENTRIES
+        step = self._step_entries()
+        is_part = end - purged > step
         if is_part:
-            end = purged + PURGE_STEP_ENTRIES
+            end = purged + step
         if end < upto.index:
             upto = state.log.get(end)
             assert upto is not None, "a planned purge is in the log"
         self._log.purge(upto, now)
         self.step_io, self._step_at = (state.io.last_io if is_part else 0), now
+        self._last_at_step = state.log.last_index
+
+    def _step_entries(self) -> int:
+        """How many entries the next step of a purge deletes. It also deletes as many as were appended since the last
+        step, up to one full message, so that the purge keeps up with large batches."""
+        state = self._parts.state
+        held = state.log.last_index - index_of(state.log.purged)
+        fitting = PURGE_STEP_BYTES * held // max(state.log_sizes.held, 1)
+        appended = max(state.log.last_index - self._last_at_step, 0) if self.step_io else 0
+        return max(min(fitting, PURGE_STEP_ENTRIES), 1) + min(appended, self._parts.config.max_payload_entries)
 
     def _purgeable(self, upto: int) -> int:
         """The last index up to ``upto`` that no peer needs."""
