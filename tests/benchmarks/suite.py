@@ -15,7 +15,7 @@ from .baselines.bare_relay import bare_relay
 from .baselines.etcd import EtcdCluster, etcd_cluster
 from .baselines.pysyncobj import BATCHED, LOW_LATENCY, syncobj_cluster
 from .baselines.pysyncobj_one_thread import QUICK, TUNED, OneThread
-from .cases import growth, idle, in_process, load, processes, reading, recovery, snapshots, starting
+from .cases import growth, idle, in_process, load, locks, processes, reading, recovery, snapshots, starting
 from .cluster import raftkit_cluster
 from .measure import Contender, Row, Sample, Setting, measure
 
@@ -277,6 +277,8 @@ CASES: dict[str, Callable[[Pace, Progress], AsyncIterator[list[Row]]]] = {
     "memory": memory_processes,
     "durable": durable_processes,
     "single": single_requests,
+    "lock": locks.lock_alone,
+    "lock-line": locks.lock_line,
     "restart": lambda pace, progress: starting.follower_restart(pace.grown_entries // 10, progress),
     "shell": lambda pace, progress: starting.shell_command(3 * pace.runs, progress),
     "reads": reads,
