@@ -204,21 +204,25 @@ async def _exchange(
 ) -> Answer[T]:
     if session.closed:
         raise ConfigError("the client is closed")
-    limits = aiohttp.ClientTimeout(total=timeout, connect=min(CONNECT_SECONDS, timeout / 2))
+    # Not the total timeout of aiohttp: it drops a cancellation that comes at the same moment.
+    limits = aiohttp.ClientTimeout(total=None, connect=min(CONNECT_SECONDS, timeout / 2))
     # The node gets a slightly shorter deadline, because its error says more than our timeout.
     url = f"{endpoint}{outgoing.path}"
     params = {"timeout_ms": str(max(int(timeout * 900), 1))}
     headers = {"Content-Type": outgoing.content_type, **outgoing.headers} if outgoing.body is not None else {}
     try:
-        async with session.request(
-            outgoing.method,
-            url,
-            params=params,
-            data=_streamed(outgoing.body),
-            headers=headers,
-            allow_redirects=False,
-            timeout=limits,
-        ) as response:
+        async with (
+            asyncio.timeout(timeout),
+            session.request(
+                outgoing.method,
+                url,
+                params=params,
+                data=_streamed(outgoing.body),
+                headers=headers,
+                allow_redirects=False,
+                timeout=limits,
+            ) as response,
+        ):
             return await answer_of(response, into)
     except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError, aiohttp.InvalidURL) as error:
         raise NotSent(reason_of(error)) from error

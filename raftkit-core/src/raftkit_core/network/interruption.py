@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
+INSIST_SECONDS = 0.05
+"""Interval at which an interrupted block is checked for a cancellation that was taken back."""
+
 
 class Interruption:
     """Cancels the task that created it, within a block. As in ``asyncio.timeout``, cancellations by others are kept
@@ -27,9 +30,15 @@ class Interruption:
             self._soon = asyncio.get_running_loop().call_soon(self._cancel)
 
     def _cancel(self) -> None:
-        if not self._is_requested:
+        """Cancels again if the block takes the cancellation back. aiohttp does that if its own timeout is due at the
+        same moment, as after a pause; a block that retries would then go on without its lock or leadership."""
+        if self._soon is not None:
+            self._soon.cancel()
+        if not self._is_requested or self._task.cancelling() <= self._cancelled_before:
             self._is_requested = True
             self._task.cancel()
+        if not self._task.done():
+            self._soon = asyncio.get_running_loop().call_later(INSIST_SECONDS, self._cancel)
 
     def withdraw(self) -> bool:
         """Call at the end of the block, however it ends. Returns whether only this object cancelled the task."""

@@ -21,21 +21,6 @@ REGISTRY = "register/"
 
 WATCH_SECONDS = 10.0
 """A watcher asks again after so long, so that it leaves a node that is silent or cut off."""
-INSIST_SECONDS = 0.05
-"""Interval at which a lost block is checked for a cancellation that was taken back."""
-
-
-class _Insisting(Interruption):
-    """Cancels again if the block took the cancellation back. aiohttp does that if its own timeout is due at the same
-    moment, as it is after a pause; a block that retries would then go on without its lock."""
-
-    def _cancel(self) -> None:
-        if not self._is_requested:
-            super()._cancel()
-        elif self._task.cancelling() <= self._cancelled_before:
-            self._task.cancel()
-        if not self._task.done():
-            self._soon = asyncio.get_running_loop().call_later(INSIST_SECONDS, self._cancel)
 
 
 class Lock:
@@ -64,7 +49,7 @@ class Lock:
             raise LockHeld(f"another task uses this object for {self._enter.name}", hint="make one for each block")
         self._owner = owner
         owners.add(owner)
-        interruption = _Insisting()
+        interruption = Interruption()
         try:
             self._held = await self._keeper.enter(self._enter, self._wait, interruption.request)
         except BaseException:
