@@ -58,7 +58,7 @@ class DataPath:
         pipeline = self._pipeline(endpoint)
         if not Pipeline.takes(command):
             return await self._post(endpoint, command, once, timeout, patience)
-        self._seek_leader()
+        self.seek_leader()
         now = asyncio.get_running_loop().time
         until = now() + timeout
         try:
@@ -101,13 +101,13 @@ class DataPath:
             pipeline = self._pipelines[endpoint] = Pipeline(self._session, endpoint)
         return pipeline
 
-    def _seek_leader(self) -> None:
+    def seek_leader(self) -> None:
         """Ask in the background who leads: a write to another node takes one more hop."""
         self._writes += 1
         loop = asyncio.get_running_loop()
         if self._writes < SEEK_WRITES or loop.time() - self._sought_at < SEEK_SECONDS:
             return
-        if self._seeking is not None and not self._seeking.done():
+        if self.is_closing or (self._seeking is not None and not self._seeking.done()):
             return
         self._sought_at = loop.time()
         self._writes = 0

@@ -165,6 +165,7 @@ class Client(HttpClusterClient):
     async def _enter(self, enter: Enter, once: Callable[[], SessionSerial], timeout: float) -> Entered:
         """Enter a line, repeated until the outcome is known."""
         http = self._http()
+        self._data().seek_leader()
 
         async def send(endpoint: str, timeout: float, patience: float) -> Answer[EnteredAnswer]:
             return await exchange(http, endpoint, enter_request(enter, once()), EnteredAnswer, timeout, patience)

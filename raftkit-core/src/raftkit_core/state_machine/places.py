@@ -10,6 +10,7 @@ import sys
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator, Mapping
 from heapq import heapify, heappop, heappush
+from typing import Annotated
 
 import msgspec
 
@@ -43,7 +44,7 @@ class Place(msgspec.Struct, array_like=True):
     since: int
     """Index of the entry that made it: its order in line."""
     token: int = 0
-    slot: int = 0
+    slot: Annotated[int, msgspec.Meta(ge=0, le=MAX_PLACES)] = 0
 
 
 class Line:
