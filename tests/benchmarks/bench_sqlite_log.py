@@ -29,7 +29,7 @@ ROUNDS = 10
 class HandWritten:
     def __init__(self, path: Path, connection: sqlite3.Connection | None = None) -> None:
         self.connection = connection or sqlite3.connect(path, isolation_level=None)
-        for pragma in ("locking_mode=EXCLUSIVE", "journal_mode=WAL", "synchronous=FULL", "wal_autocheckpoint=8000"):
+        for pragma in ("locking_mode=EXCLUSIVE", "journal_mode=WAL", "synchronous=FULL", "wal_autocheckpoint=1000"):
             self.connection.execute(f"PRAGMA {pragma}").fetchall()
         self.connection.execute(
             "CREATE TABLE log (idx INTEGER PRIMARY KEY, term INTEGER, leader TEXT, time_ms INTEGER, kind INTEGER, "

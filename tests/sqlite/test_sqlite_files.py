@@ -367,7 +367,7 @@ async def test_the_settings_that_matter_are_in_force(tmp_path: Path, durability:
             ("locking_mode", "exclusive"),
             ("auto_vacuum", 2),
             ("secure_delete", 0),
-            ("wal_autocheckpoint", 8000),
+            ("wal_autocheckpoint", 1000),
         ):
             (found,) = await storage._opened()[1].run(
                 lambda connection, pragma=pragma: connection.execute(f"PRAGMA {pragma}").fetchone()  # type: ignore[misc]

@@ -18,5 +18,5 @@ class SqliteOptions(msgspec.Struct, frozen=True):
     """
 
     durability: Literal["full", "relaxed"] = "full"
-    wal_autocheckpoint: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)] = 8000
+    wal_autocheckpoint: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)] = 1000
     quick_check: bool = False
