@@ -16,6 +16,7 @@ import pytest
 from echo_server import AMPLE, HEAD, exchange, listening, opened
 from peer_pairs import until
 
+from raftkit_core.turns import take_turn
 from raftkit_http import descriptors, places
 from raftkit_http import listener as listener_module
 from raftkit_http.descriptors import connections_allowed
@@ -189,3 +190,14 @@ async def test_without_file_descriptors_a_client_connection_is_closed_and_never_
         await opened(server, stack)  # what was waiting for a connection gets this one, the next is refused
         await until(lambda: server.listener and server.listener.dropped == 1)
         assert peer in server.listener._places.connections()
+
+
+async def test_new_connections_do_not_wait_behind_long_work() -> None:
+    async with listening() as server, AsyncExitStack() as stack:
+        steps = [asyncio.create_task(take_turn()) for _ in range(2000)]
+        for _ in range(40):
+            stack.enter_context(socket.create_connection(("127.0.0.1", server.port)))
+        await steps[1000]
+        accepted = server.listener.connections
+        await asyncio.wait(steps)
+        assert accepted == 40

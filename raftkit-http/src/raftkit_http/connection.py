@@ -101,6 +101,7 @@ class GuardedConnection(asyncio.Protocol):
             self._body.feed_eof()  # else aiohttp waits for the rest of a refused body
         self._http.connection_lost(exc)
         self._lost()
+        self._lost = lambda: None  # it refers to this object: a cycle would keep the buffers of the connection
 
     # --- requests ---------------------------------------------------------------------------------------------------
 

@@ -22,6 +22,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import itertools
 import logging
 import socket
 import ssl
@@ -56,8 +57,8 @@ CONNECTIONS_PER_ADDRESS_MAX = 4096
 SURPLUS_MAX = 256
 """Connections beyond these limits, on which a request is refused with 503."""
 BACKLOG = 512
-ACCEPT_SHARE = 1 / 16
-"""What a new connection takes of a turn of the event loop."""
+ACCEPTS_PER_TURN = 16
+"""New connections in one turn of the event loop. With a turn for each, a busy node accepts fewer than arrive."""
 ACCEPT_PAUSE = 0.2
 """Seconds to wait before accepting again after the system has run out of file descriptors."""
 ACCEPT_FAILURES_AT_ONCE = 16
@@ -281,8 +282,9 @@ class Listener:
 
     async def _accept(self, sock: socket.socket) -> None:
         complained, failures = False, 0
-        while True:
-            await take_turn(ACCEPT_SHARE)
+        for number in itertools.count(1):
+            if number % ACCEPTS_PER_TURN == 0:
+                await take_turn(line="connections")
             try:
                 connection, address = await next_connection(sock)
             except OSError as error:

@@ -374,6 +374,9 @@ class ClientApi:
             return await route.handler(call)
         except Exception as error:
             if call.begun is None:
+                transport = call.request.transport
+                if isinstance(error, ConnectionError) and (transport is None or transport.is_closing()):
+                    raise errors.BadRequest("the client has left before the answer began") from error
                 raise
             if isinstance(error, ConnectionError | TimeoutError):
                 log.debug("%s %s: the reader is gone, or does not read", route.method, route.path)
