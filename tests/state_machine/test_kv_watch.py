@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import tracemalloc
 from typing import Any
 
 import msgspec
@@ -192,3 +193,17 @@ async def test_closing_ends_every_reader_with_stopped() -> None:
     ring.close()
     with pytest.raises(Stopped):
         await taking
+
+
+async def test_what_was_decoded_for_a_reader_is_not_kept_for_the_whole_history() -> None:
+    ring = ChangeRing()
+    for _ in range(200):
+        feed(ring, Put("a", b""), size=10_000)
+    tracemalloc.start()
+    try:
+        count = len(await KvWatch(ring, "", 1).take())
+        kept_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert count == 200
+    assert kept_bytes < 50 * 10_000

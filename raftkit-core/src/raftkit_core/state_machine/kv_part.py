@@ -23,10 +23,7 @@ class KvPart(msgspec.Struct, eq=False):
     size_bytes: int
     changes: int
     """Number of results, counting each one of a transaction."""
-    _commands: list[KvCommand | Transaction] | None = None
 
     def commands(self) -> list[KvCommand | Transaction]:
-        """The commands; decoded at the first call."""
-        if self._commands is None:
-            self._commands = _CODEC.decode_commands([decode_envelope(each).body for each in self.entries.payloads])
-        return self._commands
+        """Decode the commands."""
+        return _CODEC.decode_commands([decode_envelope(each).body for each in self.entries.payloads])

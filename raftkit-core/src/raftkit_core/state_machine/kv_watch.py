@@ -12,6 +12,7 @@ import asyncio
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache
 from typing import Any
 
 from msgspec.structs import replace
@@ -24,6 +25,8 @@ from raftkit_core.types.kv import Delete, KvCommand, KvEvent, Transaction, Write
 RING_ENTRIES = 16_384
 RING_BYTES = 16 * 1024 * 1024
 """Limit of payload bytes. The newest batch stays, whatever its size, so that an up-to-date reader is never cut off."""
+DECODED_BATCHES = 16
+"""Batches whose decoded commands are kept for further readers."""
 SCAN_ENTRIES = 1024
 """A reader lets other tasks run after this many entries."""
 
@@ -38,6 +41,7 @@ class ChangeRing:
         self._entries = 0
         self._bytes = 0
         self._waiters: list[asyncio.Future[None]] = []
+        self.commands_of = lru_cache(DECODED_BATCHES)(KvPart.commands)
         self.is_closed = False
         self.oldest = 1
         self.position = 0
@@ -178,7 +182,7 @@ class KvWatch:
         found: list[KvEvent] = []
         looked = 0
         for part in self._ring.parts_from(self._next):
-            commands: Sequence[Any] = part.commands()
+            commands: Sequence[Any] = self._ring.commands_of(part)
             indexes = indexes_of(part.entries)
             for at in range(bisect_left(indexes, self._next), len(indexes)):
                 command, index = commands[at], indexes[at]
