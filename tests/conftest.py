@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -60,3 +61,10 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Iterator[Any]:
         new_loop = (asyncio if loop == "asyncio" else pytest.importorskip("uvloop")).new_event_loop
     with run_in_a_loop(pyfuncitem, new_loop=new_loop):
         return (yield)
+
+
+@pytest.fixture(autouse=True, scope="session")
+def ctrl_c_interrupts() -> None:
+    """A shell starts background jobs with SIGINT ignored, but tests send it to themselves and to their children."""
+    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
