@@ -18,6 +18,12 @@ PIECE = bytes(MIB)
 """The same object in every entry: a log of many MiB takes none."""
 
 
+@pytest.fixture(autouse=True)
+def purges_in_one_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    """These tests ask how far the log is purged, not in how many steps."""
+    monkeypatch.setattr("raftkit_core.engine.handlers.snapshot.PURGE_STEP_BYTES", 2**40)
+
+
 def grown(engine: Engine, size_mib: int, snapshot_mib: int = 0) -> int:
     """Write ``size_mib`` entries of 1 MiB, which n3 gets; then snapshot everything. Gives the last purged index."""
     for _ in range(size_mib):
