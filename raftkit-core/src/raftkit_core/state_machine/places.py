@@ -10,7 +10,6 @@ import sys
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator, Mapping
 from heapq import heapify, heappop, heappush
-from typing import Annotated
 
 import msgspec
 
@@ -44,7 +43,7 @@ class Place(msgspec.Struct, array_like=True):
     since: int
     """Index of the entry that made it: its order in line."""
     token: int = 0
-    slot: Annotated[int, msgspec.Meta(ge=0, le=MAX_PLACES)] = 0
+    slot: int = 0
 
 
 class Line:
@@ -83,6 +82,8 @@ class Line:
 
     def restore_slots(self) -> None:
         used = {place.slot for place in self.held.values()}
+        if not all(0 <= slot <= MAX_PLACES for slot in used):
+            raise ValueError("its slot is out of range")
         self.free_slots = [slot for slot in range(max(used, default=0)) if slot not in used]
         heapify(self.free_slots)
 
