@@ -390,3 +390,19 @@ async def test_a_cancelled_opening_leaves_no_claim(tmp_path: Path) -> None:
         await storage.close()
         async with opened(lambda: SqliteLogStorage(path)):
             pass
+
+
+async def test_the_steps_of_a_purge_do_not_pile_up_in_the_write_ahead_log(tmp_path: Path) -> None:
+    path = tmp_path / "n1.db"
+    filling = [LogBatch(entries=entries(1, 0, 3000, b"x" * 1000))]
+    purging = [LogBatch(purge_upto=log_id(1, index)) for index in range(100, 3000, 100)]
+    for batches in (filling, purging):
+        storage = SqliteLogStorage(path)
+        await storage.open(context())
+        try:
+            for batch in batches:
+                await storage.write(batch)
+            wal_bytes = path.with_name("n1.db-wal").stat().st_size
+        finally:
+            await storage.close()
+    assert wal_bytes < 500_000

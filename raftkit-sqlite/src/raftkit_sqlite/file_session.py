@@ -222,8 +222,7 @@ class FileSession(ABC):
             return False
         try:
             if self._written_bytes >= _CHECKPOINT_BYTES:
-                connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
-                self._written_bytes = 0
+                self._checkpoint(connection)
                 return True
             (free,) = connection.execute("PRAGMA freelist_count").fetchone()
             if free <= _FREE_PAGES_KEPT:
@@ -234,6 +233,14 @@ class FileSession(ABC):
         except sqlite3.Error as error:
             self._latch(connection, error, subject="store", verb="write")
         return True
+
+    def _checkpoint(self, connection: sqlite3.Connection) -> None:
+        """Copy the write-ahead log into the database. Raises: StorageError, after which the session is unusable."""
+        try:
+            connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+        except sqlite3.Error as error:
+            self._latch(connection, error, subject="store", verb="write")
+        self._written_bytes = 0
 
     def finish(self, connection: sqlite3.Connection) -> None:
         """Remove the write-ahead log, unless a write failed: then leave the disk unchanged."""

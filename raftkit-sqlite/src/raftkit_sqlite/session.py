@@ -160,6 +160,9 @@ class Session(FileSession):
         self._transaction(connection, lambda: self._write_parts(connection, batch, state), subject=_subject(batch))
         self.state = state
         self._written_bytes += payload_bytes(batch.entries) + len(batch.entries) * _ROW_OVERHEAD_BYTES + 4096
+        if batch.purge_upto is not None:
+            # Deleting changes many pages. Copied now they delay the next write a little; those of many steps, a lot.
+            self._checkpoint(connection)
 
     def save_identity(self, connection: sqlite3.Connection, identity: StoreIdentity) -> None:
         """Make ``identity`` durable.
