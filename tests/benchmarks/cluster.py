@@ -118,9 +118,12 @@ class RaftkitCluster:
 async def raftkit_cluster(
     storage: str, *, size: int = 3, machine: str = "kv", uvloop: bool = HAS_UVLOOP, **settings: Any
 ) -> AsyncIterator[RaftkitCluster]:
-    """``settings`` as in :class:`Config`, as JSON has them."""
+    """``settings`` as in :class:`Config`, as JSON has them.
+
+    Levels are held unless ``settings`` says otherwise: their rise after a minute makes every node build a snapshot.
+    """
     folder = Path(tempfile.mkdtemp(prefix="raftkit-bench-"))
-    cluster = RaftkitCluster(folder, storage, machine, uvloop, settings)
+    cluster = RaftkitCluster(folder, storage, machine, uvloop, {"hold_levels": True} | settings)
     try:
         ports = free_ports(size)
         cluster.addresses = {f"n{number + 1}": f"http://127.0.0.1:{port}" for number, port in enumerate(ports)}

@@ -11,33 +11,27 @@ RESULTS = Path(__file__).resolve().parents[1] / "benchmarks" / "results.md"
 HARDWARE = re.compile(r"^(CPython .+, .+ cores .+), full runs of (\S+), ", re.MULTILINE)
 DURABLE = "processes, durable, {}, 100 B"
 
+SNAPSHOT = "commits beside a snapshot of 1024 MiB, SQLite"
+
 PERFORMANCE = (
     ("durable writes/s, 256 outstanding", DURABLE.format(256), "raftkit, remote client"),
-    ("durable writes/s, 64 outstanding", DURABLE.format(64), "raftkit, remote client"),
-    ("durable writes/s, 1 outstanding", DURABLE.format(1), "raftkit, remote client"),
-    ("durable writes/s, 64 outstanding, a POST for each", DURABLE.format(64), "raftkit, a POST per write"),
-    ("durable writes/s, 256 outstanding, client in the leader", DURABLE.format(256), "raftkit, client in the leader"),
-    ("in-memory writes/s, 256 outstanding, client in the leader", "processes, memory, 256, 100 B", "raftkit"),
+    ("durable writes/s, 1 outstanding", "one write at a time", "raftkit"),
+    ("durable writes/s, 64 outstanding, a POST for each", "a POST per write", "raftkit"),
     ("in-memory writes/s, 256 outstanding, all nodes in one process", "in process, 256, 100 B", "raftkit"),
     ("linearizable reads/s at the leader", "reads, 64", "raftkit, remote client, linearizable at the leader"),
-    ("linearizable reads/s at a follower", "reads, 64", "raftkit, remote client, linearizable at the follower"),
-    ("stale reads/s at a follower", "reads, 64", "raftkit, remote client, stale at the follower"),
+    ("locks acquired and released/s, one client", "a lock acquired and released", "raftkit"),
+    ("hand-over of a lock for which 1,000 wait", "hand-over of a lock", "raftkit, 1,000 wait"),
     ("next commit after a killed leader, median", "leader killed, next commit", "raftkit, p50 of 50 kills"),
-    ("next commit after a killed leader, 99th percentile", "leader killed, next commit", "raftkit, p99 of 50 kills"),
-    (
-        "commits while a snapshot of 1 GiB is built",
-        "commits beside a snapshot of 1024 MiB, SQLite",
-        "while it is built",
-    ),
+    ("commits while 1 GiB of log is purged", SNAPSHOT, "while it is purged from the log"),
+    ("memory of `kv`, 100 bytes a key", "kv with 1,000,000 keys of 11 B, values of 88 B", "raftkit, memory"),
+    ("`raftkit kv get` in a shell", "a command in a shell", "raftkit kv get"),
     ("an idle node", "idle", "raftkit, each node"),
-    (
-        "memory of `kv` with 11-byte keys, 88-byte values",
-        "kv with 1,000,000 keys of 11 B, values of 88 B",
-        "raftkit, memory",
-    ),
+    ("*without Raft*: durable writes/s, 1 outstanding", "one write at a time", "bare relay"),
+    ("*without Raft*: durable writes/s, a POST for each", "a POST per write", "bare relay"),
+    ("*without Raft*: in-memory writes/s in one process", "in process, 256, 100 B", "kv without Raft"),
 )
 """What a row is called on the page, and its case and contender."""
-HEADLINES = (0, 2, 7, 10, 13)
+HEADLINES = (0, 1, 4, 7, 11)
 
 
 class Figure(NamedTuple):

@@ -70,7 +70,7 @@ async def lock_alone(pace: Pace, progress: Progress) -> AsyncIterator[list[Row]]
         contenders.append(Contender(name=name, setting=setting, run=run))
 
     async with AsyncExitStack() as stack:
-        cluster = await stack.enter_async_context(raftkit_cluster("sqlite"))
+        cluster = await stack.enter_async_context(raftkit_cluster("sqlite", hold_levels=False))
         url = cluster.addresses[await cluster.leader()]
         client = await stack.enter_async_context(Client([url]))
 
@@ -119,7 +119,7 @@ async def lock_line(pace: Pace, progress: Progress) -> AsyncIterator[list[Row]]:
     one does not pay for the processor time of the long one."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 8192 if hard < 0 else min(hard, 8192)), hard))
-    async with raftkit_cluster("sqlite") as cluster, AsyncExitStack() as stack:
+    async with raftkit_cluster("sqlite", hold_levels=False) as cluster, AsyncExitStack() as stack:
         crowd = await Worker.start(sys.executable, "-m", __name__, *cluster.addresses.values())
         stack.push_async_callback(crowd.stop)
         yield await _costs(cluster, crowd)
