@@ -75,7 +75,7 @@ def _(patch: Patch) -> None:
         lowest: LogId | None = None
         kept = arrays.setdefault(1, {})
         for config in configs:
-            array = kept.setdefault(tuple(config), [[voter, None] for voter in config])
+            array = kept.setdefault(tuple(sorted(config)), [[voter, None] for voter in sorted(config)])
             majority = len(array) // 2
             for position, item in enumerate(array):
                 new = matching.get(item[0])
