@@ -20,7 +20,7 @@ from raftkit_core.types.kv import Get, Put
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "raftkit-core" / "src" / "raftkit_core"
-PLACE = re.compile(r"`([\w/]+\.py)`\s+·\s+`([\w.]+)`")
+PLACE = re.compile(r"`([\w/]+\.py):([\w.]+)`")
 SETTLED_SECONDS = 0.345
 """Long enough for a commit to reach everybody, and not a multiple of the heartbeat."""
 
@@ -28,13 +28,14 @@ Place = tuple[str, str]
 
 
 def places(section: str | None = None) -> list[Place]:
-    """``(file, function)`` of the whole page, or of the table under the heading ``section``, in order."""
+    """``(file, function)`` of the whole page, or of the list under the heading ``section``, in order."""
     text = (ROOT / "ARCHITECTURE.md").read_text()
     if section is None:
         return PLACE.findall(text)
     body = text.partition(f"\n### {section}\n")[2].partition("\n#")[0]
-    rows = [line for line in body.split("\n") if line.startswith("| ")]
-    return [place for row in rows for place in PLACE.findall(row)]
+    found = PLACE.findall(body.strip().partition("\n\n")[0])
+    assert found, f"no list under {section}"
+    return found
 
 
 def definitions(path: Path) -> set[str]:
@@ -51,7 +52,7 @@ def definitions(path: Path) -> set[str]:
     return found
 
 
-def test_every_function_named_in_the_tables_exists() -> None:
+def test_every_function_named_on_the_page_exists() -> None:
     assert len(places()) > 40
     missing = [
         f"{file} · {name}"
@@ -118,18 +119,18 @@ def not_called(section: str, seen: dict[Place, None]) -> list[Place]:
 
 
 @pytest.mark.virtual_time
-async def test_a_write_goes_through_its_table_in_this_order() -> None:
+async def test_a_write_goes_through_its_list_in_this_order() -> None:
     async with cluster("write") as nodes:
         with followed() as seen:
             await nodes["n1"].client_write(Put("k", b"2"))
-    table = places("A write")
+    listed = places("A write")
     assert not not_called("A write", seen)
-    order = [place for place in seen if place in table]
-    assert order == table
+    order = [place for place in seen if place in listed]
+    assert order == listed
 
 
 @pytest.mark.virtual_time
-async def test_a_write_under_a_session_goes_through_its_table() -> None:
+async def test_a_write_under_a_session_goes_through_its_list() -> None:
     async with cluster("session") as nodes:
         with followed() as seen:
             async with nodes["n2"].open_session(ttl=1) as session:
@@ -142,7 +143,7 @@ async def test_a_write_under_a_session_goes_through_its_table() -> None:
 
 
 @pytest.mark.virtual_time
-async def test_a_read_goes_through_its_table() -> None:
+async def test_a_read_goes_through_its_list() -> None:
     async with cluster("read") as nodes:
         with followed() as seen:
             assert (await nodes["n2"].read(Get("k"))).value == b"v"
@@ -151,7 +152,7 @@ async def test_a_read_goes_through_its_table() -> None:
 
 
 @pytest.mark.virtual_time
-async def test_an_election_goes_through_its_table() -> None:
+async def test_an_election_goes_through_its_list() -> None:
     async with cluster("vote") as nodes:
         with followed() as seen:
             nodes["n3"].runtime_config().elect(False)
@@ -161,7 +162,7 @@ async def test_an_election_goes_through_its_table() -> None:
 
 
 @pytest.mark.virtual_time
-async def test_a_snapshot_goes_through_its_table() -> None:
+async def test_a_snapshot_goes_through_its_list() -> None:
     async with cluster("snapshot", extra=True) as nodes:
         leader = nodes["n1"]
         with followed() as seen:
@@ -175,7 +176,7 @@ async def test_a_snapshot_goes_through_its_table() -> None:
 
 
 @pytest.mark.virtual_time
-async def test_a_membership_change_goes_through_its_table() -> None:
+async def test_a_membership_change_goes_through_its_list() -> None:
     async with cluster("members", extra=True) as nodes:
         leader = nodes["n1"]
         with followed() as seen:

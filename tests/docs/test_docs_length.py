@@ -12,7 +12,7 @@ WORD = re.compile(r"\w")
 
 LIMITS = {
     "README.md": 500,
-    "ARCHITECTURE.md": 1800,
+    "ARCHITECTURE.md": 1100,
     "CONTRIBUTING.md": 700,
     "docs/index.md": 150,
     "docs/quickstart.md": 400,
