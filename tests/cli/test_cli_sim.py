@@ -121,6 +121,14 @@ def test_what_never_happened_is_no_pass_once_there_are_enough_seeds() -> None:
     assert caught.value.code == "SIM_NOT_COVERED"
 
 
+def test_seeds_of_locks_are_judged_by_what_happens_to_locks() -> None:
+    ring, tally = RINGS["runtime"], Tally()
+    for seed in range(ring.judged_from):
+        tally.add(Done(seed, SeedReport("runtime", seed, "locks", None, "0" * 32, {"lock.counted": 1}, 1.0, 1, 1)))
+    missing = set(tally.missing()["runtime"])
+    assert missing & {"place.waits", "lock.counted", "members.added"} == {"place.waits"}
+
+
 def test_an_undecided_operation_is_no_pass() -> None:
     tally = _tally(1, {})
     tally.rings["engine"].undecided = 1

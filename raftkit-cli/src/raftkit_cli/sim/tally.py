@@ -60,6 +60,7 @@ class RingTally:
         self.operations = 0
         self.undecided = 0
         self.coverage: Counter[str] = Counter()
+        self.profiles: set[str] = set()
         self.traces: dict[int, str] = {}
 
     def add(self, done: Done) -> None:
@@ -70,6 +71,7 @@ class RingTally:
         self.operations += report.operations
         self.undecided += report.undecided
         self.coverage.update(report.coverage)
+        self.profiles.add(report.profile)
         self.traces[report.seed] = report.trace_hash
 
 
@@ -101,8 +103,8 @@ class Tally:
 
         found = {}
         for name, tally in self.rings.items():
-            missing = RINGS[name].missing(tally.coverage) if tally.seeds >= RINGS[name].judged_from else []
-            if missing:
+            missing = RINGS[name].missing(tally.coverage, tally.profiles)
+            if missing and tally.seeds >= RINGS[name].judged_from:
                 found[name] = missing
         return found
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from typing import Any, Protocol
 
 import msgspec
@@ -39,9 +39,10 @@ class Ring:
         self.judged_from = judged_from
         self.important = important
 
-    def missing(self, coverage: dict[str, int]) -> list[str]:
-        """The important events that did not occur."""
-        return [name for name in self.important if not coverage.get(name)]
+    def missing(self, coverage: dict[str, int], profiles: Set[str] = frozenset()) -> list[str]:
+        """The important events that did not occur in seeds of ``profiles``."""
+        important = _IMPORTANT_WITH_LOCKS if profiles == {"locks"} else self.important
+        return [name for name in important if not coverage.get(name)]
 
 
 _IMPORTANT_IN_THE_ENGINE_RING = (
@@ -138,6 +139,20 @@ _IMPORTANT_IN_THE_RUNTIME_RING = (
     "action.set_wall",
 )
 """In 60 seeds of a simulated minute, each of these occurs more than fifty times."""
+_IMPORTANT_WITH_LOCKS = (
+    "place.granted_at_once",
+    "place.waits",
+    "lock.counted",
+    "lock.lock_lost",
+    "lock.wait_timeout",
+    "election.won",
+    "snapshot.installed",
+    "action.crash",
+    "action.pause",
+    "action.partition",
+    "healed",
+)
+"""The profile ``locks`` has no faults of disks and no changes of members."""
 RINGS: dict[str, Ring] = {
     "engine": Ring(
         "engine",
