@@ -16,8 +16,18 @@ import old_version  # noqa: E402 (its folder is on the path from here on)
 @pytest.fixture(scope="session")
 def released_python(tmp_path_factory: pytest.TempPathFactory) -> str:
     """Python of an environment with the released version."""
-    if (reason := old_version.why_not()) is not None:
+    return installed(old_version.RELEASED, tmp_path_factory)
+
+
+@pytest.fixture(scope="session")
+def previous_python(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """Python of an environment with the release before this one."""
+    return installed(old_version.PREVIOUS, tmp_path_factory)
+
+
+def installed(commit: str, tmp_path_factory: pytest.TempPathFactory) -> str:
+    if (reason := old_version.why_not(commit)) is not None:
         if os.environ.get("CI"):
             pytest.fail(reason, pytrace=False)
         pytest.skip(reason)
-    return str(old_version.install(tmp_path_factory.mktemp("released")))
+    return str(old_version.install(tmp_path_factory.mktemp("released"), commit))

@@ -14,26 +14,28 @@ import clean_commands
 ROOT = Path(__file__).resolve().parents[2]
 RELEASED = "a6d90c5d4c5dc1079cf28d8257f1bbe19c060285"
 """Today's nodes must open what this commit stored, and share a cluster with its nodes."""
+PREVIOUS = "1e98e266e54083526d0c30b2cdc4b344f95d2e0d"
+"""The release before this one, 0.1.9."""
 PACKAGES = ("raftkit-core", "raftkit-sqlite", "raftkit-redis", "raftkit-http", "raftkit-cli")
 STEP_S = 300
 
 
-def why_not() -> str | None:
+def why_not(commit: str = RELEASED) -> str | None:
     """Return what this machine lacks to install it; None: nothing."""
     for tool in ("git", "uv"):
         if shutil.which(tool) is None:
             return f"needs {tool} on PATH"
-    found = subprocess.run(["git", "cat-file", "-e", f"{RELEASED}^{{commit}}"], cwd=ROOT, capture_output=True)
+    found = subprocess.run(["git", "cat-file", "-e", f"{commit}^{{commit}}"], cwd=ROOT, capture_output=True)
     if found.returncode:
-        return f"this clone lacks the released commit {RELEASED[:7]}; run: git fetch --unshallow"
+        return f"this clone lacks the released commit {commit[:7]}; run: git fetch --unshallow"
     return None
 
 
-def install(folder: Path) -> Path:
-    """Install the released version below ``folder``; return its Python."""
+def install(folder: Path, commit: str = RELEASED) -> Path:
+    """Install the release ``commit`` below ``folder``; return its Python."""
     source, environment = folder / "source", folder / "environment"
     archive = subprocess.run(
-        ["git", "archive", RELEASED, *PACKAGES], cwd=ROOT, capture_output=True, check=True, timeout=STEP_S
+        ["git", "archive", commit, *PACKAGES], cwd=ROOT, capture_output=True, check=True, timeout=STEP_S
     )
     with tarfile.open(fileobj=BytesIO(archive.stdout)) as files:
         files.extractall(source, filter="data")

@@ -51,6 +51,21 @@ async def test_nodes_are_replaced_one_by_one_forward_and_back(released_python: s
     assert result.acknowledged > 100
 
 
+@released
+async def test_a_lock_is_held_while_the_previous_release_is_replaced(previous_python: str, tmp_path: Path) -> None:
+    """Today's client works with nodes of both releases, and the previous client with today's nodes."""
+    with started(tmp_path, *[Release(previous_python)] * 3) as cluster:
+        await cluster.serving()
+        async with Client(cluster.addresses, timeout=20) as client, session_writers(cluster):
+            async with client.lock("report") as held:
+                await replace(cluster, Release(TODAY))
+            lock = ("-m", "raftkit_cli", "lock", "report", "--wait", "0", "-e", ",".join(cluster.addresses))
+            older = await asyncio.create_subprocess_exec(
+                previous_python, *lock, "--", "printenv", "RAFTKIT_FENCING_TOKEN", stdout=asyncio.subprocess.PIPE
+            )
+            assert int((await older.communicate())[0]) > held.token
+
+
 @pytest.mark.parametrize(
     "seed", [pytest.param(seed, marks=released if seed <= 2 else pytest.mark.soak) for seed in range(1, 21)]
 )

@@ -1,8 +1,9 @@
-"""Sends writes and reads of keys to one node: over its WebSocket, or by POST if that is not possible."""
+"""Sends writes, reads of keys and calls of sessions to one node: over a WebSocket if possible, else by POST."""
 
 from __future__ import annotations
 
 import asyncio
+from typing import TypeVar
 
 import aiohttp
 
@@ -10,18 +11,24 @@ from raftkit_core.errors import ConfigError, RequestTooLarge
 from raftkit_core.types.session import SessionSerial
 from raftkit_http.api.schema import (
     MSGPACK_TYPE,
+    SOCKET_VERSION,
     ConsistencyName,
     KeyValueAnswer,
     LeaderAnswer,
     WriteAnswer,
 )
 from raftkit_http.attempt import send_change
-from raftkit_http.client import get_of
+from raftkit_http.client import get_of, json_post
 from raftkit_http.endpoints import Endpoints
 from raftkit_http.exchange import Answer, Lost, NotSent, Outgoing, QueueTimeout, Turns, exchange
 from raftkit_http.pipeline import WINDOW, NoUpgrade, Pipeline
-from raftkit_http.waiting_requests import Kind
+from raftkit_http.waiting_requests import Kind, Post
 
+T = TypeVar("T")
+
+DATA_SOCKET = "/v1/ws"
+SESSION_SOCKET = f"/v1/ws?version={SOCKET_VERSION}"
+"""A WebSocket of its own: a keep-alive must not wait behind large writes or answers."""
 SEEK_SECONDS = 1.0
 """The minimum time between two requests that ask who leads."""
 SEEK_WRITES = 8
@@ -29,12 +36,12 @@ SEEK_WRITES = 8
 
 
 class DataPath:
-    """The WebSockets of one open client, one for each node, and POST for what they cannot carry."""
+    """The WebSockets of one open client, and POST for what they cannot carry."""
 
     def __init__(self, session: aiohttp.ClientSession, endpoints: Endpoints) -> None:
         self._session = session
         self._endpoints = endpoints
-        self._pipelines: dict[str, Pipeline] = {}
+        self._pipelines: dict[tuple[str, str], Pipeline] = {}
         self.turns: dict[Kind, Turns] = {kind: Turns(WINDOW) for kind in ("writes", "reads")}
         self._seeking: asyncio.Task[None] | None = None
         self._sought_at = float("-inf")
@@ -93,17 +100,27 @@ class DataPath:
         left = max(until - now(), 0.001)
         return await exchange(self._session, endpoint, get_of(key, consistency), KeyValueAnswer, left, patience)
 
-    def _pipeline(self, endpoint: str) -> Pipeline:
+    async def post(self, endpoint: str, post: Post[T], timeout: float, patience: float) -> Answer[T]:
+        """Raises: NotSent, Lost, ConfigError."""
+        now = asyncio.get_running_loop().time
+        until = now() + timeout
+        try:
+            return await self._pipeline(endpoint, SESSION_SOCKET).post(post, timeout, patience)
+        except NoUpgrade:
+            left = max(until - now(), 0.001)
+            return await exchange(self._session, endpoint, json_post(post.path, post.body), post.into, left, patience)
+
+    def _pipeline(self, endpoint: str, path: str = DATA_SOCKET) -> Pipeline:
         if self.is_closing:
             raise ConfigError("the client is closed")
-        pipeline = self._pipelines.get(endpoint)
+        pipeline = self._pipelines.get((endpoint, path))
         if pipeline is None:
-            pipeline = self._pipelines[endpoint] = Pipeline(self._session, endpoint)
+            pipeline = self._pipelines[endpoint, path] = Pipeline(self._session, endpoint, path)
         return pipeline
 
-    def seek_leader(self) -> None:
-        """Ask in the background who leads: a write to another node takes one more hop."""
-        self._writes += 1
+    def seek_leader(self, writes: int = 1) -> None:
+        """Ask in the background who leads, if that pays: each of ``writes`` takes one more hop at another node."""
+        self._writes += writes
         loop = asyncio.get_running_loop()
         if self._writes < SEEK_WRITES or loop.time() - self._sought_at < SEEK_SECONDS:
             return

@@ -1,9 +1,9 @@
 """Pipelines writes and reads to one node over a WebSocket. Concurrent requests share a frame.
 
 A request counts as sent once its frame has been passed to the socket. If it fails before that, the error is
-``NotSent``, and another node may be asked; after that it is ``Lost``. The WebSocket is opened when it is needed. If a
-request gets no answer and nothing else arrives either, the following requests use a new WebSocket; earlier ones wait
-until their deadline.
+``NotSent``, and another node may be asked; after that it is ``Lost``. The WebSocket is opened when it is needed, and
+closed when it is idle. If a request gets no answer and nothing else arrives either, the following requests use a new
+WebSocket; earlier ones wait until their deadline.
 
 Requests wait here while the node has enough to do. A node is judged by its silence after it was sent a request, never
 by that wait. Silence is counted in ticks of the event loop: while this process is busy, it hears nobody.
@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeVar
 
 import aiohttp
 import msgspec
@@ -24,6 +24,7 @@ from raftkit_core.types.session import SessionSerial
 from raftkit_http.api.schema import ConsistencyName, KeyValueAnswer, WriteAnswer
 from raftkit_http.exchange import (
     CONNECT_SECONDS,
+    KEEPALIVE_SECONDS,
     MAX_ANSWER_BYTES,
     Answer,
     Lost,
@@ -34,7 +35,9 @@ from raftkit_http.exchange import (
     reason_of,
 )
 from raftkit_http.request_frames import Reply, answers_of, decode_reply, encode_frame
-from raftkit_http.waiting_requests import Kind, Pending, WaitingRequests
+from raftkit_http.waiting_requests import KINDS, Kind, Pending, Post, WaitingRequests
+
+T = TypeVar("T")
 
 WINDOW = 1024
 """Maximum number of requests in flight to one node."""
@@ -48,6 +51,10 @@ MAX_FRAME_BYTES = 240 * 1024
 """Maximum size of a frame's requests; a larger request is sent by POST. Every node accepts frames of 256 KiB."""
 REQUEST_BYTES = 64
 """Size of a request without its command or key."""
+POST_BYTES = 4096
+"""Size of the largest :class:`Post`."""
+IDLE_SECONDS = KEEPALIVE_SECONDS
+"""Close a WebSocket without requests after this long, like any connection: it costs its node memory and pings."""
 HANDSHAKE_SECONDS = 1.0
 """If a WebSocket takes longer to open, check whether the node answers HTTP requests."""
 ASKED_SECONDS = 0.5
@@ -67,14 +74,16 @@ class NoUpgrade(NotSent):
 class Pipeline:
     """Writes to and reads from the node at ``endpoint``. The caller must close it."""
 
-    def __init__(self, session: aiohttp.ClientSession, endpoint: str) -> None:
+    def __init__(self, session: aiohttp.ClientSession, endpoint: str, path: str = "/v1/ws") -> None:
         self._session = session
         self._endpoint = endpoint
-        self._waiting: dict[Kind, WaitingRequests] = {"writes": WaitingRequests(), "reads": WaitingRequests()}
+        self._path = path
+        self._waiting = {kind: WaitingRequests() for kind in KINDS}
         self._connection: _Connection | None = None
         self._left: list[_Connection] = []
         """Earlier connections on which requests still wait for an answer."""
         self._ticking: asyncio.TimerHandle | None = None
+        self._idling: asyncio.TimerHandle | None = None
         self._is_closed = False
         self._refused_until = float("-inf")
 
@@ -103,6 +112,10 @@ class Pipeline:
         size = len(key.encode()) + REQUEST_BYTES
         return await self._ask(Pending("reads", consistency, key, size, timeout, patience))
 
+    async def post(self, post: Post[T], timeout: float, patience: float) -> Answer[T]:
+        """Raises: NotSent, Lost. NoUpgrade (a NotSent) means: use POST."""
+        return await self._ask(Pending("posts", None, post, POST_BYTES, timeout, patience))
+
     async def _ask(self, pending: Pending) -> Answer[Any]:
         if self._is_closed:
             raise NotSent("the client is closed")
@@ -124,9 +137,11 @@ class Pipeline:
     def _send_waiting(self) -> None:
         if self._connection is None:
             self._left = [left for left in self._left if not left.task.done()]
-            self._connection = _Connection(self._session, self._endpoint, self._waiting, self._ended)
+            self._connection = _Connection(self._session, self._endpoint, self._path, self._waiting, self._ended)
         self._connection.wake()
         if self._ticking is None:
+            if self._idling is not None:
+                self._idling.cancel()
             self._ticking = asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick)
 
     def _tick(self) -> None:
@@ -138,8 +153,17 @@ class Pipeline:
         if self._connection is not None and not self._connection.is_open:
             for waiting in self._waiting.values():
                 waiting.give_up(self._connection.silence)
+        if self._ticking is not None:
+            return  # a new connection has started it
         if any(connection.is_asked for connection in connections) or any(self._waiting.values()):
             self._ticking = asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick)
+        else:
+            self._idling = asyncio.get_running_loop().call_later(IDLE_SECONDS, self._close_idle)
+
+    def _close_idle(self) -> None:
+        if self._connection is not None:
+            self._connection.task.cancel()
+            self._leave(self._connection)
 
     def _late(self, pending: Pending) -> None:
         """The deadline of a request has passed."""
@@ -153,11 +177,15 @@ class Pipeline:
 
     def _leave_if_silent(self) -> None:
         if self._connection is not None and self._connection.is_silent:
-            self._connection.is_left = True
-            self._left.append(self._connection)
-            self._connection = None
+            self._leave(self._connection)
             if any(self._waiting.values()):
                 self._send_waiting()
+
+    def _leave(self, connection: _Connection) -> None:
+        """Further requests get a new connection."""
+        connection.is_left = True
+        self._left.append(connection)
+        self._connection = None
 
     def _ended(self, connection: _Connection, error: NotSent) -> None:
         """A connection is over, and so are the requests that it would have sent."""
@@ -171,8 +199,9 @@ class Pipeline:
     async def close(self) -> None:
         """Requests in flight fail with Lost. Idempotent."""
         self._is_closed = True
-        if self._ticking is not None:
-            self._ticking.cancel()
+        for timer in (self._ticking, self._idling):
+            if timer is not None:
+                timer.cancel()
         connections = self._left if self._connection is None else [*self._left, self._connection]
         for connection in connections:
             connection.task.cancel()
@@ -199,17 +228,19 @@ class _Connection:
         self,
         session: aiohttp.ClientSession,
         endpoint: str,
+        path: str,
         waiting: dict[Kind, WaitingRequests],
         ended: Callable[[_Connection, NotSent], None],
     ) -> None:
         self._session = session
         self._endpoint = endpoint
+        self._path = path
         self._waiting = waiting
         self._ended = ended
-        self._kinds: list[Kind] = ["writes", "reads"]
+        self._kinds = list(KINDS)
         """Frames are taken from them in turn."""
-        self._reads_max = MAX_FRAME_REQUESTS
-        """Reads per frame. Lowered while the values are too large for one answer."""
+        self._most: dict[Kind, int] = {"writes": MAX_FRAME_REQUESTS, "reads": MAX_FRAME_REQUESTS, "posts": 1}
+        """Requests per frame. Lowered for reads while the values are too large for one answer."""
         self._flights: dict[int, _Flight] = {}
         self._window = min(WINDOW_MIN, WINDOW)
         self._in_flight = 0
@@ -286,7 +317,7 @@ class _Connection:
         """Raises: NoUpgrade also if only other requests are answered: some proxies ignore an upgrade silently."""
         connecting = asyncio.ensure_future(
             self._session.ws_connect(
-                f"{self._endpoint}/v1/ws",
+                self._endpoint + self._path,
                 heartbeat=PING_SECONDS,
                 max_msg_size=MAX_ANSWER_BYTES,
                 timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS),
@@ -329,11 +360,12 @@ class _Connection:
             if socket.closed:
                 return
             frame = None if self.is_left else self._next_frame()
-            if frame is None:
-                await self._work.wait()
-            else:
+            if frame is not None:
                 await socket.send_bytes(frame)
+            if frame is not None and any(self._waiting.values()):
                 await asyncio.sleep(0)  # let other callers add requests to the next frame
+            else:
+                await self._work.wait()
 
     def _next_frame(self) -> bytes | None:
         """Encode the next requests of one group that fit into the window, and mark them as sent."""
@@ -341,9 +373,8 @@ class _Connection:
         if self._in_flight:
             size_bytes = min(size_bytes, WINDOW_BYTES - self._bytes_in_flight)
         for kind in tuple(self._kinds):
-            most = MAX_FRAME_REQUESTS if kind == "writes" else self._reads_max
-            flight = self._waiting[kind].take(min(most, self._window - self._in_flight), size_bytes)
-            if flight:
+            waiting = self._waiting[kind]
+            if waiting and (flight := waiting.take(min(self._most[kind], self._window - self._in_flight), size_bytes)):
                 self._kinds.remove(kind)
                 self._kinds.append(kind)
                 return self._frame_of(flight)
@@ -375,7 +406,8 @@ class _Connection:
                 self._settle(decode_reply(message.data))
             except (msgspec.MsgspecError, ValueError, RecursionError) as error:
                 raise Lost("its answer cannot be read") from error
-            self._work.set()
+            if any(self._waiting.values()):
+                self._work.set()
         raise Lost("the connection broke")
 
     def _settle(self, reply: Reply) -> None:
@@ -393,7 +425,8 @@ class _Connection:
             raise
         if flight[0].kind == "reads":
             is_too_large = isinstance(answers[0].error, RequestTooLarge)
-            self._reads_max = max(1, len(flight) // 2) if is_too_large else min(self._reads_max + 1, MAX_FRAME_REQUESTS)
+            most = len(flight) // 2 if is_too_large else self._most["reads"] + 1
+            self._most["reads"] = max(1, min(most, MAX_FRAME_REQUESTS))
         if any(answer.data is not None for answer in answers):
             seconds = asyncio.get_running_loop().time() - sent.sent_at
             self._waiting[flight[0].kind].answered(seconds)

@@ -37,10 +37,10 @@ from raftkit_http.api.schema import (
 )
 from raftkit_http.attempt import Attempt, Send, crowded
 from raftkit_http.client import DEFAULT_TIMEOUT, HttpClusterClient, json_post, kv_codec, write_result, write_results
-from raftkit_http.data_path import DataPath
+from raftkit_http.data_path import SEEK_WRITES, DataPath
 from raftkit_http.exchange import Answer, QueueTimeout, exchange
 from raftkit_http.place_calls import HttpPlaces, enter_request, older_nodes_named
-from raftkit_http.waiting_requests import Kind
+from raftkit_http.waiting_requests import Kind, Post
 
 T = TypeVar("T")
 
@@ -51,8 +51,8 @@ class Client(HttpClusterClient):
     """A client of one cluster for applications.
 
     ``async with Client(["http://127.0.0.1:7401", …]) as client``. Writes of kv commands and of encoded commands, and
-    reads of keys, are pipelined over one WebSocket per node, and go to the leader if it is known. Everything else is an
-    HTTP request, and so are these behind a proxy that allows no WebSocket.
+    reads of keys, are pipelined over one WebSocket per node, and go to the leader if it is known. Locks and keep-alives
+    use a second one. Everything else is an HTTP request, and so are these behind a proxy that allows no WebSocket.
 
     Without a session a write is sent again only if it provably had no effect. Writes of a session
     (:meth:`open_session`) can be sent any number of times and have one effect.
@@ -77,7 +77,8 @@ class Client(HttpClusterClient):
     async def __aenter__(self) -> Client:
         await super().__aenter__()
         self._data_path = DataPath(self._http(), self._endpoints)
-        self._places = PlaceKeeper(HttpPlaces(self._call, self._open_session, self._timeout), timeout=self._timeout)
+        calls = HttpPlaces(self._call, self._post, self._open_for_places, self._timeout)
+        self._places = PlaceKeeper(calls, timeout=self._timeout)
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
@@ -157,6 +158,18 @@ class Client(HttpClusterClient):
         )
         return HttpSession(self, opened, sent_at)
 
+    async def _open_for_places(self, ttl: float) -> HttpSession:
+        """Places are best kept at the leader: it takes the keep-alives, and is the first to know of a grant."""
+        self._data().seek_leader(SEEK_WRITES)
+        return await self._open_session(ttl)
+
+    async def _post(self, post: Post[T], timeout: float) -> T:
+        """Ask one node after the other."""
+        data = self._data()
+        return await Attempt(self._endpoints, timeout).run(
+            lambda endpoint, timeout, patience: data.post(endpoint, post, timeout, patience)
+        )
+
     def _place_keeper(self) -> PlaceKeeper:
         self._http()
         assert self._places is not None, "it is made together with the HTTP session"
@@ -164,11 +177,11 @@ class Client(HttpClusterClient):
 
     async def _enter(self, enter: Enter, once: Callable[[], SessionSerial], timeout: float) -> Entered:
         """Enter a line, repeated until the outcome is known."""
-        http = self._http()
-        self._data().seek_leader()
+        data = self._data()
+        data.seek_leader()
 
-        async def send(endpoint: str, timeout: float, patience: float) -> Answer[EnteredAnswer]:
-            return await exchange(http, endpoint, enter_request(enter, once()), EnteredAnswer, timeout, patience)
+        def send(endpoint: str, timeout: float, patience: float) -> Awaitable[Answer[EnteredAnswer]]:
+            return data.post(endpoint, enter_request(enter, once()), timeout, patience)
 
         attempts = Attempts(f"the place in the line of {enter.name}")
         with older_nodes_named():
@@ -248,8 +261,7 @@ class HttpSession(ClientSession):
         return write_results(await self.write(Transaction(commands)))
 
     async def _send_keep_alive(self, timeout: float) -> None:
-        outgoing = json_post("/v1/sessions/keep-alive", {"session": self.ref.token})
-        await self._client._call(outgoing, SessionAnswer, timeout=timeout)
+        await self._client._post(Post("/v1/sessions/keep-alive", {"session": self.ref.token}, SessionAnswer), timeout)
 
     async def _send_write(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> Any:
         if isinstance(command, Enter):

@@ -1,11 +1,11 @@
-"""Locks, elections and registrations of a client, as HTTP requests."""
+"""Locks, elections and registrations of a client, as requests to its nodes."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 from urllib.parse import quote
 
 from raftkit_core.errors import LevelTooLow, NotFound
@@ -13,9 +13,10 @@ from raftkit_core.network.client_session import ClientSession
 from raftkit_core.network.places import PlaceCalls
 from raftkit_core.types.places import Enter, Granted, Line
 from raftkit_core.types.session import SessionRef, SessionSerial
-from raftkit_http.api.place_schema import GrantedAnswer, LineAnswer, PlaceLeftAnswer
+from raftkit_http.api.place_schema import EnteredAnswer, GrantedAnswer, LineAnswer, PlaceLeftAnswer
 from raftkit_http.client import json_post
 from raftkit_http.exchange import CALLS_MAX, Outgoing
+from raftkit_http.waiting_requests import Post
 
 T = TypeVar("T")
 
@@ -48,8 +49,15 @@ class Ask(Protocol):
 
 
 class HttpPlaces(PlaceCalls):
-    def __init__(self, ask: Ask, open_session: Callable[[float], Awaitable[ClientSession]], timeout: float) -> None:
+    def __init__(
+        self,
+        ask: Ask,
+        post: Callable[[Post[Any], float], Awaitable[Any]],
+        open_session: Callable[[float], Awaitable[ClientSession]],
+        timeout: float,
+    ) -> None:
         self._ask = ask
+        self._post = post
         self._open_session = open_session
         self._timeout = timeout
         self._watches = 0
@@ -59,7 +67,7 @@ class HttpPlaces(PlaceCalls):
 
     async def leave(self, session: SessionRef, place: int, acknowledged_floor: int) -> None:
         body = {"session": session.token, "place": place, "acknowledged_floor": acknowledged_floor}
-        await self._ask(json_post(f"{PLACES}/leave", body), PlaceLeftAnswer, timeout=self._timeout)
+        await self._post(Post(f"{PLACES}/leave", body, PlaceLeftAnswer), self._timeout)
 
     async def granted(self, session: SessionRef, after: int, timeout: float) -> list[Granted]:
         body = {"session": session.token, "after": after, "wait_ms": int(timeout * 1000)}
@@ -89,7 +97,7 @@ class HttpPlaces(PlaceCalls):
             return (await self._ask(outgoing, LineAnswer, timeout=timeout)).to_line()
 
 
-def enter_request(enter: Enter, once: SessionSerial) -> Outgoing:
+def enter_request(enter: Enter, once: SessionSerial) -> Post[EnteredAnswer]:
     body = {
         "session": once.session.token,
         "serial": once.serial,
@@ -99,4 +107,4 @@ def enter_request(enter: Enter, once: SessionSerial) -> Outgoing:
         "capacity": enter.capacity,
         "now_or_never": enter.now_or_never,
     }
-    return json_post(PLACES, body)
+    return Post(PLACES, body, EnteredAnswer)

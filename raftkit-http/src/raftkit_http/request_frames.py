@@ -37,6 +37,8 @@ _errors = msgspec.msgpack.Decoder(ErrorInfo)
 def encode_frame(number: int, requests: Sequence[Pending], timeout_ms: int) -> bytes:
     """``requests`` are of one kind and group."""
     first = requests[0]
+    if first.kind == "posts":
+        return _encoder.encode((number, first.item.path, first.item.body, timeout_ms))
     return _encoder.encode((number, first.kind, (first.group, [pending.item for pending in requests]), timeout_ms))
 
 
@@ -50,6 +52,8 @@ def answers_of(reply: Reply, requests: Sequence[Pending]) -> list[Answer[Any]]:
     answers: list[Answer[Any]]
     if not reply.ok:
         answers = [_answer(False, reply.data)] * len(requests)
+    elif requests[0].kind == "posts":
+        answers = [Answer(msgspec.msgpack.decode(reply.data, type=requests[0].item.into), None)]
     elif requests[0].kind == "reads":
         answers = [Answer(KeyValueAnswer(item=item), None) for item in _found.decode(reply.data)]
     else:

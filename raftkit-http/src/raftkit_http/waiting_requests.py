@@ -4,20 +4,32 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict, deque
-from typing import Any, Literal
+from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 from raftkit_http.exchange import Answer, NotSent, QueueTimeout
 
-Kind = Literal["writes", "reads"]
+T = TypeVar("T")
+
+Kind = Literal["writes", "reads", "posts"]
+KINDS: tuple[Kind, ...] = ("writes", "reads", "posts")
 
 SLOW_ANSWERS = 3.0
 """Answers may take this many times as long as recent ones before their node counts as silent."""
 FADING = 0.9
 
 
+class Post(NamedTuple, Generic[T]):
+    """A POST that may be repeated, and that a WebSocket can carry. ``into`` is the type of its answer."""
+
+    path: str
+    body: dict[str, Any]
+    into: type[T]
+
+
 class Pending:
     """One request; ``item`` is its part of a frame. Requests of one ``group`` can share a frame: writes of one session
-    (or of none), or reads of one consistency. ``patience``: how many seconds its node may take for the answer."""
+    (or of none), or reads of one consistency. A :class:`Post` has a frame of its own. ``patience``: how many seconds
+    its node may take for the answer."""
 
     __slots__ = ("answer", "deadline", "group", "is_sent", "item", "kind", "patience", "size", "started")
 

@@ -101,13 +101,14 @@ async def test_unknown_paths_say_nothing_more_to_strangers(api_node: Any, tmp_pa
         assert await s.status("PATCH", "/v1/status", {}) == 405
 
 
-async def test_on_a_socket_each_write_needs_the_role(api_node: Any, tmp_path: Path) -> None:
+@pytest.mark.parametrize("op", ["write", "writes", "/v1/sessions/keep-alive", "/v1/places", "/v1/places/leave"])
+async def test_on_a_socket_each_write_needs_the_role(api_node: Any, tmp_path: Path, op: str) -> None:
     async with secured(api_node, tmp_path) as s:
         with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
             await s.node.http.ws_connect(s.node.url + "/v1/ws")
         assert refused.value.status == 401
         async with s.node.http.ws_connect(s.node.url + "/v1/ws", headers=s.bearer("read")) as socket:
-            await socket.send_bytes(msgspec.msgpack.encode([1, "write", b"x"]))
+            await socket.send_bytes(msgspec.msgpack.encode([1, op, b"x"]))
             answer = msgspec.msgpack.decode((await socket.receive(5)).data)
             assert answer[:2] == [1, False]
             assert answer[2]["code"] == "ACCESS_DENIED"

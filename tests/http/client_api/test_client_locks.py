@@ -216,6 +216,7 @@ async def test_plain_http_enters_waits_and_leaves(tmp_path: Path) -> None:
 
 async def test_a_node_without_these_routes_is_an_older_one(api_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkit_http.place_calls.PLACES", "/v1/of-a-later-release")
+    monkeypatch.setattr("raftkit_http.data_path.SESSION_SOCKET", "/v1/ws?version=99")
     async with api_node() as node, Client([node.url]) as client:
         with pytest.raises(LevelTooLow, match="a node runs an older raftkit"):
             await _enter(client, "report")

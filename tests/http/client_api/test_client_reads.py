@@ -75,7 +75,7 @@ async def test_values_that_exceed_one_answer_are_fetched_in_several(
         for _ in range(6):
             found = await asyncio.gather(*(client.kv_get(f"k{n}") for n in range(32)))
             assert all(item is not None and item.value == b"x" * 190 for item in found)
-        assert connection_of(client)._reads_max <= 16, "no frame asks for so many again"
+        assert connection_of(client)._most["reads"] <= 16, "no frame asks for so many again"
         await node.raft.write(Put("large", b"x" * 2000))
         large = await client.kv_get("large")
         assert large is not None

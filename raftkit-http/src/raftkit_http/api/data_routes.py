@@ -223,6 +223,7 @@ def data_routes() -> list[Route]:
             "read",
             "WebSocket for pipelining",
             socket.get_socket,
+            query=("version",),
             long_lived=True,
             media="application/octet-stream",
             status=101,

@@ -415,19 +415,24 @@ class ClientApi:
             self._running -= 1
 
     @contextmanager
-    def waiting(self) -> Iterator[None]:
-        """Count a request that waits for other clients. Raises: Stopped, Overloaded."""
-        with self.admitted():
+    def waiting(self, *, was_running: bool = False) -> Iterator[None]:
+        """Count a request that waits for other clients; meanwhile it does not count as running.
+
+        Raises: Stopped, Overloaded.
+        """
+        with self.admitted(count=not was_running):
             pass
         if self._waiting >= self.limits.max_waiting:
             raise errors.Overloaded(
                 f"{self.limits.max_waiting} requests wait at {self.raft.id} already", hint="ask another node"
             )
         self._waiting += 1
+        self._running -= was_running
         try:
             yield
         finally:
             self._waiting -= 1
+            self._running += was_running
 
     def _late(self, call: Call | None) -> errors.RaftError:
         if call is not None and call.changing:

@@ -16,7 +16,7 @@ from raftkit_core.runtime.status import toolkit_version
 from raftkit_http.api.envelope import ERROR_SCHEMA, ErrorBody
 from raftkit_http.api.guard import Route
 from raftkit_http.api.place_schema import MAX_WAIT_MS
-from raftkit_http.api.schema import JSON_TYPE, MAX_LIST_KEYS, MAX_SAFE_INT
+from raftkit_http.api.schema import JSON_TYPE, MAX_LIST_KEYS, MAX_SAFE_INT, SOCKET_VERSION
 
 Json = dict[str, Any]
 Key = tuple[str, str]
@@ -27,6 +27,10 @@ MAX_EVENTS = 512
 QUERY: dict[str, Json] = {
     "prefix": {"schema": {"type": "string"}, "description": "Only keys or names that begin with it."},
     "limit": {"schema": {"type": "integer", "minimum": 1, "maximum": MAX_LIST_KEYS}, "description": "At most so many."},
+    "version": {
+        "schema": {"type": "integer", "minimum": 1, "maximum": SOCKET_VERSION},
+        "description": "The version of the frames that the client needs. An older node refuses it.",
+    },
     "after": {"schema": {"type": "string"}, "description": "Only keys behind this one."},
     "consistency": {
         "schema": {"type": "string", "enum": [policy.value for policy in ReadPolicy]},

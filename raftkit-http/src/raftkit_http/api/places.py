@@ -32,13 +32,16 @@ WAIT_SHARE = 0.8
 
 
 async def post_place(call: Call) -> web.Response:
-    body = await call.json(EnterRequest)
+    return success(call.request, "place-entered", await enter(call, await call.json(EnterRequest)))
+
+
+async def enter(call: Call, body: EnterRequest) -> EnteredAnswer:
     once = SessionSerial(session_ref(body.session), body.serial, body.acknowledged_floor)
     operation = EnterPlace(body.to_enter(), once)
     entered: Entered = await call.change(call.raft.call(operation, timeout=call.remaining))
     if entered.token == 0 and body.wait_ms:
         entered = await _granted(call, once, _seconds(call, body.wait_ms))
-    return success(call.request, "place-entered", EnteredAnswer(token=entered.token, slot=entered.slot))
+    return EnteredAnswer(token=entered.token, slot=entered.slot)
 
 
 async def _granted(call: Call, place: SessionSerial, seconds: float) -> Entered:
@@ -46,7 +49,7 @@ async def _granted(call: Call, place: SessionSerial, seconds: float) -> Entered:
     now = asyncio.get_running_loop().time
     until, after = now() + seconds, 0
     try:
-        with call.api.waiting():
+        with call.api.waiting(was_running=True):
             while found := await call.raft.granted_places(place.session, after=after, timeout=until - now()):
                 for each in found:
                     if each.place == place.serial:
@@ -70,10 +73,13 @@ async def post_granted(call: Call) -> web.Response:
 
 
 async def post_leave(call: Call) -> web.Response:
-    body = await call.json(LeaveRequest)
+    return success(call.request, "place-left", await leave(call, await call.json(LeaveRequest)))
+
+
+async def leave(call: Call, body: LeaveRequest) -> PlaceLeftAnswer:
     operation = LeavePlace(session_ref(body.session), body.place, body.acknowledged_floor)
     left: PlaceLeft = await call.change(call.raft.call(operation, timeout=call.remaining))
-    return success(call.request, "place-left", PlaceLeftAnswer(existed=left.existed))
+    return PlaceLeftAnswer(existed=left.existed)
 
 
 async def get_line(call: Call) -> web.Response:

@@ -35,6 +35,9 @@ MSGPACK_TYPE = "application/msgpack"
 GROUP_HEADER = "Raftkit-Group"
 """The group that a request is for, where several share an address."""
 
+SOCKET_VERSION = 2
+"""The newest version of the frames of ``/v1/ws``."""
+
 MAX_LIST_KEYS = 1000
 """Maximum number of keys in one page of a list."""
 MAX_LIST_BYTES = 8 * 1024 * 1024

@@ -27,9 +27,12 @@ async def post_session(call: Call) -> web.Response:
 
 
 async def post_keep_alive(call: Call) -> web.Response:
-    body = await call.json(SessionRequest)
+    return success(call.request, "session", await keep_alive(call, await call.json(SessionRequest)))
+
+
+async def keep_alive(call: Call, body: SessionRequest) -> SessionAnswer:
     kept: SessionKept = await call.raft.call(KeepSession(session_ref(body.session)), timeout=call.remaining)
-    return success(call.request, "session", _answer(call, body.session, kept.ttl_ms))
+    return _answer(call, body.session, kept.ttl_ms)
 
 
 async def post_close(call: Call) -> web.Response:

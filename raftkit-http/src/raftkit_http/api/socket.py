@@ -6,6 +6,8 @@ Request ``[id, op, body]`` or ``[id, op, body, timeout_ms]`` with ``id`` an inte
 - ``writes``: body is ``[session, [[serial, floor, command]…]]``. Without a session (null) serials and floors are 0.
 - ``read``: body is what ``POST /v1/read`` takes.
 - ``reads``: body is ``[consistency, [key…]]``. One read position is confirmed for all keys.
+- ``/v1/sessions/keep-alive``, ``/v1/places``, ``/v1/places/leave``: body and data are those of the POST. Nodes before
+  0.1.13 would close the connection, so a client that sends these opens ``/v1/ws?version=2``, which they refuse.
 
 The answer is ``[id, true, data]`` or ``[id, false, error]``. Answers are sent as soon as they are ready. The data of
 ``writes`` has ``[true, data]`` or ``[false, error]`` for each write, that of ``reads`` an item or null for each key.
@@ -22,8 +24,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 from aiohttp import WSMsgType, web
@@ -32,15 +35,19 @@ from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadRequest, OutcomeUnknown, Overloaded, RaftError, RPCTimeout
 from raftkit_core.turns import take_turn
 from raftkit_core.types.session import SessionSerial
+from raftkit_http.api import places, sessions
 from raftkit_http.api.decode import check_depth
 from raftkit_http.api.discretion import info_for
-from raftkit_http.api.envelope import ErrorBody
+from raftkit_http.api.envelope import ErrorBody, status_of
 from raftkit_http.api.guard import GRACE_SECONDS, Call, log
 from raftkit_http.api.kv import answer_read, confirm_position, read_keys
-from raftkit_http.api.schema import MAX_SAFE_INT, ConsistencyName, ReadRequest
+from raftkit_http.api.place_schema import EnterRequest, LeaveRequest
+from raftkit_http.api.schema import MAX_SAFE_INT, SOCKET_VERSION, ConsistencyName, ReadRequest, SessionRequest
 from raftkit_http.api.write import command_of_bytes, propose, propose_many, session_ref
 from raftkit_http.connection import CONNECTION
 from raftkit_http.printable import clean
+
+T = TypeVar("T")
 
 PING_SECONDS = 20.0
 MAX_IN_FRAME = 1024
@@ -57,7 +64,7 @@ UNSENT_BYTES = 256 * 1024
 
 class Frame(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     id: Annotated[int, msgspec.Meta(ge=0, lt=MAX_SAFE_INT)]
-    op: Literal["write", "writes", "read", "reads"]
+    op: Literal["write", "writes", "read", "reads", "/v1/sessions/keep-alive", "/v1/places", "/v1/places/leave"]
     body: Any
     timeout_ms: Annotated[int, msgspec.Meta(ge=1, lt=2**31)] | None = None
 
@@ -78,6 +85,11 @@ class ManyReads(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     keys: Annotated[list[str], msgspec.Meta(min_length=1, max_length=MAX_IN_FRAME)]
 
 
+_POSTS: dict[str, tuple[type[Any], Callable[[Call, Any], Awaitable[Any]]]] = {
+    "/v1/sessions/keep-alive": (SessionRequest, sessions.keep_alive),
+    "/v1/places": (EnterRequest, places.enter),
+    "/v1/places/leave": (LeaveRequest, places.leave),
+}
 _frames = msgspec.msgpack.Decoder(Frame, strict=True)
 _encoder = msgspec.msgpack.Encoder()
 
@@ -95,6 +107,7 @@ def decode_socket_frame(data: bytes) -> Frame:
 async def get_socket(call: Call) -> web.WebSocketResponse:
     api = call.api
     call.require_place()
+    call.query.integer("version", minimum=1, maximum=SOCKET_VERSION)
     if len(api.sockets) >= api.limits.max_sockets:
         raise Overloaded(f"{api.raft.id} serves {api.limits.max_sockets} WebSockets already", hint="close some")
     # compress=False: compression costs more than it saves in a data centre, and a few bytes could unpack to gigabytes.
@@ -273,6 +286,8 @@ class SocketConnection:
             return frame.id, False, self._told(error)
 
     async def _carry_out(self, call: Call, frame: Frame) -> Any:
+        if frame.op in _POSTS:
+            return await _post(call, frame)
         if frame.op in ("write", "writes"):
             call.caller.require("write")
         if frame.op == "writes":
@@ -281,7 +296,7 @@ class SocketConnection:
             if type(frame.body) is not bytes:
                 raise BadRequest("the body of a write is the encoded command (bytes)")
             return await propose(call, command_of_bytes(call.raft, frame.body))
-        request = _read_request(frame)
+        request = _body_of(frame, ManyReads) if frame.op == "reads" else _body_of(frame, ReadRequest)
         await confirm_position(call, ReadPolicy(request.consistency))
         async with self._looking_up:
             await self._writable()
@@ -298,14 +313,25 @@ def _weight(frame: Frame) -> int:
     return max(1, min(len(body[1]), MAX_IN_FRAME))
 
 
-def _read_request(frame: Frame) -> ManyReads | ReadRequest:
+def _body_of(frame: Frame, into: type[T]) -> T:
     """Raises: BadRequest."""
     try:
-        if frame.op == "reads":
-            return msgspec.convert(frame.body, ManyReads, strict=True)
-        return msgspec.convert(frame.body, ReadRequest, strict=True)
+        return msgspec.convert(frame.body, into, strict=True)
     except (msgspec.ValidationError, RecursionError) as error:
         raise BadRequest(f"this is no valid body of {frame.op}: {clean(str(error))}") from error
+
+
+async def _post(call: Call, frame: Frame) -> Any:
+    """Run a frame that stands for a POST; the metrics count it as one."""
+    into, handler = _POSTS[frame.op]
+    try:
+        call.caller.require("write")
+        answer = await handler(call, _body_of(frame, into))
+    except RaftError as error:
+        call.api.metrics.request(frame.op, status_of(error))
+        raise
+    call.api.metrics.request(frame.op, 200)
+    return answer
 
 
 async def _many(call: Call, body: Any) -> list[tuple[bool, Any]]:
