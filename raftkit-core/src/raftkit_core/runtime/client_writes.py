@@ -67,7 +67,7 @@ class ClientWrites:
     def answer(self, batch: Batch, results: Sequence[Any]) -> None:
         """Answer the callers that wait for entries of ``batch``, which the state machine has applied."""
         entries = batch.entries
-        if len(entries) == len(batch.log):
+        if batch.is_alike or len(entries) == len(batch.log):
             self._waiting.resolve_all(batch.log, results)
             return
         resolve = self._waiting.resolve

@@ -41,10 +41,6 @@ class ClientWrite(msgspec.Struct):
     condition: WriteCondition | None = None
     is_joined: bool = False
 
-    def is_whole(self) -> bool:
-        """Whether all columns are equally long: an interrupt may hit between two appends."""
-        return len(self.payloads) == len(self.commands) == len(self.futures) == len(self.timeouts)
-
     def size_bytes(self) -> int:
         return sum(map(len, self.payloads))
 
@@ -108,8 +104,8 @@ class Inbox:
         """In order. Only to be looked at from outside: :meth:`put` and the ``take`` methods change it."""
         self.write_bytes = 0
         """Payload bytes of queued writes."""
-        self._count = 0
-        """Number of queued requests; joined writes count one by one."""
+        self._joined = 0
+        """Number of writes that have joined a queued request; each counts as a request."""
         self._open: ClientWrite | None = None
         """The last request, while single writes may still join it."""
         self.in_hand: Sequence[Request] = ()
@@ -132,7 +128,7 @@ class Inbox:
             return False
         if self.write_bytes >= MAX_QUEUED_BYTES:
             return False
-        self._count += 1
+        self._joined += 1
         self.write_bytes += len(payload)
         write.payloads.append(payload)
         write.commands.append(command)
@@ -142,7 +138,7 @@ class Inbox:
 
     def check_room(self) -> None:
         """Raises: Overloaded."""
-        if self._count >= MAX_QUEUED:
+        if len(self.requests) + self._joined >= MAX_QUEUED:
             raise Overloaded(f"{MAX_QUEUED} requests wait for this node", hint="wait for earlier ones first")
 
     def check_room_for_writes(self) -> None:
@@ -157,18 +153,17 @@ class Inbox:
 
         Raises: Overloaded for a write behind too many bytes of others.
         """
+        self._open = None
         if type(request) is ClientWrite:
             self.check_room_for_writes()
             self.write_bytes += request.size_bytes()
-        self._open = None
-        self._count += 1
-        if type(request) is ClientWrite and request.is_joined and request.condition is None:
-            self._open = request
+            if request.is_joined and request.condition is None:
+                self._open = request
         self.requests.append(request)
 
     def put_back(self, writes: Sequence[ClientWrite]) -> None:
         """Put ``writes`` back at the front."""
-        self._count += sum(write.count() for write in writes)
+        self._joined += sum(write.count() - 1 for write in writes)
         self.write_bytes += sum(write.size_bytes() for write in writes)
         self.requests.extendleft(reversed(writes))
 
@@ -178,12 +173,10 @@ class Inbox:
         """Remove and return the next request."""
         request = self.requests.popleft()
         if type(request) is ClientWrite:
-            self._count -= request.count()
+            self._joined -= request.count() - 1
             self.write_bytes -= request.size_bytes()
-        else:
-            self._count -= 1
-        if request is self._open:
-            self._open = None
+            if request is self._open:
+                self._open = None
         self.in_hand = (request,)
         return request
 
@@ -206,23 +199,22 @@ class Inbox:
         The first request must be a write. One whole request may exceed ``max_bytes``; joined writes are split instead.
         """
         taken: list[ClientWrite] = []
-        number = size_bytes = 0
-        while self.requests and number < count:
+        bytes_before = self.write_bytes
+        while self.requests and count > 0:
             write = self.requests[0]
             if type(write) is not ClientWrite or (taken and write.condition is not None):
                 break
-            if not write.is_whole():
+            if len(write.payloads) != len(write.timeouts):  # an interrupt came between the first and the last append
                 if taken:
                     break
                 raise AssertionError("a write was put in without its future")
-            size_bytes += write.size_bytes()
-            if size_bytes > max_bytes:
+            if bytes_before > max_bytes and bytes_before - self.write_bytes + write.size_bytes() > max_bytes:
                 if taken:
                     break
                 write = self._cut(write, max_bytes)
             self.take()
             taken.append(write)
-            number += write.count()
+            count -= write.count()
             if write.condition is not None:
                 break
         self.in_hand = taken
@@ -234,6 +226,7 @@ class Inbox:
             return write
         count = max(1, bisect_right(list(accumulate(map(len, write.payloads))), max_bytes))
         first, rest = write.part(0, count), write.part(count, len(write.payloads))
+        self._joined -= 1
         self.requests[0] = rest
         self.requests.appendleft(first)
         if write is self._open:
@@ -254,7 +247,7 @@ class Inbox:
             refuse(_futures_of(request), lambda: _definite(make_error()))
         self.in_hand = ()
         self.requests.clear()
-        self._count = self.write_bytes = 0
+        self._joined = self.write_bytes = 0
         self._open = None
 
 

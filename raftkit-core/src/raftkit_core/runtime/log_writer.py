@@ -152,8 +152,6 @@ class LogWriter:
         self._failed: Callable[[BaseException], None]
         self.queue: deque[LogCommand | _Turn] = deque()
         """Commands that :meth:`kick` writes next."""
-        self._is_plain = False
-        """Whether the queue holds exactly one append that fits into one batch."""
         self._committed: LogId | None = None
         """Commit index to save with the next batch; None if it has not changed."""
         self._task: asyncio.Future[None] | None = None
@@ -191,15 +189,11 @@ class LogWriter:
                 self._first_index = max(self._first_index, command.upto.index + 1)
             case _:
                 pass
-        self._is_plain = False
         self.queue.append(command)
 
     def append(self, command: AppendInputEntries) -> None:
-        entries = command.entries
-        self.tail.append(entries)
-        queue = self.queue
-        self._is_plain = not queue and entries.size_bytes <= MAX_BATCH_BYTES and len(entries) <= MAX_BATCH_ENTRIES
-        queue.append(command)
+        self.tail.append(command.entries)
+        self.queue.append(command)
 
     async def in_turn(self, write: Callable[[], Awaitable[None]]) -> None:
         """Run ``write`` after the queued commands, since the storage takes one write at a time. If it fails, the node
@@ -210,7 +204,6 @@ class LogWriter:
         if self._dead:
             raise StorageError("this node has stopped writing")
         turn = _Turn(write)
-        self._is_plain = False
         self.queue.append(turn)
         self._kick_and_tell()
         await turn.done
@@ -317,13 +310,15 @@ class LogWriter:
 
         Returns the last io_id it completes, the batch, and the log's last index after it.
         """
-        if not self._is_plain:
+        head = self.queue[0]
+        if len(self.queue) > 1 or type(head) is not AppendInputEntries:
             return self._joined_batch()
-        self._is_plain = False
-        head = self.queue.popleft()
-        assert type(head) is AppendInputEntries, "a plain queue is an append"
-        last_index = self.tail.end - 1
-        return head.io_id, LogBatch(None, None, None, self._to_store(head.entries), self._news(last_index)), last_index
+        entries = head.entries
+        if entries.size_bytes > MAX_BATCH_BYTES or len(entries.payloads) > MAX_BATCH_ENTRIES:
+            return self._joined_batch()
+        self.queue.popleft()
+        last_index = entries.last.index
+        return head.io_id, LogBatch(None, None, None, self._to_store(entries), self._news(last_index)), last_index
 
     def _joined_batch(self) -> tuple[IoId, LogBatch, int]:
         """As :meth:`_next_batch`, for any queue."""

@@ -403,21 +403,21 @@ class RaftCore:
         end_at_bytes = inbox.write_bytes - TURN_BYTES
         while waiting and taken < share and inbox.write_bytes > end_at_bytes and self.fatal is None:
             first = waiting[0]
-            if type(first) is ClientWrite:
-                if self._is_tracing:
-                    self.instruments.trace("RaftCore.write")
-                writes = inbox.take_writes(share - taken, self._max_write_bytes)
-                self._writes.append(writes, now)
-                taken += sum(write.count() for write in writes)
+            if type(first) is Call:
+                inbox.take()
+                first.function(*first.arguments, now)
+                taken += 1
             elif type(first) is Read:
                 reads = inbox.take_reads(share - taken)
                 self._read(reads, first.by_lease, now)
                 taken += len(reads)
             else:
-                call = inbox.take()
-                assert type(call) is Call
-                call.function(*call.arguments, now)
-                taken += 1
+                if self._is_tracing:
+                    self.instruments.trace("RaftCore.write")
+                writes = inbox.take_writes(share - taken, self._max_write_bytes)
+                self._writes.append(writes, now)
+                for write in writes:
+                    taken += write.count()
             self._carry_out(now)
         inbox.in_hand = ()
         return taken

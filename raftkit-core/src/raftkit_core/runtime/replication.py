@@ -85,9 +85,8 @@ class RequestCache:
         base_timeout: float,
     ) -> Outgoing:
         """Make and remember a request with ``entries``."""
-        request = AppendEntriesRequest(command.vote, prev, entries or [], command.leader_commit, lease_ms)
-        last = entries.last if entries else prev
-        size_bytes = entries.size_bytes if entries else 0
+        sent, last, size_bytes = ([], prev, 0) if entries is None else (entries, entries.last, entries.size_bytes)
+        request = AppendEntriesRequest(command.vote, prev, sent, command.leader_commit, lease_ms)
         timeout = base_timeout + size_bytes / (1024 * 1024)
         newest = self._newest = Outgoing(
             command.session, start, stop, request, last, index_of(last), size_bytes, timeout

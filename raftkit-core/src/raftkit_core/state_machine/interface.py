@@ -113,7 +113,7 @@ class AppliedEntries(Sequence[AppliedEntry]):
     __slots__ = ("_log", "commands", "first_index")
 
     def __init__(self, log: Entries, commands: list[Any]) -> None:
-        assert len(log) == len(commands), "one command for each entry"
+        assert len(log.payloads) == len(commands), "one command for each entry"
         self._log = log
         self.commands = commands
         self.first_index = log.first.index

@@ -41,6 +41,7 @@ class KvCodec(MsgspecCodec):
         super().__init__(KvCommand | Transaction, WriteResult)
         self._result = msgspec.msgpack.Decoder(WriteResult | tuple[WriteResult, ...])
         self._encode = self._encoder.encode
+        self._decode_single = msgspec.msgpack.Decoder(KvCommand).decode
 
     def encode_command(self, command: Any) -> bytes:
         return self.encode_checked(command)[0]
@@ -80,12 +81,12 @@ class KvCodec(MsgspecCodec):
     def decode_commands(self, bodies: list[bytes]) -> list[Any]:
         """As ``decode_command`` for each. Raises: BadCommand."""
         try:
-            commands = list(map(self._command.decode, bodies))
-        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            raise BadCommand(f"a command cannot be decoded: {error}") from error
-        if max(map(len, bodies), default=0) > _CERTAINLY_SHORT or Transaction in map(type, commands):
+            commands = list(map(self._decode_single, bodies))
+        except (msgspec.MsgspecError, ValueError, RecursionError):  # a transaction, or a bad command
+            return [KvCodec.decode_command(self, body) for body in bodies]
+        if max(map(len, bodies), default=0) > _CERTAINLY_SHORT:
             for command in commands:
-                if type(command) is Transaction or len(command.key) > _CERTAINLY_SHORT:
+                if len(command.key) > _CERTAINLY_SHORT:
                     check_command(command)
         return commands
 

@@ -51,7 +51,7 @@ class ChangeRing:
         """Add an applied batch: all its entries, those that reached the machine, and the machine's results."""
         self.position = position = log.last.index
         if commands is not None:
-            changes = len(commands)
+            changes = len(commands.payloads)
             if type(results) is list:
                 for result in results:
                     if type(result) is tuple:

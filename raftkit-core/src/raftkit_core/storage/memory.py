@@ -146,9 +146,8 @@ class MemoryLogStorage(RaftLogStorage):
             self._truncate(batch.truncate_since)
         if batch.purge_upto is not None:
             self._purge(batch.purge_upto)
-        if batch.entries:
-            disk.entries.extend(batch.entries)
-            disk.log_bytes += payload_bytes(batch.entries)
+        disk.entries.extend(batch.entries)
+        disk.log_bytes += payload_bytes(batch.entries)
         if batch.committed is not None:
             disk.committed = batch.committed
 
@@ -165,8 +164,6 @@ class MemoryLogStorage(RaftLogStorage):
             last = batch.purge_upto.index
         if type(entries) is Entries and entries.first.index == last + 1:
             last += len(entries.payloads)  # Entries are always consecutive
-        elif len(entries) == 1 and entries[0].log_id.index == last + 1:
-            last += 1
         elif entries:
             last = _end_of(entries, last + 1)
         if committed is not None and committed.index > last:

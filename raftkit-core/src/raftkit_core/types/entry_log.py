@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, MutableSequence, Sequence
 from itertools import accumulate, chain, islice, repeat
 from math import inf
 from operator import attrgetter, eq
-from typing import overload
+from typing import Any, overload
 
 from raftkit_core.types.entry import Entries, Entry, MixedEntries, entries_of, times_of
 from raftkit_core.types.log_id import LogId
@@ -19,10 +19,14 @@ SHARED_ENTRIES = 64
 
 FRESH_BATCHES = 64
 """Sort new batches into runs when there are more than this."""
+FEW_BATCHES = 4
+"""Up to this many are sorted faster one by one."""
 _index = attrgetter("log_id.index")
 _kind = attrgetter("kind")
 _leader_id = attrgetter("log_id.leader_id")
 _payload = attrgetter("payload")
+_payloads = attrgetter("payloads")
+_run_position = attrgetter("first.leader_id", "first.index", "kind")
 _time_ms = attrgetter("time_ms")
 
 
@@ -187,9 +191,9 @@ class EntryLog(MutableSequence[Entry]):
                 entries = list(entries)
             if not entries:
                 return
-        self._fresh.append(entries)
-        if len(self._fresh) > FRESH_BATCHES:
+        if len(self._fresh) >= FRESH_BATCHES:
             self._settle()
+        self._fresh.append(entries)
 
     def append(self, entry: Entry) -> None:
         self.extend([entry])
@@ -197,6 +201,8 @@ class EntryLog(MutableSequence[Entry]):
     def _settle(self) -> None:
         """Sort new batches into runs."""
         fresh, self._fresh = self._fresh, []
+        if len(fresh) > FEW_BATCHES and self._add_singles(fresh):
+            return
         plain: list[Entry] = []
         for entries in fresh:
             if type(entries) is Entries:
@@ -210,6 +216,18 @@ class EntryLog(MutableSequence[Entry]):
             else:
                 plain += entries
         self._settle_plain(plain)
+
+    def _add_singles(self, batches: Sequence[Any]) -> bool:
+        """Add ``batches`` at once if each is one entry and all form one run, as writes do that come one at a time."""
+        if set(map(type, batches)) != {Entries} or set(map(len, map(_payloads, batches))) != {1}:
+            return False
+        first, kind = batches[0].first, batches[0].kind
+        payloads = list(chain.from_iterable(map(_payloads, batches)))
+        run = zip(repeat(first.leader_id), range(first.index, first.index + len(payloads)), repeat(kind))
+        if not all(map(eq, map(_run_position, batches), run)):
+            return False
+        self._add(first, kind, payloads, map(_time_ms, batches))
+        return True
 
     def _settle_plain(self, entries: list[Entry]) -> None:
         if not entries:

@@ -1,0 +1,95 @@
+"""CPU time per write of this checkout against earlier commits: three nodes in one process, in turns.
+
+``python -m benchmarks.bench_against_commit COMMIT…``. It uses only what every release has.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import statistics
+import subprocess
+import sys
+import tarfile
+import tempfile
+import time
+from contextlib import AsyncExitStack, ExitStack
+from io import BytesIO
+from pathlib import Path
+
+from raftkit_core import Node, open_raft
+from raftkit_core.types.kv import Put
+
+ROOT = Path(__file__).resolve().parents[2]
+SOURCE = "raftkit-core/src"
+TURNS = 20
+"""Each has new processes, because their speed depends a little on their hash seed and addresses."""
+SLICES = 10
+"""The processes of a turn alternate so often, so that a slow moment of the machine meets all of them."""
+WRITES = {1: 250, 256: 20}
+"""Writes of each caller in a slice, by the number of callers."""
+
+
+async def serve(callers: int) -> None:
+    """For each line of input, run a slice and print the microseconds per write."""
+    lines = asyncio.StreamReader()
+    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
+    members = {name: Node(f"memory:bench/{name}") for name in ("n1", "n2", "n3")}
+    async with AsyncExitStack() as stack:
+        leader, *followers = [
+            await stack.enter_async_context(open_raft(name, storage="memory:", network="memory:bench"))
+            for name in members
+        ]
+        await leader.initialize(members)
+        await leader.wait(5).current_leader("n1")
+
+        async def write(command: Put) -> None:
+            for _ in range(WRITES[callers]):
+                await leader.client_write(command)
+
+        while await lines.readline():
+            began = time.process_time()
+            await asyncio.gather(*(write(Put(f"key{number:05d}", b"v" * 88)) for number in range(callers)))
+            for follower in followers:
+                await follower.read(len)  # until it has applied them
+            print((time.process_time() - began) / WRITES[callers] / callers * 1e6, flush=True)
+
+
+def turn(trees: list[Path], callers: int) -> list[float]:
+    """Microseconds per write for each of ``trees``."""
+
+    def ask(process: subprocess.Popen[bytes]) -> float:
+        process.stdin.write(b"\n")
+        return float(process.stdout.readline())
+
+    with ExitStack() as stack:
+        command = [sys.executable, __file__, "--serve", str(callers)]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+        processes = [
+            stack.enter_context(subprocess.Popen(command, env=os.environ | {"PYTHONPATH": str(tree / SOURCE)}, **pipes))
+            for tree in trees
+        ]
+        _warm_up, *slices = [[ask(process) for process in processes] for _ in range(SLICES + 1)]
+    return [statistics.mean(times) for times in zip(*slices, strict=True)]
+
+
+def main(commits: list[str]) -> None:
+    with tempfile.TemporaryDirectory() as folder:
+        trees = [Path(folder, str(number)) for number in range(len(commits))]
+        for commit, tree in zip(commits, trees, strict=True):
+            archive = subprocess.check_output(["git", "archive", commit, SOURCE], cwd=ROOT)
+            with tarfile.open(fileobj=BytesIO(archive)) as files:
+                files.extractall(tree, filter="data")
+        for callers in WRITES:
+            ours, *others = zip(*(turn([ROOT, *trees], callers) for _ in range(TURNS)), strict=True)
+            print(f"{callers} callers: {statistics.median(ours):.1f} µs a write")
+            for commit, theirs in zip(commits, others, strict=True):
+                low, middle, high = statistics.quantiles(a / b for a, b in zip(ours, theirs, strict=True))
+                print(f"  {middle:.3f} times {commit} (quartiles {low:.3f} and {high:.3f})")
+
+
+if __name__ == "__main__":
+    if sys.argv[1:2] == ["--serve"]:
+        asyncio.run(serve(int(sys.argv[2])))
+    else:
+        main(sys.argv[1:])
