@@ -52,6 +52,7 @@ from raftkit_core.types.session import SessionSerial
 SHORT_BYTES = 255
 STEP_COMMANDS = 1024
 STEP_BYTES = 1024 * 1024
+_LED_ELSEWHERE = (ForwardToLeader, QuorumNotEnough)
 _ANY_TRANSACTION = Transaction([Delete("key")])
 """Stands for all transactions when their level is checked; never written."""
 
@@ -213,27 +214,24 @@ class Writes:
                 await self.reach_transactions(timeout)
             timeout = max(deadline - loop.time(), 0.001)
         once: Sequence[SessionSerial | None] = [None] * len(commands) if serials is None else serials
-        results: list[ClientWriteResponse | RaftError | None] = [None] * len(commands)
-        made: dict[int, tuple[bytes, Any]] = {}
+        results: list[Any] = [None] * len(commands)
         if self._core.engine.is_leader:
-            for number, payload in enumerate(await self._encoded(commands, once)):
-                if isinstance(payload, RaftError):
-                    results[number] = payload
-                else:
-                    made[number] = payload
+            results[:] = await self._encoded(commands, once)
+            numbers = [number for number, made in enumerate(results) if not isinstance(made, RaftError)]
             try:
-                appended = await self._append(list(made.values()), timeout)
+                appended = await self._append([results[number] for number in numbers], timeout)
             except RaftError as error:
-                appended = [error] * len(made)
-            for number, result in zip(made, appended, strict=True):
+                appended = [error] * len(numbers)
+            for number, result in zip(numbers, appended, strict=True):
                 # Definite: in no log. Another node may lead, so these are sent again below.
-                results[number] = None if isinstance(result, ForwardToLeader | QuorumNotEnough) else result
-        rest = [number for number, result in enumerate(results) if result is None]
-        left = max(deadline - loop.time(), 0.001)
-        done = await asyncio.gather(*(self._outcome(commands[number], once[number], left) for number in rest))
-        for number, result in zip(rest, done, strict=True):
-            results[number] = result
-        return [result for result in results if result is not None]
+                results[number] = None if isinstance(result, _LED_ELSEWHERE) else result
+        if None in results:
+            rest = [number for number, result in enumerate(results) if result is None]
+            left = max(deadline - loop.time(), 0.001)
+            done = await asyncio.gather(*(self._outcome(commands[number], once[number], left) for number in rest))
+            for number, result in zip(rest, done, strict=True):
+                results[number] = result
+        return results
 
     async def _encoded(
         self, commands: Sequence[Any], once: Sequence[SessionSerial | None]
@@ -263,20 +261,7 @@ class Writes:
 
     async def _append(self, made: Sequence[tuple[bytes, Any]], timeout: float) -> list[ClientWriteResponse | RaftError]:
         """Append payloads, each with its decoded command if known."""
-        if not made:
-            return []
-        payloads, commands = [payload for payload, _ in made], [command for _, command in made]
-        loop = asyncio.get_running_loop()
-        futures: list[asyncio.Future[Any]] = [asyncio.Future(loop=loop) for _ in payloads]
-        size_bytes = sum(map(len, payloads))
-        size_bytes_max = self._core.config.max_uncommitted_bytes
-        if size_bytes > size_bytes_max and len(payloads) > 1:
-            raise Overloaded(
-                f"{len(payloads)} commands take {size_bytes} bytes, max_uncommitted_bytes is {size_bytes_max}",
-                hint="write them in several calls",
-            )
-        now = self._core.clock.monotonic()
-        self._core.put(ClientWrite(payloads, commands, futures, [timeout] * len(futures), now))
+        futures = self._propose(made, timeout)
         results: list[ClientWriteResponse | RaftError] = []
         try:
             for future in futures:
@@ -290,6 +275,23 @@ class Writes:
             for future in futures[len(results) :]:
                 future.cancel()
         return results
+
+    def _propose(self, made: Sequence[tuple[bytes, Any]], timeout: float) -> list[asyncio.Future[Any]]:
+        """Queue payloads as one request. Raises: Overloaded, Fatal."""
+        if len(made) <= 1:
+            return [self._core.propose(payload, timeout, command=command) for payload, command in made]
+        payloads, commands = [payload for payload, _ in made], [command for _, command in made]
+        size_bytes = sum(map(len, payloads))
+        size_bytes_max = self._core.config.max_uncommitted_bytes
+        if size_bytes > size_bytes_max:
+            raise Overloaded(
+                f"{len(payloads)} commands take {size_bytes} bytes, max_uncommitted_bytes is {size_bytes_max}",
+                hint="write them in several calls",
+            )
+        loop = asyncio.get_running_loop()
+        futures: list[asyncio.Future[Any]] = [asyncio.Future(loop=loop) for _ in payloads]
+        self._core.put(ClientWrite(payloads, commands, futures, [timeout] * len(futures), self._core.clock.monotonic()))
+        return futures
 
     async def _outcome(
         self, command: Any, once: SessionSerial | None, timeout: float

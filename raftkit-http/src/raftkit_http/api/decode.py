@@ -201,6 +201,8 @@ class Query:
 
 def _pairs(query: str) -> list[tuple[str, str]]:
     """Decode the query. (aiohttp does not decode invalid UTF-8: ``%FF`` would become the text "%FF".)"""
+    if not query:
+        return []
     try:
         return parse_qsl(query, keep_blank_values=True, errors="strict", max_num_fields=MAX_PARAMETERS)
     except UnicodeDecodeError as error:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
@@ -31,6 +31,7 @@ from raftkit_http.api.metrics import ApiMetrics
 from raftkit_http.api.room import Room
 from raftkit_http.api.schema import JSON_TYPE
 from raftkit_http.api.sending import refuse_body, send_in_pieces
+from raftkit_http.api.timeouts import Timeouts
 from raftkit_http.connection import CONNECTION
 from raftkit_http.frames import abort
 
@@ -143,6 +144,7 @@ class Call:
         """Encodes parts of the answer."""
         self.body_bytes = 0
         """Size of the body, once it has been read."""
+        self.now = asyncio.get_running_loop().time
         self._deadline = deadline
         self._half_time = self.remaining / 2
         self._patience = min(api.limits.patience, self._half_time)
@@ -151,7 +153,11 @@ class Call:
     @property
     def remaining(self) -> float:
         """Seconds until the deadline, at least 0.001."""
-        return max(self._deadline - asyncio.get_running_loop().time(), 0.001)
+        return max(self._deadline - self.now(), 0.001)
+
+    def timeout(self) -> AbstractContextManager[None]:
+        """Ends a block that runs beyond the deadline and its grace. Raises: TimeoutError."""
+        return self.api.timeouts.at(self._deadline + GRACE_SECONDS)
 
     def require_place(self) -> None:
         """Raises: Overloaded if the node has too many connections to serve this one."""
@@ -178,10 +184,9 @@ class Call:
         """Occupy ``size`` bytes of ``room``. Raises: Overloaded."""
         if room.take_next(self.host, size):
             return
-        clock = asyncio.get_running_loop().time
-        began = clock()
+        began = self.now()
         await room.wait(self.host, size, self._patience)
-        self._patience = max(self._patience - (clock() - began), 0)
+        self._patience = max(self._patience - (self.now() - began), 0)
 
     async def write(self, operation: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """As :meth:`change`, for writes of commands: first waits for a place among the writes under way.
@@ -245,6 +250,7 @@ class ClientApi:
         self.access = Access() if access is None else access
         self.limits = ApiLimits() if limits is None else limits
         self.metrics = ApiMetrics()
+        self.timeouts = Timeouts()
         self.closing = False
         self.sockets: set[web.WebSocketResponse] = set()
         self.watches: set[asyncio.Task[None]] = set()
@@ -338,13 +344,13 @@ class ClientApi:
                 return await self._stream(route, call)
             if not route.any_host:
                 call.require_place()
-            with self.admitted(count=route.role != "open" and not route.light):
+            with self.admitted(count=route.role != "open" and not route.light), call.timeout():
                 size = call.to_receive()
                 if size <= UNCOUNTED_BODY_BYTES:
-                    return await self._handled(route, call)
+                    return await route.handler(call)
                 await call.enter(self.received, size)
                 try:
-                    return await self._handled(route, call)
+                    return await route.handler(call)
                 finally:
                     self.received.leave(call.host, size)
         except BodyTooSlow as error:
@@ -361,11 +367,6 @@ class ClientApi:
         except Exception as error:
             log.exception("%s %s failed", route.method, route.path)
             return failure(request, error, caller=caller, status=status_of(error))
-
-    @staticmethod
-    async def _handled(route: Route, call: Call) -> web.StreamResponse:
-        async with asyncio.timeout(call.remaining + GRACE_SECONDS):
-            return await route.handler(call)
 
     async def _stream(self, route: Route, call: Call) -> web.StreamResponse:
         """Run a long-lived handler. If it fails after the header was sent, close the connection: an error document

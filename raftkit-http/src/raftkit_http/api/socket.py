@@ -39,7 +39,7 @@ from raftkit_http.api import places, sessions
 from raftkit_http.api.decode import check_depth
 from raftkit_http.api.discretion import info_for
 from raftkit_http.api.envelope import ErrorBody, status_of
-from raftkit_http.api.guard import GRACE_SECONDS, Call, log
+from raftkit_http.api.guard import Call, log
 from raftkit_http.api.kv import answer_read, confirm_position, read_keys
 from raftkit_http.api.place_schema import EnterRequest, LeaveRequest
 from raftkit_http.api.schema import MAX_SAFE_INT, SOCKET_VERSION, ConsistencyName, ReadRequest, SessionRequest
@@ -100,7 +100,8 @@ def decode_socket_frame(data: bytes) -> Frame:
         frame = _frames.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise BadRequest(f"this is no frame: {clean(str(error))}") from error
-    check_depth(frame.body)
+    if frame.op in ("write", "read"):  # the other bodies have types of a fixed depth
+        check_depth(frame.body)
     return frame
 
 
@@ -191,7 +192,7 @@ class SocketConnection:
         timeout = limits.default_timeout
         if frame.timeout_ms is not None:
             timeout = min(frame.timeout_ms / 1000, limits.max_timeout)
-        taken = Taken(frame, _weight(frame), size, asyncio.get_running_loop().time() + timeout)
+        taken = Taken(frame, _weight(frame), size, self._call.now() + timeout)
         is_full = self._waiting and (
             self._waiting_weight + taken.weight > limits.max_socket_waiting or self._waiting_bytes + size > WINDOW_BYTES
         )
@@ -270,11 +271,10 @@ class SocketConnection:
         call.body_bytes, call.encode = taken.size, _encoder.encode
         try:
             self._api.access.require_current(call.caller)
-            if deadline <= asyncio.get_running_loop().time():
+            if deadline <= call.now():
                 raise RPCTimeout("its turn did not come within the deadline", outcome="not_applied")
-            with self._api.admitted():
-                async with asyncio.timeout(call.remaining + GRACE_SECONDS):
-                    return frame.id, True, await self._carry_out(call, frame)
+            with self._api.admitted(), call.timeout():
+                return frame.id, True, await self._carry_out(call, frame)
         except RaftError as error:
             return frame.id, False, self._told(error)
         except TimeoutError:

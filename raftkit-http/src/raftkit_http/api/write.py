@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -172,7 +171,7 @@ async def propose_many(
     call: Call, commands: Sequence[Any], serials: Sequence[SessionSerial] | None
 ) -> Sequence[WriteAnswer | RaftError]:
     """Write several commands as one append. Each has its own result or error."""
-    metrics, clock = call.api.metrics, asyncio.get_running_loop().time
+    metrics, clock = call.api.metrics, call.now
     started = clock()
     outcomes = await call.write(lambda: call.raft.write_many(commands, serials, timeout=call.remaining))
     seconds = clock() - started
@@ -190,7 +189,7 @@ async def propose_many(
 
 
 async def measured(call: Call, command: Any, once: SessionSerial | None = None) -> ClientWriteResponse:
-    metrics, clock = call.api.metrics, asyncio.get_running_loop().time
+    metrics, clock = call.api.metrics, call.now
     started = clock()
     try:
         outcome: ClientWriteResponse

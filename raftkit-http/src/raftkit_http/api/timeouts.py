@@ -1,0 +1,42 @@
+"""Timeouts of requests, with one timer for all: a timer for each slows small requests down."""
+
+from __future__ import annotations
+
+import asyncio
+from types import TracebackType
+
+from raftkit_core.network.deadlines import Deadlines
+from raftkit_core.network.interruption import Interruption
+
+
+class Timeouts:
+    """``with timeouts.at(due):`` is like ``async with asyncio.timeout_at(due):``."""
+
+    def __init__(self) -> None:
+        self._blocks: dict[int, _Block] = {}
+        self._deadlines = Deadlines(self._expired, self._blocks)
+
+    def at(self, due: float) -> _Block:
+        if due < self._deadlines.timer_at:
+            self._deadlines.arm(due, asyncio.get_running_loop())
+        return _Block(self._blocks, due)
+
+    def _expired(self, key: int) -> None:
+        self._blocks.pop(key).interruption.request()
+
+
+class _Block:
+    def __init__(self, running: dict[int, _Block], due: float) -> None:
+        self._running = running
+        self.due = due
+        self.interruption = Interruption()
+
+    def __enter__(self) -> None:
+        self._running[id(self)] = self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._running.pop(id(self), None)
+        if self.interruption.withdraw() and kind is asyncio.CancelledError:
+            raise TimeoutError from error
