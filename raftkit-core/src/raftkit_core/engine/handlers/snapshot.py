@@ -23,8 +23,8 @@ from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.snapshot import SnapshotMeta
 
 PURGE_STEP_ENTRIES = 1024
-PURGE_STEP_BYTES = 256 * 1024
-"""A store deletes this many entries, or bytes, within a few milliseconds."""
+PURGE_STEP_BYTES = 64 * 1024
+"""A store deletes this many entries, or bytes, in about the time of two small writes, which may wait for it."""
 KEPT_SNAPSHOTS = 2
 KEPT_LEAST_BYTES = 128 * 1024 * 1024
 """Twice the log size at which the default policy builds a snapshot."""
