@@ -162,7 +162,7 @@ class Pipeline:
 
     def _close_idle(self) -> None:
         if self._connection is not None:
-            self._connection.task.cancel()
+            self._connection.end_if_unused()
             self._leave(self._connection)
 
     def _late(self, pending: Pending) -> None:
@@ -210,14 +210,16 @@ class Pipeline:
 
 
 class _Flight:
-    """A frame without an answer. ``age``: the seconds that this process has listened for it."""
+    """A frame without an answer. ``age``: the seconds that this process has listened for it. ``is_due``: the node
+    should answer at once."""
 
-    __slots__ = ("age", "requests", "sent_at")
+    __slots__ = ("age", "is_due", "requests", "sent_at")
 
     def __init__(self, requests: list[Pending]) -> None:
         self.requests = requests
         self.sent_at = asyncio.get_running_loop().time()
         self.age = 0.0
+        self.is_due = requests[0].kind != "posts" or not requests[0].item.waits
 
 
 class _Connection:
@@ -261,7 +263,7 @@ class _Connection:
     @property
     def is_asked(self) -> bool:
         """Whether an answer is due."""
-        return bool(self._flights) or not self.is_open
+        return not self.is_open or any(flight.is_due for flight in self._flights.values())
 
     @property
     def is_silent(self) -> bool:
@@ -385,7 +387,7 @@ class _Connection:
         self._frame_id += 1
         self._in_flight += len(flight)
         self._bytes_in_flight += sum(pending.size for pending in flight)
-        if not self._flights:
+        if not self.is_asked:
             self.silence = 0.0
         self._flights[self._frame_id] = sent = _Flight(flight)
         seconds = 0.0
@@ -427,7 +429,7 @@ class _Connection:
             is_too_large = isinstance(answers[0].error, RequestTooLarge)
             most = len(flight) // 2 if is_too_large else self._most["reads"] + 1
             self._most["reads"] = max(1, min(most, MAX_FRAME_REQUESTS))
-        if any(answer.data is not None for answer in answers):
+        if sent.is_due and any(answer.data is not None for answer in answers):
             seconds = asyncio.get_running_loop().time() - sent.sent_at
             self._waiting[flight[0].kind].answered(seconds)
             if seconds < QUICK_SECONDS:

@@ -14,7 +14,6 @@ from raftkit_core.network.places import PlaceCalls
 from raftkit_core.types.places import Enter, Granted, Line
 from raftkit_core.types.session import SessionRef, SessionSerial
 from raftkit_http.api.place_schema import EnteredAnswer, GrantedAnswer, LineAnswer, PlaceLeftAnswer
-from raftkit_http.client import json_post
 from raftkit_http.exchange import CALLS_MAX, Outgoing
 from raftkit_http.waiting_requests import Post
 
@@ -23,7 +22,7 @@ T = TypeVar("T")
 PLACES = "/v1/places"
 MARGIN_SECONDS = 5.0
 """Time for an answer, beside the wait that it was asked for."""
-SHARES = 4
+SHARES = 5
 """A call divides its time among the nodes. With so many times the wait, the first of three can wait all of it."""
 WATCHES_MAX = CALLS_MAX // 2
 """Watches of one client that wait at a node. More would leave no connection for keep-alives, so they poll."""
@@ -73,7 +72,7 @@ class HttpPlaces(PlaceCalls):
         body = {"session": session.token, "after": after, "wait_ms": int(timeout * 1000)}
         try:
             async with asyncio.timeout(timeout + MARGIN_SECONDS):
-                answer = await self._ask(json_post(f"{PLACES}/granted", body), GrantedAnswer, timeout=SHARES * timeout)
+                answer = await self._post(Post(f"{PLACES}/granted", body, GrantedAnswer, waits=True), SHARES * timeout)
         except TimeoutError:
             return []
         return [Granted(each.place, each.token, each.slot) for each in answer.granted]

@@ -24,6 +24,8 @@ class Post(NamedTuple, Generic[T]):
     path: str
     body: dict[str, Any]
     into: type[T]
+    waits: bool = False
+    """Its answer waits for other clients, so the time it takes says nothing about the node."""
 
 
 class Pending:

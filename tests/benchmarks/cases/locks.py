@@ -22,6 +22,9 @@ from typing import TYPE_CHECKING, Any
 import aiohttp
 import msgspec
 
+from raftkit_cli.event_loop import loop_factory
+from raftkit_core.network import places
+from raftkit_core.network.places import WAIT_SECONDS
 from raftkit_http import Client
 
 from ..baselines.etcd import EtcdCluster, etcd_cluster
@@ -38,7 +41,7 @@ KEEP_ALIVE_SECONDS = 4.5
 """Workers start evenly over this time, so that every run meets its share of their keep-alives."""
 
 
-def _setting(client: str, outstanding: int, transport: str = "HTTP, loopback") -> Setting:
+def _setting(client: str, outstanding: int, transport: str = "WebSocket, loopback") -> Setting:
     usual = processes.in_leader_setting("sqlite", 0, outstanding)
     return msgspec.structs.replace(usual, client=client, payload="-", transport=transport)
 
@@ -115,15 +118,15 @@ async def _etcd_recipes(etcd: EtcdCluster, stack: AsyncExitStack) -> dict[str, C
 
 
 async def lock_line(pace: Pace, progress: Progress) -> AsyncIterator[list[Row]]:
-    """Workers with a client each wait for one lock, a third at each node. One line exists at a time, so that the short
-    one does not pay for the processor time of the long one."""
+    """Workers with a client each wait for one lock; a third begins at each node. One line exists at a time, so that the
+    short one does not pay for the processor time of the long one."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 8192 if hard < 0 else min(hard, 8192)), hard))
     async with raftkit_cluster("sqlite", hold_levels=False) as cluster, AsyncExitStack() as stack:
         crowd = await Worker.start(sys.executable, "-m", __name__, *cluster.addresses.values())
         stack.push_async_callback(crowd.stop)
         yield await _costs(cluster, crowd)
-        writing, write = processes.remote(cluster, "sqlite", 64, 2 * pace.seconds, 100)
+        writing, write = processes.remote(cluster, "sqlite", 64, 3 * pace.seconds, 100)
 
         async def hand_over() -> Sample:
             return Sample(**await crowd.ask({"hand over": pace.seconds}))
@@ -132,16 +135,16 @@ async def lock_line(pace: Pace, progress: Progress) -> AsyncIterator[list[Row]]:
             await crowd.ask({"workers": workers}, 120)
             return await run()
 
-        for case, setting, run, unit, target in (
-            ("hand-over of a lock", _setting("remote, a client each", 1), hand_over, "ms", 1.5),
-            ("writes beside a lock", writing, write, "ops/s", 0.9),
+        for case, setting, run, unit, target, runs in (
+            ("hand-over of a lock", _setting("remote, a client each", 1), hand_over, "ms", 1.5, pace.runs),
+            ("writes beside a lock", writing, write, "ops/s", 0.9, pace.runs**2),  # a small difference needs many
         ):
             few, many = (
                 Contender(name=f"raftkit, {count:,} wait", setting=setting, run=partial(beside, count, run), unit=unit)
                 for count in (FEW, MANY)
             )
             many.against, many.must, many.at_most = few.name, target, unit == "ms"
-            yield await measure(case, [few, many], pace.runs, progress)
+            yield await measure(case, [few, many], runs, progress)
 
 
 async def _costs(cluster: RaftkitCluster, crowd: Worker) -> list[Row]:
@@ -194,8 +197,11 @@ class Crowd:
             await asyncio.wait(ending)
         began = time.perf_counter()
         while (number := len(self._workers)) <= waiting:
+            # As in a line that has grown slowly, first waits end evenly, from when the last worker has come.
+            places.WAIT_SECONDS = KEEP_ALIVE_SECONDS * (1 - number / MANY) + WAIT_SECONDS * (number % 50 + 1) / 50
             self._workers.append(asyncio.create_task(self._work(number)))
             await asyncio.sleep(began + KEEP_ALIVE_SECONDS * number / MANY - time.perf_counter())
+        places.WAIT_SECONDS = WAIT_SECONDS
         async with aiohttp.ClientSession(self._urls[0]) as http:
             while True:
                 ended, _ = await asyncio.wait(self._workers, timeout=0.2)
@@ -204,8 +210,6 @@ class Crowd:
                 async with http.get("/v1/places/lock/line") as answer:
                     if (await answer.json())["data"]["waiting"] == waiting:
                         break
-        if waiting == MANY:
-            await asyncio.sleep(KEEP_ALIVE_SECONDS)  # until each has opened the connection for its keep-alives
         gc.collect()
 
     async def hand_over(self, seconds: float) -> Sample:
@@ -228,4 +232,5 @@ async def _serve(urls: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(_serve(sys.argv[1:]))
+    with asyncio.Runner(loop_factory=loop_factory("auto")) as runner:
+        runner.run(_serve(sys.argv[1:]))

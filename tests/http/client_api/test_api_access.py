@@ -8,7 +8,7 @@ import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import aiohttp
 import msgspec
@@ -33,6 +33,7 @@ from raftkit_http.access import ADDRESSES_MAX, FAILURES_BURST, Access, FailureLi
 from raftkit_http.api.discretion import without_paths
 from raftkit_http.api.groups import GroupApis
 from raftkit_http.api.routes import routes, served_routes
+from raftkit_http.api.socket import PostPath
 
 ROLES = ("read", "write", "admin")
 OPEN = {"/livez", "/readyz", "/v1", "/openapi.json", "/ui"}
@@ -101,7 +102,7 @@ async def test_unknown_paths_say_nothing_more_to_strangers(api_node: Any, tmp_pa
         assert await s.status("PATCH", "/v1/status", {}) == 405
 
 
-@pytest.mark.parametrize("op", ["write", "writes", "/v1/sessions/keep-alive", "/v1/places", "/v1/places/leave"])
+@pytest.mark.parametrize("op", ["write", "writes", *get_args(PostPath)])
 async def test_on_a_socket_each_write_needs_the_role(api_node: Any, tmp_path: Path, op: str) -> None:
     async with secured(api_node, tmp_path) as s:
         with pytest.raises(aiohttp.WSServerHandshakeError) as refused:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import aiohttp
 import msgspec
@@ -14,6 +14,7 @@ from library_nodes import cluster, connection_of, proxy
 from raftkit_core.types.kv import Get
 from raftkit_http import Client, pipeline
 from raftkit_http.api import guard
+from raftkit_http.api.socket import PostPath
 
 
 @pytest.fixture
@@ -76,7 +77,7 @@ async def test_a_client_of_a_follower_takes_its_locks_to_the_leader(tmp_path: Pa
         assert await answered(nodes.urls[leader], "/v1/places/leave") >= 1
 
 
-@pytest.mark.parametrize("op", ["/v1/sessions/keep-alive", "/v1/places", "/v1/places/leave"])
+@pytest.mark.parametrize("op", get_args(PostPath))
 async def test_a_bad_body_is_refused_and_the_socket_stays_open(api_node: Any, op: str) -> None:
     async with api_node() as node, node.http.ws_connect(f"{node.url}/v1/ws?version=2") as socket:
         for number, body in enumerate([None, {}, {"session": 1}, [b"x"]]):
@@ -104,3 +105,24 @@ async def test_a_socket_that_waits_for_an_answer_is_not_idle(api_node: Any, monk
         front.frozen.clear()
         asyncio.get_running_loop().call_later(0.4, front.frozen.set)
         assert (await client.kv_put("k", b"v")).revision == 2
+
+
+async def test_a_wait_for_a_lock_is_neither_silence_nor_idleness(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, posted: list[str]
+) -> None:
+    monkeypatch.setattr(pipeline, "IDLE_SECONDS", 0.01)
+    async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]]) as client:
+
+        async def work() -> None:
+            async with client.lock("report"):
+                pass
+
+        raft = nodes.rafts["n1"]
+        async with raft.lock("report"):
+            before = await raft.line("lock/report")
+            waiting = asyncio.create_task(work())
+            assert (await raft.line("lock/report", after=before.revision)).waiting == 1
+            await asyncio.sleep(0.5)
+        await asyncio.wait_for(waiting, 10)
+        assert await answered(nodes.urls["n1"], "/v1/places/granted") == 1
+        assert set(posted) == {"/v1/sessions"}

@@ -8,6 +8,7 @@ arrival, with its own clock.
 from __future__ import annotations
 
 import asyncio
+import math
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
@@ -28,6 +29,8 @@ WRITE_TIMEOUT = 5.0
 RETRY_SECONDS = 0.1
 LATE_SECONDS = 0.5
 """A keep-alive that takes longer has probably met a node that is silent or cut off."""
+BEATS = 32
+"""A timer that repeats may end earlier by this fraction: see :meth:`ClientSession.coalesced`."""
 RESULTS_LEFT = 8
 """Results that an idle session may leave in the cluster: it keeps 100,000 of 10,000 sessions."""
 IDLE_SECONDS = 1.0
@@ -129,6 +132,12 @@ class ClientSession(ABC):
     def acknowledged_floor(self) -> int:
         """All writes up to this serial are finished."""
         return self._serials.floor
+
+    def coalesced(self, seconds: float) -> float:
+        """A little less than ``seconds``, so that the same timers of many clients end together, by their wall clocks.
+        A node handles requests that arrive together in a fraction of the time."""
+        beat: float = 2.0 ** math.floor(math.log2(seconds / BEATS))
+        return seconds - (self._clock.wall() + seconds) % beat
 
     async def write(
         self, command: Any, *, timeout: float = WRITE_TIMEOUT, on_serial: Callable[[int], None] | None = None
@@ -283,7 +292,7 @@ class ClientSession(ABC):
         delay = interval
         has_failed = False
         while not self._is_closed:
-            await asyncio.sleep(delay)
+            await asyncio.sleep(self.coalesced(delay))
             sent_at = self._clock.monotonic()
             try:
                 await self._send_keep_alive(interval)

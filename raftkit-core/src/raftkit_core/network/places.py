@@ -261,8 +261,9 @@ class PlaceKeeper:
         """Ask for grants, one request for all places of the session, while one of them waits."""
         while hearing.is_needed:
             hearing.was_late = hearing.session.was_late
+            seconds = hearing.session.coalesced(WAIT_SECONDS)
             try:
-                hearing.hear(await self.calls.granted(hearing.session.ref, hearing.after, WAIT_SECONDS))
+                hearing.hear(await self.calls.granted(hearing.session.ref, hearing.after, seconds))
             except RaftError as error:
                 if is_final(error):
                     hearing.end(error)
@@ -344,7 +345,7 @@ class PlaceKeeper:
         if left <= 0:
             self._retire(session)
             return
-        self._timer = asyncio.get_running_loop().call_later(min(left, LOOK_SECONDS), self._look)
+        self._timer = asyncio.get_running_loop().call_later(min(left, session.coalesced(LOOK_SECONDS)), self._look)
         # The node that was asked may never answer, and the whole line would wait. Only a change counts: an overloaded
         # cluster, where every keep-alive is late, must not get more requests.
         if self._hearing is not None and self._hearing.was_late != session.was_late:

@@ -409,7 +409,7 @@ class RaftCore:
                 taken += 1
             elif type(first) is Read:
                 reads = inbox.take_reads(share - taken)
-                self._read(reads, first.by_lease, now)
+                self.engine.handle_read(reads, first.by_lease, now)
                 taken += len(reads)
             else:
                 if self._is_tracing:
@@ -431,12 +431,6 @@ class RaftCore:
             self.runner.run(now)
 
     # --- steps of a turn ---------------------------------------------------------------------------------------------
-
-    def _read(self, request_ids: Sequence[RequestId], by_lease: bool, now: float) -> None:
-        self.engine.handle_read(request_ids, by_lease, now)
-        if by_lease:
-            # The reader may be a follower, which has to hear of it first.
-            self.engine.handle_tell_committed(now)
 
     def _tick(self, now: float) -> None:
         if self.tick_enabled:

@@ -193,4 +193,6 @@ class LinearizableReads:
     async def serve_read_index(self, request: ReadIndexRequest) -> ReadIndexResponse:
         policy = ReadPolicy.LEASE if request.policy == ReadPolicy.LEASE.value else ReadPolicy.READ_INDEX
         read_log_id, _ = await self.read_log_id(policy, request.timeout_ms / 1000)
+        if policy is ReadPolicy.LEASE:  # no heartbeat has told the follower of this commit, and it waits for that
+            self._core.notify(self._core.engine.handle_tell_committed)
         return ReadIndexResponse(read_log_id)

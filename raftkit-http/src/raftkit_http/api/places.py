@@ -40,11 +40,11 @@ async def enter(call: Call, body: EnterRequest) -> EnteredAnswer:
     operation = EnterPlace(body.to_enter(), once)
     entered: Entered = await call.change(call.raft.call(operation, timeout=call.remaining))
     if entered.token == 0 and body.wait_ms:
-        entered = await _granted(call, once, _seconds(call, body.wait_ms))
+        entered = await _wait_for_grant(call, once, _seconds(call, body.wait_ms))
     return EnteredAnswer(token=entered.token, slot=entered.slot)
 
 
-async def _granted(call: Call, place: SessionSerial, seconds: float) -> Entered:
+async def _wait_for_grant(call: Call, place: SessionSerial, seconds: float) -> Entered:
     """Wait for the grant of one place. Raises: SessionExpired."""
     now = asyncio.get_running_loop().time
     until, after = now() + seconds, 0
@@ -63,13 +63,15 @@ async def _granted(call: Call, place: SessionSerial, seconds: float) -> Entered:
 
 
 async def post_granted(call: Call) -> web.Response:
-    body = await call.json(GrantedRequest)
+    return success(call.request, "places-granted", await granted(call, await call.json(GrantedRequest)))
+
+
+async def granted(call: Call, body: GrantedRequest) -> GrantedAnswer:
     with call.api.waiting():
         found = await call.raft.granted_places(
             session_ref(body.session), after=body.after, timeout=_seconds(call, body.wait_ms)
         )
-    granted = [GrantedBody(place=each.place, token=each.token, slot=each.slot) for each in found]
-    return success(call.request, "places-granted", GrantedAnswer(granted=granted))
+    return GrantedAnswer(granted=[GrantedBody(place=each.place, token=each.token, slot=each.slot) for each in found])
 
 
 async def post_leave(call: Call) -> web.Response:

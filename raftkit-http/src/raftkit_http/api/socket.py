@@ -6,8 +6,9 @@ Request ``[id, op, body]`` or ``[id, op, body, timeout_ms]`` with ``id`` an inte
 - ``writes``: body is ``[session, [[serial, floor, command]…]]``. Without a session (null) serials and floors are 0.
 - ``read``: body is what ``POST /v1/read`` takes.
 - ``reads``: body is ``[consistency, [key…]]``. One read position is confirmed for all keys.
-- ``/v1/sessions/keep-alive``, ``/v1/places``, ``/v1/places/leave``: body and data are those of the POST. Nodes before
-  0.1.13 would close the connection, so a client that sends these opens ``/v1/ws?version=2``, which they refuse.
+- ``/v1/sessions/keep-alive``, ``/v1/places``, ``/v1/places/granted``, ``/v1/places/leave``: body and data are those of
+  the POST. Nodes up to 0.1.9 would close the connection, so a client that sends these opens ``/v1/ws?version=2``, which
+  they refuse.
 
 The answer is ``[id, true, data]`` or ``[id, false, error]``. Answers are sent as soon as they are ready. The data of
 ``writes`` has ``[true, data]`` or ``[false, error]`` for each write, that of ``reads`` an item or null for each key.
@@ -41,7 +42,7 @@ from raftkit_http.api.discretion import info_for
 from raftkit_http.api.envelope import ErrorBody, status_of
 from raftkit_http.api.guard import Call, log
 from raftkit_http.api.kv import answer_read, confirm_position, read_keys
-from raftkit_http.api.place_schema import EnterRequest, LeaveRequest
+from raftkit_http.api.place_schema import EnterRequest, GrantedRequest, LeaveRequest
 from raftkit_http.api.schema import MAX_SAFE_INT, SOCKET_VERSION, ConsistencyName, ReadRequest, SessionRequest
 from raftkit_http.api.write import command_of_bytes, propose, propose_many, session_ref
 from raftkit_http.connection import CONNECTION
@@ -62,9 +63,12 @@ UNSENT_BYTES = 256 * 1024
 """A client has stopped reading if more than this waits to be sent to it."""
 
 
+PostPath = Literal["/v1/sessions/keep-alive", "/v1/places", "/v1/places/granted", "/v1/places/leave"]
+
+
 class Frame(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     id: Annotated[int, msgspec.Meta(ge=0, lt=MAX_SAFE_INT)]
-    op: Literal["write", "writes", "read", "reads", "/v1/sessions/keep-alive", "/v1/places", "/v1/places/leave"]
+    op: Literal["write", "writes", "read", "reads"] | PostPath
     body: Any
     timeout_ms: Annotated[int, msgspec.Meta(ge=1, lt=2**31)] | None = None
 
@@ -88,6 +92,7 @@ class ManyReads(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 _POSTS: dict[str, tuple[type[Any], Callable[[Call, Any], Awaitable[Any]]]] = {
     "/v1/sessions/keep-alive": (SessionRequest, sessions.keep_alive),
     "/v1/places": (EnterRequest, places.enter),
+    "/v1/places/granted": (GrantedRequest, places.granted),
     "/v1/places/leave": (LeaveRequest, places.leave),
 }
 _frames = msgspec.msgpack.Decoder(Frame, strict=True)
@@ -273,7 +278,7 @@ class SocketConnection:
             self._api.access.require_current(call.caller)
             if deadline <= call.now():
                 raise RPCTimeout("its turn did not come within the deadline", outcome="not_applied")
-            with self._api.admitted(), call.timeout():
+            with self._api.admitted(count=frame.op != "/v1/places/granted"), call.timeout():
                 return frame.id, True, await self._carry_out(call, frame)
         except RaftError as error:
             return frame.id, False, self._told(error)
