@@ -8,9 +8,11 @@ from typing import Any
 
 import pytest
 from cluster_steps import EAGER, ON_REQUEST, snapshot, write, write_together
+from msgspec.structs import replace
 
 from raftkit_core.config import Config, SnapshotPolicy
 from raftkit_core.network.disturbances import DROP
+from raftkit_core.network.lanes import LaneNetwork
 from raftkit_core.state_machine.kv import KvStateMachine
 from raftkit_core.storage.interface import SnapshotSink
 from raftkit_core.storage.memory import MemorySnapshotStorage
@@ -64,6 +66,25 @@ async def test_a_new_node_gets_a_snapshot_and_the_log_after_it(chunk_bytes: int)
         assert node.purged == at
         assert len(cluster.log("n2")) == last.index - index_of(at)
         assert cluster.raft("n2").machine.digest() == leader.machine.digest()
+
+
+async def test_a_snapshot_is_sent_in_chunks_of_the_configured_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes: list[int] = []
+    install = LaneNetwork.install_snapshot
+
+    async def noting(network: LaneNetwork, request: Any, source: Any, timeout: float) -> Any:
+        sizes.extend([len(chunk) async for chunk in source.open()])
+        return await install(network, request, source, timeout)
+
+    monkeypatch.setattr(LaneNetwork, "install_snapshot", noting)
+    async with memory_cluster(1, config=replace(ON_REQUEST, snapshot_chunk_bytes=100)) as cluster:
+        leader = cluster.raft("n1")
+        index = await write(leader, 20)
+        await snapshot(leader)
+        await cluster.start("n2")
+        await leader.add_learner("n2", cluster.address("n2"))
+        await cluster.applied(index)
+    assert max(sizes) == 100
 
 
 async def test_a_lagging_follower_catches_up_by_a_snapshot() -> None:

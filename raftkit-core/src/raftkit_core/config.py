@@ -108,7 +108,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     snapshot_policy: AnySnapshotPolicy = LogBytesSinceLast()
     """When a snapshot is made and the log before it deleted."""
     snapshot_chunk_bytes: int = MIB
-    """Size of the pieces in which a snapshot is read and sent."""
+    """Size of the pieces in which a snapshot is read and sent to a peer; more than 1 MiB has no effect."""
     max_in_snapshot_log_to_keep: int = 1000
     """Entries kept behind a snapshot, for nodes that are a little behind."""
     purge_batch_size: int = 256

@@ -121,6 +121,7 @@ class CommandRunner:
             sent=self._snapshot_sent,
             failed=failed,
             chunk_timeout=config.install_snapshot_timeout_ms / 1000,
+            chunk_bytes=config.snapshot_chunk_bytes,
         )
         self.received: dict[RequestId, SnapshotSink] = {}
         """Completely received snapshots, by request id."""

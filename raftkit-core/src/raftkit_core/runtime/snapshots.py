@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 
+from raftkit_core.config import MIB
 from raftkit_core.engine.commands import ReplicateSnapshot
 from raftkit_core.errors import Fatal, StorageCorrupt, StorageError
 from raftkit_core.runtime.replication import ReplicationStream
@@ -18,7 +19,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.messages import InstallSnapshotRequest, InstallSnapshotResponse
-from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.types.snapshot import SnapshotMeta, SnapshotSource
 
 
 class SnapshotBuilder:
@@ -131,6 +132,21 @@ async def restore(
     return source.meta
 
 
+class _SmallChunks(SnapshotSource):
+    """A snapshot that a transport reads in chunks of at most ``chunk_bytes``."""
+
+    def __init__(self, source: SnapshotSource, chunk_bytes: int) -> None:
+        self.meta = source.meta
+        self._source = source
+        self._chunk_bytes = chunk_bytes
+
+    def open(self, offset: int = 0, chunk_bytes: int = MIB) -> AsyncIterator[bytes]:
+        return self._source.open(offset, min(chunk_bytes, self._chunk_bytes))
+
+    async def close(self) -> None:
+        await self._source.close()
+
+
 class SnapshotTransfers:
     """Sends the published snapshot to peers; the newest one at the start of each transfer."""
 
@@ -141,11 +157,13 @@ class SnapshotTransfers:
         sent: Callable[[ReplicateSnapshot, LogId | None, InstallSnapshotResponse], None],
         failed: Callable[[BaseException], None],
         chunk_timeout: float,
+        chunk_bytes: int = MIB,
     ) -> None:
         self._snapshots = snapshots
         self._tell_sent = sent
         self._failed = failed
         self._chunk_timeout = chunk_timeout
+        self._chunk_bytes = chunk_bytes
         self._tasks: dict[NodeId, asyncio.Task[None]] = {}
         self._all: dict[asyncio.Task[None], None] = {}
         """All tasks, including cancelled ones that have not ended yet."""
@@ -161,6 +179,8 @@ class SnapshotTransfers:
         source = await self._snapshots.source()
         if source is None:
             raise StorageError("the snapshot to send is gone", subject="snapshot", verb="read")
+        if self._chunk_bytes < MIB:
+            source = _SmallChunks(source, self._chunk_bytes)
         try:
             request = InstallSnapshotRequest(command.vote, source.meta)
             response = await stream.network.install_snapshot(request, source, self._chunk_timeout)
