@@ -16,6 +16,9 @@ durable machine reports it, a volatile one starts from the snapshot, if there is
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+
 from raftkit_core.engine.log_id_list import LogIdList
 from raftkit_core.engine.log_sizes import LogSizes
 from raftkit_core.engine.membership_state import MembershipState
@@ -24,7 +27,7 @@ from raftkit_core.errors import StoreLostWrites, rejoin_hint
 from raftkit_core.runtime.log_writer import read_stored
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
 from raftkit_core.storage.interface import LogBatch, LogState, RaftLogStorage, RaftSnapshotStorage
-from raftkit_core.types.entry import MEMBERSHIP, decode_membership, payload_bytes
+from raftkit_core.types.entry import MEMBERSHIP, Entry, decode_membership, payload_bytes
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.log_id import LogId, index_of, max_log_id, next_index
 from raftkit_core.types.membership import StoredMembership
@@ -114,10 +117,14 @@ def _check_vote(log: LogState) -> None:
 
 
 async def scan_memberships(
-    storage: RaftLogStorage, start: int, last: LogId | None, log_sizes: LogSizes
+    storage: RaftLogStorage,
+    start: int,
+    last: LogId | None,
+    log_sizes: LogSizes,
+    replay: Callable[[Sequence[Entry]], Awaitable[None]] | None = None,
 ) -> tuple[list[StoredMembership], int]:
     """Return the last two memberships in the log from ``start`` on, and the last entry's cluster time. Adds the sizes
-    read to ``log_sizes``."""
+    read to ``log_sizes``, and passes the entries to ``replay``, so that the log is read once."""
     found: list[StoredMembership] = []
     time_ms = 0
     while start <= index_of(last):
@@ -128,7 +135,16 @@ async def scan_memberships(
             time_ms = entry.time_ms
             if entry.kind == MEMBERSHIP:
                 found = [*found[-1:], StoredMembership(entry.log_id, decode_membership(entry.payload))]
+        if replay is not None:
+            await replay(entries)
     return found, time_ms
+
+
+async def _replay(worker: StateMachineWorker, committed_index: int, entries: Sequence[Entry]) -> None:
+    """Apply the committed ones of ``entries``. The worker may take only some at a time."""
+    first, last = entries[0].index, min(entries[-1].index, committed_index)
+    while worker.applied_index < last:
+        await worker.replay(entries[worker.applied_index + 1 - first : last + 1 - first])
 
 
 async def count_applied(storage: RaftLogStorage, worker: StateMachineWorker, log: LogState) -> LogSizes:
@@ -180,15 +196,12 @@ async def recover(
             raise _contradiction(f"{what} {position}", f"the log has {held}")
     base = worker.membership
     log_sizes = await count_applied(storage, worker, log)
-    found, scanned_ms = await scan_memberships(storage, next_index(applied), log.last_log_id, log_sizes)
+    replay = partial(_replay, worker, index_of(committed))
+    found, scanned_ms = await scan_memberships(storage, next_index(applied), log.last_log_id, log_sizes, replay)
     memberships = [base, *found][-2:]
     if identity.addresses:
         memberships = [each.with_addresses(identity.addresses) for each in memberships]
     last_time_ms = max(worker.system.time_ms, scanned_ms)
-    while worker.applied_index < index_of(committed):
-        start = worker.applied_index + 1
-        entries = await read_stored(storage, start, index_of(committed) + 1, SCAN_BYTES)
-        await worker.replay(entries)
     # With two memberships beyond `applied`, the first is committed: a second is proposed only after that.
     effective = memberships[-1]
     settled = effective if index_of(effective.log_id) <= index_of(committed) else memberships[0]
