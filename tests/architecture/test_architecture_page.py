@@ -6,6 +6,7 @@ import ast
 import asyncio
 import re
 import sys
+import tomllib
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
@@ -184,3 +185,9 @@ async def test_a_membership_change_goes_through_its_list() -> None:
             await leader.change_membership({"n1", "n2", "n4"})
             await asyncio.sleep(3)  # a removed node keeps its stream for a while
     assert not not_called("A membership change", seen)
+
+
+def test_the_layers_are_those_that_the_linter_checks() -> None:
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
+    [layers] = [contract["layers"] for contract in contracts if contract["name"] == "core layers"]
+    assert " → ".join(layers) in " ".join((ROOT / "ARCHITECTURE.md").read_text().split())

@@ -24,10 +24,7 @@ from raftkit_core.engine.leader import PendingRead
 from raftkit_core.engine.parts import EngineParts
 from raftkit_core.engine.progress import ProgressEntry
 from raftkit_core.engine.raft_state import RaftState
-from raftkit_core.errors import (
-    QuorumNotEnough,
-    RaftError,
-)
+from raftkit_core.errors import QuorumNotEnough, RaftError
 from raftkit_core.types.condition import WriteCondition
 from raftkit_core.types.entropy import Entropy
 from raftkit_core.types.entry import MEMBERSHIP, NORMAL, Entry, encode_membership, entries_of
