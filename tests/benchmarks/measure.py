@@ -6,6 +6,7 @@ import gc
 import statistics
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -84,6 +85,20 @@ class Contender(msgspec.Struct, kw_only=True):
     goal: float | None = None
     at_most: bool = False
     note: str = ""
+
+
+def cpu_of(name: str, pid: int, contender: Contender, **more: Any) -> Contender:
+    """The CPU time of the main thread of ``pid`` for each operation of ``contender``."""
+
+    def used_ms() -> float:
+        return int(Path(f"/proc/{pid}/schedstat").read_text().split()[0]) / 1e6
+
+    async def run() -> Sample:
+        began, before = time.perf_counter(), used_ms()
+        rate = (await contender.run()).value
+        return Sample((used_ms() - before) / (rate * (time.perf_counter() - began)))
+
+    return Contender(name=name, setting=contender.setting, run=run, unit="ms", **more)
 
 
 def single(case: str, contender: str, unit: str, setting: Setting, value: float, **more: Any) -> Row:

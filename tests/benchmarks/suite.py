@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack
@@ -17,7 +18,7 @@ from .baselines.pysyncobj import BATCHED, LOW_LATENCY, syncobj_cluster
 from .baselines.pysyncobj_one_thread import QUICK, TUNED, OneThread
 from .cases import growth, idle, in_process, load, locks, processes, reading, recovery, snapshots, starting
 from .cluster import raftkit_cluster
-from .measure import Contender, Row, Sample, Setting, measure
+from .measure import Contender, Row, Sample, Setting, cpu_of, measure
 
 Progress = Callable[[str], None]
 Loads = tuple[tuple[int, int], ...]
@@ -170,7 +171,7 @@ async def single_requests(pace: Pace, progress: Progress) -> AsyncIterator[list[
         if peer is None:
             return
         ours = await stack.enter_async_context(raftkit_cluster("sqlite"))
-        relay = await stack.enter_async_context(bare_relay())
+        relay, relay_pid = await stack.enter_async_context(bare_relay())
         for case, outstanding, client, write in (
             ("one write at a time", 1, processes.remote, processes.write_by_socket),
             ("a POST per write", 64, processes.per_request, processes.write_by_post),
@@ -188,6 +189,13 @@ async def single_requests(pace: Pace, progress: Progress) -> AsyncIterator[list[
                 by_post = (setting, partial(peer.write_by_post, *load))
                 contenders.append(_contender("etcd by POST", by_post, against=other.name))
             yield await measure(case, contenders, 2 * pace.runs - 1, progress)
+            leader = ours.workers[await ours.leader()].process.pid
+            costs = [
+                cpu_of("the leader's event loop", leader, contenders[0], against="that of the bare relay"),
+                cpu_of("that of the bare relay", relay_pid, contenders[1]),
+                cpu_of("the client", os.getpid(), contenders[0]),
+            ]
+            yield await measure(f"{case}, CPU", costs, pace.runs, progress)
 
 
 async def _etcd(stack: AsyncExitStack, progress: Progress) -> EtcdCluster | None:

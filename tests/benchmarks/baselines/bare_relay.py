@@ -33,15 +33,15 @@ LEADER = LeaderId(1, "n1")
 
 
 @asynccontextmanager
-async def bare_relay() -> AsyncIterator[str]:
-    """Start the three processes; gives the URL of the first."""
+async def bare_relay() -> AsyncIterator[tuple[str, int]]:
+    """Start the three processes; gives URL and process id of the first."""
     first, *others = map(str, free_ports(3))
     async with AsyncExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkit-bench-"))
         for ports in (others[:1], others[1:], [first, *others]):
             worker = await Worker.start(sys.executable, "-m", __name__, f"{folder}/{ports[0]}.db", *ports)
             stack.push_async_callback(worker.stop)
-        yield f"http://127.0.0.1:{first}"
+        yield f"http://127.0.0.1:{first}", worker.process.pid
 
 
 class Log:

@@ -122,7 +122,11 @@ async def lock_line(pace: Pace, progress: Progress) -> AsyncIterator[list[Row]]:
     short one does not pay for the processor time of the long one."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 8192 if hard < 0 else min(hard, 8192)), hard))
-    async with raftkit_cluster("sqlite", hold_levels=False) as cluster, AsyncExitStack() as stack:
+    never = {"type": "Never"}  # a snapshot would meet some runs only
+    async with (
+        raftkit_cluster("sqlite", hold_levels=False, snapshot_policy=never) as cluster,
+        AsyncExitStack() as stack,
+    ):
         crowd = await Worker.start(sys.executable, "-m", __name__, *cluster.addresses.values())
         stack.push_async_callback(crowd.stop)
         yield await _costs(cluster, crowd)
