@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import signal
 from pathlib import Path
 from typing import Any
 
@@ -136,3 +137,16 @@ def test_everything_that_is_missing_is_installed_by_one_command(raftkit: Any, mo
     error = raftkit.json("demo", code=9)["error"]
     assert error["message"] == "no storage is called sqlite; no network is called http"
     assert error["hint"] == "pip install raftkit-sqlite raftkit-http"
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_a_node_that_has_ended_gives_the_signals_back(raftkit: Any, number: signal.Signals) -> None:
+    def own(*_: object) -> None: ...
+
+    Path("a-file").touch()
+    before = signal.signal(number, own)
+    try:
+        raftkit("node", "run", "--id", "n1", "--data-dir", "a-file/n1", "--network", "memory:mistakes", endpoint=None)
+        assert signal.getsignal(number) is own
+    finally:
+        signal.signal(number, before)

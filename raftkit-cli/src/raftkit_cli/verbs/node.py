@@ -265,12 +265,13 @@ class _StopSignal:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             name = signal.Signals(number).name
+            # uvloop would leave its own handler, and the signal would be ignored from then on.
+            stack.callback(signal.signal, number, signal.getsignal(number) or signal.SIG_DFL)
             try:
                 loop.add_signal_handler(number, self._asked, name)
                 stack.callback(loop.remove_signal_handler, number)
             except NotImplementedError:  # Windows
-                previous = signal.signal(number, self._from_another_thread(loop, name))
-                stack.callback(signal.signal, number, previous)
+                signal.signal(number, self._from_another_thread(loop, name))
 
     def _from_another_thread(self, loop: asyncio.AbstractEventLoop, name: str) -> Callable[[int, object], None]:
         def handle(_number: int, _frame: object) -> None:
