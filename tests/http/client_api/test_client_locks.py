@@ -314,3 +314,17 @@ async def test_a_node_refuses_to_let_too_many_requests_wait(api_node: Any) -> No
     ):
         error = (await response.json())["error"]
         assert (error["code"], "0 requests wait at" in error["message"]) == ("OVERLOADED", True)
+
+
+async def test_an_enter_that_waits_does_not_count_as_running(tmp_path: Path, api_node: Any) -> None:
+    async with cluster(tmp_path, machine="kv") as nodes:
+        raft = nodes.rafts["n1"]
+        async with api_node(raft, ApiLimits(max_requests=1)) as node, raft.open_session() as session:
+            body = {"session": session.ref.token, "serial": 1, "name": "lock/report", "wait_ms": 30_000}
+            async with raft.lock("report"), Client([node.url], discover=False) as client:
+                before = await raft.line("lock/report")
+                waiting = asyncio.ensure_future(node.http.post(f"{node.url}/v1/places?timeout_ms=60000", json=body))
+                assert (await raft.line("lock/report", after=before.revision)).waiting == 1
+                await client.kv_put("k", b"others go on")
+            async with await waiting as answer:
+                assert (await answer.json())["data"]["token"] > 0
