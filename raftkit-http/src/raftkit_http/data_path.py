@@ -18,11 +18,11 @@ from raftkit_http.api.schema import (
     WriteAnswer,
 )
 from raftkit_http.attempt import send_change
-from raftkit_http.client import get_of, json_post
+from raftkit_http.client import get_of
 from raftkit_http.endpoints import Endpoints
-from raftkit_http.exchange import Answer, Lost, NotSent, Outgoing, QueueTimeout, Turns, exchange
+from raftkit_http.exchange import Answer, Lost, NotSent, Outgoing, Post, QueueTimeout, Turns, exchange
 from raftkit_http.pipeline import WINDOW, NoUpgrade, Pipeline
-from raftkit_http.waiting_requests import Kind, Post
+from raftkit_http.waiting_requests import Kind
 
 T = TypeVar("T")
 
@@ -100,15 +100,15 @@ class DataPath:
         left = max(until - now(), 0.001)
         return await exchange(self._session, endpoint, get_of(key, consistency), KeyValueAnswer, left, patience)
 
-    async def post(self, endpoint: str, post: Post[T], timeout: float, patience: float) -> Answer[T]:
+    async def post(self, endpoint: str, post: Post, into: type[T], timeout: float, patience: float) -> Answer[T]:
         """Raises: NotSent, Lost, ConfigError."""
         now = asyncio.get_running_loop().time
         until = now() + timeout
         try:
-            return await self._pipeline(endpoint, SESSION_SOCKET).post(post, timeout, patience)
+            return await self._pipeline(endpoint, SESSION_SOCKET).post(post, into, timeout, patience)
         except NoUpgrade:
             left = max(until - now(), 0.001)
-            return await exchange(self._session, endpoint, json_post(post.path, post.body), post.into, left, patience)
+            return await exchange(self._session, endpoint, post, into, left, patience)
 
     def _pipeline(self, endpoint: str, path: str = DATA_SOCKET) -> Pipeline:
         if self.is_closing:

@@ -60,6 +60,18 @@ class Outgoing(msgspec.Struct, frozen=True, kw_only=True):
     headers: dict[str, str] = {}
 
 
+class Post(Outgoing, frozen=True, kw_only=True):
+    """A POST of JSON that may be repeated, and that a WebSocket can carry. ``document`` is its body, not encoded."""
+
+    document: dict[str, Any]
+    waits: bool
+    """Its answer waits for other clients, so the time it takes says nothing about the node."""
+
+    @classmethod
+    def of(cls, path: str, document: dict[str, Any], *, waits: bool = False) -> Post:
+        return cls(method="POST", path=path, body=msgspec.json.encode(document), document=document, waits=waits)
+
+
 class Envelope(msgspec.Struct, frozen=True):
     schema: str
     ok: bool

@@ -30,12 +30,13 @@ from raftkit_http.exchange import (
     Lost,
     NotSent,
     Outgoing,
+    Post,
     QueueTimeout,
     exchange,
     reason_of,
 )
-from raftkit_http.request_frames import Reply, answers_of, decode_reply, encode_frame
-from raftkit_http.waiting_requests import KINDS, Kind, Pending, Post, WaitingRequests
+from raftkit_http.request_frames import PostItem, Reply, answers_of, decode_reply, encode_frame
+from raftkit_http.waiting_requests import KINDS, Kind, Pending, WaitingRequests
 
 T = TypeVar("T")
 
@@ -112,9 +113,9 @@ class Pipeline:
         size = len(key.encode()) + REQUEST_BYTES
         return await self._ask(Pending("reads", consistency, key, size, timeout, patience))
 
-    async def post(self, post: Post[T], timeout: float, patience: float) -> Answer[T]:
+    async def post(self, post: Post, into: type[T], timeout: float, patience: float) -> Answer[T]:
         """Raises: NotSent, Lost. NoUpgrade (a NotSent) means: use POST."""
-        return await self._ask(Pending("posts", None, post, POST_BYTES, timeout, patience))
+        return await self._ask(Pending("posts", None, PostItem(post, into), POST_BYTES, timeout, patience))
 
     async def _ask(self, pending: Pending) -> Answer[Any]:
         if self._is_closed:
@@ -219,7 +220,7 @@ class _Flight:
         self.requests = requests
         self.sent_at = asyncio.get_running_loop().time()
         self.age = 0.0
-        self.is_due = requests[0].kind != "posts" or not requests[0].item.waits
+        self.is_due = requests[0].kind != "posts" or not requests[0].item.post.waits
 
 
 class _Connection:

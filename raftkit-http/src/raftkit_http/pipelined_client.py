@@ -38,9 +38,9 @@ from raftkit_http.api.schema import (
 from raftkit_http.attempt import Attempt, Send, crowded
 from raftkit_http.client import DEFAULT_TIMEOUT, HttpClusterClient, json_post, kv_codec, write_result, write_results
 from raftkit_http.data_path import SEEK_WRITES, DataPath
-from raftkit_http.exchange import Answer, QueueTimeout, exchange
+from raftkit_http.exchange import Answer, Outgoing, Post, QueueTimeout, exchange
 from raftkit_http.place_calls import HttpPlaces, enter_request, older_nodes_named
-from raftkit_http.waiting_requests import Kind, Post
+from raftkit_http.waiting_requests import Kind
 
 T = TypeVar("T")
 
@@ -77,7 +77,7 @@ class Client(HttpClusterClient):
     async def __aenter__(self) -> Client:
         await super().__aenter__()
         self._data_path = DataPath(self._http(), self._endpoints)
-        calls = HttpPlaces(self._call, self._post, self._open_for_places, self._timeout)
+        calls = HttpPlaces(self._ask, self._open_for_places, self._timeout)
         self._places = PlaceKeeper(calls, timeout=self._timeout)
         return self
 
@@ -163,11 +163,13 @@ class Client(HttpClusterClient):
         self._data().seek_leader(SEEK_WRITES)
         return await self._open_session(ttl)
 
-    async def _post(self, post: Post[T], timeout: float) -> T:
-        """Ask one node after the other."""
+    async def _ask(self, outgoing: Outgoing, into: type[T], *, timeout: float) -> T:
+        """Ask one node after the other; over a WebSocket if that can carry the request."""
+        if not isinstance(outgoing, Post):
+            return await self._call(outgoing, into, timeout=timeout)
         data = self._data()
         return await Attempt(self._endpoints, timeout).run(
-            lambda endpoint, timeout, patience: data.post(endpoint, post, timeout, patience)
+            lambda endpoint, timeout, patience: data.post(endpoint, outgoing, into, timeout, patience)
         )
 
     def _place_keeper(self) -> PlaceKeeper:
@@ -181,7 +183,7 @@ class Client(HttpClusterClient):
         data.seek_leader()
 
         def send(endpoint: str, timeout: float, patience: float) -> Awaitable[Answer[EnteredAnswer]]:
-            return data.post(endpoint, enter_request(enter, once()), timeout, patience)
+            return data.post(endpoint, enter_request(enter, once()), EnteredAnswer, timeout, patience)
 
         attempts = Attempts(f"the place in the line of {enter.name}")
         with older_nodes_named():
@@ -261,7 +263,8 @@ class HttpSession(ClientSession):
         return write_results(await self.write(Transaction(commands)))
 
     async def _send_keep_alive(self, timeout: float) -> None:
-        await self._client._post(Post("/v1/sessions/keep-alive", {"session": self.ref.token}, SessionAnswer), timeout)
+        outgoing = Post.of("/v1/sessions/keep-alive", {"session": self.ref.token})
+        await self._client._ask(outgoing, SessionAnswer, timeout=timeout)
 
     async def _send_write(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> Any:
         if isinstance(command, Enter):

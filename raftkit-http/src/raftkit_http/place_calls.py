@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Protocol, TypeVar
+from typing import Protocol, TypeVar
 from urllib.parse import quote
 
 from raftkit_core.errors import LevelTooLow, NotFound
@@ -13,9 +13,8 @@ from raftkit_core.network.client_session import ClientSession
 from raftkit_core.network.places import PlaceCalls
 from raftkit_core.types.places import Enter, Granted, Line
 from raftkit_core.types.session import SessionRef, SessionSerial
-from raftkit_http.api.place_schema import EnteredAnswer, GrantedAnswer, LineAnswer, PlaceLeftAnswer
-from raftkit_http.exchange import CALLS_MAX, Outgoing
-from raftkit_http.waiting_requests import Post
+from raftkit_http.api.place_schema import GrantedAnswer, LineAnswer, PlaceLeftAnswer
+from raftkit_http.exchange import CALLS_MAX, Outgoing, Post
 
 T = TypeVar("T")
 
@@ -25,7 +24,7 @@ MARGIN_SECONDS = 5.0
 SHARES = 5
 """A call divides its time among the nodes. With so many times the wait, the first of three can wait all of it."""
 WATCHES_MAX = CALLS_MAX // 2
-"""Watches of one client that wait at a node. More would leave no connection for keep-alives, so they poll."""
+"""Watches of one client that wait at a node. More would leave no connection for other calls, so they poll."""
 POLL_SECONDS = 1.0
 
 
@@ -48,15 +47,8 @@ class Ask(Protocol):
 
 
 class HttpPlaces(PlaceCalls):
-    def __init__(
-        self,
-        ask: Ask,
-        post: Callable[[Post[Any], float], Awaitable[Any]],
-        open_session: Callable[[float], Awaitable[ClientSession]],
-        timeout: float,
-    ) -> None:
+    def __init__(self, ask: Ask, open_session: Callable[[float], Awaitable[ClientSession]], timeout: float) -> None:
         self._ask = ask
-        self._post = post
         self._open_session = open_session
         self._timeout = timeout
         self._watches = 0
@@ -66,13 +58,14 @@ class HttpPlaces(PlaceCalls):
 
     async def leave(self, session: SessionRef, place: int, acknowledged_floor: int) -> None:
         body = {"session": session.token, "place": place, "acknowledged_floor": acknowledged_floor}
-        await self._post(Post(f"{PLACES}/leave", body, PlaceLeftAnswer), self._timeout)
+        await self._ask(Post.of(f"{PLACES}/leave", body), PlaceLeftAnswer, timeout=self._timeout)
 
     async def granted(self, session: SessionRef, after: int, timeout: float) -> list[Granted]:
         body = {"session": session.token, "after": after, "wait_ms": int(timeout * 1000)}
+        post = Post.of(f"{PLACES}/granted", body, waits=True)
         try:
             async with asyncio.timeout(timeout + MARGIN_SECONDS):
-                answer = await self._post(Post(f"{PLACES}/granted", body, GrantedAnswer, waits=True), SHARES * timeout)
+                answer = await self._ask(post, GrantedAnswer, timeout=SHARES * timeout)
         except TimeoutError:
             return []
         return [Granted(each.place, each.token, each.slot) for each in answer.granted]
@@ -96,7 +89,7 @@ class HttpPlaces(PlaceCalls):
             return (await self._ask(outgoing, LineAnswer, timeout=timeout)).to_line()
 
 
-def enter_request(enter: Enter, once: SessionSerial) -> Post[EnteredAnswer]:
+def enter_request(enter: Enter, once: SessionSerial) -> Post:
     body = {
         "session": once.session.token,
         "serial": once.serial,
@@ -106,4 +99,4 @@ def enter_request(enter: Enter, once: SessionSerial) -> Post[EnteredAnswer]:
         "capacity": enter.capacity,
         "now_or_never": enter.now_or_never,
     }
-    return Post(PLACES, body, EnteredAnswer)
+    return Post.of(PLACES, body)

@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from raftkit_core.errors import ErrorInfo, from_info
 from raftkit_http.api.schema import KeyValueAnswer, KeyValueBody, WriteAnswer
-from raftkit_http.exchange import Answer
+from raftkit_http.exchange import Answer, Post
 from raftkit_http.waiting_requests import Pending
+
+
+class PostItem(NamedTuple):
+    """A request of the kind ``posts``, and the type of its answer."""
+
+    post: Post
+    into: type[Any]
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True):
@@ -38,7 +45,7 @@ def encode_frame(number: int, requests: Sequence[Pending], timeout_ms: int) -> b
     """``requests`` are of one kind and group."""
     first = requests[0]
     if first.kind == "posts":
-        return _encoder.encode((number, first.item.path, first.item.body, timeout_ms))
+        return _encoder.encode((number, first.item.post.path, first.item.post.document, timeout_ms))
     return _encoder.encode((number, first.kind, (first.group, [pending.item for pending in requests]), timeout_ms))
 
 

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict, deque
-from typing import Any, Generic, Literal, NamedTuple, TypeVar
+from typing import Any, Literal
 
 from raftkit_http.exchange import Answer, NotSent, QueueTimeout
-
-T = TypeVar("T")
 
 Kind = Literal["writes", "reads", "posts"]
 KINDS: tuple[Kind, ...] = ("writes", "reads", "posts")
@@ -18,19 +16,9 @@ SLOW_ANSWERS = 3.0
 FADING = 0.9
 
 
-class Post(NamedTuple, Generic[T]):
-    """A POST that may be repeated, and that a WebSocket can carry. ``into`` is the type of its answer."""
-
-    path: str
-    body: dict[str, Any]
-    into: type[T]
-    waits: bool = False
-    """Its answer waits for other clients, so the time it takes says nothing about the node."""
-
-
 class Pending:
     """One request; ``item`` is its part of a frame. Requests of one ``group`` can share a frame: writes of one session
-    (or of none), or reads of one consistency. A :class:`Post` has a frame of its own. ``patience``: how many seconds
+    (or of none), or reads of one consistency. A ``Post`` has a frame of its own. ``patience``: how many seconds
     its node may take for the answer."""
 
     __slots__ = ("answer", "deadline", "group", "is_sent", "item", "kind", "patience", "size", "started")

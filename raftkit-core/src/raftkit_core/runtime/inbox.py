@@ -41,6 +41,10 @@ class ClientWrite(msgspec.Struct):
     condition: WriteCondition | None = None
     is_joined: bool = False
 
+    def is_whole(self) -> bool:
+        """Whether the first and the last column are equally long: an interrupt may hit between two appends."""
+        return len(self.payloads) == len(self.timeouts)
+
     def size_bytes(self) -> int:
         return sum(map(len, self.payloads))
 
@@ -204,7 +208,7 @@ class Inbox:
             write = self.requests[0]
             if type(write) is not ClientWrite or (taken and write.condition is not None):
                 break
-            if len(write.payloads) != len(write.timeouts):  # an interrupt came between the first and the last append
+            if not write.is_whole():
                 if taken:
                     break
                 raise AssertionError("a write was put in without its future")
