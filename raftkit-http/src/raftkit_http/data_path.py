@@ -1,4 +1,4 @@
-"""Sends writes, reads of keys and calls of sessions to one node: over a WebSocket if possible, else by POST."""
+"""Sends writes, reads of keys and calls for places to one node: over a WebSocket if possible, else by POST."""
 
 from __future__ import annotations
 

@@ -39,7 +39,7 @@ from raftkit_http.attempt import Attempt, Send, crowded
 from raftkit_http.client import DEFAULT_TIMEOUT, HttpClusterClient, json_post, kv_codec, write_result, write_results
 from raftkit_http.data_path import SEEK_WRITES, DataPath
 from raftkit_http.exchange import Answer, Outgoing, Post, QueueTimeout, exchange
-from raftkit_http.place_calls import HttpPlaces, enter_request, older_nodes_named
+from raftkit_http.place_calls import Ask, HttpPlaces, enter_request, older_nodes_named
 from raftkit_http.waiting_requests import Kind
 
 T = TypeVar("T")
@@ -51,8 +51,8 @@ class Client(HttpClusterClient):
     """A client of one cluster for applications.
 
     ``async with Client(["http://127.0.0.1:7401", …]) as client``. Writes of kv commands and of encoded commands, and
-    reads of keys, are pipelined over one WebSocket per node, and go to the leader if it is known. Locks and keep-alives
-    use a second one. Everything else is an HTTP request, and so are these behind a proxy that allows no WebSocket.
+    reads of keys, are pipelined over one WebSocket per node, and go to the leader if it is known. Locks use a
+    second one. Everything else is an HTTP request, and so are these behind a proxy that allows no WebSocket.
 
     Without a session a write is sent again only if it provably had no effect. Writes of a session
     (:meth:`open_session`) can be sent any number of times and have one effect.
@@ -159,9 +159,14 @@ class Client(HttpClusterClient):
         return HttpSession(self, opened, sent_at)
 
     async def _open_for_places(self, ttl: float) -> HttpSession:
-        """Places are best kept at the leader: it takes the keep-alives, and is the first to know of a grant."""
+        """Places are best kept at the leader: it takes the keep-alives, and is the first to know of a grant.
+
+        Only their session is kept alive over the WebSocket. Another one may live shorter than it takes to replace one.
+        """
         self._data().seek_leader(SEEK_WRITES)
-        return await self._open_session(ttl)
+        session = await self._open_session(ttl)
+        session._ask = self._ask
+        return session
 
     async def _ask(self, outgoing: Outgoing, into: type[T], *, timeout: float) -> T:
         """Ask one node after the other; over a WebSocket if that can carry the request."""
@@ -239,6 +244,7 @@ class HttpSession(ClientSession):
         if not 0 < opened.valid_ms <= opened.ttl_ms <= MAX_TTL_MS:
             raise BadRequest(f"a node answered with a session of {opened.ttl_ms} ms, valid for {opened.valid_ms} ms")
         self._client = client
+        self._ask: Ask = client._call
         super().__init__(
             ref,
             opened.ttl_ms,
@@ -264,7 +270,7 @@ class HttpSession(ClientSession):
 
     async def _send_keep_alive(self, timeout: float) -> None:
         outgoing = Post.of("/v1/sessions/keep-alive", {"session": self.ref.token})
-        await self._client._ask(outgoing, SessionAnswer, timeout=timeout)
+        await self._ask(outgoing, SessionAnswer, timeout=timeout)
 
     async def _send_write(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> Any:
         if isinstance(command, Enter):

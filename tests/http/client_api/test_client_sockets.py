@@ -126,3 +126,13 @@ async def test_a_wait_for_a_lock_is_neither_silence_nor_idleness(
         await asyncio.wait_for(waiting, 10)
         assert await answered(nodes.urls["n1"], "/v1/places/granted") == 1
         assert set(posted) == {"/v1/sessions"}
+
+
+async def test_only_the_session_of_locks_is_kept_alive_over_the_socket(tmp_path: Path, posted: list[str]) -> None:
+    async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]]) as client:
+        async with client.lock("report") as held:
+            await held.session._send_keep_alive(5)
+        assert "/v1/sessions/keep-alive" not in posted
+        async with client.open_session() as session:
+            await session._send_keep_alive(5)
+        assert "/v1/sessions/keep-alive" in posted
