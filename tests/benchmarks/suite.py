@@ -291,6 +291,7 @@ CASES: dict[str, Callable[[Pace, Progress], AsyncIterator[list[Row]]]] = {
     "shell": lambda pace, progress: starting.shell_command(3 * pace.runs, progress),
     "reads": reads,
     "leader-killed": lambda pace, progress: recovery.leader_killed(pace.kills, progress),
+    "purge": lambda pace, progress: snapshots.commits_beside_purges(3 * pace.runs, 500, progress),
     "snapshot-sqlite": lambda pace, progress: _beside_snapshot("sqlite", pace, progress),
     "snapshot-memory": lambda pace, progress: _beside_snapshot("memory", pace, progress),
     "observed": observed,

@@ -134,6 +134,7 @@ def _cell(text: str) -> str:
 
 PARTS: dict[str, Callable[[], str]] = {
     "figures": figures.table,
+    "costs": lambda: figures.rows_of(figures.COSTS, "measured"),
     "headlines": lambda: figures.table(figures.HEADLINES),
     "metrics": served_metrics.table,
     "pages": render_pages,

@@ -18,13 +18,15 @@ from typing import Any
 import msgspec
 
 from ..cluster import RaftkitCluster, Worker, raftkit_cluster
-from ..measure import Row
+from ..measure import Contender, Row, Sample, Setting, measure
 from . import processes
 
 MUST, GOAL = 10.0, 3.0
 PURGE_GOAL = 2.0
 VALUE_BYTES = 1024
 FILL_BATCH = 1024
+PURGED_MIB = 64
+"""What the default policy purges at a time."""
 PHASE_LIMIT = 240.0
 
 
@@ -77,6 +79,54 @@ async def commits_beside(
     yield _rows(storage, mib, rate, phases)
 
 
+async def commits_beside_purges(runs: int, rate: int, progress: Callable[[str], None]) -> AsyncIterator[list[Row]]:
+    """Purges of the usual size, in turns with equally long times without one: a rare stall of the disk is as likely
+    in both."""
+    settings: dict[str, Any] = {"snapshot_policy": {"type": "Never"}, "max_in_snapshot_log_to_keep": 0}
+    async with raftkit_cluster("sqlite", **settings) as cluster:
+        name = await cluster.leader()
+        leader = cluster.workers[name]
+        await leader.ask({"do": "load", "rate": rate, "payload": 100, "keys": 100})
+        seconds = 0.0
+
+        async def taken() -> Sample:
+            found = await leader.ask({"do": "taken"})
+            assert not found["failed"], found
+            return Sample(found["p99.9_ms"], found["p50_ms"], found["p99_ms"])
+
+        async def purging() -> Sample:
+            nonlocal seconds
+            order = {"do": "fill", "first": 0, "count": PURGED_MIB * 2**20 // VALUE_BYTES, "payload": VALUE_BYTES}
+            await leader.ask({**order, "keys": 100, "batch": FILL_BATCH})
+            await all_applied(cluster, name)
+            await asyncio.to_thread(os.sync)
+            await asyncio.sleep(1)
+            applied = (await leader.ask({"do": "status"}))["applied"]
+            await leader.ask({"do": "snapshot"})
+            await taken()
+            started = time.perf_counter()
+            await wait_for(leader, "purged", applied, PHASE_LIMIT)
+            seconds = time.perf_counter() - started
+            return await taken()
+
+        async def without() -> Sample:
+            await asyncio.sleep(1)
+            await taken()
+            await asyncio.sleep(seconds)
+            return await taken()
+
+        base = Contender(name="without a purge", setting=_paced("sqlite", rate), run=without, unit="ms, p99.9")
+        ours = msgspec.structs.replace(
+            base, name="raftkit", run=purging, against=base.name, goal=PURGE_GOAL, at_most=True
+        )
+        yield await measure(f"commits while {PURGED_MIB} MiB of log are purged", [ours, base], runs, progress)
+
+
+def _paced(storage: str, rate: int) -> Setting:
+    client = f"in the leader's loop, {rate} writes/s at an even pace"
+    return msgspec.structs.replace(processes.in_leader_setting(storage, 100, 0), client=client)
+
+
 async def all_applied(cluster: RaftkitCluster, leader: str) -> None:
     """Return when every node has applied what the leader has now."""
     target = (await cluster.workers[leader].ask({"do": "status"}))["applied"]
@@ -103,12 +153,8 @@ def _told(what: str, phase: dict[str, Any], seconds: float) -> str:
 def _rows(storage: str, mib: int, rate: int, phases: dict[str, dict[str, Any]]) -> list[Row]:
     base = [phase for name, phase in phases.items() if name.startswith("without")]
     p999s = [phase["p99.9_ms"] for phase in base]
-    setting = msgspec.structs.replace(
-        processes.in_leader_setting(storage, 100, 0),
-        client=f"in the leader's loop, {rate} writes/s at an even pace",
-    )
     case = f"commits beside a snapshot of {mib} MiB, {processes.SHORT[storage]}"
-    common: dict[str, Any] = {"case": case, "unit": "ms, p99.9", "setting": setting}
+    common: dict[str, Any] = {"case": case, "unit": "ms, p99.9", "setting": _paced(storage, rate)}
     rows = [
         Row(
             contender="without a snapshot",
