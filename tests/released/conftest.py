@@ -1,4 +1,4 @@
-"""The released version as a fixture. Where it cannot be installed, its tests skip; in CI they fail."""
+"""The released versions as fixtures. Where one cannot be installed, its tests skip; in CI they fail."""
 
 from __future__ import annotations
 
@@ -9,23 +9,34 @@ from pathlib import Path
 import pytest
 
 HERE = Path(__file__).parent
-sys.path[:0] = [str(HERE), *(str(HERE.parent / name) for name in ("faults", "http", "redis_storage"))]
+sys.path[:0] = [str(HERE), *(str(HERE.parent / name) for name in ("docs", "faults", "http", "redis_storage"))]
 import old_version  # noqa: E402 (its folder is on the path from here on)
 
 
 @pytest.fixture(scope="session")
 def released_python(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """Python of an environment with the released version."""
-    return installed(old_version.RELEASED, tmp_path_factory)
+    """Python of an environment with the first release, 0.1.0."""
+    return installed("0.1.0", tmp_path_factory)
 
 
 @pytest.fixture(scope="session")
-def previous_python(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """Python of an environment with the release before this one."""
-    return installed(old_version.PREVIOUS, tmp_path_factory)
+def python_0_1_9(tmp_path_factory: pytest.TempPathFactory) -> str:
+    return installed("0.1.9", tmp_path_factory)
 
 
-def installed(commit: str, tmp_path_factory: pytest.TempPathFactory) -> str:
+@pytest.fixture(scope="session")
+def python_0_1_13(tmp_path_factory: pytest.TempPathFactory) -> str:
+    return installed("0.1.13", tmp_path_factory)
+
+
+@pytest.fixture(params=["python_0_1_9", "python_0_1_13"])
+def previous_python(request: pytest.FixtureRequest) -> str:
+    """Python of each release that has locks."""
+    return request.getfixturevalue(request.param)
+
+
+def installed(version: str, tmp_path_factory: pytest.TempPathFactory) -> str:
+    commit = old_version.RELEASES[version]
     if (reason := old_version.why_not(commit)) is not None:
         if os.environ.get("CI"):
             pytest.fail(reason, pytrace=False)

@@ -1,7 +1,8 @@
 """What a version of raftkit offers: Python names with their arguments, commands with their options, HTTP routes.
 
-Each function describes the installed version. ``python interface.py``, run by the Python of the released version, wrote
-``python.txt``, ``commands.txt`` and ``http.json`` beside this file. They stay as they are.
+Each function describes the installed version. ``python interface.py SOURCE``, run by the Python of a release with the
+folder of its source, writes ``python.txt``, ``commands.txt`` and ``http.json`` into the folder named after that
+release. They stay as they are.
 """
 
 from __future__ import annotations
@@ -10,16 +11,23 @@ import importlib
 import inspect
 import json
 import re
+import runpy
+import sys
 from collections.abc import Iterable, Iterator
 from enum import EnumType
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
 import click
 
 HERE = Path(__file__).parent
-MADE_ELSEWHERE = ("raftkit_core:Raft",)
-"""Classes that applications use and do not call: ``open_raft`` and ``Raft.start`` make a node."""
+MADE_ELSEWHERE = (
+    *(f"raftkit_core:{name}" for name in ("Raft", "SyncRaft", "OpeningRaft", "LeadershipTerm")),
+    *(f"raftkit_core.recipes:{name}" for name in ("Held", "SyncHeld", "Lock", "Registration")),
+    *(f"raftkit_http:{name}" for name in ("HttpSession", "SyncSession")),
+)
+"""Classes that applications receive from raftkit and never construct."""
 
 
 # --- Python ---------------------------------------------------------------------------------------------------------
@@ -175,8 +183,22 @@ def _readable(api: dict[str, dict[str, Any]]) -> str:
     return "{\n" + ",\n".join(sections) + "\n}\n"
 
 
+def documented_names(source: Path) -> Iterator[str]:
+    """The errors, the names of the Python API page, and what the pages in ``source`` import."""
+    page = runpy.run_path(str(source / "tests/docs/python_api.py"))
+    errors = {"errors": page["defined"](importlib.import_module("raftkit_core.errors"))}
+    for title, things in (page["sections"]() | errors).items():
+        yield from (f"{title if title in sys.modules else thing.__module__}:{name}" for name, thing in things)
+    for path in (source / "docs").glob("*.md"):
+        for module, names in re.findall(r"^ *from (raftkit_(?:core|http)\S*) import (.+)", path.read_text(), re.M):
+            yield from (f"{module}:{name}" for name in names.split(", "))
+
+
 if __name__ == "__main__":
-    names = python_names((HERE / "python.txt").read_text())
-    (HERE / "python.txt").write_text("\n".join(python_lines(names)) + "\n")
-    (HERE / "commands.txt").write_text("\n".join(command_lines()) + "\n")
-    (HERE / "http.json").write_text(_readable(http_api()))
+    earlier = python_names("".join(path.read_text() for path in HERE.glob("*/python.txt")))
+    names = earlier | set(documented_names(Path(sys.argv[1])))
+    folder = HERE / version("raftkit-core")
+    folder.mkdir(exist_ok=True)
+    (folder / "python.txt").write_text("\n".join(python_lines(names)) + "\n")
+    (folder / "commands.txt").write_text("\n".join(command_lines()) + "\n")
+    (folder / "http.json").write_text(_readable(http_api()))

@@ -1,4 +1,4 @@
-"""Installs the released version of raftkit from this repository's history, into an environment of its own."""
+"""Installs a released version of raftkit from this repository's history, into an environment of its own."""
 
 from __future__ import annotations
 
@@ -12,15 +12,17 @@ from pathlib import Path
 import clean_commands
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASED = "a6d90c5d4c5dc1079cf28d8257f1bbe19c060285"
-"""Today's nodes must open what this commit stored, and share a cluster with its nodes."""
-PREVIOUS = "1e98e266e54083526d0c30b2cdc4b344f95d2e0d"
-"""The release before this one, 0.1.9."""
+RELEASES = {
+    "0.1.0": "a6d90c5d4c5dc1079cf28d8257f1bbe19c060285",
+    "0.1.9": "1e98e266e54083526d0c30b2cdc4b344f95d2e0d",
+    "0.1.13": "40b077ab338e0571faf7383de9aee81e99361027",
+}
+"""Today's nodes must open what these commits stored, and share a cluster with their nodes."""
 PACKAGES = ("raftkit-core", "raftkit-sqlite", "raftkit-redis", "raftkit-http", "raftkit-cli")
 STEP_S = 300
 
 
-def why_not(commit: str = RELEASED) -> str | None:
+def why_not(commit: str) -> str | None:
     """Return what this machine lacks to install it; None: nothing."""
     for tool in ("git", "uv"):
         if shutil.which(tool) is None:
@@ -31,7 +33,7 @@ def why_not(commit: str = RELEASED) -> str | None:
     return None
 
 
-def install(folder: Path, commit: str = RELEASED) -> Path:
+def install(folder: Path, commit: str) -> Path:
     """Install the release ``commit`` below ``folder``; return its Python."""
     source, environment = folder / "source", folder / "environment"
     archive = subprocess.run(

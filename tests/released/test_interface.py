@@ -1,4 +1,4 @@
-"""What the released version offered is still there: Python names and arguments, commands and options, HTTP routes.
+"""What each release offered is still there: Python names and arguments, commands and options, HTTP routes.
 
 New names, options, routes and fields may stand beside them. A released program must not have to give more than before,
 nor find less in an answer.
@@ -16,9 +16,7 @@ import interface
 import pytest
 
 HERE = Path(__file__).parent
-PYTHON = (HERE / "python.txt").read_text().splitlines()
-COMMANDS = (HERE / "commands.txt").read_text().splitlines()
-HTTP = json.loads((HERE / "http.json").read_text())
+each_release = pytest.mark.parametrize("release", [HERE / "0.1.0", HERE / "0.1.13"], ids=lambda folder: folder.name)
 
 
 def parameters(text: str) -> list[inspect.Parameter]:
@@ -48,9 +46,10 @@ def breaks(released: str, today: str) -> list[str]:
     return problems + [f"{name} is new and must be given" for name in must if name not in known]
 
 
-def test_python_names_take_the_arguments_they_took() -> None:
+@each_release
+def test_python_names_take_the_arguments_they_took(release: Path) -> None:
     problems = []
-    for line in PYTHON:
+    for line in (release / "python.txt").read_text().splitlines():
         name, bracket, rest = line.removeprefix("abstract ").partition("(")
         try:
             today = interface.arguments(interface.resolve(name))
@@ -61,19 +60,22 @@ def test_python_names_take_the_arguments_they_took() -> None:
     assert problems == []
 
 
-def test_interfaces_require_no_more_methods_than_released_plugins_have() -> None:
-    today = interface.python_lines(interface.python_names("\n".join(PYTHON)))
-    assert abstract(today) <= abstract(PYTHON)
+@each_release
+def test_interfaces_require_no_more_methods_than_released_plugins_have(release: Path) -> None:
+    recorded = (release / "python.txt").read_text()
+    today = interface.python_lines(interface.python_names(recorded))
+    assert abstract(today) <= abstract(recorded.splitlines())
 
 
 def abstract(lines: Iterable[str]) -> set[str]:
     return {line.partition("(")[0] for line in lines if line.startswith("abstract ")}
 
 
-def test_every_command_takes_the_arguments_and_options_it_took() -> None:
+@each_release
+def test_every_command_takes_the_arguments_and_options_it_took(release: Path) -> None:
     today = {name: (places, options) for name, places, options in map(split, interface.command_lines())}
     _, _, everywhere = split(next(interface.command_lines()))
-    for name, places, options in map(split, COMMANDS):
+    for name, places, options in map(split, (release / "commands.txt").read_text().splitlines()):
         assert name in today, name
         assert today[name][0][: len(places)] == places, name
         assert options <= today[name][1] | everywhere, name
@@ -87,10 +89,12 @@ def split(line: str) -> tuple[str, list[str], set[str]]:
     return " ".join(word for word in words if word not in options and word not in places), places, options
 
 
-def test_every_route_takes_and_gives_what_it_did() -> None:
+@each_release
+def test_every_route_takes_and_gives_what_it_did(release: Path) -> None:
+    recorded = json.loads((release / "http.json").read_text())
     today = interface.http_api()
     problems = []
-    for name, old in HTTP["routes"].items():
+    for name, old in recorded["routes"].items():
         new = today["routes"].get(name)
         if new is None:
             problems.append(f"{name} is gone")
@@ -103,14 +107,14 @@ def test_every_route_takes_and_gives_what_it_did() -> None:
             or not old["gives"].items() <= new["gives"].items()
         ):
             problems.append(f"{name}: {old} became {new}")
-    for name, old in HTTP["types"].items():
+    for name, old in recorded["types"].items():
         new = today["types"].get(name, {})
         missing = {field.rstrip("!") for field in old} - {field.rstrip("!") for field in new}
         problems += [f"{name}.{field} is gone" for field in missing]
         if "Request" in name or name == "NodeBody":
             problems += [f"{name}: {each}" for each in request_breaks(old, new)]
     assert problems == []
-    assert HTTP["errors"].items() <= today["errors"].items()
+    assert recorded["errors"].items() <= today["errors"].items()
 
 
 def request_breaks(released: Iterable[str], today: Iterable[str]) -> list[str]:

@@ -1,6 +1,6 @@
-"""What people wrote for the released version works, unchanged: the programs of its pages, and packages with plugins.
+"""What people wrote for a released version works, unchanged: the programs of its pages, and packages with plugins.
 
-``programs.tar.gz`` holds them, written by ``write_programs.py``. Run with ``-m released -n 0``.
+``VERSION/programs.tar.gz`` holds them, written by ``write_programs.py``. Run with ``-m released -n 0``.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import tarfile
 from pathlib import Path
 
 import pytest
+from page_programs import run_as_described
 
 import clean_commands
 from raftkit_core.testing.ports import free_ports
@@ -20,18 +21,23 @@ HERE = Path(__file__).parent
 PACKAGES = ("raftkit-shelf", "raftkit-wire", "raftkit-ledger")
 PYTEST = ("-m", "pytest", "-q", "-n", "0", "-p", "no:cacheprovider")
 
-with tarfile.open(HERE / "programs.tar.gz") as archive:
-    NAMES = archive.getnames()
-PROGRAMS = [Path(name).name for name in NAMES if Path(name).match("programs/*_[0-9].py")]
-"""Those that stand on a page; the other ones are modules."""
+
+def programs(release: str) -> list[str]:
+    """Those that stand on a page; the other files are modules."""
+    with tarfile.open(HERE / release / "programs.tar.gz") as archive:
+        return [Path(name).name for name in archive.getnames() if Path(name).match("programs/*_[0-9]*.py")]
 
 
-@pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Programs and packages; ``site`` has the packages installed."""
-    place = tmp_path_factory.mktemp("written")
-    with tarfile.open(HERE / "programs.tar.gz") as files:
+def unpack(release: str, place: Path) -> Path:
+    with tarfile.open(HERE / release / "programs.tar.gz") as files:
         files.extractall(place, filter="data")
+    return place
+
+
+@pytest.fixture(scope="module", params=["0.1.0", "0.1.13"])
+def folder(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Programs and packages; ``site`` has the packages installed."""
+    place = unpack(request.param, tmp_path_factory.mktemp("written"))
     install = ("uv", "pip", "install", "-q", "--no-deps", "--python", sys.executable, "--target", "site")
     clean_commands.run(*install, *(f"./{name}" for name in PACKAGES), cwd=place, seconds=120)
     return place
@@ -43,15 +49,22 @@ def python(folder: Path, *words: str | Path, cwd: Path) -> str:
     return clean_commands.run(sys.executable, *words, cwd=cwd, seconds=240, PYTHONPATH=path)
 
 
-@pytest.mark.parametrize("name", PROGRAMS)
-def test_a_program_of_the_pages_runs(name: str, folder: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", programs("0.1.0"))
+def test_a_program_of_0_1_0_runs(name: str, tmp_path: Path) -> None:
+    folder = unpack("0.1.0", tmp_path / "written")
     program = (folder / "programs" / name).read_text()
     (tmp_path / name).write_text(program.replace("127.0.0.1:7401", f"127.0.0.1:{free_ports(1)[0]}"))
     python(folder, *(PYTEST if name.startswith("test_") else ()), name, cwd=tmp_path)
 
 
-def test_the_tested_example_passes(folder: Path) -> None:
-    python(folder, *PYTEST, "test_bank.py", cwd=folder / "programs")
+@pytest.mark.parametrize("name", programs("0.1.13"))
+def test_a_program_of_0_1_13_runs(name: str, tmp_path: Path) -> None:
+    place = unpack("0.1.13", tmp_path) / "programs"
+    run_as_described((place / name).read_text(), place)
+
+
+def test_the_tested_examples_pass(folder: Path) -> None:
+    python(folder, *PYTEST, *folder.glob("programs/test_*[a-z].py"), cwd=folder / "programs")
 
 
 @pytest.mark.parametrize("name", PACKAGES)

@@ -1,7 +1,8 @@
 """What the released version stored opens whole: every key, revision and session, and the files beside the stores.
 
 ``stores.tar.gz`` holds it, written by ``write_stores.py``. ``raised.tar.gz`` holds what is stored once the level of a
-state machine has risen, written by ``write_raised_stores.py``. Each test works on a copy.
+state machine has risen, written by ``write_raised_stores.py``. ``0.1.13/stores.tar.gz`` holds a replicated class, locks
+and transactions, written by ``write_stores_with_locks.py``. Each test works on a copy.
 """
 
 from __future__ import annotations
@@ -18,16 +19,19 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 from inventory import AddTimes, Reserve
+from lending import Lending, NoCopyLeft
 from redis_servers import BINARIES, STRICT, RedisServer
 from write_stores import CONFIG, STORES, opened, settings, store_options
+from write_stores_with_locks import HALVES, ON_SQLITE, content
 
 from raftkit_cli.cluster.layout import ClusterFolder
 from raftkit_cli.main import cli
 from raftkit_core import Raft, open_raft
-from raftkit_core.errors import LevelMismatch
+from raftkit_core.errors import LevelMismatch, WaitTimeout
 from raftkit_core.network.tokens import read_tokens
 from raftkit_core.types.kv import Get, ListKeys, Put
 from raftkit_core.types.log_id import index_of
+from raftkit_core.types.operations import CloseSession
 from raftkit_core.types.session import SessionRef, SessionSerial
 
 HERE = Path(__file__).parent
@@ -37,7 +41,7 @@ ONCE = bytes(range(256))
 @pytest.fixture
 def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A copy of everything, and the working directory."""
-    for name in ("stores", "raised"):
+    for name in ("stores", "raised", "0.1.13/stores"):
         with tarfile.open(HERE / f"{name}.tar.gz") as archive:
             archive.extractall(tmp_path, filter="data")
     monkeypatch.chdir(tmp_path)
@@ -49,7 +53,7 @@ def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def said(place: Path) -> dict[str, Any]:
     """What the version that wrote it said of it."""
     found: dict[str, Any] = json.loads((place / "said.json").read_text())
-    return found | json.loads((place / "raised.json").read_text())
+    return found | json.loads((place / "raised.json").read_text()) | json.loads((place / "with_locks.json").read_text())
 
 
 def raftkit(*words: str) -> Any:
@@ -111,13 +115,13 @@ async def test_a_store_in_redis_opens_whole(name: str, binary: Path, place: Path
 VERIFIED = ("identity", "log", "entries", "entry_bytes", "log_sha256", "snapshot")
 
 
-@pytest.mark.parametrize("name", ["cluster", "durable", "killed", "raised", "raised-durable"])
+@pytest.mark.parametrize("name", ["cluster", "durable", "killed", "raised", "raised-durable", *ON_SQLITE])
 def test_every_entry_of_a_log_is_read_as_it_was_written(name: str, place: Path, said: dict[str, Any]) -> None:
     found = raftkit("storage", "verify", *store_options(name, f"{name}/n1"))
     assert {part: found[part] for part in VERIFIED} == {part: said[name]["verified"][part] for part in VERIFIED}
 
 
-@pytest.mark.parametrize("name", ["cluster", "durable", "raised", "raised-durable"])
+@pytest.mark.parametrize("name", ["cluster", "durable", "raised", "raised-durable", *ON_SQLITE])
 def test_a_backup_is_restored_whole(name: str, place: Path, said: dict[str, Any]) -> None:
     raftkit("--yes", "storage", "restore", f"{name}.backup", *store_options(name, "restored"))
     found = raftkit("storage", "verify", *store_options(name, "restored"))
@@ -188,6 +192,47 @@ def test_a_store_moved_to_another_adapter_keeps_its_level(binary: Path, place: P
         way = ("--from", "sqlite:raft.db", "--to", url, "--to-data-dir", "moved")
         raftkit("--yes", "storage", "migrate", *way, *store_options("raised-durable", "raised-durable/n1"))
         asyncio.run(run_alone("raised-durable", place / "moved", url))
+
+
+# --- a replicated class, locks and transactions -----------------------------------------------------------------------
+
+
+async def check_with_locks(name: str, nodes: list[Raft], said: dict[str, Any]) -> None:
+    """Every node has the state and the queues. Locks are still held, and pass to the waiter with a higher token."""
+    for node in nodes:
+        assert await content(name, node) == said["content"]
+    first = nodes[0]
+    for half in HALVES:
+        with pytest.raises(WaitTimeout):
+            async with first.lock(half, wait=0):
+                pass
+        holder = await first.elected(half)
+        await first.call(CloseSession(SessionRef(first.cluster_id, holder.session)))
+        successor = await first.elected(half)
+        assert (holder.value, successor.value) == (b"first", b"second")
+        assert successor.token > holder.token
+        assert [member.value for member in await first.members(half)] == [b"second"]
+        if name == "class":
+            with pytest.raises(NoCopyLeft):
+                await Lending(first).lend(f"a {half}", "r3")
+            assert await Lending(first).buy(f"a {half}") == 3
+        else:
+            assert len(await first.kv_transaction([Put(f"{half}/b", b"", if_revision=0), Put("new", b"")])) == 2
+
+
+@pytest.mark.parametrize("name", ON_SQLITE)
+async def test_a_store_with_locks_opens_whole(name: str, place: Path, said: dict[str, Any]) -> None:
+    async with opened(name, place) as nodes:
+        await nodes[0].wait_for_recovery(60)
+        assert (await nodes[0].status(digest=True)).digest == said[name]["digest"]
+        await check_with_locks(name, nodes, said[name])
+
+
+async def test_a_store_with_locks_in_redis_opens_whole(binary: Path, place: Path, said: dict[str, Any]) -> None:
+    name = "transactions-redis"
+    with redis(binary, place / name / "server") as port:
+        async with opened(name, place, port) as nodes:
+            await check_with_locks(name, nodes, said[name])
 
 
 # --- the files beside the stores ------------------------------------------------------------------------------------

@@ -1,9 +1,9 @@
-"""Writes ``programs.tar.gz``: what people have who followed the released version's pages.
+"""Writes ``VERSION/programs.tar.gz``: what people have who followed that release's pages.
 
-``programs`` holds every Python program of README and docs, and the examples; ``raftkit-…`` are packages as ``raftkit
+``programs`` holds the Python programs of ``PAGES``, and the examples; ``raftkit-…`` are packages as ``raftkit
 plugins new`` wrote them; ``tutorial`` is one of them as the tutorial changes it.
 
-Run it from ``tests/released``: ``uv run python write_programs.py``.
+Run it from ``tests/released``: ``uv run python write_programs.py VERSION``.
 """
 
 from __future__ import annotations
@@ -12,27 +12,30 @@ import re
 import shutil
 import subprocess
 import sys
-import tarfile
 import tempfile
 from pathlib import Path
 
 HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE.parent))
-from old_version import RELEASED, ROOT, install  # noqa: E402 (it needs the folder above on the path)
+from archives import pack  # noqa: E402
+from old_version import RELEASES, ROOT, install  # noqa: E402 (it needs the folder above on the path)
 
 import clean_commands  # noqa: E402
 
-PAGES = ("README", "docs/checking", "docs/clients", "docs/embedding", "docs/hooks", "docs/simulation")
-EXAMPLES = ("bank", "test_bank")
+VERSION = sys.argv[1]
+COMMIT = RELEASES[VERSION]
+PAGES = ("quickstart", "clients", "embedding", "hooks", "locks", "state-machines", "testing")
+EXAMPLES = ("bank", "test_bank", "warehouse", "test_warehouse")
 PACKAGES = {"shelf": "storage", "wire": "network", "ledger": "state-machine"}
 BLOCK = re.compile(r"^```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+SAVED = re.compile(r"[Ss]ave this as `(\w+\.py)`:\s*" + BLOCK.pattern, BLOCK.flags)
 FILE = re.compile(r"^```py\n# (\S+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 DIFF = re.compile(r"^```diff\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 HUNK = re.compile(r"((?:^-.*\n)+)((?:^\+.*\n)*)", re.MULTILINE)
 
 
 def released(path: str) -> str:
-    shown = subprocess.run(["git", "show", f"{RELEASED}:{path}"], cwd=ROOT, capture_output=True, check=True)
+    shown = subprocess.run(["git", "show", f"{COMMIT}:{path}"], cwd=ROOT, capture_output=True, check=True)
     return shown.stdout.decode()
 
 
@@ -40,13 +43,15 @@ def write_all(folder: Path) -> None:
     programs = folder / "programs"
     programs.mkdir()
     for page in PAGES:
-        for number, text in enumerate(BLOCK.findall(released(f"{page}.md")), start=1):
-            name = f"{Path(page).name.lower()}_{number}.py"
-            (programs / (f"test_{name}" if "import pytest" in text else name)).write_text(text)
+        for name, text in SAVED.findall(released(f"docs/{page}.md")):
+            (programs / name).write_text(text)
+        for number, text in enumerate(BLOCK.findall(released(f"docs/{page}.md")), start=1):
+            name = f"{page.replace('-', '_')}_{number}.py"
+            (programs / (f"test_{name}" if "def test_" in text else name)).write_text(text)
     for name in EXAMPLES:
         (programs / f"{name}.py").write_text(released(f"docs/examples/{name}.py"))
     with tempfile.TemporaryDirectory() as scratch:
-        python = install(Path(scratch))
+        python = install(Path(scratch), COMMIT)
         for name, kind in PACKAGES.items():
             words = ("plugins", "new", kind, name, "--dir", folder)
             clean_commands.run(python, "-m", "raftkit_cli", *words, cwd=folder, seconds=60)
@@ -55,7 +60,7 @@ def write_all(folder: Path) -> None:
 
 def follow_tutorial(package: Path) -> None:
     """Give the storage an option, a check for ``raftkit doctor``, and tests of their own."""
-    page = released("docs/tutorial-adapter.md")
+    page = released("docs/plugins.md")
     for path, text in FILE.findall(page):
         (package / path).write_text(text)
     storage = package / "src" / "raftkit_shelf" / "log_storage.py"
@@ -70,8 +75,4 @@ def follow_tutorial(package: Path) -> None:
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as temporary:
         write_all(Path(temporary))
-        with tarfile.open(HERE / "programs.tar.gz", "w:gz") as archive:
-            for path in sorted(Path(temporary).iterdir()):
-                archive.add(
-                    path, path.name, filter=lambda info: info.replace(uid=0, gid=0, uname="", gname="", deep=False)
-                )
+        pack(Path(temporary), HERE / VERSION / "programs.tar.gz")

@@ -13,9 +13,9 @@ import json
 import shutil
 import socket
 import sys
-import tarfile
 from typing import Any
 
+from archives import pack
 from inventory import AddTimes, Release2, Reserve
 from write_stores import DAY_MS, HERE, PLACE, fill, opened, raftkit, store_options, with_redis
 
@@ -69,7 +69,5 @@ if __name__ == "__main__":
     shutil.rmtree(PLACE, ignore_errors=True)
     PLACE.mkdir(mode=0o700)
     (PLACE / "raised.json").write_text(json.dumps(write_all(sys.argv[1]), indent=1))
-    with tarfile.open(HERE / "raised.tar.gz", "w:gz") as archive:
-        for path in sorted(PLACE.iterdir()):
-            archive.add(path, path.name, filter=lambda info: info.replace(uid=0, gid=0, uname="", gname="", deep=False))
+    pack(PLACE, HERE / "raised.tar.gz")
     shutil.rmtree(PLACE)

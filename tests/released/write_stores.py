@@ -17,7 +17,6 @@ import signal
 import socket
 import subprocess
 import sys
-import tarfile
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -25,6 +24,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from archives import pack
 
 from raftkit_cli.cluster.layout import ClusterFolder, LocalCluster
 from raftkit_core import Config, Node, Raft, SnapshotPolicy, open_raft
@@ -53,8 +53,13 @@ STORES = {
     "raised": ("sqlite:raft.db", "import:inventory:Release2", ("n1", "n2", "n3")),
     "raised-redis": ("redis://127.0.0.1:{port}/0?prefix=n1", "import:inventory:Release2", ("n1",)),
     "raised-durable": ("sqlite:raft.db", "import:inventory:DurableKv", ("n1",)),
+    "class": ("sqlite:raft.db", "import:lending:Lending", ("n1", "n2", "n3")),
+    "transactions": ("sqlite:raft.db", "kv", ("n1",)),
+    "transactions-durable": ("sqlite:raft.db", "sqlite-kv:kv.db", ("n1",)),
+    "transactions-redis": ("redis://127.0.0.1:{port}/0?prefix=n1", "redis-kv://127.0.0.1:{port}/0?prefix=n1", ("n1",)),
 }
-"""Folder → log storage, state machine, nodes. ``write_raised_stores.py`` writes those named "raised"."""
+"""Folder → log storage, state machine, nodes. ``write_raised_stores.py`` writes those named "raised",
+``write_stores_with_locks.py`` the last four."""
 
 
 SETTINGS = """
@@ -238,7 +243,5 @@ if __name__ == "__main__":
     shutil.rmtree(PLACE, ignore_errors=True)
     PLACE.mkdir(mode=0o700)
     (PLACE / "said.json").write_text(json.dumps(write_all(sys.argv[1]), indent=1))
-    with tarfile.open(HERE / "stores.tar.gz", "w:gz") as archive:
-        for path in sorted(PLACE.iterdir()):
-            archive.add(path, path.name, filter=lambda info: info.replace(uid=0, gid=0, uname="", gname="", deep=False))
+    pack(PLACE, HERE / "stores.tar.gz")
     shutil.rmtree(PLACE)
