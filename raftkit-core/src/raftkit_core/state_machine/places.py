@@ -44,6 +44,8 @@ class Place(msgspec.Struct, array_like=True):
     """Index of the entry that made it: its order in line."""
     token: int = 0
     slot: int = 0
+    wall_ms: int = 0
+    """Wall-clock time of its grant, or of its request while it waits; 0 if unknown. For display only."""
 
 
 class Line:
@@ -129,6 +131,8 @@ class Places:
         self._count = 0
         self._changed: set[PlaceId] = set()
         self.news = News()
+        self.wall_ms = 0
+        """Wall-clock time of the entry that is being applied; 0 if unknown."""
         self.revision = 0
         """Index of an entry at or after the last change, and before the next one. Of two states the one with the
         greater revision is not older, on any nodes."""
@@ -166,6 +170,7 @@ class Places:
             return TooManyPlaces(f"the session {session} has {self.limits.session_places} places, the most it may have")
         if self._count >= self.limits.places:
             return TooManyPlaces(f"the cluster has {self.limits.places} places, the most it may have")
+        place.wall_ms = self.wall_ms
         self._add(place_id, place)
         self._lines[place.name].waiting[place_id] = place
         self._changed.add(place_id)
@@ -212,6 +217,7 @@ class Places:
                     break
                 del line.waiting[place_id]
                 line.grant(place_id, place, token)
+                place.wall_ms = self.wall_ms
                 self._changed.add(place_id)
                 self.news.sessions[place_id[0]] = None
             if not line.waiting and not line.held:
@@ -224,7 +230,7 @@ class Places:
         changes: list[Change] = []
         for session, serial in sorted(self._changed):
             place = self.get(session, serial)
-            changes.append((_key((session, serial)), None if place is None else _encoder.encode(place)))
+            changes.append((_key((session, serial)), None if place is None else _encode(place)))
         self._changed.clear()
         return changes
 
@@ -235,7 +241,7 @@ class Places:
     def records(self) -> dict[bytes, bytes]:
         """All records, sorted by key: equal states give equal records."""
         return {
-            _key((session, serial)): _encoder.encode(self._by_session[session][serial])
+            _key((session, serial)): _encode(self._by_session[session][serial])
             for session in sorted(self._by_session)
             for serial in sorted(self._by_session[session])
         }
@@ -257,6 +263,11 @@ class Places:
                 f"damaged record of a place: {error}", subject="state machine", verb="restore"
             ) from error
         return places
+
+
+def _encode(place: Place) -> bytes:
+    """Omits an unknown time, so that the bytes are the same as on older nodes."""
+    return _encoder.encode(place if place.wall_ms else msgspec.structs.astuple(place)[:-1])
 
 
 def _key(place_id: PlaceId) -> bytes:

@@ -27,7 +27,7 @@ from raftkit_core.errors import (
     to_info,
 )
 from raftkit_core.types.log_id import LogId
-from raftkit_core.types.session import MAX_SERIAL
+from raftkit_core.types.session import MAX_SERIAL, Owner
 
 MAX_SESSIONS = 10_000
 MAX_RESULTS = 1024
@@ -83,15 +83,28 @@ class Remembered(msgspec.Struct, array_like=True):
         return RESULT_BYTES + len(self.body or b"") + (0 if self.error is None else len(self.error.message))
 
 
+class Details(msgspec.Struct, frozen=True, array_like=True):
+    """Who opened a session, when by the leader's wall clock (0: unknown), and whether it is evicted."""
+
+    owner: Owner = Owner()
+    wall_ms: int = 0
+    is_evicted: bool = False
+
+
+_NO_DETAILS = Details()
+
+
 class _SessionRecord(msgspec.Struct, frozen=True, array_like=True):
     ttl_ms: int
     floor: int
+    details: Details = _NO_DETAILS
 
 
 class _Session:
-    __slots__ = ("floor", "results", "size_bytes", "ttl_ms")
+    __slots__ = ("details", "floor", "results", "size_bytes", "ttl_ms")
 
-    def __init__(self, ttl_ms: int, floor: int = 0) -> None:
+    def __init__(self, ttl_ms: int, floor: int = 0, details: Details = _NO_DETAILS) -> None:
+        self.details = details
         self.ttl_ms = ttl_ms
         self.floor = floor
         self.results: dict[int, Remembered] = {}
@@ -142,6 +155,9 @@ class Sessions:
     def ttl_ms(self, session_id: int) -> int:
         return self._sessions[session_id].ttl_ms
 
+    def details(self, session_id: int) -> Details:
+        return self._sessions[session_id].details
+
     def newer_than(self, session_id: int) -> list[int]:
         """Sessions opened after ``session_id``; ids follow the log."""
         found: list[int] = []
@@ -160,6 +176,17 @@ class Sessions:
         self._sessions[log_id.index] = _Session(ttl_ms)
         self._changed_sessions.add(log_id.index)
         return None
+
+    def describe(self, session_id: int, details: Details) -> None:
+        self._sessions[session_id].details = details
+        self._changed_sessions.add(session_id)
+
+    def evict(self, session_id: int) -> int | None:
+        """Mark a session as evicted. Returns its time to live in milliseconds; None if it does not exist."""
+        if session_id not in self._sessions:
+            return None
+        self.describe(session_id, msgspec.structs.replace(self.details(session_id), is_evicted=True))
+        return self.ttl_ms(session_id)
 
     def end(self, session_id: int) -> bool:
         """Remove a session and its results; return whether it existed."""
@@ -321,7 +348,9 @@ class Sessions:
         try:
             for key in sorted(key for key in records if key.startswith(SESSION_RECORD)):
                 record = msgspec.msgpack.decode(records[key], type=_SessionRecord)
-                sessions._sessions[_numbers(key, SESSION_RECORD, 1)[0]] = _Session(record.ttl_ms, record.floor)
+                sessions._sessions[_numbers(key, SESSION_RECORD, 1)[0]] = _Session(
+                    record.ttl_ms, record.floor, record.details
+                )
             for key in sorted(key for key in records if key.startswith(RESULT_RECORD)):
                 session_id, serial = _numbers(key, RESULT_RECORD, 2)
                 kept = msgspec.msgpack.decode(records[key], type=Remembered)
@@ -353,7 +382,9 @@ def _numbers(key: bytes, prefix: bytes, count: int) -> list[int]:
 
 
 def _encode_session(session: _Session) -> bytes:
-    return _encoder.encode(_SessionRecord(session.ttl_ms, session.floor))
+    if session.details == _NO_DETAILS:
+        return _encoder.encode((session.ttl_ms, session.floor))  # the same bytes as on older nodes
+    return _encoder.encode(_SessionRecord(session.ttl_ms, session.floor, session.details))
 
 
 _encoder = msgspec.msgpack.Encoder()

@@ -19,11 +19,14 @@ import msgspec
 from raftkit_core.errors import CommandRejected, StorageCorrupt
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.state_machine.places import PLACE_RECORD, Place, Places
-from raftkit_core.state_machine.sessions import RESULT_RECORD, SESSION_RECORD, Sessions
+from raftkit_core.state_machine.sessions import RESULT_RECORD, SESSION_RECORD, Details, Sessions
 from raftkit_core.state_machine.system_commands import (
     CloseSession,
+    EvictSession,
     ExpireSessions,
     Leave,
+    NoteWallClock,
+    OpenOwnedSession,
     OpenSession,
     RaiseLevel,
     RaiseTokens,
@@ -35,17 +38,23 @@ from raftkit_core.state_machine.system_commands import (
 from raftkit_core.types.entry import ENVELOPE_VERSION, Envelope, decode_envelope, encode_envelope
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.places import Enter
-from raftkit_core.types.session import SessionSerial
+from raftkit_core.types.session import Owner, SessionSerial
 
 SYSTEM_MACHINE = "system/1"
 
 PLACES_LEVEL = 3
 """The level that added places and fencing tokens."""
+EVICTION_LEVEL = 4
+"""The level that added eviction, the owners of sessions and the ages of locks."""
 
 SYSTEM_LEVELS = Levels(
     SYSTEM_MACHINE,
     {"command": SystemCommand, "state": Place},
-    {2: [], PLACES_LEVEL: [Enter, Leave, RaiseTokens, Place]},
+    {
+        2: [],
+        PLACES_LEVEL: [Enter, Leave, RaiseTokens, Place],
+        EVICTION_LEVEL: [OpenOwnedSession, Owner, EvictSession, NoteWallClock, (Place, "wall_ms")],
+    },
 )
 """What each level added. New commands need a new level."""
 
@@ -57,6 +66,9 @@ LEVEL_RECORD = b"level/"
 
 TOKENS_RECORD = b"tokens"
 """Key of the record with the base of fencing tokens."""
+
+WALL_RECORD = b"wall"
+"""Key of the record with the difference between the wall clock and cluster time."""
 
 TOKENS_APART = 2**10
 """A new cluster's tokens are at least so far above those of the snapshot or store it was made from. It is small, so
@@ -96,6 +108,8 @@ class SystemMachine:
         self._levels: dict[str, Reached] = {}
         self._is_level_sealed = True
         self._are_tokens_sealed = True
+        self._wall_offset_ms: int | None = None
+        self._is_wall_sealed = True
 
     def observe(self, time_ms: int) -> None:
         """Update cluster time from an applied entry. It never falls."""
@@ -123,6 +137,14 @@ class SystemMachine:
             return _unknown(log_id)
         if isinstance(command, Enter | Leave | RaiseTokens) and self.level(SYSTEM_MACHINE) < PLACES_LEVEL:
             return _unknown(log_id)  # as older members do
+        if (
+            isinstance(command, OpenOwnedSession | EvictSession | NoteWallClock)
+            and self.level(SYSTEM_MACHINE) < EVICTION_LEVEL
+        ):
+            return _unknown(log_id)
+        if isinstance(command, NoteWallClock):
+            self._wall_offset_ms, self._is_wall_sealed = command.wall_ms - time_ms, False
+        self.places.wall_ms = 0 if self._wall_offset_ms is None else time_ms + self._wall_offset_ms
         result = self._carry_out(log_id, command, once)
         if self.places.news.names:
             self.places.revision = log_id.index
@@ -132,7 +154,13 @@ class SystemMachine:
         match command:
             case OpenSession():
                 refused = self.sessions.open(log_id, command.ttl_ms)
+                if refused is None and isinstance(command, OpenOwnedSession):
+                    self.sessions.describe(log_id.index, Details(command.owner, command.wall_ms))
                 return log_id.index if refused is None else refused
+            case EvictSession():
+                return self.sessions.evict(command.session)
+            case NoteWallClock():
+                return None
             case CloseSession():
                 return self._end(log_id, [command.session]) == 1
             case ExpireSessions():
@@ -197,6 +225,9 @@ class SystemMachine:
         if not self._are_tokens_sealed:
             self._are_tokens_sealed = True
             changes += self._token_records().items()
+        if not self._is_wall_sealed:
+            self._is_wall_sealed = True
+            changes += self._wall_records().items()
         return changes
 
     def drop_changes(self) -> None:
@@ -207,9 +238,18 @@ class SystemMachine:
     def _token_records(self) -> dict[bytes, bytes]:
         return {TOKENS_RECORD: msgspec.msgpack.encode(self.tokens)} if self.tokens.cluster else {}
 
+    def _wall_records(self) -> dict[bytes, bytes]:
+        return {} if self._wall_offset_ms is None else {WALL_RECORD: msgspec.msgpack.encode(self._wall_offset_ms)}
+
     def _records(self) -> dict[bytes, bytes]:
         """All records except the time."""
-        return self.sessions.records() | self.places.records() | self._level_records() | self._token_records()
+        return (
+            self.sessions.records()
+            | self.places.records()
+            | self._level_records()
+            | self._token_records()
+            | self._wall_records()
+        )
 
     def _level_records(self) -> dict[bytes, bytes]:
         return {LEVEL_RECORD + name.encode(): msgspec.msgpack.encode(at) for name, at in sorted(self._levels.items())}
@@ -240,7 +280,7 @@ class SystemMachine:
         levels = _starting_with(LEVEL_RECORD, records)
         places = _starting_with(PLACE_RECORD, records)
         sessions = _starting_with(SESSION_RECORD, records) | _starting_with(RESULT_RECORD, records)
-        known = levels.keys() | places.keys() | sessions.keys() | {TOKENS_RECORD}
+        known = levels.keys() | places.keys() | sessions.keys() | {TOKENS_RECORD, WALL_RECORD}
         unknown = [key for key in records if key not in known]
         if unknown:
             raise StorageCorrupt(
@@ -253,10 +293,12 @@ class SystemMachine:
             str(key[len(LEVEL_RECORD) :], "utf-8", "replace"): _decode(value, Reached) for key, value in levels.items()
         }
         tokens = _decode(records[TOKENS_RECORD], Tokens) if TOKENS_RECORD in records else Tokens()
+        wall_offset_ms = _decode(records[WALL_RECORD], int) if WALL_RECORD in records else None
         restored = Sessions.from_records(sessions), Places.from_records(places)
         self.sessions, self.places = restored
         self._levels, self._is_level_sealed = reached, True
         self.tokens, self._are_tokens_sealed = tokens, True
+        self._wall_offset_ms, self._is_wall_sealed = wall_offset_ms, True
         self.time_ms = self._sealed_time_ms = time_ms
 
 

@@ -8,7 +8,7 @@ import msgspec
 
 from raftkit_core.types.decoding import strictly
 from raftkit_core.types.places import Enter
-from raftkit_core.types.session import MAX_SERIAL, MAX_TTL_MS, MIN_TTL_MS
+from raftkit_core.types.session import MAX_SERIAL, MAX_TTL_MS, MIN_TTL_MS, Owner
 
 SessionId = Annotated[int, msgspec.Meta(ge=1, le=MAX_SERIAL)]
 Serial = Annotated[int, msgspec.Meta(ge=1, le=MAX_SERIAL)]
@@ -60,8 +60,40 @@ class RaiseTokens(msgspec.Struct, frozen=True, array_like=True, tag="tokens_rais
     base: Annotated[int, msgspec.Meta(ge=0, le=MAX_SERIAL)]
 
 
+class OpenOwnedSession(OpenSession, frozen=True, tag="session_open_owned"):
+    """As :class:`OpenSession`, with the client's process and the leader's wall clock, for display."""
+
+    owner: Owner
+    wall_ms: int
+
+
+class EvictSession(msgspec.Struct, frozen=True, array_like=True, tag="session_evict"):
+    """No leader renews the session from now on. It keeps its locks until it expires. Result: its time to live in
+    milliseconds; None if there is no such session."""
+
+    session: SessionId
+
+
+class NoteWallClock(msgspec.Struct, frozen=True, array_like=True, tag="wall_clock"):
+    """The leader's wall clock at this entry, for the ages of locks. Cluster time alone cannot give them: each election
+    drops the time since the last entry."""
+
+    wall_ms: int
+
+
 # Result of Enter: ``(token, slot)``, with token 0 while it waits; None if it did not enter; or ``TooManyPlaces``.
-SystemCommand: TypeAlias = OpenSession | CloseSession | ExpireSessions | RaiseLevel | Enter | Leave | RaiseTokens
+SystemCommand: TypeAlias = (
+    OpenSession
+    | CloseSession
+    | ExpireSessions
+    | RaiseLevel
+    | Enter
+    | Leave
+    | RaiseTokens
+    | OpenOwnedSession
+    | EvictSession
+    | NoteWallClock
+)
 
 _encoder = msgspec.msgpack.Encoder()
 _decode = strictly(msgspec.msgpack.Decoder(SystemCommand, strict=True).decode)

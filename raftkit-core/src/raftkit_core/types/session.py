@@ -7,6 +7,7 @@ client acknowledges it with a greater *floor*.
 from __future__ import annotations
 
 import re
+from typing import Annotated
 
 import msgspec
 
@@ -15,6 +16,9 @@ MAX_TTL_MS = 24 * 60 * 60 * 1000
 DEFAULT_TTL_MS = 30_000
 MAX_SERIAL = 2**53 - 1
 """The largest integer that JSON numbers represent exactly."""
+
+MAX_HOST_CHARS = 255
+MAX_PID = 2**32 - 1
 
 _TOKEN = re.compile(r"([0-9a-f]{32})-([1-9][0-9]{0,15})")
 
@@ -38,6 +42,13 @@ class SessionRef(msgspec.Struct, frozen=True, array_like=True):
         if found is None or int(found[2]) > MAX_SERIAL:
             raise ValueError("a session is 32 hex digits of its cluster, '-' and a number")
         return cls(found[1], int(found[2]))
+
+
+class Owner(msgspec.Struct, frozen=True, array_like=True):
+    """The process that opened a session, by its own account. For display only; empty and 0 if unknown."""
+
+    host: Annotated[str, msgspec.Meta(max_length=MAX_HOST_CHARS)] = ""
+    pid: Annotated[int, msgspec.Meta(ge=0, le=MAX_PID)] = 0
 
 
 class SessionSerial(msgspec.Struct, frozen=True, array_like=True):
