@@ -46,6 +46,13 @@ groups:
           summary: "{{ $labels.peer }} is {{ $value }} entries behind {{ $labels.instance }}"
           description: It does not keep up, and may need a snapshot. Look at its disk and network.
 
+      - alert: RaftkitDiverged
+        expr: raftkit_diverged == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The state of {{ $labels.instance }} differs"
+          description: raftkit status names the entries and the next step.
+
       - alert: RaftkitLeaderChanges
         expr: max by (job) (increase(raftkit_leader_changes_total[15m])) > 3
         labels: {severity: warning}

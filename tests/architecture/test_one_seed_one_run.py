@@ -13,6 +13,7 @@ MAY = {
     "plugins/trace.py": {"time"},  # how long hooks took, for people
     "network/tokens.py": {"secrets", "time"},  # makes secrets and waits for a lock, at the command line
     "raft.py": {"random"},  # the default of an argument
+    "replicated/shapes.py": {"datetime", "uuid"},  # types of the state
     "assembly.py": {"random"},
     "runtime/node_parts.py": {"random"},  # the type of an argument
 }

@@ -58,7 +58,7 @@ async def test_one_changed_byte_in_any_file_loses_nothing_silently(tmp_path: Pat
     expected = {f"{part} {number}": b"x" * 300 for part in ("first", "second") for number in range(20)}
     rng = random.Random(13)
     refused = dict.fromkeys(
-        ["raft.db", "raft.db-wal", "raft.db.lock", "snapshots/current.snapshot", BOOTSTRAP_MARKER], 0
+        ["raft.db", "raft.db-wal", "raft.db.lock", "snapshots/current.snapshot", "receipts", BOOTSTRAP_MARKER], 0
     )
     files = {str(path.relative_to(crashed)) for path in crashed.rglob("*") if path.is_file()}
     assert files == set(refused)

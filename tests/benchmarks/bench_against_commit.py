@@ -1,6 +1,7 @@
 """CPU time per write of this checkout against earlier commits: three nodes in one process, in turns.
 
-``python -m benchmarks.bench_against_commit COMMIT…``. It uses only what every release has.
+``python -m benchmarks.bench_against_commit [--class] COMMIT…``. It writes to ``kv``, which every release has; with
+``--class`` to a dict of a replicated class.
 """
 
 from __future__ import annotations
@@ -30,14 +31,31 @@ WRITES = {1: 250, 256: 20}
 """Writes of each caller in a slice, by the number of callers."""
 
 
-async def serve(callers: int) -> None:
+def dict_class() -> type:
+    from raftkit_core import Replicated, command
+
+    class Table(Replicated):
+        rows: dict[str, bytes]
+
+        @command
+        def put(self, key: str, value: bytes) -> None:
+            self.rows[key] = value
+
+    return Table
+
+
+async def serve(callers: int, machine: str | type, folder: str) -> None:
     """For each line of input, run a slice and print the microseconds per write."""
     lines = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
     members = {name: Node(f"memory:bench/{name}") for name in ("n1", "n2", "n3")}
     async with AsyncExitStack() as stack:
         leader, *followers = [
-            await stack.enter_async_context(open_raft(name, storage="memory:", network="memory:bench"))
+            await stack.enter_async_context(
+                open_raft(
+                    name, storage="memory:", network="memory:bench", state_machine=machine, data_dir=Path(folder, name)
+                )
+            )
             for name in members
         ]
         await leader.initialize(members)
@@ -47,15 +65,21 @@ async def serve(callers: int) -> None:
             for _ in range(WRITES[callers]):
                 await leader.client_write(command)
 
+        async def call(command: Put) -> None:
+            table = machine(leader)
+            for _ in range(WRITES[callers]):
+                await table.put(command.key, command.value)
+
+        run = write if machine == "kv" else call
         while await lines.readline():
             began = time.process_time()
-            await asyncio.gather(*(write(Put(f"key{number:05d}", b"v" * 88)) for number in range(callers)))
+            await asyncio.gather(*(run(Put(f"key{number:05d}", b"v" * 88)) for number in range(callers)))
             for follower in followers:
-                await follower.read(len)  # until it has applied them
+                await follower.read(id)  # until it has applied them
             print((time.process_time() - began) / WRITES[callers] / callers * 1e6, flush=True)
 
 
-def turn(trees: list[Path], callers: int) -> list[float]:
+def turn(trees: list[Path], callers: int, flags: list[str]) -> list[float]:
     """Microseconds per write for each of ``trees``."""
 
     def ask(process: subprocess.Popen[bytes]) -> float:
@@ -63,7 +87,7 @@ def turn(trees: list[Path], callers: int) -> list[float]:
         return float(process.stdout.readline())
 
     with ExitStack() as stack:
-        command = [sys.executable, __file__, "--serve", str(callers)]
+        command = [sys.executable, __file__, "--serve", str(callers), *flags]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
         processes = [
             stack.enter_context(subprocess.Popen(command, env=os.environ | {"PYTHONPATH": str(tree / SOURCE)}, **pipes))
@@ -73,15 +97,16 @@ def turn(trees: list[Path], callers: int) -> list[float]:
     return [statistics.mean(times) for times in zip(*slices, strict=True)]
 
 
-def main(commits: list[str]) -> None:
+def main(commits: list[str], flags: list[str]) -> None:
     with tempfile.TemporaryDirectory() as folder:
         trees = [Path(folder, str(number)) for number in range(len(commits))]
         for commit, tree in zip(commits, trees, strict=True):
             archive = subprocess.check_output(["git", "archive", commit, SOURCE], cwd=ROOT)
             with tarfile.open(fileobj=BytesIO(archive)) as files:
-                files.extractall(tree, filter="data")
+                files.extraction_filter = getattr(tarfile, "data_filter", None)
+                files.extractall(tree)
         for callers in WRITES:
-            ours, *others = zip(*(turn([ROOT, *trees], callers) for _ in range(TURNS)), strict=True)
+            ours, *others = zip(*(turn([ROOT, *trees], callers, flags) for _ in range(TURNS)), strict=True)
             print(f"{callers} callers: {statistics.median(ours):.1f} µs a write")
             for commit, theirs in zip(commits, others, strict=True):
                 low, middle, high = statistics.quantiles(a / b for a, b in zip(ours, theirs, strict=True))
@@ -89,7 +114,9 @@ def main(commits: list[str]) -> None:
 
 
 if __name__ == "__main__":
+    flags = ["--class"] * ("--class" in sys.argv)
     if sys.argv[1:2] == ["--serve"]:
-        asyncio.run(serve(int(sys.argv[2])))
+        with tempfile.TemporaryDirectory() as data:
+            asyncio.run(serve(int(sys.argv[2]), dict_class() if flags else "kv", data))
     else:
-        main(sys.argv[1:])
+        main([word for word in sys.argv[1:] if word not in flags], flags)

@@ -113,6 +113,7 @@ NEED_PROCESSES = {
     "local resume": ["n1"],
     "local restart": ["n9"],
     "node run": ["-c", "absent.toml"],
+    "storage skip": ["1", "--id", "absent"],  # it succeeds in tests/replicated/test_replay.py
 }
 """Arguments that fail without a process being started."""
 

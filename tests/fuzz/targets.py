@@ -321,7 +321,7 @@ def _replicated_snapshot() -> bytes:
     machine = machine_type(Shelves)()
     for number in range(5):
         machine.apply(Shelves.__raftkit__.methods["add"].call((number, "nut"), {}))
-    return b"".join(machine._view(msgspec.msgpack.encode).frames())
+    return b"".join(machine._state.frames())
 
 
 def _replicated_stream(data: bytes) -> object:

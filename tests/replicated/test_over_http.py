@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
+from datetime import datetime
 
 import msgspec
 import pytest
+from moody import Account
 from warehouse import OutOfStock, Shelf, Warehouse
 
 from raftkit_core import Node, Raft, Replicated, command, open_raft, query
@@ -178,3 +180,35 @@ async def test_keys_are_read_by_their_queries() -> None:
         with pytest.raises(BadRequest, match="takes no queries") as refused:
             await client.read({"key": "a"})
         assert refused.value.hint == "use get or list"
+
+
+@pytest.mark.parametrize("anything", ["text", {1: (b"\xff", 2)}])
+@pytest.mark.parametrize("limit", [1, float("inf")])
+async def test_queries_see_arguments_as_commands_do(anything, limit) -> None:
+    arguments = datetime.fromisoformat("2030-01-01T00:30+02:00"), anything, limit
+    async with node("import:moody:Account") as (raft, url), Client([url]) as client:
+        seen = await Account(raft).as_command(*arguments)
+        for account in (Account(raft), Account(client)):
+            assert await account.as_query(*arguments) == await account.as_command(*arguments) == seen
+
+
+class Newer(Account, new_in={2: ["pay.dry_run"]}):
+    @command
+    def pay(self, amount: int, dry_run: bool = False) -> int: ...
+
+    @query
+    def left(self, cents: bool = False) -> int: ...
+
+
+async def test_a_parameter_that_the_node_does_not_know_is_refused() -> None:
+    async with node("import:moody:Account") as (raft, url), Client([url]) as client, client.open_session() as session:
+        for connection in (raft, client, session):
+            with pytest.raises(BadCommand, match="does not know 'dry_run'"):
+                await Newer(connection).pay(10, dry_run=True)
+            await Newer(connection).pay(1)
+        with pytest.raises(BadCommand, match="does not know 'typo'"):
+            await client.write({"type": "pay", "amount": 10, "typo": 1})
+        for connection in (raft, client):
+            with pytest.raises((BadCommand, BadRequest), match="does not know 'cents'"):
+                await Newer(connection).left(cents=True)
+            assert await Newer(connection).left() == 97

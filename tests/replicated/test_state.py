@@ -222,23 +222,6 @@ async def test_a_large_dict_is_written_in_parts() -> None:
     assert state_of(other) == state_of(machine)
 
 
-def test_io_that_fails_stops_the_node_and_not_only_the_command() -> None:
-    class Careless(Replicated):
-        @command
-        def read(self) -> str:
-            return open("/nowhere/at/all").read()
-
-        @command
-        def forbid(self) -> None:
-            raise PermissionError("not yours")
-
-    machine = machine_type(Careless)()
-    (result,) = machine.apply(batch_of(1, [Careless.__raftkit__.methods["forbid"].call((), {})]))
-    assert str(result) == "PermissionError: not yours"
-    with pytest.raises(FileNotFoundError):
-        machine.apply(batch_of(2, [Careless.__raftkit__.methods["read"].call((), {})]))
-
-
 class Stored(Replicated):
     """What is stored of it must be read by all later releases of raftkit."""
 

@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
+from contextlib import suppress
+from random import Random
+
 import msgspec
 import pytest
+from msgspec.structs import replace
 
-from raftkit_core import Replicated, command, query
-from raftkit_core.errors import LevelTooLow
+from raftkit_core import Config, Replicated, SnapshotPolicy, command, query
+from raftkit_core.errors import LevelTooLow, RaftError
+from raftkit_core.runtime import level_raising
 from raftkit_core.testing import check_upgrade
 from raftkit_core.testing.cluster import memory_cluster
+from raftkit_core.testing.simulation.simulation import Simulation
 
 
 class Item(msgspec.Struct):
@@ -117,3 +125,54 @@ async def test_what_is_new_can_be_written_when_every_node_knows_it() -> None:
         assert await stock.add("bolt", 1, note="large") == 14
         await stock.rename("bolt", "nut")
         assert await stock.note("nut") == "large"
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(("last", "level"), [(Stock2, 2), (Stock1, 1)])
+async def test_a_cluster_begins_at_the_newest_level_that_all_founders_know(last, level) -> None:
+    async with memory_cluster(2, machine=Stock2, initialize=False) as cluster:
+        await cluster.start("n3", machine=last)
+        await cluster.raft("n1").initialize(cluster.members("n1", "n2", "n3"))
+        await cluster.applied(1)
+        for raft in cluster.rafts.values():
+            status = await raft.status()
+            assert {name: each.level for name, each in status.levels.items()} == {"system/1": 4, "stock/1": level}
+            assert status.applied == 1
+
+
+FIRST, COUNT = map(int, os.environ.get("UPGRADE_SEEDS", "0:3").split(":"))
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("seed", range(FIRST, FIRST + COUNT))
+async def test_an_upgrade_under_faults_raises_no_alarm_but_a_difference_does(seed, monkeypatch) -> None:
+    """Every other seed begins with the rules of 0.1.13. The simulator checks all the time that there is no alarm."""
+    monkeypatch.setattr(level_raising, "SETTLING_SECONDS", 1.0)
+    random = Random(seed)
+    config = Config(snapshot_policy=SnapshotPolicy.LogsSinceLast(25), max_in_snapshot_log_to_keep=0, purge_batch_size=1)
+
+    async def write() -> None:
+        while True:
+            with suppress(RaftError, ValueError):
+                await Stock1(sim, timeout=1).add(random.choice("abc"), random.randint(-4, 3))
+            await asyncio.sleep(0.05)
+
+    async with Simulation(seed, machine=Stock1, config=replace(config, hold_levels=seed % 2 == 1)) as sim:
+        writing = asyncio.ensure_future(write())
+        sim.config = config
+        for node in random.sample(sim.ids, 3):
+            await sim.disturb(2)
+            await sim.restart(node, machine=Stock2)
+        await sim.disturb(3)
+        await sim.eventually(lambda: all(sim.machine(node).system_level == 4 for node in sim.ids), "level 4")
+        await sim.eventually(lambda: all(sim.machine(node).cluster_level == 2 for node in sim.ids), "level 2")
+        writing.cancel()
+        await asyncio.wait([writing])
+        await Stock1(sim).add("a", 100)
+        await sim.settle()
+        sim.check_states()
+        victim = sim.oracle.diverged = random.choice(list(sim.effective(await sim.leader()).membership.nodes))
+        sim.machine(victim).state.items["a"].count += 1
+        if random.random() < 0.5:
+            await Stock1(sim).add("a", 1)
+        await sim.eventually(lambda: victim in {each.node for each in sim.inside(victim).alarms}, "the alarm", 5)

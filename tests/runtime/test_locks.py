@@ -285,6 +285,7 @@ async def test_a_write_of_a_lost_lock_is_refused_in_log_order() -> None:
         assert found.value == b"done"
 
 
+@pytest.mark.usefixtures("founded_at_level_1")
 async def test_a_member_that_holds_the_level_is_named() -> None:
     async with memory_cluster(2) as cluster:
         config = cluster.config

@@ -108,6 +108,7 @@ CONSTANT = {
     "change_membership",
     "cluster_id",
     "config",
+    "check_readable",
     "counters",
     "current_leader",
     "data_metrics",

@@ -17,7 +17,7 @@ from raftkit_core.types.membership import RemoveNodes
 from raftkit_core.types.operations import Write
 from raftkit_core.types.session import SessionSerial
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.virtual_time, pytest.mark.usefixtures("founded_at_level_1")]
 
 
 async def upgrade(cluster: MemoryCluster, node_id: str, machine: type, config: Config | None = None) -> Raft:

@@ -21,7 +21,7 @@ from raftkit_core.testing.conformance.machine_case import batch_of, chunks_of
 from raftkit_core.types.kv import KV_NEW_IN, Delete, Get, Put, Transaction, WriteResult
 from raftkit_core.types.operations import Write
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.virtual_time, pytest.mark.usefixtures("founded_at_level_1")]
 
 BOTH = [Put("a", b"1"), Put("b", b"2")]
 LARGEST = Transaction([Put(f"k{number}", b"") for number in range(128)])

@@ -102,7 +102,7 @@ async def test_a_closed_session_leaves_no_record(tmp_path: Path) -> None:
         async with raft.open_session() as session:
             await asyncio.gather(*(session.write(Put(f"k{number}", b"v")) for number in range(100)))
             assert any(key.startswith(RESULT_RECORD) for key in records(tmp_path))
-        assert set(records(tmp_path)) == {b"time"}
+        assert not [key for key in records(tmp_path) if key.startswith((b"session/", b"result/"))]
         lost = await outcome(raft.write(Put("k", b"1"), session=SessionSerial(session.ref, 101)))
         assert isinstance(lost, SessionExpired)
 

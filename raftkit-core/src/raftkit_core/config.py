@@ -127,6 +127,12 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """For tests: whether a node campaigns by itself."""
     hold_levels: bool = False
     """While any member has this setting, no level rises, so that a downgrade stays possible."""
+    on_divergence: str = "auto"
+    """What a node does whose state differs. ``auto``: with ``kv`` or a replicated class, it stops answering from its
+    state if a majority agrees on another one. ``isolate``: it always stops. ``alarm``: it goes on."""
+    accept_replay: str = ""
+    """Lets changed code give acknowledged commands another outcome. ``REPLAY_DIFFERS`` names the value, which holds for
+    that code only."""
 
     def __post_init__(self) -> None:
         for name in _POSITIVE:
@@ -145,6 +151,10 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
                 raise ConfigError(f"{name} must be true or false, not {getattr(self, name)!r}")
         if type(self.cluster) is not str or not 1 <= len(self.cluster) <= 63 or not self.cluster.isprintable():
             raise ConfigError(f"cluster must be 1 to 63 printable characters, not {self.cluster!r}")
+        if self.on_divergence not in ("auto", "isolate", "alarm"):
+            raise ConfigError(f"on_divergence must be auto, isolate or alarm, not {self.on_divergence!r}")
+        if type(self.accept_replay) is not str or (self.accept_replay and not self.accept_replay.startswith("code-")):
+            raise ConfigError(f"accept_replay must be the text that REPLAY_DIFFERS names, not {self.accept_replay!r}")
         if type(self.max_clock_drift) not in (int, float) or not 0 <= self.max_clock_drift < 1:
             raise ConfigError(f"max_clock_drift must be a fraction in [0, 1), not {self.max_clock_drift!r}")
         if self.max_entry_bytes > MAX_ENTRY_BYTES:

@@ -91,6 +91,12 @@ class Stopped(Fatal):
     code = "STOPPED"
 
 
+class ReplayDiffers(Fatal):
+    """The code of a replicated class has changed, and would give an acknowledged command another outcome."""
+
+    code = "REPLAY_DIFFERS"
+
+
 # --- Go to the leader, or wait for one ------------------------------------------------------------------------------
 
 
@@ -106,6 +112,14 @@ class QuorumNotEnough(RaftError):
 
     code = "NO_QUORUM"
     default_retryable = True
+
+
+class Diverged(RaftError):
+    """The state of a node differs from that of the others, so it does not answer from it."""
+
+    code = "DIVERGED"
+    default_retryable = True
+    default_hint = "ask another node; see what to do: raftkit status"
 
 
 class LeadershipLost(RaftError):

@@ -23,6 +23,8 @@ from raftkit_core.network.locks import LockClient
 from raftkit_core.network.places import PlaceKeeper
 from raftkit_core.runtime.client_address import ClientAddress
 from raftkit_core.runtime.controls import LeadershipTerm, RuntimeConfig, Trigger, hold_leadership
+from raftkit_core.runtime.divergence.comparison import Comparison
+from raftkit_core.runtime.divergence.confirmation import Confirmation
 from raftkit_core.runtime.level_raising import LevelRaising
 from raftkit_core.runtime.limits import within
 from raftkit_core.runtime.membership_changes import MEMBERSHIP_TIMEOUT
@@ -83,9 +85,13 @@ class Raft(RaftAdmin, LockClient):
             self._place_service,
             self.report,
             lambda order: raising.prepare(order),
+            self._member,
         )
         self._forwarder = Forwarder(core, self._operations.run)
         raising = self._raising = LevelRaising(core, levels, identity, self._forwarder, self._events)
+        self._comparison = Comparison(core, self._member, self._forwarder, self._members)
+        self._confirmation = Confirmation(core, self._comparison.ask)
+        core.waiting.hold = self._confirmation.hold
         self._client_address = ClientAddress(core, self._forwarder)
         self._surveyor = Surveyor(core, self._forwarder, self.report)
         self._writes = Writes(core, self.machine, envelopes, self._forwarder)
@@ -145,6 +151,7 @@ class Raft(RaftAdmin, LockClient):
                 read_index=lambda request: handle[0]._reads.serve_read_index(request),
                 forward=lambda request: handle[0]._forwarder.serve(request),
                 ended=lambda: handle[0]._ended(),
+                data_dir=data_dir,
             )
             raft = cls(parts, adapters, data_dir)
             handle.append(raft)
@@ -156,6 +163,7 @@ class Raft(RaftAdmin, LockClient):
             closers.pop_all()  # keep the adapters open while the node runs
         raft._core.start()
         raft._raising.start()
+        raft._comparison.start()
         raft._client_address.announce(client_address)
         return raft
 
@@ -304,6 +312,7 @@ class Raft(RaftAdmin, LockClient):
         self, policy: AnyReadPolicy = ReadPolicy.READ_INDEX, *, timeout: float = WRITE_TIMEOUT
     ) -> LogId:
         """Leader only: return once a local read is linearizable. Raises: as get_read_log_id."""
+        self._core.check_readable()
         return await self._reads.ensure(read_policy(policy), timeout)
 
     @overload
@@ -334,7 +343,7 @@ class Raft(RaftAdmin, LockClient):
         deadline = asyncio.get_running_loop().time() + timeout
         if policy is not ReadPolicy.STALE:
             await self._reads.confirm(policy, timeout)
-        self._core.check_running()
+        self._core.check_readable()
         if callable(fn_or_query):
             found = self._core.stalls.run(fn_or_query, self.machine)
         else:
@@ -362,7 +371,7 @@ class Raft(RaftAdmin, LockClient):
             raise CommandRejected(
                 f"the machine {self.machine.name} has no keys to watch", hint="watch a query: raft.watch_query(…)"
             )
-        return KvWatch(changes, prefix, from_revision, self._core.check_running)
+        return KvWatch(changes, prefix, from_revision, self._core.check_readable)
 
     def watch_query(
         self, query: Any, policy: AnyReadPolicy = ReadPolicy.READ_INDEX, *, from_revision: int = 0
@@ -442,6 +451,8 @@ class Raft(RaftAdmin, LockClient):
         if self._beside:
             await asyncio.wait(self._beside)
         self._raising.stop()
+        await self._comparison.close()
+        await self._member.close()
         self._client_address.stop()
         await self._places.close()
         await self._held_sessions.abandon()
@@ -454,6 +465,7 @@ class Raft(RaftAdmin, LockClient):
             forwarder=self._forwarder,
             reads=self._reads,
         )
+        await self._confirmation.close()
 
 
 __all__ = ["Raft", "RuntimeConfig", "Trigger"]

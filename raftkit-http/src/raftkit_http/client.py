@@ -317,14 +317,21 @@ class HttpClusterClient(ClusterClient):
             return await self.kv_get(query.key, consistency=policy)
         if isinstance(query, ListKeys):
             return await self.kv_list(query.prefix, limit=query.limit, after=query.after, consistency=policy)
-        outgoing = json_post("/v1/read", {"query": query, "consistency": policy})
+        from raftkit_core.replicated.schema import query_as_json  # slow to import, and kv needs none of it
+
+        outgoing = json_post("/v1/read", {"query": query_as_json(query), "consistency": policy})
         return (await self._call(outgoing, QueryResult, timeout=timeout)).result
 
     async def watch_query(
         self, query: Any, consistency: AnyReadPolicy = ReadPolicy.READ_INDEX
     ) -> AsyncGenerator[Any, None]:
         """The answer to a query of your own machine, and again each time it has changed. See :meth:`watch`."""
-        params = {"query": _encoder.encode(query).decode(), "consistency": read_policy(consistency).value}
+        from raftkit_core.replicated.schema import query_as_json
+
+        params = {
+            "query": _encoder.encode(query_as_json(query)).decode(),
+            "consistency": read_policy(consistency).value,
+        }
         last: Any = msgspec.UNSET
         async with aclosing(Follower(self._http(), self._endpoints, params, None, self._timeout).events()) as answers:
             async for answer in answers:

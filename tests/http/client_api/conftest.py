@@ -179,6 +179,9 @@ class FakeRaft:
     def figures(self) -> NodeFigures:
         return self.measured
 
+    def check_readable(self) -> None:
+        """Its state never differs."""
+
     def metrics(self) -> FakeWatch:
         stored = StoredMembership(LogId(LeaderId(1, self.id), 0), self.membership)
         return FakeWatch(

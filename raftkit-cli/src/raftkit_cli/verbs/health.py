@@ -15,7 +15,13 @@ if TYPE_CHECKING:
     from raftkit_cli.survey import Survey
     from raftkit_core.network.client import ClusterClient
 
-_CODES = {"degraded": "DEGRADED", "no quorum": "NO_QUORUM", "no leader": "NO_LEADER", "not initialized": "NO_LEADER"}
+_CODES = {
+    "degraded": "DEGRADED",
+    "diverged": "DIVERGED",
+    "no quorum": "NO_QUORUM",
+    "no leader": "NO_LEADER",
+    "not initialized": "NO_LEADER",
+}
 """The error code for each state that ``raftkit status`` shows."""
 
 
@@ -30,7 +36,7 @@ def health(invocation: Invocation, only_node: bool) -> None:
     \b
     0  healthy; with --node: it serves
     4  no leader, no quorum, or no answer
-    5  it works, but something is wrong: a node is missing, say
+    5  it works, but something is wrong: a node is missing, or its state differs
 
     What is wrong goes to standard error, so that cron sends mail only then: raftkit health >/dev/null
     """

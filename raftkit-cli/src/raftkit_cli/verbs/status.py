@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
 from raftkit_cli.client import opened, run, told_where, with_client
 from raftkit_cli.endpoints import resolve
+from raftkit_cli.failures import CliError
 from raftkit_cli.holders import ask_places, show_places
 from raftkit_cli.options import Duration, Invocation, Verb, pass_invocation
 from raftkit_cli.output import Output, human_bytes, human_ms
@@ -39,6 +40,7 @@ def status(invocation: Invocation, watch: bool, interval: float, digest: bool) -
 
     One endpoint is asked, then every member of its cluster. A node that does not answer stays in the list.
     Locks, elections and registrations follow: the ten with the most waiters.
+    The exit status is 5 if the state of a node differs from that of the others.
     """
     from raftkit_cli.survey import take_survey
 
@@ -49,7 +51,10 @@ def status(invocation: Invocation, watch: bool, interval: float, digest: bool) -
         return survey, await ask_places(client, survey, per_node_s)
 
     if not watch:
-        show(invocation, *with_client(invocation, once, limit_s=invocation.timeout_s + 3 * per_node_s))
+        survey, places = with_client(invocation, once, limit_s=invocation.timeout_s + 3 * per_node_s)
+        if survey.diverged:
+            _fail(invocation, survey, places)
+        show(invocation, survey, places)
         return
     invocation.is_endless = True
     run(_watch(invocation, once, interval))
@@ -78,17 +83,35 @@ async def _watch(invocation: Invocation, once: Callable[[ClusterClient], Awaitab
 
 def show(invocation: Invocation, survey: Survey, places: PlacesStatus | None) -> None:
     """Print a survey, as text or JSON."""
+    from raftkit_cli.survey import next_step
+
+    def human() -> None:
+        _show_human(invocation.out, survey, places)
+        if (step := next_step(survey)) is not None:
+            invocation.out.note(f"Try:   {step}")
+
+    invocation.out.result("status", _data(survey, places), human)
+
+
+def _fail(invocation: Invocation, survey: Survey, places: PlacesStatus | None) -> NoReturn:
+    from raftkit_cli.survey import next_step
+
+    if not invocation.out.as_json:
+        _show_human(invocation.out, survey, places)
+    raise CliError("DIVERGED", "; ".join(map(str, survey.diverged)), hint=next_step(survey), data=_data(survey, places))
+
+
+def _data(survey: Survey, places: PlacesStatus | None) -> dict[str, Any]:
     import msgspec
 
     from raftkit_cli.survey import as_data
 
-    data = {**as_data(survey), "places": msgspec.to_builtins(places)}
-    invocation.out.result("status", data, lambda: _show_human(invocation.out, survey, places))
+    return {**as_data(survey), "places": msgspec.to_builtins(places)}
 
 
 def _show_human(out: Output, survey: Survey, places: PlacesStatus | None) -> None:
     from raftkit_cli.releases import release_lines
-    from raftkit_cli.survey import next_step, verdict
+    from raftkit_cli.survey import verdict
 
     state, sentence = verdict(survey)
     leader = f"leader {survey.leader}" if survey.leader else "no leader"
@@ -109,9 +132,6 @@ def _show_human(out: Output, survey: Survey, places: PlacesStatus | None) -> Non
         show_places(out, places)
     for node_id, error in survey.errors.items():
         out.note(f"{node_id}: {error}")
-    step = next_step(survey)
-    if step is not None:
-        out.note(f"Try:   {step}")
 
 
 def _row(out: Output, survey: Survey, node_id: str) -> list[str]:
@@ -132,6 +152,8 @@ def _row(out: Output, survey: Survey, node_id: str) -> list[str]:
         role = out.style("stopped", "red")
     elif answer.needs_rejoin:
         role = out.style("parked", "red")
+    elif any(alarm.node == node_id for alarm in survey.diverged):
+        role = out.style("diverged", "red")
     return [
         node_id,
         role,

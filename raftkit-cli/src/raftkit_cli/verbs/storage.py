@@ -431,6 +431,58 @@ def set_addresses(invocation: Invocation, /, members: tuple[tuple[str, str], ...
     invocation.out.result("storage.set-addresses", data, human)
 
 
+@storage.command("skip")
+@click.argument("index", type=click.IntRange(min=1))
+@store_options
+@_dry_run
+@pass_invocation
+def skip(invocation: Invocation, /, index: int, dry_run: bool, **flags: Any) -> None:
+    """Refuse the committed command at INDEX, because it crashes every node.
+
+    The log of a node names INDEX. Stop all nodes, run this for each store, then start them. All other commands keep
+    their effect. It declines if this node has ever applied the entry.
+
+    \b
+    raftkit storage skip 1742 -c /var/lib/raftkit/raftkit.toml
+    """
+    from raftkit_core.offline.skip import entry_to_skip
+    from raftkit_core.offline.skip import skip as mark
+    from raftkit_core.offline.store import open_store
+    from raftkit_core.types.entry import decode_envelope
+
+    parts = parts_of(settings_of(invocation, flags))
+
+    async def work() -> str:
+        async with open_store(parts.log, parts.snapshots, parts.context) as store:
+            entry = await entry_to_skip(store, parts.machine, parts.context, index)
+            command = _shown(decode_envelope(entry.payload).body)
+            if not dry_run:
+                invocation.confirm(f"Refuse entry {index} for good: {command}?")
+                await mark(store, entry)
+            return command
+
+    command = run(work())
+
+    def human() -> None:
+        invocation.out.line(f"{parts.context.node_id} {'would skip' if dry_run else 'skips'} entry {index}: {command}")
+        invocation.out.note(
+            "nothing was changed" if dry_run else "do the same for every other store, then start the nodes"
+        )
+
+    data = {"node": parts.context.node_id, "index": index, "command": command, "written": not dry_run}
+    invocation.out.result("storage.skip", data, human)
+
+
+def _shown(body: bytes) -> str:
+    """The beginning of a command, read without the application's code."""
+    import msgspec
+
+    try:
+        return f"{msgspec.msgpack.decode(body)!r:.200}"
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        return f"{body[:200]!r:.200}"
+
+
 def _snapshots_stay(source: Any, target: Any) -> bool:
     """Whether snapshots, and the data of a durable machine, are in the same place before and after."""
     if source.data_dir.resolve() != target.data_dir.resolve():

@@ -27,7 +27,7 @@ from raftkit_core.engine.raft_state import RaftState
 from raftkit_core.errors import QuorumNotEnough, RaftError
 from raftkit_core.types.condition import WriteCondition
 from raftkit_core.types.entropy import Entropy
-from raftkit_core.types.entry import MEMBERSHIP, NORMAL, Entry, encode_membership, entries_of
+from raftkit_core.types.entry import MEMBERSHIP, NORMAL, Entry, encode_first_membership, entries_of
 from raftkit_core.types.ids import IoId, NodeId, RequestId
 from raftkit_core.types.log_id import LogId, index_of, log_id_lt, max_log_id
 from raftkit_core.types.membership import ChangeMembers, Membership
@@ -263,13 +263,19 @@ class Engine:
 
     # --- from clients -----------------------------------------------------------------------------------------------
 
-    def handle_initialize(self, membership: Membership, now: float, payloads: Sequence[bytes] = ()) -> RaftError | None:
-        """Write the first membership and ``payloads``, then campaign. Returns None on success; the leader comes
-        later."""
+    def handle_initialize(
+        self,
+        membership: Membership,
+        now: float,
+        payloads: Sequence[bytes] = (),
+        levels: Mapping[str, int] | None = None,
+    ) -> RaftError | None:
+        """Write the first membership with the machines' first ``levels``, and ``payloads``; then campaign. Returns None
+        on success; the leader comes later."""
         refusal = self._membership.refuse_first(membership)
         if refusal is not None:
             return refusal
-        entries = [Entry(LogId(ZERO_LEADER_ID, 0), 0, MEMBERSHIP, encode_membership(membership))]
+        entries = [Entry(LogId(ZERO_LEADER_ID, 0), 0, MEMBERSHIP, encode_first_membership(membership, levels or {}))]
         entries += [
             Entry(LogId(ZERO_LEADER_ID, index), 0, NORMAL, payload) for index, payload in enumerate(payloads, start=1)
         ]

@@ -10,6 +10,7 @@ import msgspec
 
 from raftkit_core.errors import ConfigError, Fatal, NeedsRejoin, QuorumNotEnough
 from raftkit_core.network.locks import LockClient
+from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.kv import KeyValue, KvCommand, KvEvent, WriteResult
 from raftkit_core.types.membership import Node
 from raftkit_core.types.metrics import NodeEvent
@@ -82,6 +83,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     state_machine: str = ""
     levels: dict[str, LevelStatus] = {}
     digest: str | None = None
+    diverged: list[Divergence] = []
     fatal: str | None = None
     needs_rejoin: str | None = None
     pending_writes: int = 0

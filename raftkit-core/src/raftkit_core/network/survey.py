@@ -5,9 +5,11 @@ Pure functions over :class:`NodeStatus`; the caller collects the answers.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection
 
 from raftkit_core.network.client import MemberStatus, NodeStatus
+from raftkit_core.types.divergence import DIGEST, REPLAY, Divergence, one_for_each_node
 
 CONTACT_MS = 1000
 """A node counts as running if another one had contact within this time."""
@@ -100,6 +102,21 @@ class Survey:
         return acked_ms is not None and acked_ms <= CONTACT_MS
 
     @property
+    def diverged(self) -> list[Divergence]:
+        """The alarms that the nodes report, and those for differing digests in this survey; one for each node."""
+        members = {member.id for member in self.members}
+        alarms = [each for answer in self.reachable for each in answer.diverged if each.node in members]
+        digested = [each for each in self.reachable if each.digest is not None and each.id in members]
+        voters = {member.id for member in self.members if member.voter}
+        for answer in digested if not alarms else ():
+            peers = [each for each in digested if each.applied == answer.applied]
+            votes = Counter(each.digest for each in peers if each.id in voters)
+            majority = next((digest for digest, count in votes.items() if 2 * count > len(voters)), None)
+            if answer.digest != majority and any(each.digest != answer.digest for each in peers):
+                alarms.append(Divergence(answer.id, DIGEST, 0, answer.applied or 0, majority is not None))
+        return one_for_each_node(alarms)
+
+    @property
     def strangers(self) -> list[str]:
         """Members that have another store than the membership names, because they lost their data."""
         found = []
@@ -116,8 +133,15 @@ def is_working(answer: NodeStatus | None) -> bool:
 
 
 def verdict(survey: Survey) -> tuple[str, str]:
-    """State (``healthy``, ``degraded``, ``no leader``, ``no quorum`` or ``not initialized``) and a sentence about
-    it."""
+    """State (``healthy``, ``degraded``, ``diverged``, ``no leader``, ``no quorum`` or ``not initialized``) and a
+    sentence about it."""
+    state, sentence = _availability(survey)
+    if alarms := survey.diverged:
+        return "diverged" if state in ("healthy", "degraded") else state, "; ".join([*map(str, alarms), sentence])
+    return state, sentence
+
+
+def _availability(survey: Survey) -> tuple[str, str]:
     if not survey.members:
         asked = survey.asked
         lost = f", but had data in one: {asked.needs_rejoin}" if asked.needs_rejoin else " yet"
@@ -178,6 +202,8 @@ def next_step(survey: Survey) -> str | None:
     state, _ = verdict(survey)
     if state == "not initialized":
         return first_step(survey.asked)
+    if state == "diverged":
+        return _step_after_divergence(survey.diverged)
     if state == "no leader":
         return "look again in a second: raftkit status"
     gone = [m.id for m in survey.members if survey.answers.get(m.id) is None and not survey.works_unseen(m.id)]
@@ -200,6 +226,16 @@ def next_step(survey: Survey) -> str | None:
     if rejoin:
         return f"raftkit member rejoin {rejoin[0]}"
     return f"start {_listed(gone, 'and')}" if gone else None
+
+
+def _step_after_divergence(alarms: list[Divergence]) -> str:
+    page = 'see "Divergence" in the manual'
+    for alarm in alarms:
+        if alarm.is_minority:
+            return f"mend the cause, then replace the data of {alarm.node}: raftkit member rejoin {alarm.node}; {page}"
+    if all(alarm.check == REPLAY for alarm in alarms):
+        return f"a command depends on more than its arguments and the state; {page}"
+    return f"no majority agrees: start the missing nodes, or choose the node whose state shall stand; {page}"
 
 
 def lag_entries(survey: Survey, node_id: str) -> int | None:

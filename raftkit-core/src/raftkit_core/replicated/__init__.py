@@ -1,6 +1,7 @@
 """Replicated classes: methods are commands and queries, annotated attributes are the state.
 
-``base`` has the class that applications derive from, ``methods`` its decorators, ``calls`` what a call returns.
-``schema`` derives the wire types from signatures and annotations. ``machine`` runs the class as a state machine, on
-``state``, which can undo a command and take snapshots in steps.
+- What applications see: ``base`` (the class), ``methods`` and ``attributes`` (its descriptors), ``calls``.
+- Types and values: ``schema`` (of a class), ``shapes`` (of an attribute), ``values``, ``losses``.
+- Running it: ``machine`` with ``codec``, ``refusals`` and ``frames`` (snapshots). ``state`` makes each call a
+  transaction over ``containers``. ``legacy`` does so for entries below level 4 of the system machine.
 """

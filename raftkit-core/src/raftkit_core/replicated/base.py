@@ -5,6 +5,8 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Mapping, Sequence
+from functools import cached_property
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from raftkit_core.config import AnyReadPolicy, ReadPolicy, read_policy
@@ -56,6 +58,8 @@ class Replicated:
             raise ConfigError(
                 f"{cls.__name__} defines __init__", hint="give the attributes their first values: total: int = 100"
             )
+        if sys.version_info >= (3, 14):
+            _evaluate_annotations(cls)
         methods, taken = _methods_of(cls), inspect.get_annotations(cls)
         for each in (*taken, "log_index", "time_ms", "cluster_level"):
             if each in methods or (each in taken and hasattr(Replicated, each)):
@@ -69,8 +73,8 @@ class Replicated:
             oldest_level=oldest_level or (before.oldest_level if before is not None else 1),
             names=sys._getframe(1).f_locals,
         )
-        for attribute in schema.attributes.values():
-            setattr(cls, attribute.name, attribute)
+        for each, descriptor in schema.descriptors.items():
+            setattr(cls, each, descriptor)
 
     if not TYPE_CHECKING:
 
@@ -114,6 +118,12 @@ class Replicated:
             )
         super().__setattr__(name, value)
 
+    def __delattr__(self, name: str) -> None:
+        if isinstance(getattr(type(self), name, None), cached_property):
+            vars(self).pop(name, None)  # the node may have dropped the value already
+        else:
+            super().__delattr__(name)
+
     # --- for commands -----------------------------------------------------------------------------------------------
 
     @property
@@ -130,6 +140,25 @@ class Replicated:
     def cluster_level(self) -> int:
         """In a command: the cluster's level. Changed behaviour of a command must depend on it."""
         return int(vars(self)["_raftkit"].machine.cluster_level)
+
+
+def _evaluate_annotations(cls: type) -> None:
+    """Evaluate and cache the annotations while the class lacks its methods. From Python 3.14 on they are evaluated
+    late, and ``list[str]`` would find a method named ``list``. Raises: ConfigError."""
+    kinds = (MarkedMethod, FunctionType, property, cached_property)
+    methods = {name: each for name, each in vars(cls).items() if isinstance(each, kinds) and not name.startswith("__")}
+    for name in methods:
+        delattr(cls, name)
+    try:
+        for annotated in (cls, *(each.function for each in methods.values() if isinstance(each, MarkedMethod))):
+            inspect.get_annotations(annotated)
+    except (NameError, TypeError) as error:
+        raise ConfigError(
+            f"a type of {cls.__name__} is not known: {error}", hint="import it in the module, not below TYPE_CHECKING"
+        ) from error
+    finally:
+        for name, each in methods.items():
+            setattr(cls, name, each)
 
 
 def _methods_of(cls: type) -> dict[str, MarkedMethod]:

@@ -12,6 +12,7 @@ import msgspec
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadCommand, BadRequest, CommandRejected, ConfigError, RaftError
+from raftkit_core.replicated.attributes import Unguarded
 from raftkit_core.replicated.schema import Method, MethodCall, Schema
 from raftkit_core.types.response import ClientWriteResponse
 
@@ -29,7 +30,7 @@ class Connection(Protocol):
     def write(self) -> Callable[..., Any]: ...
 
 
-class Reach:
+class Reach(Unguarded):
     """How one replicated object reaches the state: its connection, and how it reads."""
 
     def __init__(self, schema: Schema, connection: Connection, policy: ReadPolicy, timeout: float | None) -> None:
@@ -44,6 +45,14 @@ class Reach:
     @property
     def machine(self) -> Any:
         raise AttributeError("log_index, time_ms and cluster_level are known only in a method of the class")
+
+    def get(self, name: str) -> Any:
+        owner = self._schema.owner.__name__
+        raise AttributeError(f"{owner}.{name} is state of the cluster: read it in a method marked @query")
+
+    def set(self, name: str, value: Any) -> None:
+        owner = self._schema.owner.__name__
+        raise AttributeError(f"{owner}.{name} is state of the cluster: change it in a method marked @command")
 
     def call(self, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call[Any]:
         """Prepare a call. Raises: TypeError for wrong arguments."""

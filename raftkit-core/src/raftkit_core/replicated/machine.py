@@ -3,299 +3,236 @@
 from __future__ import annotations
 
 import logging
-import struct
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import copy_context
 from functools import cache
-from itertools import islice
+from types import FrameType
 from typing import Any, ClassVar, TypeAlias
 
 import msgspec
 
-from raftkit_core.errors import BadCommand, CommandRejected, RaftError, StorageCorrupt
+from raftkit_core.errors import CommandRejected, RaftError, StorageCorrupt
 from raftkit_core.replicated.base import Replicated
-from raftkit_core.replicated.calls import Done
+from raftkit_core.replicated.codec import CallCodec
+from raftkit_core.replicated.frames import chunks_of, read_frames
+from raftkit_core.replicated.legacy import LegacyState
+from raftkit_core.replicated.losses import ENCODING_ERRORS
+from raftkit_core.replicated.refusals import may_be_local, refusal_of
 from raftkit_core.replicated.schema import Method, Schema
-from raftkit_core.replicated.state import Journal, StateAttribute, StateDict
-from raftkit_core.state_machine.interface import MsgspecCodec, RaftStateMachine
+from raftkit_core.replicated.state import State
+from raftkit_core.replicated.values import PLAIN, POST_INIT, encode
+from raftkit_core.state_machine.interface import ApplyBatch, RaftStateMachine, commands_of
+from raftkit_core.state_machine.kv_rules import digest_of
 from raftkit_core.state_machine.levels import Levels
-from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH
+from raftkit_core.state_machine.nesting import with_room
+from raftkit_core.state_machine.outcomes import MASK, MAY_BE_LOCAL, OUTCOMES_LEVEL, REFUSED, HashingMachine
 from raftkit_core.state_machine.simple import SimpleStateMachine
-from raftkit_core.state_machine.state_parts import PART_BYTES
-from raftkit_core.turns import in_turns, take_turn
+from raftkit_core.turns import in_turns
+from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
 
 log = logging.getLogger("raftkit")
 
-
-class _Codec(MsgspecCodec):
-    """Results are plain data here; the caller, who knows the method, gives them their type."""
-
-    def __init__(self, schema: Schema) -> None:
-        super().__init__(schema.command_type, Any)
-        self.result_type = schema.result_type
-
-    def encode_checked(self, command: Any) -> tuple[bytes, Any]:
-        body, decoded = self._encode_and_decode(command)
-        if len(body) > MAX_COMMAND_DEPTH:  # a shorter one cannot be too deep
-            body = self.encode_command(command)
-        return body, decoded
+_MISTAKES = (AttributeError, NameError, TypeError, AssertionError, LookupError, ArithmeticError, RecursionError)
 
 
-class Replica:
-    """What the methods of one node's object work with."""
-
-    def __init__(self, machine: ReplicatedMachine) -> None:
-        self.machine = machine
-        self.journal = Journal()
-
-    def call(self, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Done[Any]:
-        """Run a method that another method calls."""
-        return Done(function(self.machine.state, *args, **kwargs))
-
-
-class ReplicatedMachine(SimpleStateMachine):
+class ReplicatedMachine(SimpleStateMachine, HashingMachine):
     """The state machine of a replicated class; :func:`machine_type` makes the subclass for one."""
 
     schema: ClassVar[Schema]
+    codec: CallCodec
 
-    def __init__(self) -> None:
-        self.state: Any = object.__new__(self.schema.owner)
-        """The replicated object of this node."""
-        self._replica = self.state.__dict__["_raftkit"] = Replica(self)
+    def __init__(self, state_class: type[State] = State) -> None:
+        self._state_class = state_class
         self._levels = Levels.of(self)
-        self._mistakes: set[tuple[str, type[Exception]]] = set()
+        self._mistakes: set[tuple[str, type[BaseException]]] = set()
         self._methods = {method.call_type: method for method in self.schema.methods.values()}
-        self.set_state(self.schema.state_type())
+        self.reset()
+
+    @property
+    def state(self) -> Any:
+        """The replicated object of this node."""
+        return self._state.instance
 
     # --- commands and queries ---------------------------------------------------------------------------------------
 
     def apply(self, command: Any) -> Any:
-        """Run a command. Raises: CommandRejected if it raises, and the state is as before; any error that may differ
-        from node to node."""
-        method, journal = self._methods[type(command)], self._replica.journal
-        journal.begin()
+        """Run a command. Raises: CommandRejected if it raises, and the state is as before; MemoryError."""
+        return self._apply(command)[0]
+
+    def _apply_batch(self, batch: ApplyBatch) -> Sequence[Any]:
+        results: list[Any] = []
+        outcomes = self.outcomes = []
+        for self.log_index, self.time_ms, command in commands_of(batch):
+            try:
+                result, change = self._apply(command)
+            except CommandRejected as refusal:
+                result, change = refusal.with_traceback(None), REFUSED
+            results.append(result)
+            outcomes.append(change & MASK)
+        return results
+
+    def _apply(self, command: Any) -> tuple[Any, int]:
+        """Return the result, and by how much the state's hash has changed."""
+        method, state = self._methods[type(command)], self._state
+        if isinstance(state, LegacyState):
+            return state.apply(method, command, self._log), 0
+        body = None if method.is_immutable else with_room(encode, command)  # the method may change its arguments
         try:
-            result = self._plain(method, method.run(self.state, command))
-            self._take_over()
+            state.begin(True)
+            result = method.run(state.instance, command)
+            return result if type(result) in PLAIN else self._plain(method, result), state.commit()
+        except BaseException as raised:
+            state.roll_back()
+            error = raised
+        if isinstance(error, RecursionError) or not isinstance(error, Exception) or state.losses.is_unsure:
+            with ThreadPoolExecutor(1) as thread:
+                again = thread.submit(copy_context().run, self._run_again, state, body or encode(command)).result()
+            if not isinstance(error, Exception) and type(again) is not type(error):
+                raise error  # it came from a signal handler
+            if not isinstance(again, BaseException):
+                return again
+            error = again
+        if isinstance(error, MemoryError):
+            raise error
+        self._log(method, error)
+        refusal = refusal_of(error)
+        if may_be_local(error):
+            refusal.hint = MAY_BE_LOCAL
+        refusal.__context__ = error
+        raise refusal from None
+
+    def _run_again(self, state: State, body: bytes) -> tuple[Any, int] | BaseException:
+        """Run a failed command in a new thread, to learn whether the failure was its own.
+
+        The stack is empty there, so the recursion limit is the same at every run. No signal handler runs there. And a
+        profile function can see what ``__post_init__`` leaves in new records, without disturbing a profiler.
+        """
+
+        def remember_records(frame: FrameType, event: str, result: Any) -> None:
+            if event == "return" and frame.f_code.co_name in POST_INIT:
+                state.losses.remember(frame.f_locals[frame.f_code.co_varnames[0]], is_anew=True)
+
+        sys.setprofile(remember_records if state.losses.is_unsure else None)
+        try:
+            state.begin(True)
+            command = self.codec.decode_command(body)
+            method = self._methods[type(command)]
+            result = self._plain(method, method.run(state.instance, command))
+            sys.setprofile(None)
+            return result, state.commit()
         except BaseException as error:
-            journal.undo()
-            if not isinstance(error, Exception) or _may_differ(error):
-                raise
-            self._log(method, error)
-            raise _refusal(error) from None
-        journal.end()
-        return result
+            sys.setprofile(None)
+            state.roll_back()
+            return error
 
     def query(self, query: Any) -> Any:
         """Run a query. Raises: BadCommand if it is none; CommandRejected if it raises."""
-        if type(query) not in self._methods:
-            query = self._own_query(query)
-        method = self._methods[type(query)]
+        query = self.codec.decode_query(query)
+        method, state = self._methods[type(query)], self._state
         try:
-            return self._plain(method, method.run(self.state, query))
+            state.begin(False)
+            return self._plain(method, method.run(state.instance, query))
         except RaftError:
             raise
         except Exception as error:
             self._log(method, error)
-            raise _refusal(error) from None
+            raise refusal_of(error) from None
+        finally:
+            state.roll_back()
 
-    def _log(self, method: Method, error: Exception) -> None:
+    def _log(self, method: Method, error: BaseException) -> None:
         """Log an exception with its traceback, as a warning if it is the first one that looks like a mistake."""
-        is_news = isinstance(error, _MISTAKES) and (method.name, type(error)) not in self._mistakes
+        is_mistake = isinstance(error, _MISTAKES) or (isinstance(error, OSError) and error.errno is not None)
+        is_news = is_mistake and (method.name, type(error)) not in self._mistakes
         if is_news:
             self._mistakes.add((method.name, type(error)))
-        log.log(
-            logging.WARNING if is_news else logging.DEBUG,
-            "%s: %s() failed and changed nothing",
-            self.name,
-            method.name,
-            exc_info=error,
-        )
-
-    def _own_query(self, query: Any) -> Any:
-        """A query of a class from another import of the same module. Raises: BadCommand."""
-        try:
-            return msgspec.convert(msgspec.to_builtins(query, builtin_types=(bytes,)), self.query_type)
-        except (msgspec.ValidationError, TypeError) as error:
-            raise BadCommand(f"{query!r} is no query of {self.name}: {error}") from error
+        with suppress(Exception):  # the error may fail to show itself
+            level = logging.WARNING if is_news else logging.DEBUG
+            log.log(level, "%s: %s() failed and changed nothing", self.name, method.name, exc_info=error)
 
     def _plain(self, method: Method, result: Any) -> Any:
-        """A result as data that shares nothing with the state."""
-        if result is None or type(result) in (int, str, bool, float, bytes):
+        """A result as data that shares nothing with the state. Its sets are sorted, if they can be."""
+        if type(result) in PLAIN:
             return result
+        result = self._state.in_order(result)
         if self.cluster_level < self._levels.newest:
             result = self._levels.as_read_at(self.cluster_level, result)
-        return msgspec.to_builtins(result, builtin_types=(bytes,), order=method.result_order)
-
-    def _take_over(self) -> None:
-        """Make the state what another node would restore. Raises: TypeError if something is not of its declared
-        type."""
-        journal = self._replica.journal
-        for changed in journal.dicts:
-            changed.take_over()
-        for attribute in list(journal.attributes.values()):
-            attribute.take_over(self.state.__dict__, journal)
+        if method.returns_sets:
+            with suppress(TypeError):
+                return msgspec.to_builtins(result, builtin_types=(bytes,), order="deterministic")
+        return msgspec.to_builtins(result, builtin_types=(bytes,))
 
     # --- state ------------------------------------------------------------------------------------------------------
 
+    def _empty_state(self) -> State | LegacyState:
+        if self.system_level < OUTCOMES_LEVEL:
+            return LegacyState(self.schema, self, self._levels)
+        return self._state_class(self.schema, self, self._levels.newer_fields(self.cluster_level))
+
+    def reset(self) -> None:
+        self._state = self._empty_state()
+        for name in self.schema.attributes:
+            self._state.load_first(name)
+
+    async def enter_level(self) -> int:
+        await self._load(self.snapshot())
+        return int(await digest_of(in_turns(self._digested())), 16) & MASK
+
     def get_state(self) -> Any:
-        return self.schema.state_type(**{name: self.state.__dict__[name] for name in self.schema.attributes})
+        return self.schema.state_type(**self._state.values())
 
     def set_state(self, state: Any) -> None:
-        held, journal = self.state.__dict__, self._replica.journal
+        loaded = self._empty_state()
         for name, attribute in self.schema.attributes.items():
-            held[name] = attribute.adopted(journal, getattr(state, name))
+            loaded.load(name, attribute.shape.decode(with_room(encode, getattr(state, name)))[0])
+        self._state = loaded
 
     def snapshot(self) -> AsyncIterator[bytes]:
-        return in_turns(_chunks(self._view(msgspec.msgpack.encode).frames()))
-
-    def _view(self, encode: Callable[[Any], bytes]) -> View:
-        held = self.state.__dict__
-        view = View([(each, held[name]) for name, each in self.schema.attributes.items()], encode)
-        self._replica.journal.keepers.add(view)
-        return view
+        return in_turns(chunks_of(self._state.frames()))
 
     async def restore(self, meta: SnapshotMeta, chunks: AsyncIterator[bytes]) -> None:
         """See :meth:`RaftStateMachine.restore`. Raises: StorageCorrupt; the state is then unchanged."""
-        found: dict[str, Any] = {}
-        buffer = b""
-        async for chunk in chunks:
-            buffer += chunk
-            while len(buffer) >= _LENGTH.size:
-                end = _LENGTH.size + _LENGTH.unpack_from(buffer)[0]
-                if len(buffer) < end:
-                    break
-                self._take_frame(buffer[_LENGTH.size : end], found)
-                buffer = buffer[end:]
-                await take_turn()
-        if buffer or not found:
-            raise self._corrupt("it ends too early")
-        self.set_state(self.schema.state_type(**found))
+        await self._load(chunks)
+        self.log_index, self.time_ms = max(index_of(meta.last_log_id), 0), meta.time_ms
 
-    def _take_frame(self, frame: bytes, found: dict[str, Any]) -> None:
-        """Add a part of an attribute to ``found``. Raises: StorageCorrupt."""
+    async def _load(self, chunks: AsyncIterator[bytes]) -> None:
+        state, attributes = self._empty_state(), self.schema.attributes
+        misfits: dict[str, str | None] = {}
+
+        def take(name: str, encoded: msgspec.Raw) -> None:
+            if name in attributes:  # else it is of a newer release, which has not used it yet
+                part, misfit = attributes[name].shape.decode(encoded)
+                state.load(name, part)
+                misfits[name] = misfits.get(name) or misfit
+
         try:
-            name, encoded = _frame.decode(frame)
-            attribute = self.schema.attributes.get(name)
-            if attribute is None:
-                return  # of a newer release, which has not used it yet
-            part = msgspec.msgpack.decode(encoded, type=attribute.type)
-        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            raise self._corrupt(str(error)) from error
-        held = found.get(name)
-        if isinstance(held, dict) and isinstance(part, dict):
-            held.update(part)
-        elif isinstance(held, list) and isinstance(part, list):
-            held.extend(part)
-        else:
-            found[name] = part
-
-    def _corrupt(self, why: str) -> StorageCorrupt:
-        return StorageCorrupt(
-            f"the state of {self.name} cannot be read: {why}",
-            subject="state machine",
-            verb="restore",
-            hint="a type never changes: add an attribute instead, and name it in new_in",
-        )
+            await read_frames(chunks, take)
+            if not misfits and attributes.keys() - self.schema.hidden_at(1):
+                raise ValueError("it ends too early")
+        except (*ENCODING_ERRORS, RecursionError) as error:
+            raise StorageCorrupt(
+                f"the state of {self.name} cannot be read: {error}",
+                subject="state machine",
+                verb="restore",
+                hint="a type never changes: add an attribute instead, and name it in new_in",
+            ) from error
+        for name in attributes:
+            if name not in misfits:
+                state.load_first(name)
+            elif misfits[name]:
+                log.warning(
+                    "%s: %s holds a value that does not fit its type (%s); it is kept, and a command that changes it"
+                    " must make it fit",
+                    *(self.name, name, misfits[name]),
+                )
+        self._state = state
 
     def _digested(self) -> Iterator[bytes]:
-        """The state as nodes with older code encode it as well. Sets are sorted, dicts keep their order."""
-        level, levels = self.cluster_level, self._levels
-
-        def encode(value: Any) -> bytes:
-            if level < levels.newest:
-                value = levels.as_read_at(level, value)
-            pairs = list(value.items()) if type(value) is dict else value
-            return msgspec.msgpack.encode(pairs, order="deterministic")
-
-        hidden = self.schema.hidden_at(level)
-        held = self.state.__dict__
-        return self._view(encode).frames(lambda each: each.name in hidden and held[each.name] == each.initial)
-
-
-_NOTHING: dict[Any, Any] = {}
-_LENGTH = struct.Struct(">I")
-_frame = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw])
-FRAME_BYTES = 64 * 1024
-"""A part of a collection takes about this much."""
-
-
-class View:
-    """The state as it was when the view was made. Nodes go on applying commands while it is written.
-
-    Large collections are encoded in parts. Their references are copied at once; a value that is about to change is
-    encoded before.
-    """
-
-    def __init__(self, state: Iterable[tuple[StateAttribute, Any]], encode: Callable[[Any], bytes]) -> None:
-        self._encode = encode
-        self._state: list[tuple[StateAttribute, Any]] = []
-        """Copies of the collections to encode in parts; other values are encoded."""
-        self._dicts: dict[int, tuple[dict[Any, Any], dict[Any, msgspec.Raw]]] = {}
-        """The copy of each dict by the id of the original, and the values that were encoded before they changed."""
-        for each, value in state:
-            if each.is_in_parts and isinstance(value, StateDict):
-                copied = value.references()
-                self._dicts[id(value)] = copied, {}
-                self._state.append((each, copied))
-            elif each.is_in_parts and isinstance(value, list):
-                self._state.append((each, value.copy()))
-            else:
-                self._state.append((each, msgspec.Raw(encode(value))))
-
-    def keep(self, source: StateDict[Any, Any], key: Any, value: Any) -> None:
-        copied, kept = self._dicts.get(id(source), (_NOTHING, _NOTHING))
-        if copied.get(key) is value and key not in kept:
-            kept[key] = msgspec.Raw(self._encode(value))
-
-    def frames(self, leaves_out: Callable[[StateAttribute], bool] = lambda each: False) -> Iterator[bytes]:
-        """A frame is its length and ``[name, part]``."""
-        for attribute, value in self._state:
-            if leaves_out(attribute):
-                continue
-            kept = next((kept for copied, kept in self._dicts.values() if copied is value), _NOTHING)
-            parts = self._parts(value, kept) if isinstance(value, dict | list) else [value]
-            for part in parts:
-                frame = msgspec.msgpack.encode((attribute.name, part))
-                yield _LENGTH.pack(len(frame)) + frame
-
-    def _parts(self, value: Any, kept: dict[Any, msgspec.Raw]) -> Iterator[msgspec.Raw]:
-        count = 256
-        items = iter(value.items() if isinstance(value, dict) else value)
-        while True:
-            taken: Any = list(islice(items, count))
-            if isinstance(value, dict):
-                taken = {key: kept.get(key, each) for key, each in taken} if kept else dict(taken)
-            part = msgspec.Raw(self._encode(taken))
-            yield part
-            if len(taken) < count:
-                return
-            count = max(1, min(count * FRAME_BYTES // len(bytes(part)), 8192))
-
-
-def _chunks(frames: Iterable[bytes]) -> Iterator[bytes]:
-    """Frames, cut where they are too long."""
-    for frame in frames:
-        for start in range(0, len(frame), PART_BYTES):
-            yield frame[start : start + PART_BYTES]
-
-
-def _may_differ(error: Exception) -> bool:
-    """Whether an error depends on the node, so that others may have no such error: no memory, or I/O that failed."""
-    return isinstance(error, MemoryError | RecursionError) or (isinstance(error, OSError) and error.errno is not None)
-
-
-_MISTAKES = (AttributeError, NameError, TypeError, AssertionError, LookupError, ArithmeticError)
-
-
-def _refusal(error: Exception) -> CommandRejected:
-    name = type(error).__name__
-    if isinstance(error, CommandRejected) and type(error).__module__ == CommandRejected.__module__:
-        return error
-    text = error.args[0] if len(error.args) == 1 and isinstance(error.args[0], str) else str(error)
-    refusal = CommandRejected(f"{name}: {text}")
-    refusal.raised = name
-    return refusal
+        return self._state.digested()
 
 
 @cache
@@ -313,7 +250,8 @@ def machine_type(kind: Any) -> type[ReplicatedMachine]:
             "query_type": schema.query_type,
             "result_type": schema.result_type,
             "state_type": schema.state_type,
-            "codec": _Codec(schema),
+            "codec": CallCodec(schema),
+            "code_hash": schema.code_hash,
             "new_in": schema.new_in,
             "oldest_level": schema.oldest_level,
         },

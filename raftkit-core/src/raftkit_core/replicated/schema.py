@@ -5,34 +5,65 @@ from __future__ import annotations
 import builtins
 import copy
 import inspect
+import sys
 import typing
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import cache, partial, reduce
+from functools import cache, cached_property, partial, reduce
 from operator import or_
-from typing import Any, ClassVar, Literal, Protocol, get_type_hints
+from pathlib import Path
+from types import CodeType
+from typing import Any, ClassVar, Protocol, get_type_hints
+from zlib import crc32
 
 import msgspec
-from msgspec.inspect import CustomType, DataclassType, FrozenSetType, SetType, StructType, UnionType, type_info
+from msgspec.inspect import CustomType, FrozenSetType, SetType, StructType, type_info
 
 from raftkit_core.errors import BadCommand, CommandRejected, ConfigError
-from raftkit_core.replicated.state import StateAttribute, may_change, plain_kinds
+from raftkit_core.replicated.attributes import Attribute, Cached, Constant
+from raftkit_core.replicated.losses import ENCODING_ERRORS
+from raftkit_core.replicated.shapes import is_immutable, members_of, plain_types, types_in
+from raftkit_core.replicated.values import PLAIN
+from raftkit_core.state_machine.levels import Levels
+from raftkit_core.state_machine.nesting import with_room
 
 
 class MethodCall(msgspec.Struct, frozen=True):
     """Base class of the calls of all methods: a command or a query as data."""
+
+    __levels__: ClassVar[Callable[[], Levels] | None] = None
+    """Gives the levels of its class, if that has more than one."""
 
     @classmethod
     def name_in_new_in(cls, parameter: str | None) -> str:
         return repr(cls.__name__ if parameter is None else f"{cls.__name__}.{parameter}")
 
 
+def for_older_nodes(call: Any) -> Any:
+    """The call without the newer parameters and fields that have their default: older nodes would refuse them."""
+    levels = getattr(type(call), "__levels__", None)
+    return call if levels is None else levels().as_read_at(1, call)
+
+
 def encode_call(call: MethodCall) -> bytes:
     """The call as the machine's codec encodes it. Raises: BadCommand."""
     try:
-        return msgspec.msgpack.encode(call)
+        return with_room(lambda call: msgspec.msgpack.encode(for_older_nodes(call)), call)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise BadCommand(f"{type(call).__name__}() cannot be encoded: {error}") from error
+
+
+def query_as_json(query: Any) -> Any:
+    """What to send in a JSON body for ``query``. If JSON would change an argument, such as an integer key in an untyped
+    dict, it is the MessagePack of the call, which becomes base64. Raises: BadCommand."""
+    if not isinstance(query, MethodCall):
+        return query
+    body, data = encode_call(query), for_older_nodes(query)
+    with suppress(*ENCODING_ERRORS):
+        through_json = msgspec.convert(msgspec.json.decode(msgspec.json.encode(data)), type(query), str_keys=True)
+        if through_json == msgspec.msgpack.decode(body, type=type(query)):
+            return data
+    return body
 
 
 class _Attributes(msgspec.Struct):
@@ -46,9 +77,9 @@ class _Attributes(msgspec.Struct):
 class Method:
     """A command or query, with the type of its calls."""
 
-    def __init__(self, owner: str, name: str, function: Callable[..., Any], names: Mapping[str, Any]) -> None:
+    def __init__(self, owner: str, name: str, marked: Marked, names: Mapping[str, Any]) -> None:
         self.name = name
-        self.function = function
+        function = self.function = marked.function
         where = f"{owner}.{name}"
         kinds = (inspect.iscoroutinefunction, inspect.isasyncgenfunction, inspect.isgeneratorfunction)
         if any(is_kind(function) for is_kind in kinds):
@@ -67,24 +98,30 @@ class Method:
             raise _refused(f"{where} has no type for its result", "annotate it, as in -> int or -> None")
         self.result_type = hints["return"]
         _check(self.result_type, f"{where}: the result")
-        kinds_inside = {type(each) for each in _inside(type_info(self.result_type), set())}
-        self.result_order: Literal["deterministic"] | None = (
-            "deterministic" if kinds_inside & {SetType, FrozenSetType} else None
-        )
-        """How to order a result, so that it is the same on every node. Dicts keep their order."""
-        self.result_kinds = plain_kinds(type_info(self.result_type))
+        result = type_info(self.result_type)
+        self.returns_sets = any(isinstance(each, SetType | FrozenSetType) for each in types_in(result))
+        self.result_kinds = plain_types(result)
         """Plain types of results that need no conversion."""
         self.parameters = [parameter.name for parameter in parameters]
+        self.is_immutable = all(is_immutable(type_info(hints[name])) for name in self.parameters)
+        """Whether no argument can be changed in place."""
         self._has_keywords = any(parameter.kind is parameter.KEYWORD_ONLY for parameter in parameters)
         self._signature = inspect.signature(function).replace(
             parameters=parameters, return_annotation=inspect.Signature.empty
         )
         fields = [_field(parameter.name, hints[parameter.name], parameter.default, where) for parameter in parameters]
-        self.call_type: Any = msgspec.defstruct(
-            name,
+        self.call_type = self._struct(fields)
+        given = [(*field[:2], msgspec.UNSET)[: len(field)] for field in fields]
+        self.sent_type = self._struct(given) if marked.is_query else self.call_type
+        """The type of a caller's call. A query has only the arguments that were given: ``new_in`` need not name its
+        newer parameters, and older nodes would refuse them."""
+
+    def _struct(self, fields: Sequence[Any]) -> Any:
+        return msgspec.defstruct(
+            self.name,
             fields,
             bases=(MethodCall,),
-            tag=name,
+            tag=self.name,
             kw_only=self._has_keywords,
             frozen=True,
             rename={"type": "type_"} if "type" in self.parameters else None,
@@ -95,13 +132,13 @@ class Method:
         made: MethodCall
         if not self._has_keywords:
             with suppress(TypeError):  # explained below
-                made = self.call_type(*args, **kwargs)
+                made = self.sent_type(*args, **kwargs)
                 return made
         try:
             given = self._signature.bind(*args, **kwargs).arguments
         except TypeError as error:
             raise TypeError(f"{self.name}(): {error}") from None
-        made = self.call_type(**given)
+        made = self.sent_type(**given)
         return made
 
     def run(self, instance: Any, call: MethodCall) -> Any:
@@ -135,7 +172,7 @@ class Schema:
         self.owner = owner
         self.name = name
         self.oldest_level = oldest_level
-        self.methods = {key: Method(owner.__name__, key, each.function, names) for key, each in methods.items()}
+        self.methods = {key: Method(owner.__name__, key, each, names) for key, each in methods.items()}
         self.commands = {key: self.methods[key] for key, each in methods.items() if not each.is_query}
         self.queries = {key: self.methods[key] for key, each in methods.items() if each.is_query}
         self.attributes = {each.name: each for each in _attributes(owner, names)}
@@ -149,6 +186,25 @@ class Schema:
         self.result_type: Any = msgspec.defstruct("results", results, bases=(_Attributes,))
         self.given_new_in = new_in
         self.new_in = {level: list(self._additions(parts)) for level, parts in new_in.items()}
+        for method in self.methods.values() if new_in else ():
+            method.call_type.__levels__ = method.sent_type.__levels__ = lambda: self._levels
+        self.has_post_init = any(each.shape.has_post_init for each in self.attributes.values())
+        self.code_hash = _code_hash(owner, methods)
+        declared = _hints(owner, owner.__name__, names)
+        others = {key: each for part in reversed(owner.__mro__) for key, each in vars(part).items()}
+        others = {key: each for key, each in others.items() if key not in declared and not key.startswith("__")}
+        self.descriptors: dict[str, Any] = {
+            **self.attributes,
+            **{key: Constant(key, each) for key, each in others.items() if Constant.is_needed(each)},
+            **{key: Cached(key, each) for key, each in others.items() if isinstance(each, cached_property)},
+        }
+        functions = [each.fget if isinstance(each, property) else each for each in others.values()]
+        self.cache_clearers = [each.cache_clear for each in functions if isinstance(each, _CACHED_FUNCTION)]
+        """Clear the ``functools.cache`` of each method that has one."""
+
+    @cached_property
+    def _levels(self) -> Levels:
+        return Levels(self.name, {}, self.new_in)
 
     @property
     def command_type(self) -> Any:
@@ -219,6 +275,31 @@ def _named(owner: Any, name: str) -> type[Exception] | None:
     return next((each for each in found if isinstance(each, type) and issubclass(each, Exception)), None)
 
 
+_CACHED_FUNCTION: Any = type(_named)
+
+
+def _code_hash(owner: type, methods: Mapping[str, Marked]) -> int:
+    """A hash of the modules that define the class and its bases; without their source, of the methods' bytecode."""
+    found = crc32(owner.__qualname__.encode())
+    for part in owner.__mro__:
+        if part.__module__.partition(".")[0] not in ("raftkit_core", *sys.stdlib_module_names):
+            try:
+                source = Path(sys.modules[part.__module__].__file__ or "").read_bytes()
+            except (KeyError, AttributeError, OSError):
+                source = b"".join(_bytecode(each.function.__code__) for each in methods.values())
+            found = crc32(source, found)
+    return found
+
+
+def _bytecode(code: CodeType) -> bytes:
+    inner = b"".join(_bytecode(each) for each in code.co_consts if isinstance(each, CodeType))
+    return (
+        code.co_code
+        + ascii([code.co_names, *(each for each in code.co_consts if type(each) in PLAIN)]).encode()
+        + inner
+    )
+
+
 def _hints(thing: Any, where: str, names: Mapping[str, Any]) -> dict[str, Any]:
     try:
         return get_type_hints(thing, localns=dict(names), include_extras=True)
@@ -228,23 +309,21 @@ def _hints(thing: Any, where: str, names: Mapping[str, Any]) -> dict[str, Any]:
         ) from error
 
 
-def _attributes(owner: type, names: Mapping[str, Any]) -> Iterator[StateAttribute]:
+def _attributes(owner: type, names: Mapping[str, Any]) -> Iterator[Attribute]:
     for name, type_ in _hints(owner, owner.__name__, names).items():
         if typing.get_origin(type_) is ClassVar or type_ is ClassVar:
             continue
         where = f"{owner.__name__}.{name}"
         _check(type_, where)
         given = getattr(owner, name, inspect.Parameter.empty)
-        initial = given.initial if isinstance(given, StateAttribute) else given
-        yield StateAttribute(
-            owner.__name__, name, type_, _empty(type_, where) if initial is inspect.Parameter.empty else initial
-        )
+        initial = given.initial if isinstance(given, Attribute) else given
+        yield Attribute(name, type_, _empty(type_, where) if initial is inspect.Parameter.empty else initial)
 
 
 def _empty(type_: Any, where: str) -> Any:
     """The initial value of an attribute without one. Raises: ConfigError."""
-    info = type_info(type_)
-    members = info.types if isinstance(info, UnionType) else (info,)
+    members = members_of(type_info(type_))
+    info = members[0] if len(members) == 1 else None
     if any(type(member).__name__ == "NoneType" for member in members):
         return None
     kind = _EMPTY.get(type(members[0]).__name__)
@@ -273,10 +352,10 @@ def _field(name: str, type_: Any, default: Any, where: str) -> tuple[Any, ...]:
     if default is inspect.Parameter.empty:
         return name, type_
     try:
-        msgspec.convert(msgspec.to_builtins(default), type_, str_keys=True)
-    except (TypeError, ValueError) as error:
+        msgspec.msgpack.decode(msgspec.msgpack.encode(default), type=type_)
+    except ENCODING_ERRORS as error:
         raise _refused(f"{where}: {name} cannot be {default!r}: {error}", "give it a value of its type") from error
-    if may_change(type_info(type(default))):
+    if not is_immutable(type_info(type(default))):
         return name, type_, msgspec.field(default_factory=partial(copy.deepcopy, default))
     return name, type_, default
 
@@ -284,7 +363,7 @@ def _field(name: str, type_: Any, default: Any, where: str) -> tuple[Any, ...]:
 def _check(type_: Any, where: str) -> None:
     """Raises: ConfigError if msgspec cannot encode the type, or not read it back."""
     try:
-        unknown = next((each.cls for each in _inside(type_info(type_), set()) if isinstance(each, CustomType)), None)
+        unknown = next((each.cls for each in types_in(type_info(type_)) if isinstance(each, CustomType)), None)
         msgspec.msgpack.Decoder(type_)
     except (TypeError, NameError) as error:
         raise _refused(f"{where} cannot be replicated: {error}", _TYPES) from error
@@ -293,21 +372,6 @@ def _check(type_: Any, where: str) -> None:
 
 
 _TYPES = "use int, str, list, dict …, a msgspec.Struct or a dataclass"
-
-
-def _inside(info: Any, seen: set[Any]) -> Iterator[Any]:
-    """A type and all types in it, as msgspec describes them."""
-    if getattr(info, "cls", None) in seen:
-        return
-    if isinstance(info, StructType | DataclassType):  # they may contain themselves
-        seen.add(info.cls)
-    yield info
-    parts = [getattr(info, name, None) for name in ("item_type", "key_type", "value_type")]
-    parts += [*getattr(info, "types", ()), *getattr(info, "item_types", ())]
-    parts += [getattr(field, "type", None) for field in getattr(info, "fields", ())]
-    for part in parts:
-        if part is not None:
-            yield from _inside(part, seen)
 
 
 def _refused(message: str, hint: str) -> ConfigError:

@@ -1,460 +1,386 @@
-"""The state of a replicated class: it records what a command changes.
+"""The state of a replicated class on one node. Each call of a method is a transaction.
 
-So a failed command can be undone, and what a command leaves is taken over as another node would restore it: with the
-declared types, and without an object that is in two places. A :class:`StateDict` does this for each key. Other objects
-that can change are copied before a command gets hold of them.
+A query is always rolled back. A command commits what a node would restore from a snapshot: values of the declared
+types, and no object in two places. If that would lose something, the command fails.
 """
 
 from __future__ import annotations
 
-import copy
-from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping, ValuesView
-from enum import Enum
-from functools import cache, partial
-from operator import is_
-from typing import Any, NamedTuple, Protocol, TypeVar
-from weakref import WeakSet
+import logging
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import chain, islice
+from typing import Any
+from weakref import ref
+from zlib import crc32
 
-import msgspec
-from msgspec import inspect
+from msgspec.inspect import type_info
 
 from raftkit_core.errors import ConfigError
+from raftkit_core.replicated.calls import Done
+from raftkit_core.replicated.containers import ABSENT, Container, LendingDict, StateDict, StateSet
+from raftkit_core.replicated.hashing import entry_hash, items_hash, partial_hashes, seed_below
+from raftkit_core.replicated.losses import ENCODING_ERRORS, Losses
+from raftkit_core.replicated.schema import Schema
+from raftkit_core.replicated.shapes import Entries, Shape
+from raftkit_core.replicated.values import PLAIN, Backup, NewerFields, Tracked, encode, is_simple_default, objects_in
+from raftkit_core.replicated.view import View
 
-K = TypeVar("K")
-V = TypeVar("V")
+log = logging.getLogger("raftkit")
 
-_MISSING: Any = object()
-_PLAIN = frozenset((bool, int, float, str, bytes, type(None)))
+LARGE_BYTES = 64 * 1024
+LARGE_ITEMS = 10_000
+"""Above these sizes, a value that each call must copy gets a warning."""
+SORTED_AT_ONCE = 1000
+"""A rollback puts removed keys back at the end of their dict. Up to this size the dict is sorted at once; a larger one
+when its order is next needed."""
 
-_UNCHANGING = (
-    *(inspect.BoolType, inspect.IntType, inspect.FloatType, inspect.StrType, inspect.BytesType, inspect.NoneType),
-    *(inspect.DateTimeType, inspect.DateType, inspect.TimeType, inspect.TimeDeltaType, inspect.UUIDType),
-    *(inspect.DecimalType, inspect.EnumType, inspect.LiteralType),
-)
-
-
-def may_change(info: Any) -> bool:
-    """Whether a value of this type can change in place."""
-    if isinstance(info, inspect.UnionType):
-        return any(map(may_change, info.types))
-    if isinstance(info, inspect.TupleType | inspect.NamedTupleType):
-        return True
-    if isinstance(info, inspect.VarTupleType | inspect.FrozenSetType):
-        return may_change(info.item_type)
-    if isinstance(info, inspect.StructType | inspect.DataclassType):
-        fields = _fields(info.cls)
-        return bool(fields.changing or fields.with_inside)
-    return not isinstance(info, _UNCHANGING)
+_SHARED = PLAIN | {StateDict, LendingDict, StateSet}
+_get = dict.get
 
 
-def plain_kinds(info: Any) -> frozenset[type]:
-    """The plain types that a value of this type may have without a further look."""
-    if isinstance(info, inspect.UnionType):
-        return frozenset().union(*map(plain_kinds, info.types))
-    kind = _KINDS.get(type(info))
-    is_limited = any(getattr(info, limit, None) is not None for limit in _LIMITS)
-    return frozenset() if kind is None or is_limited else frozenset((kind,))
+class _Attributes(Entries):
+    """The entries of the root dict, each with a type of its own."""
+
+    def __init__(self, schema: Schema) -> None:
+        super().__init__(None, type_info(str), Shape(type_info(list)), None)
+        self._attributes = schema.attributes
+
+    def value_at(self, key: Any) -> Shape:
+        return self._attributes[key].shape
 
 
-_KINDS: dict[type, type] = {
-    inspect.BoolType: bool,
-    inspect.IntType: int,
-    inspect.FloatType: float,
-    inspect.StrType: str,
-    inspect.BytesType: bytes,
-    inspect.NoneType: type(None),
-}
-_LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern")
+class State:
+    """Implements ``containers.Transaction``. ``newer`` is fixed, because the hashes of paths depend on it."""
 
+    set_type = StateSet
 
-def _is_sound(value: Any, kinds: frozenset[type]) -> bool:
-    """Whether ``value`` is certainly stored and restored as it is."""
-    if type(value) not in kinds:
-        return False
-    if isinstance(value, int):
-        return -(2**63) <= value < 2**64
-    return not isinstance(value, str) or value.isascii()
+    def __init__(self, schema: Schema, machine: Any, newer: NewerFields) -> None:
+        self._schema = schema
+        self._machine = machine
+        self._newer = newer
+        self.instance: Any = object.__new__(schema.owner)
+        """The object that methods run on."""
+        self._caches: dict[str, Any] = self.instance.__dict__
+        self._caches["_raftkit"] = self
+        self._root = LendingDict.empty(self, _Attributes(schema), (), 0)
+        dict.update(self._root, dict.fromkeys(schema.attributes))
+        self._views: list[ref[View]] = []
+        self._constants: dict[str, Any] = {}
+        """Values of the cached properties that do not read the state."""
+        self._warned: set[str] = set()
+        self._has_unsorted = False
+        """Whether a large dict was ever left unsorted."""
+        # The call under way:
+        self.is_open = self.is_command = self._was_read = False
+        self.savepoints: list[Backup] = []
+        self.undo_steps: list[Callable[[], Any]] = []
+        self.unsorted: list[StateDict] = []
+        self.losses = Losses()
+        self._touched: list[Container] = []
+        self._guarded: dict[str, Backup] = {}
 
+    # --- for the methods of the class -------------------------------------------------------------------------------
 
-class Keeper(Protocol):
-    """Keeps values as they are now, because a command may change them."""
+    def get(self, name: str) -> Any:
+        self._was_read = True
+        value = _get(self._root, name)
+        return value if type(value) in _SHARED else self._root[name]
 
-    def keep(self, source: StateDict[Any, Any], key: Any, value: Any) -> None: ...
+    def set(self, name: str, value: Any) -> None:
+        if value is not _get(self._root, name):
+            self._root[name] = value
 
+    @property
+    def machine(self) -> Any:
+        """Has the log index, the time and the level."""
+        self._was_read = True
+        return self._machine
 
-class Journal:
-    """What the command under way has changed."""
+    def guard(self, name: str, value: Any) -> None:
+        """Save the constant ``name``, so that the end of the call can see a change and undo it."""
+        if self.is_open and name not in self._guarded:
+            backup = self._guarded[name] = Backup()
+            backup.add(value)
+            if backup.size() > LARGE_ITEMS:
+                self._warn(name, "annotate it with ClassVar if it never changes")
 
-    def __init__(self) -> None:
-        self.keepers: WeakSet[Keeper] = WeakSet()
-        """Snapshots that are being written."""
-        self.is_open = False
-        """Whether a command is under way."""
-        self.dicts: list[StateDict[Any, Any]] = []
-        """Dicts with keys to take over."""
-        self.attributes: dict[str, StateAttribute] = {}
-        """Attributes to take over."""
-        self._steps: list[Callable[[], Any]] = []
-        """Undo the changes, if called from the last to the first."""
-        self._copied: dict[int, tuple[Any, Any]] = {}
-        """Objects that were recorded, with a copy, by id. The references keep the ids unique."""
+    def cached(self, name: str, compute: Callable[[Any], Any], instance: Any) -> Any:
+        if name not in self._constants:
+            self._drop_caches()  # they would hide reads of the state
+            was_read, self._was_read = self._was_read, False
+            try:
+                value = compute(instance)
+                if self._was_read:
+                    return value
+            finally:
+                self._was_read |= was_read
+            self._constants[name] = value
+        self.guard(name, self._constants[name])
+        return self._constants[name]
 
-    def begin(self) -> None:
-        self.end()
-        self.is_open = True
-
-    def end(self) -> None:
-        """End the command and keep its changes."""
-        self.is_open = False
-        if self._steps or self._copied:
-            for changed in self.dicts:
-                changed.touched = {}
-            self._steps, self._copied, self.dicts, self.attributes = [], {}, [], {}
-
-    def undo(self) -> None:
-        """End the command and undo its changes."""
-        for step in reversed(self._steps):
-            step()
-        self.end()
-
-    def record(self, step: Callable[[], Any]) -> None:
-        """``step`` undoes the change that follows. Raises: ConfigError outside a command."""
-        if not self.is_open:
-            raise ConfigError(
-                "the state changes in a command only", hint="mark the method that changes it with @command"
-            )
-        self._steps.append(step)
-
-    def lend(self, value: Any) -> Any:
-        """Return ``value``, which the caller may change."""
-        if self.is_open:
-            self._copy(value)
-        return value
-
-    def copy_of(self, value: Any) -> Any:
-        """``value`` as it was when it was lent; None if it is new."""
-        return self._copied.get(id(value), (None, None))[1]
-
-    def is_first(self, value: Any, copied: Any = None) -> bool:
-        """Whether the command under way asks for ``value`` for the first time."""
-        if id(value) in self._copied:
-            return False
-        self._copied[id(value)] = value, copied
-        return True
-
-    def _copy(self, value: Any) -> None:
-        """Record the content of ``value`` and of everything in it."""
-        if id(value) in self._copied or isinstance(value, StateDict):
-            return
-        kind: Any = type(value)
-        inner: Iterable[Any] = ()
-        copied: Any = None
-        if isinstance(value, dict | list | set):
-            copied = value.copy()
-            self._steps.append(partial(_refill, value, copied))
-            if not isinstance(value, set):
-                inner = value.values() if isinstance(value, dict) else value
-        elif isinstance(value, tuple):
-            inner = value
-        else:
-            fields = _fields(kind)
-            if fields.changing:
-                copied = fields.copy(value)
-                self._steps.append(partial(_set_fields, value, copied, fields.changing))
-            inner = [getattr(value, name) for name in fields.with_inside]
-        self._copied[id(value)] = value, copied
-        for each in inner:
-            if type(each) not in _PLAIN:
-                self._copy(each)
-
-
-def _refill(collection: Any, content: Any) -> None:
-    collection.clear()
-    (collection.extend if isinstance(collection, list) else collection.update)(content)
-
-
-def _set_fields(value: Any, before: Any, names: Iterable[str]) -> None:
-    for name in names:
-        setattr(value, name, getattr(before, name))
-
-
-class _Fields(NamedTuple):
-    changing: tuple[str, ...]
-    """Fields that can be assigned: none if the type is frozen."""
-    with_inside: tuple[str, ...]
-    """Fields whose values can change in place."""
-    copy: Callable[[Any], Any]
-
-
-@cache
-def _fields(kind: Any) -> _Fields:
-    """The fields of a struct or dataclass."""
-    fields: Iterable[Any] = getattr(inspect.type_info(kind), "fields", ()) if not issubclass(kind, Enum) else ()
-    settings = getattr(kind, "__struct_config__", None) or getattr(kind, "__dataclass_params__", None)
-    names = tuple(field.name for field in fields)
-    with_inside = tuple(field.name for field in fields if not isinstance(field.type, _UNCHANGING))
-    changing = () if getattr(settings, "frozen", False) else names
-    return _Fields(changing, with_inside, getattr(kind, "__copy__", copy.copy))
-
-
-ORDERED_KEYS = 10_000
-"""If a failed command has removed a key, it comes back at its place; in a larger dict, at the end."""
-
-
-class StateDict(dict[K, V]):
-    """A dict of the state. It costs a command only the keys that it changes."""
-
-    __slots__ = ("_attribute", "_inserted", "_journal", "touched")
-
-    def __init__(self, attribute: StateAttribute, journal: Journal, content: Mapping[K, V]) -> None:
-        super().__init__(content)
-        self._attribute = attribute
-        self._journal = journal
-        self.touched: dict[K, None] = {}
-        """Keys whose values must be taken over."""
-        self._inserted: list[K] | None = None
-        """Keys in the order they were inserted, also removed ones; the last place of a key counts. None if unknown."""
-
-    def __setitem__(self, key: K, value: V) -> None:
-        before = super().get(key, _MISSING)
-        if before is _MISSING:
-            self._journal.record(partial(super().__delitem__, key))
-            if self._inserted is not None:
-                self._inserted.append(key)
-        else:
-            self._journal.record(partial(super().__setitem__, key, before))
-        if not self._attribute.is_sound(key, value):
-            self._touch(key)
-        super().__setitem__(key, value)
-
-    def _touch(self, key: K) -> None:
-        if not self.touched:
-            self._journal.dicts.append(self)
-        self.touched[key] = None
-
-    def take_over(self) -> None:
-        """Replace the touched values by what another node would restore. Raises: TypeError if it cannot."""
-        get = super().__getitem__
-        before = {key: get(key) for key in self.touched if key in self}
-        self._journal.record(partial(super().update, before))
-        super().update(self._attribute.restored(before))
-
-    def __delitem__(self, key: K) -> None:
-        value = super().__getitem__(key)
-        self._journal.record(self._in_order())
-        self._journal.record(partial(super().__setitem__, key, value))
-        super().__delitem__(key)
-
-    def clear(self) -> None:
-        self._journal.record(self._in_order())
-        self._journal.record(partial(super().update, self.references()))
-        super().clear()
-
-    def pop(self, key: K, default: Any = _MISSING) -> Any:
-        if key not in self:
-            if default is _MISSING:
-                raise KeyError(key)
-            return default
-        value = self[key]
-        del self[key]
-        return value
-
-    def popitem(self) -> tuple[K, V]:
-        for key in reversed(self):
-            return key, self.pop(key)
-        raise KeyError("popitem(): dictionary is empty")
-
-    def setdefault(self, key: K, default: Any = None) -> Any:
-        if key not in self:
-            self[key] = default
-        return self[key]
-
-    def update(self, *args: Any, **kwargs: Any) -> None:
-        for key, value in dict(*args, **kwargs).items():
-            self[key] = value
-
-    def __ior__(self, other: Any) -> StateDict[K, V]:  # type: ignore[override, misc]
-        self.update(other)
-        return self
-
-    def references(self) -> dict[K, V]:
-        """A plain dict with the same values, for reading only."""
-        return super().copy()
-
-    def copy(self) -> dict[K, V]:
-        return dict(self.items())
-
-    __copy__ = copy
-
-    def __deepcopy__(self, memo: dict[int, Any]) -> dict[K, V]:
-        return copy.deepcopy(dict(self.items()), memo)
-
-    def _in_order(self) -> Callable[[], None]:
-        """A key is about to be removed: return what puts the keys that are here now back in their order."""
-        size = len(self)
-        if not self._journal.is_first(self):
-            return _nothing  # the first removal of a command does it
-        if size > ORDERED_KEYS:
-            self._inserted = None
-            return _nothing
-        if self._inserted is None or len(self._inserted) > 2 * size + 100:
-            self._inserted = list(self)
-        return partial(self._put_in_order, self._inserted, len(self._inserted))
-
-    def _put_in_order(self, inserted: list[K], count: int) -> None:
-        del inserted[count:]
-        self._inserted = inserted
-        places = {key: place for place, key in enumerate(inserted)}
-        content = sorted(super().items(), key=lambda item: places[item[0]])
-        super().clear()
-        super().update(content)
-
-
-def _nothing() -> None:
-    """The order is not kept."""
-
-
-class LendingDict(StateDict[K, V]):
-    """A :class:`StateDict` whose values can be changed in place."""
-
-    __slots__ = ()
-
-    def references(self) -> dict[K, V]:
-        # Python copies a dict at once only if its class leaves __iter__ alone: 30 times as fast.
-        self.__class__ = StateDict  # type: ignore[assignment]
+    def call(self, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Done[Any]:
+        """Run a method that another method calls. If a command raises, its own changes are undone."""
+        if not self.is_command or function.__name__ in self._schema.queries:
+            return Done(function(self.instance, *args, **kwargs))
+        backup, depth, steps = Backup(), len(self.savepoints), len(self.undo_steps)
+        backup.add((args, kwargs))  # they may be parts of the state, and so may cached values
+        backup.add(tuple(self._caches.values()))
+        self.savepoints.append(backup)
         try:
-            return dict.copy(self)
+            return Done(function(self.instance, *args, **kwargs))
+        except BaseException:
+            while len(self.undo_steps) > steps:
+                self.undo_steps[-1]()
+                self.undo_steps.pop()  # only now: after a RecursionError in the step, the caller repeats it
+            backup.restore()
+            self._sort_small_dicts()
+            self._drop_caches()
+            raise
         finally:
-            self.__class__ = LendingDict
+            del self.savepoints[depth:]
+            if not depth:
+                self.undo_steps.clear()
 
-    def __getitem__(self, key: K) -> V:
-        value, journal = super().__getitem__(key), self._journal
-        if journal.is_open and type(value) not in _PLAIN and key not in self.touched:
-            if journal.keepers:
-                for keeper in journal.keepers:
-                    keeper.keep(self, key, value)
-            self._touch(key)
-            journal.lend(value)
+    # --- for the containers -----------------------------------------------------------------------------------------
+
+    def enlist(self, container: Container) -> None:
+        if self._views and self.is_command:
+            for reference in self._views[:]:
+                if (view := reference()) is not None:
+                    view.keep(container)
+        self._touched.append(container)
+
+    def refuse_change(self) -> None:
+        raise ConfigError("the state changes in a command only", hint="mark the method that changes it with @command")
+
+    def lend(self, shape: Shape, value: Any) -> Any:
+        if shape.is_immutable if self.is_command else shape.is_frozen:
+            return value
+        value = shape.copy(value, is_for_query=not self.is_command)
+        if shape.has_post_init and self.is_command:
+            self.losses.remember(value)
         return value
 
-    def get(self, key: K, default: Any = None) -> Any:
+    # --- transactions -----------------------------------------------------------------------------------------------
+
+    def begin(self, is_command: bool) -> None:
+        self.is_open, self.is_command = True, is_command
+        if len(self._caches) > 1 or self._schema.cache_clearers:
+            self._drop_caches()
+        if self._schema.has_post_init:
+            self.losses = Losses()
+
+    def roll_back(self) -> None:
+        self.is_open = self.is_command = False
+        for container in self._touched:
+            container.roll_back()
+        self._touched.clear()
+        self._sort_small_dicts()
+        self._restore_constants()
+
+    def commit(self) -> int:
+        """Keep the changes, and return by how much they change the state's hash. Raises: as :meth:`prepare`."""
+        writes: list[Callable[[], Any]] = []
+        change = self.prepare(writes)
+        for write in writes:
+            write()
+        for container in self._touched:
+            container.commit()
+        self._touched.clear()
+        return change
+
+    def prepare(self, writes: list[Callable[[], Any]]) -> int:
+        """Check what the call has left, and return its change of the hash. ``writes`` gets the steps that put the
+        restored values in place. Raises: TypeError if something cannot be kept; the call must be rolled back then."""
+        self.is_open = self.is_command = False
+        if self._guarded and (names := self._restore_constants()):
+            raise TypeError(
+                f"{self._schema.owner.__name__}.{names[0]} is no annotated attribute, so its change would be lost:"
+                " declare it with its type, or as ClassVar if each process has its own"
+            )
+        change = 0
+        for container in self._touched:
+            found: Any = self._root
+            for key in container.path:
+                found = _get(found, key) if isinstance(found, StateDict) else None
+            if found is not container:
+                continue  # it was removed, or moved to a key that is checked as a whole
+            if isinstance(container, StateDict):
+                change += self._prepare_dict(container, writes)
+            else:
+                change += self._prepare_set(container, writes)
+        return change
+
+    def _prepare_dict(self, container: StateDict, writes: list[Callable[[], Any]]) -> int:
+        entries, seed, change, key = container.entries, container.seed, 0, None
+        exact, is_root = entries.exact_keys, not container.path
         try:
-            return self[key]
-        except KeyError:
-            return default
+            stored = None
+            if container.added and not exact.issuperset(map(type, container.added)):
+                stored = self._stored_keys(container)
+            for key, old in container.before.items():
+                new = _get(container, key, ABSENT)
+                shape = entries.value_at(key) if is_root else entries.value
+                new_key = stored.get(key, key) if stored else key
+                if new is old and (new_key is key or encode(new_key) == encode(key)):
+                    continue
+                # The calls of crc32 are entry_hash() for plain values. Encoding them checks their range.
+                if type(new) in shape.plain_types and type(new_key) in exact:
+                    change += crc32(encode((new_key, new)), seed) ** 2
+                elif new is not ABSENT:
+                    new = self._restored(container, new_key, new, old)
+                    writes.append(partial(dict.__setitem__, container, key, new))
+                    change += entry_hash(seed, new_key, new, self._newer)
+                if type(old) in PLAIN and type(key) in exact:
+                    change -= crc32(encode((key, old)), seed) ** 2
+                elif old is not ABSENT:
+                    change -= entry_hash(seed, key, old, self._newer)
+            if stored:
+                writes.append(partial(container.replace_added, stored))
+            if entries.has_length_limit and change:
+                entries.check_length(len(container))
+        except ENCODING_ERRORS as error:
+            raise self._unfit((*container.path, key)[0], error) from error
+        return change
 
-    def __iter__(self) -> Iterator[K]:  # so that dict(…) and {**…} call __getitem__
-        return super().__iter__()
+    def _stored_keys(self, container: StateDict) -> dict[Any, Any]:
+        """The keys that the call has inserted, in order, each with the key that a node would restore."""
+        added = [key for key in reversed(dict.fromkeys(reversed(container.added))) if key in container]
+        stored = {key: self._restored_key(container, key) for key in added}
+        if len({key for key in stored.values() if key in stored or key not in container}) < len(stored):
+            raise ValueError("two keys would be restored as the same one")
+        return stored
 
-    def values(self) -> Any:
-        return ValuesView(self) if self._journal.is_open else super().values()
-
-    def items(self) -> Any:
-        return ItemsView(self) if self._journal.is_open else super().items()
-
-    def __or__(self, other: Any) -> Any:
-        return dict(self.items()) | other
-
-    def __ror__(self, other: Any) -> Any:
-        return other | dict(self.items())
-
-
-class StateAttribute:
-    """An annotated attribute of a replicated class."""
-
-    def __init__(self, owner: str, name: str, type_: Any, initial: Any) -> None:
-        self.name = name
-        self.type = type_
-        self.initial = initial
-        self._owner = owner
-        info = inspect.type_info(type_)
-        members = info.types if isinstance(info, inspect.UnionType) else (info,)
-        collections = [each for each in members if isinstance(each, inspect.DictType | inspect.ListType)]
-        self.is_in_parts = any(_is_in_parts(each) for each in collections)
-        """Whether snapshots have it in parts, as a collection that may be large."""
-        dicts = [each for each in collections if isinstance(each, inspect.DictType) and _is_in_parts(each)]
-        self._is_dict = bool(dicts)
-        self._is_lending = any(may_change(each.value_type) for each in dicts)
-        self._is_flat = len(members) == 1 and not any(map(may_change, _inside(info)))
-        """Whether the value can change, but nothing in it."""
-        self._kinds = plain_kinds(info)
-        self._key_kinds = plain_kinds(dicts[0].key_type) if dicts else frozenset()
-        self._value_kinds = plain_kinds(dicts[0].value_type) if dicts else frozenset()
-        self._decoder = msgspec.msgpack.Decoder(type_)
-
-    def __get__(self, instance: Any, owner: object = None) -> Any:
-        if instance is None:
-            return self
-        held = instance.__dict__
+    def _prepare_set(self, container: StateSet, writes: list[Callable[[], Any]]) -> int:
         try:
-            value = held[self.name]
-        except KeyError:
-            raise AttributeError(
-                f"{type(instance).__name__}.{self.name} is state of the cluster: read it in a method marked @query"
-            ) from None
-        if type(value) in _PLAIN or isinstance(value, StateDict):
+            touched = container.touched_items()
+            restored = {self._restored_key(container, item) for item in touched}
+            new = [item for item in restored if item in container.before or item not in container]
+            old = [item for item, was_there in container.before.items() if was_there]
+            container.entries.check_length(len(container) - len(touched) + len(new))
+            writes.append(partial(container.replace_touched, new))
+            return items_hash(container.seed, new, self._newer) - items_hash(container.seed, old, self._newer)
+        except ENCODING_ERRORS as error:
+            raise self._unfit(container.path[0], error) from error
+
+    def _restored_key(self, container: Container, key: Any) -> Any:
+        return key if type(key) in container.entries.exact_keys else container.entries.restored_key(key, self.losses)
+
+    def _restored(self, container: StateDict, key: Any, value: Any, old: Any) -> Any:
+        """``value`` as a node that restores it would hold it at ``key``."""
+        before = None if old is ABSENT or isinstance(old, Tracked) else old
+        value, size_bytes = container.entries.value_at(key).restored(self.in_order(value), before, self.losses)
+        value = self._adopted(container, key, value)
+        if size_bytes > LARGE_BYTES and type(value) not in _SHARED:
+            self._warn((*container.path, key)[0], "keep what grows in a dict or a set, such as dict[int, T] for a list")
+        return value
+
+    def _unfit(self, name: Any, error: Exception) -> TypeError:
+        return TypeError(f"{self._schema.owner.__name__}.{name}: {error}")
+
+    def _warn(self, name: str, remedy: str) -> None:
+        if name not in self._warned:
+            self._warned.add(name)
+            owner = self._schema.owner.__name__
+            log.warning("%s.%s has a large value, and each call that uses it copies all of it; %s", owner, name, remedy)
+
+    def _restore_constants(self) -> list[str]:
+        """Undo the changes of constants; return their names."""
+        guarded, self._guarded = self._guarded, {}
+        return [name for name, backup in reversed(guarded.items()) if backup.restore()]
+
+    def _drop_caches(self) -> None:
+        for name in self._caches.keys() - {"_raftkit"}:
+            del self._caches[name]
+        for clear in self._schema.cache_clearers:
+            clear()
+
+    def _sort_small_dicts(self) -> None:
+        for container in self.unsorted:
+            if len(container) <= SORTED_AT_ONCE:
+                container.in_order()
+            else:
+                self._has_unsorted = True
+        self.unsorted.clear()
+
+    def in_order(self, value: Any) -> Any:
+        """Sort the dicts of the state that ``value`` contains: msgspec reads them without calling their methods."""
+        stack, seen = [value] * self._has_unsorted, dict[int, Any]()
+        while stack:
+            stack += [
+                list(dict.values(each.in_order()))
+                for each in objects_in(stack.pop(), seen)
+                if isinstance(each, StateDict)
+            ]
+        return value
+
+    # --- the state as a whole ---------------------------------------------------------------------------------------
+
+    def load(self, name: str, part: Any) -> None:
+        """Take a decoded attribute, or the next part of it."""
+        held = _get(self._root, name)
+        if isinstance(held, StateDict) and type(part) is dict:
+            self._fill(held, part)
+        elif isinstance(held, dict | list) and isinstance(part, dict | list):
+            (held.update if isinstance(held, dict) else held.extend)(part)
+        else:
+            dict.__setitem__(self._root, name, self._adopted(self._root, name, part))
+
+    def load_first(self, name: str) -> None:
+        """Give an attribute its first value."""
+        self.load(name, self._first(name))
+
+    def _first(self, name: str) -> Any:
+        attribute = self._schema.attributes[name]
+        return attribute.shape.decode(encode(attribute.initial))[0]
+
+    def _adopted(self, parent: StateDict, key: Any, value: Any) -> Any:
+        """A decoded value as ``parent`` holds it: its dicts and sets are tracked."""
+        entries = parent.entries.value_at(key).tracked.get(type(value))
+        if entries is None:
             return value
-        journal: Journal = held["_raftkit"].journal
-        journal.attributes[self.name] = self
-        return journal.lend(value)
+        location = (*parent.path, key), seed_below(parent.seed, key, self._newer)
+        if type(value) is not dict:
+            items = self.set_type.empty(self, entries, *location)
+            set.update(items, value)
+            return items
+        container = (StateDict if entries.value.is_immutable else LendingDict).empty(self, entries, *location)
+        self._fill(container, value)
+        return container
 
-    def __set__(self, instance: Any, value: Any) -> None:
-        held = instance.__dict__
-        before = held.get(self.name, _MISSING)
-        if value is not before:
-            journal: Journal = held["_raftkit"].journal
-            journal.record(partial(held.__setitem__, self.name, before))
-            journal.attributes[self.name] = self
-            held[self.name] = value
+    def _fill(self, container: StateDict, content: dict[Any, Any]) -> None:
+        if container.entries.value.tracked:
+            content = {key: self._adopted(container, key, value) for key, value in content.items()}
+        dict.update(container, content)
 
-    def is_sound(self, key: Any, value: Any) -> bool:
-        """Whether a dict with this entry is certainly restored as it is."""
-        return _is_sound(value, self._value_kinds) and _is_sound(key, self._key_kinds)
+    def values(self) -> dict[str, Any]:
+        """The attributes, for reading only."""
+        return dict(dict.items(self.in_order(self._root)))
 
-    def restored(self, value: Any) -> Any:
-        """``value`` as another node would restore it. Raises: TypeError if it is not of the declared type."""
-        try:
-            return self._decoder.decode(msgspec.msgpack.encode(value))
-        except (msgspec.MsgspecError, TypeError, ValueError, OverflowError, RecursionError) as error:
-            raise TypeError(f"{self._owner}.{self.name}: {error}") from error
+    def _view(self) -> View:
+        view = View(self._root)
+        self._views.append(ref(view, self._views.remove))
+        return view
 
-    def take_over(self, held: dict[str, Any], journal: Journal) -> None:
-        """Replace the attribute in ``held`` by what another node would restore. Raises: TypeError if it cannot."""
-        value = held[self.name]
-        before = journal.copy_of(value)
-        if _is_sound(value, self._kinds) or (self._is_flat and before is not None and _is_same(before, value)):
-            return
-        if self._is_flat and isinstance(value, list) and before is not None and all(map(is_, before, value)):
-            value[len(before) :] = self.restored(value[len(before) :])  # it was extended, at most
-            return
-        journal.record(partial(held.__setitem__, self.name, value))
-        held[self.name] = self.adopted(journal, self.restored(value))
+    def frames(self) -> Iterator[bytes]:
+        """The snapshot of the state at the call."""
+        return self._view().frames()
 
-    def adopted(self, journal: Journal, value: Any) -> Any:
-        """``value`` as the state holds it."""
-        if type(value) is not dict or not self._is_dict:
-            return value
-        return (LendingDict if self._is_lending else StateDict)(self, journal, value)
+    def digested(self) -> Iterator[bytes]:
+        """The hash of the state at the call, after an empty part for each step. An attribute that the cluster's level
+        does not have yet, or whose first value is simple, counts only if it has changed."""
+        hidden = self._schema.hidden_at(self._machine.cluster_level)
+        hidden |= {name for name, each in self._schema.attributes.items() if is_simple_default(each.initial)}
+        firsts = [
+            -entry_hash(0, name, self._adopted(self._root, name, self._first(name)), self._newer) for name in hidden
+        ]
+        return _summed(chain(firsts, partial_hashes(self._root, self._newer, self._view().content)))
 
 
-def _inside(info: Any) -> list[Any]:
-    """The types of what a collection, struct or dataclass holds."""
-    fields = [field.type for field in getattr(info, "fields", ())]
-    return fields + [getattr(info, name) for name in ("item_type", "key_type", "value_type") if hasattr(info, name)]
-
-
-def _is_same(before: Any, value: Any) -> bool:
-    """Whether ``value`` holds the same objects as its copy from ``before``."""
-    if isinstance(value, set):
-        return set(map(id, before)) == set(map(id, value))
-    if isinstance(value, list):
-        return len(before) == len(value) and all(map(is_, before, value))
-    kind: Any = type(value)
-    return all(getattr(before, name) is getattr(value, name) for name in _fields(kind).changing)
-
-
-def _is_in_parts(info: inspect.DictType | inspect.ListType) -> bool:
-    """Whether a part of the collection is a valid value as well, and can be encoded later than the rest."""
-    if info.min_length is not None or info.max_length is not None:
-        return False
-    return isinstance(info, inspect.DictType) or not may_change(info.item_type)
+def _summed(numbers: Iterator[int]) -> Iterator[bytes]:
+    total = 0
+    while step := list(islice(numbers, 32)):
+        total += sum(step)
+        yield b""
+    yield b"%x" % total

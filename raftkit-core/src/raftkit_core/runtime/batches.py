@@ -6,10 +6,11 @@ and session writes, of which a repeated one gets the first one's outcome. Nothin
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from operator import attrgetter
 from types import MappingProxyType
 from typing import Any
+from zlib import crc32
 
 from raftkit_core.errors import BadCommand, CommandRejected, Fatal, LevelMismatch, RaftError
 from raftkit_core.state_machine.interface import (
@@ -21,6 +22,7 @@ from raftkit_core.state_machine.interface import (
 )
 from raftkit_core.state_machine.kv_codec import batch_length
 from raftkit_core.state_machine.levels import Levels
+from raftkit_core.state_machine.outcomes import REFUSED, HashingMachine, OutcomeReader, outcome_reader, packed
 from raftkit_core.state_machine.sessions import Remembered
 from raftkit_core.state_machine.system import SYSTEM_MACHINE, SystemMachine, raises_level
 from raftkit_core.state_machine.system_commands import decode_system_result, encode_system_result
@@ -34,6 +36,7 @@ from raftkit_core.types.entry import (
     decode_envelope,
     decode_membership,
     entries_of,
+    first_levels,
     plain_decoder,
 )
 from raftkit_core.types.kv import KV_MACHINE
@@ -41,6 +44,7 @@ from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import Membership, StoredMembership
 
 _NOTHING: Mapping[int, Any] = MappingProxyType({})
+_SKIPPED = object()
 
 
 class Duplicate:
@@ -79,10 +83,17 @@ class Batch:
     refused: Mapping[int, Any] = _NOTHING
     """Results of entries that never reach the machine, by index."""
     positions: Mapping[int, int] = _NOTHING
-    """Positions of session writes in ``entries``, by log index."""
+    """Positions of commands in ``entries``, by log index."""
     is_sealed = False
+    raises_level = False
+    """Whether it is one entry that raises a level."""
+    outcomes = b""
+    """The packed outcomes of all its entries, once it is settled; empty if the cluster's level has none."""
 
-    def __init__(self, log: Entries, entries: Sequence[AppliedEntry], system: SystemMachine) -> None:
+    def __init__(
+        self, log: Entries, entries: Sequence[AppliedEntry], system: SystemMachine, read_outcomes: OutcomeReader
+    ) -> None:
+        self._read_outcomes = read_outcomes
         self.log = log
         self.entries = entries
         self.last_log_id = log.last
@@ -101,10 +112,14 @@ class Batch:
         return self._system.seal()
 
     def settle(self, results: Sequence[Any]) -> None:
-        """Store the machine's results in the client sessions. Idempotent."""
-        self._system.sessions.settle(
-            lambda index: results[self.positions[index]] if index in self.positions else self.refused[index]
-        )
+        """Add the machine's results to the system machine. Idempotent."""
+        system = self._system
+        if system.hashes_outcomes and not self.outcomes:
+            self.outcomes = packed(self._outcomes_of(results))
+            system.outcome_hash = crc32(self.outcomes, system.outcome_hash)
+
+    def _outcomes_of(self, results: Sequence[Any]) -> Sequence[int]:
+        return self._read_outcomes(results)
 
 
 class MixedBatch(Batch):
@@ -112,12 +127,25 @@ class MixedBatch(Batch):
 
     is_alike = False
 
-    def __init__(self, log: Entries, system: SystemMachine) -> None:
+    def __init__(self, log: Entries, system: SystemMachine, read_outcomes: OutcomeReader) -> None:
         self.listed: list[AppliedEntry] = []
-        super().__init__(log, self.listed, system)
+        super().__init__(log, self.listed, system, read_outcomes)
         self.memberships = self.memberships_found = dict[int, Membership]()
         self.refused = self.refusals = dict[int, Any]()
         self.positions = self.places = dict[int, int]()
+        self.other_outcomes: dict[int, int] = {}
+        """Outcomes of entries that the machine does not apply, by index; 0 for those not listed."""
+
+    def settle(self, results: Sequence[Any]) -> None:
+        super().settle(results)
+        self._system.sessions.settle(
+            lambda index: results[self.positions[index]] if index in self.positions else self.refused[index]
+        )
+
+    def _outcomes_of(self, results: Sequence[Any]) -> Sequence[int]:
+        applied = zip((entry.log_id.index for entry in self.listed), self._read_outcomes(results), strict=False)
+        by_index = dict(applied) | self.other_outcomes
+        return [by_index.get(index, 0) for index in range(self.log.first.index, self.log.last.index + 1)]
 
     def end_before(self, position: int) -> None:
         """Drop the entry at ``position`` and all after it; they go into the next batch."""
@@ -128,7 +156,11 @@ class MixedBatch(Batch):
 class BatchMaker:
     """Makes the batches for one machine and the system machine."""
 
-    def __init__(self, machine: RaftStateMachine, system: SystemMachine) -> None:
+    def __init__(
+        self, machine: RaftStateMachine, system: SystemMachine, skipped: Callable[[], Collection[LogId]] = tuple
+    ) -> None:
+        self._skipped = skipped
+        self._read_outcomes = outcome_reader(machine)
         self._machine = machine
         self._system = system
         self._levels = Levels.of(machine)
@@ -152,20 +184,21 @@ class BatchMaker:
             entries = entries.part(0, length)
         first, last = entries.first, entries.last
         assert first.index == applied_index + 1, f"{first} does not follow index {applied_index}"
-        commands = self.commands_of(first, last)
-        if commands is None:
-            commands = self._decode_alike(entries)
+        commands, skipped = None, self._skipped()
+        if not (skipped and any(first.index <= each.index <= last.index for each in skipped)):
+            commands = self.commands_of(first, last) or self._decode_alike(entries)
         if commands is not None:
             self._system.observe(entries.time_ms if entries.times is None else max(entries.times))
             if self._is_too_new:
                 raise self._too_new()
-            return Batch(entries, AppliedEntries(entries, commands), self._system)
-        batch = MixedBatch(entries, self._system)
+            return Batch(entries, AppliedEntries(entries, commands), self._system, self._read_outcomes)
+        batch = MixedBatch(entries, self._system, self._read_outcomes)
         for position, entry in enumerate(entries):
-            if entry.kind == NORMAL and raises_level(entry.payload):
+            if raises_level(entry.payload) if entry.kind == NORMAL else first_levels(entry):
                 if position == 0:
                     self._prepare_one(batch, entry)
                     self.take_up_level()
+                    batch.raises_level = True
                 batch.end_before(max(position, 1))
                 break
             self._prepare_one(batch, entry)
@@ -179,6 +212,8 @@ class BatchMaker:
         level = self._system.level(levels.name)
         levels.check(level)
         self._machine.cluster_level = level
+        if isinstance(self._machine, HashingMachine):
+            self._machine.system_level = self._system.level(SYSTEM_MACHINE)
         self._is_too_new = level < levels.oldest
         self._has_transactions = levels.name == KV_MACHINE and level > 1
 
@@ -211,8 +246,7 @@ class BatchMaker:
                 if envelope.session:
                     self._prepare_once(batch, entry, envelope)
                 elif envelope.machine == self._machine.name:
-                    command = self._machine.codec.decode_command(envelope.body)
-                    batch.listed.append(AppliedEntry(entry.log_id, entry.time_ms, command))
+                    self._add_command(batch, entry, self._decode(entry, envelope))
                 elif envelope.machine == SYSTEM_MACHINE:
                     batch.refusals[entry.index] = self._system.apply(entry.log_id, entry.time_ms, envelope.body)
                 else:
@@ -228,6 +262,20 @@ class BatchMaker:
             membership = decode_membership(entry.payload)
             batch.membership = StoredMembership(entry.log_id, membership)
             batch.memberships_found[entry.index] = membership
+            for machine, level in first_levels(entry).items():
+                self._system.raise_level(machine, level, entry.index)
+
+    def _decode(self, entry: Entry, envelope: Envelope) -> Any:
+        """A skipped command is not even decoded, since that runs the application's code. Raises: BadCommand."""
+        return _SKIPPED if entry.log_id in self._skipped() else self._machine.codec.decode_command(envelope.body)
+
+    def _add_command(self, batch: MixedBatch, entry: Entry, command: Any) -> None:
+        if command is _SKIPPED:
+            batch.refusals[entry.index] = CommandRejected(f"entry {entry.index} crashed the nodes, and was skipped")
+            batch.other_outcomes[entry.index] = REFUSED
+        else:
+            batch.places[entry.index] = len(batch.listed)
+            batch.listed.append(AppliedEntry(entry.log_id, entry.time_ms, command))
 
     def _prepare_once(self, batch: MixedBatch, entry: Entry, envelope: Envelope) -> None:
         """Prepare a session write: only a new one reaches its machine. Raises: BadCommand."""
@@ -235,7 +283,7 @@ class BatchMaker:
         command: Any = None
         is_for_system = envelope.machine == SYSTEM_MACHINE
         if envelope.machine == self._machine.name:
-            command = codec.decode_command(envelope.body)
+            command = self._decode(entry, envelope)
         elif not is_for_system:
             batch.refusals[entry.index] = self._no_such_machine(entry, envelope)
             return
@@ -257,8 +305,7 @@ class BatchMaker:
             once = envelope.session, envelope.serial
             batch.refusals[entry.index] = self._system.apply(entry.log_id, entry.time_ms, envelope.body, once)
         else:
-            batch.places[entry.index] = len(batch.listed)
-            batch.listed.append(AppliedEntry(entry.log_id, entry.time_ms, command))
+            self._add_command(batch, entry, command)
 
     def _encode_result(self, result: Any) -> bytes:
         """Encode a result as the cluster's level does, so that every node remembers the same bytes."""

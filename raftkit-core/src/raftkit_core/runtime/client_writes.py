@@ -8,7 +8,7 @@ from operator import not_
 from typing import Any
 
 from raftkit_core.engine.engine import Engine
-from raftkit_core.errors import Overloaded, RaftError
+from raftkit_core.errors import OutcomeUnknown, Overloaded, RaftError
 from raftkit_core.runtime.batches import Batch, Duplicate
 from raftkit_core.runtime.inbox import ClientWrite, Inbox, refuse
 from raftkit_core.runtime.waiting_clients import WaitingClients
@@ -64,6 +64,16 @@ class ClientWrites:
             self._inbox.take()
             self.append([part], now)
 
+    def withhold(self, batch: Batch, reason: str) -> None:
+        """Answer the callers of ``batch`` without the machine's results, which cannot be trusted."""
+        commands = {entry.log_id.index for entry in batch.entries}
+        for entry in batch.log:
+            if entry.index in commands or isinstance(batch.refused.get(entry.index), Duplicate):
+                unknown = OutcomeUnknown(f"{entry.log_id} is committed, but {reason}", hint="read it at another node")
+                self._waiting.resolve(entry.log_id, unknown)
+            else:
+                self._answer_other(batch, entry.log_id)
+
     def answer(self, batch: Batch, results: Sequence[Any]) -> None:
         """Answer the callers that wait for entries of ``batch``, which the state machine has applied."""
         entries = batch.entries
@@ -78,14 +88,18 @@ class ClientWrites:
                 result = results[normal]
                 normal += 1
                 resolve(log_id, result if isinstance(result, RaftError) else ClientWriteResponse(log_id, result))
-            elif batch.refused and log_id.index in batch.refused:
-                result = batch.refused[log_id.index]
-                first, result = result.outcome() if isinstance(result, Duplicate) else (log_id, result)
-                resolve(log_id, result if isinstance(result, RaftError) else ClientWriteResponse(first, result))
-            elif batch.memberships and log_id.index in batch.memberships:
-                resolve(log_id, ClientWriteResponse(log_id, None, batch.memberships[log_id.index]))
             else:
-                resolve(log_id, ClientWriteResponse(log_id, None))
+                self._answer_other(batch, log_id)
+
+    def _answer_other(self, batch: Batch, log_id: LogId) -> None:
+        """Answer the caller of an entry that did not reach the machine."""
+        resolve = self._waiting.resolve
+        if log_id.index in batch.refused:
+            result = batch.refused[log_id.index]
+            first, result = result.outcome() if isinstance(result, Duplicate) else (log_id, result)
+            resolve(log_id, result if isinstance(result, RaftError) else ClientWriteResponse(first, result))
+        else:
+            resolve(log_id, ClientWriteResponse(log_id, None, batch.memberships.get(log_id.index)))
 
 
 def _in_time(write: ClientWrite, now: float) -> ClientWrite | None:

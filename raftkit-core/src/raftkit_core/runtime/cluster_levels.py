@@ -6,13 +6,14 @@ current level alike. ``level_raising`` raises it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from raftkit_core.errors import BadCommand, LevelMismatch, LevelTooLow
 from raftkit_core.state_machine.interface import MsgspecCodec, RaftStateMachine
 from raftkit_core.state_machine.kv_codec import KvCodec
 from raftkit_core.state_machine.levels import Levels
+from raftkit_core.state_machine.outcomes import OUTCOMES_LEVEL
 from raftkit_core.state_machine.system import (
     PLACES_LEVEL,
     SYSTEM_LEVELS,
@@ -148,8 +149,9 @@ class ClusterLevels:
 
     def decode(self, body: bytes) -> Any:
         """Decode a client's command. Raises: BadCommand, which says if another member's code may know the command."""
+        codec = self._state_machine.codec
         try:
-            return self._state_machine.codec.decode_command(body)
+            return getattr(codec, "decode_request", codec.decode_command)(body)
         except BadCommand as error:
             newest = self._newest_elsewhere(self._machine.name)
             if error.hint is not None or newest <= self._machine.newest:
@@ -271,6 +273,24 @@ class ClusterLevels:
     def are_newest(self) -> bool:
         """Whether the cluster has reached the newest levels that this code knows."""
         return all(self._system.level(name) >= levels.newest for name, levels in self._codes.items())
+
+    def to_begin_at(self, founders: Sequence[Mapping[str, CodeLevels]]) -> dict[str, int]:
+        """The levels above 1 for the first entry of a cluster with these other ``founders``: the newest that all know.
+
+        Empty if one holds the levels, or runs a release that does not read them there. They rise by entries of their
+        own then, without a settling time.
+        """
+        levels = {}
+        for name, mine in self.said().items():
+            codes = [mine, *(each.get(name, OLDER) for each in founders)]
+            if any(code.is_held for code in codes):
+                return {}
+            common = [level for level, own in mine.known.items() if all(code.known.get(level) == own for code in codes)]
+            levels[name] = max(common, default=1)
+        if levels[SYSTEM_MACHINE] < OUTCOMES_LEVEL:
+            self.needed.update(name for name, level in levels.items() if level > 1)
+            return {}
+        return {name: level for name, level in levels.items() if level > 1}
 
     def next(self) -> dict[str, int]:
         """The machines whose level may rise, each with the highest level that all members know."""

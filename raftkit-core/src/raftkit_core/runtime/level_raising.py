@@ -81,6 +81,9 @@ class LevelRaising:
             stored = levels.to_store()
             await self._core.writer.in_turn(lambda: self._identity.save_levels(stored))
             for name, level in levels.stored(stored).items():
+                levels.needed.discard(name)
+                if not self._core.worker.system.raised_at(name):
+                    continue  # the cluster began at it
                 text = f"{name} has risen to level {level}; older releases no longer start on this data"
                 log.warning("node %s: %s", engine.config.id, text)
                 self._events.add("level", f"sees that {text}")
@@ -148,7 +151,7 @@ class LevelRaising:
         """Whether the log begins after the last raise; if not, take the next step towards that."""
         worker, log = self._core.worker, self._core.engine.state.log
         raised = max(worker.system.raised_at(name) for name in self._levels.names)
-        if raised < next_index(log.purged):
+        if not raised or raised < next_index(log.purged):
             return True
         snapshot = self._core.engine.state.snapshot
         if worker.machine.durable or (snapshot is not None and index_of(snapshot.last_log_id) >= raised):

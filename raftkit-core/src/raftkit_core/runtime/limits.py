@@ -70,3 +70,9 @@ async def bounded(step: Awaitable[None], seconds: float, what: str) -> None:
             task.add_done_callback(lambda late: late.cancelled() or late.exception())
     if task.done() and not task.cancelled() and (error := task.exception()) is not None:
         log.warning("%s did not stop cleanly: %s", what, error)
+
+
+async def cancelled(*tasks: asyncio.Task[Any] | None) -> None:
+    """Cancel ``tasks``, and wait a bounded time for their end."""
+    if running := [task for task in tasks if task is not None and task.cancel()]:
+        await asyncio.wait(running, timeout=CLOSE_SECONDS)

@@ -96,7 +96,8 @@ class MembershipChanges:
             membership = Membership.of([tuple(bound)], bound)
         except ValueError as error:
             raise ConfigError(str(error)) from error
-        cluster_id = new_cluster_id(self._core.config.cluster, membership)
+        levels = self._service.levels.to_begin_at([answer.levels for answer in answers.values()])
+        cluster_id = new_cluster_id(self._core.config.cluster, membership, levels)
         for node_id, answer in answers.items():
             if answer.cluster_id not in (None, cluster_id):
                 raise NotAllowed(
@@ -116,17 +117,17 @@ class MembershipChanges:
             except StorageError as error:
                 self._core.fail(error)
                 raise
-        payloads = first_payloads(self._core.worker.machine)
         try:
-            await self._core.ask(MEMBERSHIP_TIMEOUT, self._begin_cluster, membership, payloads)
+            await self._core.ask(MEMBERSHIP_TIMEOUT, self._begin_cluster, membership, levels)
         except NotAllowed:
             # Another member with the same list was quicker; the cluster is the same.
             if self._identity.current.cluster_id != cluster_id:
                 raise
         await self._wait(MEMBERSHIP_TIMEOUT).metrics(lambda m: m.flushed is not None, "the first entry to be durable")
 
-    def _begin_cluster(self, membership: Membership, payloads: list[bytes], request_id: RequestId, now: float) -> None:
-        begun = self._core.engine.handle_initialize(membership, now, payloads)
+    def _begin_cluster(self, membership: Membership, levels: dict[str, int], request_id: RequestId, now: float) -> None:
+        payloads = [] if levels else first_payloads(self._core.worker.machine)
+        begun = self._core.engine.handle_initialize(membership, now, payloads, levels)
         self._core.waiting.respond(request_id, begun)
 
     def _check_pristine(self, engine: Engine) -> None:
@@ -415,7 +416,8 @@ def _check_addresses(node_id: NodeId, given: Node, known: Node) -> None:
             )
 
 
-def new_cluster_id(cluster: str, membership: Membership) -> str:
-    """The first 128 bits of sha256 over the canonical bytes of cluster name and members with store ids."""
-    canonical = msgspec.msgpack.encode([cluster, membership], order="deterministic")
+def new_cluster_id(cluster: str, membership: Membership, levels: Mapping[str, int] | None = None) -> str:
+    """The first 128 bits of sha256 over the canonical bytes of the cluster name and all that entry 0 holds:
+    founders that would write different first entries must not share a cluster."""
+    canonical = msgspec.msgpack.encode([cluster, membership, *([levels] if levels else [])], order="deterministic")
     return hashlib.sha256(canonical).hexdigest()[:32]

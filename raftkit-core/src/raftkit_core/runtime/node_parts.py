@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
+from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple, TypeVar
 
@@ -27,6 +28,7 @@ from raftkit_core.runtime.peers import PeerTable
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.runtime.reads import LinearizableReads
 from raftkit_core.runtime.recovery import recover
+from raftkit_core.runtime.replay_check import ReplayCheck
 from raftkit_core.runtime.service import PeerService
 from raftkit_core.runtime.stalls import StallDetector
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
@@ -35,9 +37,11 @@ from raftkit_core.runtime.waiting_clients import WaitingClients
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.state_machine.system import SystemMachine
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
+from raftkit_core.storage.receipts import ReceiptFile
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.identity import STORE_FORMAT, StoreIdentity
 from raftkit_core.types.ids import NodeId
+from raftkit_core.types.log_id import index_of
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.messages import ForwardRequest, ForwardResponse, ReadIndexRequest, ReadIndexResponse
 
@@ -226,6 +230,7 @@ async def assemble(
     read_index: Callable[[ReadIndexRequest], Awaitable[ReadIndexResponse]],
     forward: Callable[[ForwardRequest], Awaitable[ForwardResponse]],
     ended: Callable[[], None],
+    data_dir: Path | None = None,
 ) -> NodeParts:
     """Recover the state and create all parts of a running node. Raises: StorageError, Fatal (``StoreLostWrites``)."""
     stalls = instruments.timer = StallDetector(identity.node_id, clock, instruments)
@@ -234,6 +239,15 @@ async def assemble(
     held = Identity(storage, identity, start=f"{entropy.getrandbits(64):016x}")
     writer = LogWriter(storage, held.save_lease, stalls)
     system = SystemMachine()
+    replay_check = None
+    if data_dir is not None:
+        replay_check = ReplayCheck(
+            identity.node_id,
+            ReceiptFile(data_dir, lambda: held.current),
+            machine,
+            accepted=config.accept_replay,
+            last_index=index_of((await storage.read_state()).last_log_id),
+        )
     worker = StateMachineWorker(
         machine=machine,
         system=system,
@@ -244,8 +258,14 @@ async def assemble(
         new_snapshot_id=lambda applied: f"{applied.term:x}-{applied.index:x}-{entropy.getrandbits(64):016x}",
         cluster_id=lambda: held.current.cluster_id,
         stalls=stalls,
+        replay_check=replay_check,
+        skipped=lambda: held.current.skipped or (),
     )
-    state = await recover(storage, snapshots, worker, identity)
+    try:
+        state = await recover(storage, snapshots, worker, identity)
+    finally:
+        if replay_check is not None:
+            replay_check.close()  # the start may still fail
     writer.start_at(state.log.first_index, state.log.last_index + 1)
     engine_config = EngineConfig(identity.node_id, identity.store_id, config, machine_is_durable=machine.durable)
     engine = events.engine = Engine(engine_config, state, entropy)

@@ -7,6 +7,7 @@ from typing import Any
 
 from raftkit_core.errors import ForwardToLeader
 from raftkit_core.network.client import NodeReport
+from raftkit_core.runtime.divergence.member import Member
 from raftkit_core.runtime.membership_changes import MembershipChanges
 from raftkit_core.runtime.place_service import PlaceService
 from raftkit_core.runtime.raft_core import RaftCore
@@ -18,6 +19,7 @@ from raftkit_core.types.operations import (
     ChangeMembership,
     ClientAddressSet,
     CloseSession,
+    CompareState,
     EnterPlace,
     KeepSession,
     LeavePlace,
@@ -52,6 +54,7 @@ class OperationRunner:
         places: PlaceService,
         report: Callable[[int], Awaitable[NodeReport]],
         prepare_levels: Callable[[PrepareLevels], Awaitable[LevelsPrepared]],
+        member: Member,
     ) -> None:
         self._core = core
         self._machine = machine
@@ -61,6 +64,7 @@ class OperationRunner:
         self._places = places
         self._report = report
         self._prepare_levels = prepare_levels
+        self._member = member
 
     async def run(self, operation: Operation, timeout: float) -> Any:
         match operation:
@@ -80,6 +84,8 @@ class OperationRunner:
                     operation.change, retain=operation.retain, force=operation.force, timeout=timeout
                 )
                 return _membership_done(changed)
+            case CompareState():
+                return await self._member.report(operation, timeout)
             case LookAt():
                 return await self._report(operation.events_after)
             case TransferLeader():

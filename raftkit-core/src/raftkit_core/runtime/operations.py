@@ -35,6 +35,7 @@ from raftkit_core.types.operations import (
     ChangeMembership,
     ClientAddressSet,
     CloseSession,
+    CompareState,
     EnterPlace,
     KeepSession,
     LeavePlace,
@@ -51,6 +52,7 @@ from raftkit_core.types.operations import (
     SessionKept,
     SessionOpened,
     SetClientAddress,
+    StateReport,
     TransferDone,
     TransferLeader,
     Write,
@@ -65,6 +67,7 @@ RESULTS: dict[type[Any], type[Any]] = {
     ChangeMembership: MembershipDone,
     TransferLeader: TransferDone,
     LookAt: NodeReport,
+    CompareState: StateReport,
     OpenSession: SessionOpened,
     KeepSession: SessionKept,
     CloseSession: SessionClosed,
@@ -83,6 +86,7 @@ NAMES: dict[str, type[Any]] = {
     "keep_session": KeepSession,
     "close_session": CloseSession,
     "look_at": LookAt,
+    "compare_state": CompareState,
     "prepare_levels": PrepareLevels,
     "request_level": RequestLevel,
     "set_client_address": SetClientAddress,
@@ -362,8 +366,9 @@ class Forwarder:
 
     async def serve(self, request: ForwardRequest) -> ForwardResponse:
         """Run an operation that another node forwarded; it is never forwarded again."""
-        self._served_at = asyncio.get_running_loop().time()
         operation_type = NAMES.get(request.operation)
+        if operation_type is not CompareState:
+            self._served_at = asyncio.get_running_loop().time()
         if operation_type is None:
             raise BadRequest(f"unknown operation {request.operation!r}", hint="upgrade the older node")
         try:

@@ -73,7 +73,14 @@ class QueryWatch:
             result = await self._ask(self._policy)
             self._policy, self._next = ReadPolicy.STALE, applied + 1
             self._pause_until = loop.time() + PAUSE_SECONDS
-            encoded = msgspec.msgpack.encode(result, order="deterministic")
+            encoded = _comparable(result)
             if encoded != self._last:
                 self._last = encoded
                 return [QueryAnswer(revision=applied, result=result)]
+
+
+def _comparable(result: Any) -> bytes:
+    try:
+        return msgspec.msgpack.encode(result, order="deterministic")
+    except TypeError:  # msgspec sorts only keys that are text
+        return msgspec.msgpack.encode(result)

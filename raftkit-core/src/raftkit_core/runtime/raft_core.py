@@ -17,7 +17,7 @@ from typing import Any, TypeVar, cast
 from raftkit_core.clock import Clock
 from raftkit_core.config import Config
 from raftkit_core.engine.engine import Engine
-from raftkit_core.errors import Fatal, RaftError, Stopped
+from raftkit_core.errors import Diverged, Fatal, RaftError, Stopped
 from raftkit_core.instrument import Instruments
 from raftkit_core.network.reply import Reply
 from raftkit_core.runtime.batches import Batch
@@ -35,6 +35,7 @@ from raftkit_core.runtime.ticker import SessionKeeper, Ticker
 from raftkit_core.runtime.waiting_clients import WaitingClients
 from raftkit_core.storage.interface import RaftSnapshotStorage
 from raftkit_core.types.condition import WriteCondition
+from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.ids import IoId, RequestId
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.response import ClientWriteResponse
@@ -93,6 +94,8 @@ class RaftCore:
         )
         self.fatal: BaseException | None = None
         """Why the node has stopped; :class:`Stopped` after a shutdown."""
+        self.isolated: Divergence | None = None
+        """Why the node must not answer from its state. It still votes and stores entries."""
         self._writes = ClientWrites(engine, self.inbox, waiting)
         self._max_write_bytes = min(TURN_BYTES, config.max_uncommitted_bytes)
         """Size limit of one append; a burst of joined writes is split at it."""
@@ -222,6 +225,12 @@ class RaftCore:
         text = str(self.fatal) or type(self.fatal).__name__
         hint = getattr(self.fatal, "hint", None)
         raise Fatal(f"the node has stopped: {text}", hint=hint, outcome="not_applied") from self.fatal
+
+    def check_readable(self) -> None:
+        """Raises: Diverged if the node must not answer from its state; as :meth:`check_running`."""
+        self.check_running()
+        if self.isolated is not None:
+            raise Diverged(f"{self.isolated}; it does not answer from that state")
 
     def check_loop(self) -> None:
         """Raises: RuntimeError if called from outside the node's event loop: such a call could be lost, or hang."""
@@ -468,7 +477,9 @@ class RaftCore:
             return
         if self._is_tracing:
             self.instruments.trace("RaftCore.applied")
-        if self.waiting.writers:
+        if self.isolated is not None:
+            self._writes.withhold(batch, str(self.isolated))
+        elif self.waiting.writers:
             self._writes.answer(batch, results)
         if self.runner.is_running:
             self.runner.applied = batch.last_log_id

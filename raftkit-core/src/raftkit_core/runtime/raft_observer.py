@@ -11,12 +11,14 @@ from raftkit_core.engine.engine import Engine
 from raftkit_core.engine.raft_state import RaftState
 from raftkit_core.errors import BadRequest
 from raftkit_core.network.client import LINES_SHOWN, NodeReport, NodeStatus, PlacesStatus
+from raftkit_core.runtime.divergence.member import Member
 from raftkit_core.runtime.events import EVENTS_KEPT
 from raftkit_core.runtime.figures import NodeFigures
 from raftkit_core.runtime.holders import places_status
 from raftkit_core.runtime.metrics import Wait, Watch
 from raftkit_core.runtime.node_parts import Adapters, NodeParts
 from raftkit_core.runtime.status import NodeView, node_status
+from raftkit_core.types.divergence import one_for_each_node
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of, log_id_le
 from raftkit_core.types.membership import Node
@@ -43,7 +45,7 @@ class RaftObserver:
         self._metrics: Watch[RaftMetrics] = Watch(self._view.metrics, core.watchers)
         self._data_metrics: Watch[RaftDataMetrics] = Watch(self._view.data_metrics, core.watchers)
         self._server_metrics: Watch[RaftServerMetrics] = Watch(self._view.server_metrics, core.watchers)
-        self._digesting = asyncio.Lock()
+        self._member = Member(core, self._events)
         self._has_stopped = asyncio.Event()
 
     def _ended(self) -> None:
@@ -89,6 +91,11 @@ class RaftObserver:
     def fatal(self) -> BaseException | None:
         """Why the node has stopped; None while it runs."""
         return self._core.fatal
+
+    def check_readable(self) -> None:
+        """For transports that read the machine or its snapshots themselves. Raises: Diverged if this node must not
+        answer from its state; Fatal."""
+        self._core.check_readable()
 
     async def stopped(self) -> BaseException:
         """Wait until this node has stopped, and return why: ``Stopped`` after a shutdown, else what has failed."""
@@ -146,7 +153,8 @@ class RaftObserver:
             machine=self.machine,
             started_at=self._started_at,
             digest=digest,
-            digesting=self._digesting,
+            digesting=self._member.digesting,
+            diverged=one_for_each_node(self._member.alarms),
         )
 
     def events(self, after: int = 0, limit: int = EVENTS_KEPT) -> list[NodeEvent]:

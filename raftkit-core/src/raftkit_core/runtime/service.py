@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 
 from raftkit_core.errors import (
     IdentityError,
@@ -95,7 +95,7 @@ class PeerService:
     ) -> None:
         self.group = identity.current.group
         self._identity = identity
-        self._levels = levels
+        self.levels = levels
         self._snapshots = snapshots
         self._read_index = read_index
         self._forward = forward
@@ -124,6 +124,7 @@ class PeerService:
     def local_hello(self, target: NodeId) -> HelloRequest:
         me = self._identity.current
         node = None if self._core is None else self._core.engine.effective.nodes.get(target)
+        first_index = 0 if self._core is None else self._core.engine.state.log.first_index
         return HelloRequest(
             me.cluster,
             me.cluster_id,
@@ -134,7 +135,8 @@ class PeerService:
             None if node is None else node.store_id or ANY_STORE,
             me.single_term_leader,
             start=self._identity.start,
-            levels=self._levels.said(),
+            levels=self.levels.said(),
+            skipped=tuple(each for each in me.skipped or () if each.index >= first_index),
         )
 
     def check_hello(self, target: NodeId, response: HelloResponse) -> None:
@@ -189,6 +191,13 @@ class PeerService:
             elif request.target_store_id is not None:
                 await self._named_by(request, request.cluster_id, self._core)
         me = self._identity.current
+        if (
+            request.skipped
+            and self._core is not None
+            and me.cluster_id is not None
+            and request.cluster_id == me.cluster_id
+        ):
+            await self._skip_too(request.skipped, self._core)
         return HelloResponse(
             me.cluster,
             me.cluster_id,
@@ -197,8 +206,13 @@ class PeerService:
             me.store_id,
             me.single_term_leader,
             start=self._identity.start,
-            levels=self._levels.said(),
+            levels=self.levels.said(),
         )
+
+    async def _skip_too(self, log_ids: Sequence[LogId], core: RaftCore) -> None:
+        """Skip what a member skips, before it sends those entries. What this node has applied stays applied."""
+        if ahead := [each for each in log_ids if each.index > core.worker.applied_index]:
+            await core.writer.in_turn(lambda: self._identity.save_skipped(ahead))
 
     def _hear_levels(self, peer: NodeId, theirs: Mapping[str, CodeLevels]) -> None:
         """Record the peer's levels. Raises: LevelMismatch if its code cannot work with this node's; the one that does
@@ -206,10 +220,10 @@ class PeerService:
         if peer == self._identity.current.node_id:
             return
         try:
-            self._levels.hear(peer, theirs)
+            self.levels.hear(peer, theirs)
         except LevelMismatch as error:
             core = self._core
-            if core is not None and peer in core.engine.effective.nodes and self._levels.is_at_fault(peer):
+            if core is not None and peer in core.engine.effective.nodes and self.levels.is_at_fault(peer):
                 core.fail(error)
             raise
 

@@ -12,7 +12,8 @@ from raftkit_core.runtime.replication import ReplicationStream
 from raftkit_core.runtime.stalls import Busy, StallDetector, timed_chunks
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.state_machine.levels import Levels
-from raftkit_core.state_machine.system import SystemMachine
+from raftkit_core.state_machine.outcomes import HashingMachine
+from raftkit_core.state_machine.system import SYSTEM_MACHINE, SystemMachine
 from raftkit_core.storage.interface import RaftSnapshotStorage
 from raftkit_core.storage.snapshot_format import SnapshotHeader, encode_snapshot, read_snapshot
 from raftkit_core.types.ids import NodeId
@@ -125,6 +126,8 @@ async def restore(
         decoded = SystemMachine()
         decoded.restore(reader.system)
         Levels.of(machine).check(decoded.level(machine.name))
+        if isinstance(machine, HashingMachine):
+            machine.system_level, machine.cluster_level = decoded.level(SYSTEM_MACHINE), decoded.level(machine.name)
         await stalls.call(machine, "restore_all", source.meta, reader.machine_chunks(), decoded.records())
         system.restore(reader.system)
     finally:

@@ -8,18 +8,20 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from heapq import heapify, heappop, heappush
 from typing import Any, Protocol, TypeVar
 
 from raftkit_core.errors import Fatal, Overloaded, RaftError, Stopped, StorageCorrupt
-from raftkit_core.runtime.batches import Batch, BatchMaker
+from raftkit_core.runtime.batches import Batch, BatchMaker, MixedBatch
 from raftkit_core.runtime.log_writer import LogWriter
 from raftkit_core.runtime.place_waits import PlaceWaits
+from raftkit_core.runtime.replay_check import ReplayCheck, skip_hint
 from raftkit_core.runtime.snapshots import SnapshotBuilder, restore
 from raftkit_core.runtime.stalls import STALL_SECONDS, Busy, StallDetector
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.state_machine.kv_watch import ChangeRing
+from raftkit_core.state_machine.outcomes import HashingMachine, OutcomeHistory
 from raftkit_core.state_machine.system import SystemMachine
 from raftkit_core.storage.interface import RaftSnapshotStorage, SnapshotSink
 from raftkit_core.types.entry import Entry, entries_of
@@ -72,13 +74,24 @@ class StateMachineWorker:
         new_snapshot_id: Callable[[LogId], str],
         cluster_id: Callable[[], str | None],
         stalls: StallDetector | None = None,
+        replay_check: ReplayCheck | None = None,
+        skipped: Callable[[], Collection[LogId]] = tuple,
     ) -> None:
         self._stalls = StallDetector() if stalls is None else stalls
         self.machine = machine
         self.system = system
         self.applied = applied
         self.applied_index = index_of(applied)
-        self._batches = BatchMaker(machine, system)
+        self._batches = BatchMaker(machine, system, skipped)
+        self.history = OutcomeHistory(self.applied_index, system.outcome_hash)
+        self.replay_check = replay_check
+        """None on a node without a data folder."""
+        self._hashing = machine if isinstance(machine, HashingMachine) else None
+        if self._hashing is not None:
+            self._hashing.system_level = 1
+            self._hashing.reset()
+        self._job_at: tuple[int, Callable[[], None]] | None = None
+        """A job that waits for an index, at which a batch must end."""
         self._prepare = self._batches.prepare
         self.membership = membership
         self._is_durable = machine.durable
@@ -171,9 +184,12 @@ class StateMachineWorker:
         heappush(self._waits, (index, self._wait_number, future))
         await future
 
-    async def between_batches(self, look: Callable[[], Found]) -> Found:
+    async def between_batches(self, look: Callable[[], Found], *, after: int = -1) -> Found:
         """Run ``look`` while no batch or restore is in progress, so that the machine's state is exactly that at
-        ``applied``. The caller bounds the time. Raises: Stopped, Overloaded, what ``look`` raises."""
+        ``applied``. One caller at a time may have it run right ``after`` an index, unless a batch has passed that.
+
+        The caller bounds the time. Raises: Stopped, Overloaded, what ``look`` raises.
+        """
         if self._dead:
             raise Stopped("the state machine has stopped")
         if len(self._jobs) >= JOBS_KEPT:
@@ -188,7 +204,10 @@ class StateMachineWorker:
             except Exception as error:
                 future.set_exception(error)
 
-        self._jobs.append(run)
+        if after > self.applied_index:
+            self._job_at = after, run
+        else:
+            self._jobs.append(run)
         self._pump()
         return await future
 
@@ -204,7 +223,7 @@ class StateMachineWorker:
                     work = self._jobs.popleft()()
                 elif self.applied_index < self._upto and not self._is_pausing:
                     work = self._apply_next()
-                    if self.applied_index < self._upto:
+                    if 0 < self.applied_index < self._upto:  # entry 0 may be a batch of its own
                         self._pause()
                 else:
                     return
@@ -258,9 +277,7 @@ class StateMachineWorker:
 
     def _apply_next(self) -> Coroutine[Any, Any, None] | None:
         """Apply the next batch. Returns what must be awaited: a read from storage, or a slow machine."""
-        start, stop = self.applied_index + 1, self._upto + 1
-        if stop - start > APPLY_ENTRIES:
-            stop = start + APPLY_ENTRIES
+        start, stop = self.applied_index + 1, self._batch_stop(self._upto + 1)
         entries = self._writer.tail.read(start, stop, APPLY_BYTES)
         if entries is None:
             return self._apply_from_storage(start, stop)
@@ -271,6 +288,15 @@ class StateMachineWorker:
         self._finish(batch, results)
         return None
 
+    def _batch_stop(self, stop: int) -> int:
+        """The index after the next batch, at most ``stop``."""
+        start = self.applied_index + 1
+        if stop - start > APPLY_ENTRIES:
+            stop = start + APPLY_ENTRIES
+        if self._job_at is not None and start <= self._job_at[0] < stop:
+            stop = self._job_at[0] + 1
+        return stop if self.replay_check is None else self.replay_check.batch_stop(start, stop, APPLY_ENTRIES)
+
     async def _apply_from_storage(self, start: int, stop: int) -> None:
         self._busy = Busy(self._writer.storage, "read", self._stalls.now())
         entries = await self._writer.read(start, stop, APPLY_BYTES)
@@ -279,8 +305,9 @@ class StateMachineWorker:
             await self.replay(entries)
 
     async def replay(self, entries: Sequence[Entry]) -> None:
-        """Apply ``entries`` and wait for the machine."""
-        batch = self._prepare(entries_of(entries), self.applied_index)
+        """Apply a batch from the first of ``entries`` and wait for the machine."""
+        count = self._batch_stop(entries[-1].index + 1) - entries[0].index
+        batch = self._prepare(entries_of(entries[:count]), self.applied_index)
         results = self._apply(batch)
         if not isinstance(results, Sequence):
             await self._finish_later(batch, results)
@@ -296,6 +323,8 @@ class StateMachineWorker:
 
     def _apply(self, batch: Batch) -> Sequence[Any] | Awaitable[Sequence[Any]]:
         if not batch.is_alike and not batch.entries and not self._is_durable:
+            if batch.raises_level and self._hashing is not None and self.system.hashes_outcomes:
+                return self._enter_level(self._hashing, batch)
             return ()
         machine = self.machine
         began = self._now()
@@ -311,12 +340,21 @@ class StateMachineWorker:
         watched: Sequence[Any] | Awaitable[Sequence[Any]] = self._stalls.watched(results, machine, "apply")
         return watched
 
+    async def _enter_level(self, machine: HashingMachine, batch: Batch) -> Sequence[Any]:
+        assert isinstance(batch, MixedBatch), "a raise is no command"
+        if not batch.last_log_id.index:
+            machine.reset()  # under the earlier rules, a stale query may have changed the first values
+        batch.other_outcomes[batch.last_log_id.index] = await machine.enter_level()
+        return ()
+
     def _apply_error(self, batch: Batch, error: Exception) -> Fatal:
         first = batch.entries[0].log_id if batch.entries else batch.log[0].log_id
         return Fatal(
             f"the state machine {self.machine.name} failed to apply {first}..{batch.last_log_id}:"
             f" {type(error).__name__}: {error}",
-            hint="the entry is applied again at the next start; fix the machine first",
+            hint=skip_hint(first.index)
+            if len(batch.entries) == 1
+            else "fix the machine on every node; or start this node again, and it names the entry to skip",
         )
 
     def _finish(self, batch: Batch, results: Sequence[Any]) -> None:
@@ -326,17 +364,27 @@ class StateMachineWorker:
                 f"the state machine {self.machine.name} gave {len(results)} results for {count} entries"
                 f" up to {batch.last_log_id}"
             )
-        if not batch.is_alike:
-            batch.settle(results)
-            if not self._is_durable:
-                self.system.drop_changes()
+        batch.settle(results)
+        if not batch.is_alike and not self._is_durable:
+            self.system.drop_changes()
         if self._is_durable and not batch.is_sealed:
             raise Fatal(
                 f"the durable state machine {self.machine.name} stored {batch.last_log_id} without batch.seal(results):"
                 " the results remembered for client sessions would be lost at the next start"
             )
-        self.applied = last = batch.last_log_id
-        self.applied_index = last.index
+        last = batch.last_log_id
+        if batch.outcomes:
+            self.history.add(batch.outcomes)
+        else:
+            self.history = OutcomeHistory(last.index, 0)
+        if self.replay_check is not None:
+            self.replay_check.applied(last.index, self.system.outcome_hash, self.history)
+        self.applied, self.applied_index = last, last.index
+        if self._hashing is not None:
+            self._hashing.log_index, self._hashing.time_ms = last.index, self.system.time_ms
+        if self._job_at is not None and self._job_at[0] <= last.index:
+            self._jobs.append(self._job_at[1])
+            self._job_at = None
         if batch.membership is not None:
             self.membership = batch.membership
         self._stalls.figures.applied_commands += count
@@ -396,6 +444,9 @@ class StateMachineWorker:
         self.applied_index = index_of(applied)
         self.membership = membership
         self._batches.take_up_level()
+        self.history = OutcomeHistory(self.applied_index, self.system.outcome_hash)
+        if self.replay_check is not None:
+            self.replay_check.continue_after(self.applied_index)
         if self.changes is not None:
             self.changes.continue_after(self.applied_index)
         self.place_waits.continue_after(self.applied_index)
@@ -425,6 +476,8 @@ class StateMachineWorker:
                 task.cancel()
             if late:
                 await asyncio.wait(late, timeout=grace)
+        if self.replay_check is not None:
+            self.replay_check.close()
         for sink in self._received.values():
             await sink.abort(keep=True)
         self._received.clear()

@@ -18,6 +18,7 @@ from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.runtime.store_identity import Identity
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.interface import RaftLogStorage
+from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of
@@ -205,6 +206,7 @@ async def node_status(
     started_at: float,
     digest: bool,
     digesting: asyncio.Lock,
+    diverged: list[Divergence],
 ) -> NodeStatus:
     """The node's status. All positions are read at one moment; a requested digest is that of ``applied``. Digests are
     taken one after the other, under ``digesting``."""
@@ -264,6 +266,7 @@ async def node_status(
             for name, said in levels.said().items()
         },
         digest=found,
+        diverged=diverged,
         fatal=m.fatal,
         needs_rejoin=m.needs_rejoin,
         pending_writes=m.pending_writes,

@@ -8,7 +8,7 @@ process answers, the candidate is accepted: a member whose address has changed m
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import msgspec
 
@@ -18,6 +18,7 @@ from raftkit_core.storage.interface import RaftLogStorage
 from raftkit_core.types.identity import STORE_FORMAT, PeerIdentity, StoreIdentity
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.levels import StoredLevel
+from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.vote import Vote
 
@@ -81,6 +82,10 @@ class Identity:
     async def save_addresses(self, addresses: StoredMembership) -> None:
         """Save the members' addresses; they are in force until the log has a newer membership."""
         await self._change(lambda current: msgspec.structs.replace(current, addresses=addresses))
+
+    async def save_skipped(self, log_ids: Sequence[LogId]) -> None:
+        """Save entries that another member skips."""
+        await self._change(lambda current: current.skipping(log_ids))
 
     async def retire(self, reason: str) -> None:
         """Mark the store so that no node opens it again."""

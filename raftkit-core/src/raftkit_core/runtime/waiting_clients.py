@@ -19,6 +19,7 @@ from raftkit_core.errors import NotApplied, OutcomeUnknown, RaftError, RPCTimeou
 from raftkit_core.network.reply import Reply
 from raftkit_core.runtime.inbox import ClientWrite
 from raftkit_core.state_machine.interface import NoneRefused
+from raftkit_core.state_machine.outcomes import MAY_BE_LOCAL
 from raftkit_core.types.entry import Entries
 from raftkit_core.types.ids import RequestId
 from raftkit_core.types.log_id import LogId
@@ -81,6 +82,8 @@ class WaitingClients:
         self._requests: dict[RequestId, tuple[Reply[Any], float]] = {}
         self._request_id = 0
         self._swept_at = float("-inf")
+        self.hold: Callable[[asyncio.Future[Any], RaftError, float], None] | None = None
+        """Takes a caller, a refusal that a majority must confirm first, and the caller's deadline."""
 
     def __len__(self) -> int:
         return sum(len(writers.futures) for queue in self.writers.values() for writers in queue)
@@ -132,9 +135,9 @@ class WaitingClients:
             assert len(their_results) == count, "one result for each entry"
             # Leader ids never decrease along the log: if both ends are equal, so are all between.
             if not (first.leader_id == leader_id == last.leader_id):
-                for future, entry, result in zip(futures, log[start:stop], their_results, strict=True):
+                for entry, result in zip(log[start:stop], their_results, strict=True):
                     response = result if isinstance(result, RaftError) else ClientWriteResponse(entry.log_id, result)
-                    self._answer(future, leader_id, entry.log_id, response)
+                    self._answer(writers, entry.log_id, response)
                 continue
             log_ids = map(LogId, repeat(leader_id), range(writers.first, writers.first + count))
             if all_done:
@@ -143,14 +146,14 @@ class WaitingClients:
             for future, log_id, result in zip(futures, log_ids, their_results, strict=True):
                 if not future.done():
                     if isinstance(result, RaftError):
-                        future.set_exception(result)
+                        self._answer(writers, log_id, result)
                     else:
                         future.set_result(ClientWriteResponse(log_id, result))
 
     def resolve(self, log_id: LogId, response: ClientWriteResponse | RaftError) -> None:
         """Answer the caller for the applied entry ``log_id``; a ``RaftError`` is a refusal."""
         for writers in self._take(log_id.index, log_id.index):
-            self._answer(writers.futures[0], writers.leader_id, log_id, response)
+            self._answer(writers, log_id, response)
 
     def _take(self, first: int, last: int) -> list[_Writers]:
         """Remove and return the writers that wait for indexes ``first`` to ``last``. Writers with lower indexes get the
@@ -166,14 +169,10 @@ class WaitingClients:
                 del self.writers[leader_id]
         return taken
 
-    def _answer(
-        self,
-        future: asyncio.Future[Any],
-        leader_id: LeaderId,
-        log_id: LogId,
-        response: ClientWriteResponse | RaftError,
-    ) -> None:
-        """Answer the writer of ``leader_id`` at this index, where ``log_id`` is committed."""
+    def _answer(self, writers: _Writers, log_id: LogId, response: ClientWriteResponse | RaftError) -> None:
+        """Answer the one of ``writers`` that waits for the index at which ``log_id`` is committed."""
+        position = log_id.index - writers.first
+        future, leader_id = writers.futures[position], writers.leader_id
         if future.done():
             return
         if leader_id != log_id.leader_id:
@@ -183,10 +182,12 @@ class WaitingClients:
                     hint="write it again",
                 )
             )
-        elif isinstance(response, RaftError):
-            future.set_exception(response)
-        else:
+        elif not isinstance(response, RaftError):
             future.set_result(response)
+        elif response.hint == MAY_BE_LOCAL and self.hold is not None:
+            self.hold(future, response, writers.since + writers.timeouts[position])
+        else:
+            future.set_exception(response)
 
     def superseded(self, upto: int) -> None:
         """A snapshot replaced all entries up to ``upto``: their outcome is unknown here."""

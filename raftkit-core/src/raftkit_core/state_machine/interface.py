@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import count, repeat
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Protocol, TypeVar, overload
 
 import msgspec
@@ -30,6 +31,8 @@ class Codec(Protocol):
     - ``encode_checked(command) -> (body, decoded)``: as ``encode_command``, plus the result of ``decode_command`` for
     that
       body, which must not change later. It saves the leader from decoding its own proposals.
+    - ``decode_request(body)``: as ``decode_command``, for a command that is not in the log yet; it may refuse more.
+    - ``decode_query(data)``: makes a query from the JSON data of another process. It raises BadCommand.
     - ``optional_types``: commands that it can encode, but that are written only if the machine's ``new_in`` has them.
     """
 
@@ -125,6 +128,10 @@ class AppliedEntries(Sequence[AppliedEntry]):
         for entry, command in zip(self._log, self.commands, strict=True):
             yield AppliedEntry(entry.log_id, entry.time_ms, command)
 
+    def with_positions(self) -> Iterable[tuple[int, int, Any]]:
+        """Index, cluster time and command of each entry."""
+        return zip(count(self.first_index), self._log.times or repeat(self._log.time_ms), self.commands)
+
     @overload
     def __getitem__(self, at: int) -> AppliedEntry: ...
 
@@ -172,6 +179,14 @@ class ApplyBatch(Protocol):
         lost.
         """
         ...
+
+
+def commands_of(batch: ApplyBatch) -> Iterable[tuple[int, int, Any]]:
+    """Index, cluster time and command of each entry of ``batch``."""
+    entries = batch.entries
+    if type(entries) is AppliedEntries:
+        return entries.with_positions()
+    return [(entry.log_id.index, entry.time_ms, entry.command) for entry in entries]
 
 
 class AppliedState(msgspec.Struct, frozen=True):

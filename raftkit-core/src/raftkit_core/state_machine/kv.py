@@ -48,17 +48,17 @@ class Overwritten(NoneRefused[WriteResult]):
     """Results of commands that each replaced a key's value. A result is created only on access, since nodes other than
     the leader need none."""
 
-    __slots__ = ("_first", "_revisions")
+    __slots__ = ("_first", "revisions")
 
     def __init__(self, first: int, revisions: Sequence[int]) -> None:
         self._first = first
-        self._revisions = tuple(revisions)  # tuples are cheaper for the garbage collector: see Entries
+        self.revisions = tuple(revisions)  # tuples are cheaper for the garbage collector: see Entries
 
     def __len__(self) -> int:
-        return len(self._revisions)
+        return len(self.revisions)
 
     def __iter__(self) -> Iterator[WriteResult]:
-        return map(WriteResult, count(self._first), self._revisions)
+        return map(WriteResult, count(self._first), self.revisions)
 
     @overload
     def __getitem__(self, at: int) -> WriteResult: ...
@@ -69,7 +69,7 @@ class Overwritten(NoneRefused[WriteResult]):
     def __getitem__(self, at: int | slice) -> WriteResult | Sequence[WriteResult]:
         if isinstance(at, slice):
             return list(self)[at]
-        return WriteResult(range(self._first, self._first + len(self._revisions))[at], self._revisions[at])
+        return WriteResult(range(self._first, self._first + len(self.revisions))[at], self.revisions[at])
 
     def __eq__(self, other: object) -> bool:
         return list(self) == list(other) if isinstance(other, Overwritten | list) else NotImplemented

@@ -167,8 +167,8 @@ class KvWatch:
 
     def _check(self) -> None:
         """Raises: Compacted; Stopped or Fatal."""
+        self._check_running()
         if self._ring.is_closed:
-            self._check_running()
             raise Stopped("the node has stopped")
         oldest = self._ring.oldest
         if self._next < oldest:

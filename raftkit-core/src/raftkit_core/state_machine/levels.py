@@ -8,6 +8,7 @@ store keeps the description, so that an undeclared change can be reported.
 
 from __future__ import annotations
 
+import copy
 import hashlib
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
@@ -61,6 +62,7 @@ class Levels:
         """The types of ``command``, ``result`` and ``state``."""
         self._described: dict[int, tuple[Description, dict[str, str]]] = {}
         """The description of each level, once it is asked for: it takes milliseconds."""
+        self._enters_metadata = False
         self._new: dict[Any, int] = {}
         """The level of each new type and enum member."""
         self._new_fields: dict[type, dict[str, int]] = {}
@@ -95,6 +97,13 @@ class Levels:
         return cls(
             machine.name, types, machine.new_in, machine.oldest_level, getattr(machine.codec, "optional_types", ())
         )
+
+    def with_annotated_types(self) -> Levels:
+        """These levels with the types inside ``Annotated[…, Meta(description=…)]`` described too. Nodes and stores
+        describe them as "metadata", which cannot change while older releases compare it."""
+        detailed = copy.copy(self)
+        detailed._described, detailed._enters_metadata = {}, True
+        return detailed
 
     def _declare(self, level: int, addition: Any) -> None:
         if not isinstance(addition, tuple):
@@ -182,7 +191,7 @@ class Levels:
         return found
 
     def _described_anew(self, level: int) -> tuple[Description, dict[str, str]]:
-        reader = _Describer(level, self._new, self._new_fields)
+        reader = _Describer(level, self._new, self._new_fields, self._enters_metadata)
         for root, type_ in self._types.items():
             try:
                 info = inspect.type_info(type_)
@@ -203,6 +212,13 @@ class Levels:
                 if since > level and getattr(part, name) != _default(type(part), name):
                     level = since
         return level
+
+    def newer_fields(self, level: int) -> dict[type, dict[str, Any]]:
+        """For each type, the fields that ``level`` does not have, with their defaults."""
+        return {
+            kind: {name: _default(kind, name) for name, since in fields.items() if since > level}
+            for kind, fields in self._new_fields.items()
+        }
 
     def as_read_at(self, level: int, value: Any) -> Any:
         """``value`` without newer fields that have their default value, so that it encodes as in code of ``level``."""
@@ -246,7 +262,10 @@ def _source(addition: Any) -> str:
 class _Describer:
     """Describes types. ``places`` is the description; ``sources`` has the Python name for each part of it."""
 
-    def __init__(self, level: int, new: Mapping[Any, int], new_fields: Mapping[type, Mapping[str, int]]) -> None:
+    def __init__(
+        self, level: int, new: Mapping[Any, int], new_fields: Mapping[type, Mapping[str, int]], enters_metadata: bool
+    ) -> None:
+        self._enters_metadata = enters_metadata
         self.places: Description = {}
         self.sources: dict[str, str] = {}
         self._level = level
@@ -259,6 +278,8 @@ class _Describer:
         """Describe ``info``. Parts that may be extended later get their own places below ``place``: fields, enum
         members, and types with a tag."""
         match info:
+            case inspect.Metadata() if self._enters_metadata:
+                return f"described {self.describe(place, info.type)}"
             case inspect.UnionType():
                 return " | ".join(sorted({self.describe(place, each) for each in info.types if self.is_known(each)}))
             case inspect.EnumType():

@@ -18,6 +18,7 @@ import msgspec
 
 from raftkit_core.errors import CommandRejected, StorageCorrupt
 from raftkit_core.state_machine.levels import Levels
+from raftkit_core.state_machine.outcomes import OUTCOMES_LEVEL
 from raftkit_core.state_machine.places import PLACE_RECORD, Place, Places
 from raftkit_core.state_machine.sessions import RESULT_RECORD, SESSION_RECORD, Details, Sessions
 from raftkit_core.state_machine.system_commands import (
@@ -70,6 +71,9 @@ TOKENS_RECORD = b"tokens"
 WALL_RECORD = b"wall"
 """Key of the record with the difference between the wall clock and cluster time."""
 
+OUTCOMES_RECORD = b"outcomes"
+"""Key of the record with the hash of all outcomes."""
+
 TOKENS_APART = 2**10
 """A new cluster's tokens are at least so far above those of the snapshot or store it was made from. It is small, so
 that the proposed base decides: two clusters made from one backup must not get the same."""
@@ -110,6 +114,9 @@ class SystemMachine:
         self._are_tokens_sealed = True
         self._wall_offset_ms: int | None = None
         self._is_wall_sealed = True
+        self.hashes_outcomes = False
+        self.outcome_hash = self._sealed_hash = 0
+        """See :mod:`.outcomes`."""
 
     def observe(self, time_ms: int) -> None:
         """Update cluster time from an applied entry. It never falls."""
@@ -118,6 +125,13 @@ class SystemMachine:
     def level(self, machine: str) -> int:
         """The level of the cluster for ``machine``."""
         return self._levels[machine].level if machine in self._levels else 1
+
+    def raise_level(self, machine: str, level: int, index: int) -> None:
+        """The entry ``index`` raises the level of ``machine``, unless that is as high already."""
+        if level > self.level(machine):
+            self._levels[machine] = Reached(level, index)
+            self._is_level_sealed = False
+            self.hashes_outcomes = self.level(SYSTEM_MACHINE) >= OUTCOMES_LEVEL
 
     @property
     def has_risen(self) -> bool:
@@ -166,9 +180,7 @@ class SystemMachine:
             case ExpireSessions():
                 return self._end(log_id, command.sessions)
             case RaiseLevel():
-                if command.level > self.level(command.machine):
-                    self._levels[command.machine] = Reached(command.level, log_id.index)
-                    self._is_level_sealed = False
+                self.raise_level(command.machine, command.level, log_id.index)
                 return self.level(command.machine)
             case Enter():
                 return self._enter(log_id, command, once)
@@ -219,6 +231,9 @@ class SystemMachine:
         if self.time_ms != self._sealed_time_ms:
             self._sealed_time_ms = self.time_ms
             changes.append((TIME_RECORD, msgspec.msgpack.encode(self.time_ms)))
+        if self.outcome_hash != self._sealed_hash:
+            self._sealed_hash = self.outcome_hash
+            changes += self._outcome_records().items()
         if not self._is_level_sealed:
             self._is_level_sealed = True
             changes += self._level_records().items()
@@ -249,7 +264,11 @@ class SystemMachine:
             | self._level_records()
             | self._token_records()
             | self._wall_records()
+            | self._outcome_records()
         )
+
+    def _outcome_records(self) -> dict[bytes, bytes]:
+        return {OUTCOMES_RECORD: msgspec.msgpack.encode(self.outcome_hash)} if self.hashes_outcomes else {}
 
     def _level_records(self) -> dict[bytes, bytes]:
         return {LEVEL_RECORD + name.encode(): msgspec.msgpack.encode(at) for name, at in sorted(self._levels.items())}
@@ -280,7 +299,7 @@ class SystemMachine:
         levels = _starting_with(LEVEL_RECORD, records)
         places = _starting_with(PLACE_RECORD, records)
         sessions = _starting_with(SESSION_RECORD, records) | _starting_with(RESULT_RECORD, records)
-        known = levels.keys() | places.keys() | sessions.keys() | {TOKENS_RECORD, WALL_RECORD}
+        known = levels.keys() | places.keys() | sessions.keys() | {TOKENS_RECORD, WALL_RECORD, OUTCOMES_RECORD}
         unknown = [key for key in records if key not in known]
         if unknown:
             raise StorageCorrupt(
@@ -294,12 +313,15 @@ class SystemMachine:
         }
         tokens = _decode(records[TOKENS_RECORD], Tokens) if TOKENS_RECORD in records else Tokens()
         wall_offset_ms = _decode(records[WALL_RECORD], int) if WALL_RECORD in records else None
+        outcome_hash = _decode(records[OUTCOMES_RECORD], int) if OUTCOMES_RECORD in records else 0
         restored = Sessions.from_records(sessions), Places.from_records(places)
         self.sessions, self.places = restored
         self._levels, self._is_level_sealed = reached, True
         self.tokens, self._are_tokens_sealed = tokens, True
         self._wall_offset_ms, self._is_wall_sealed = wall_offset_ms, True
         self.time_ms = self._sealed_time_ms = time_ms
+        self.hashes_outcomes = self.level(SYSTEM_MACHINE) >= OUTCOMES_LEVEL
+        self.outcome_hash = self._sealed_hash = outcome_hash
 
 
 def _unknown(log_id: LogId) -> CommandRejected:

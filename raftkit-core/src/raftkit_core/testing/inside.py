@@ -8,6 +8,7 @@ from raftkit_core.runtime.inbox import ClientWrite
 from raftkit_core.runtime.service import PeerService
 from raftkit_core.state_machine.places import Places
 from raftkit_core.state_machine.sessions import Sessions
+from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.log_id import LogId
 
 
@@ -39,6 +40,11 @@ class Inside:
     def places(self) -> Places:
         """The places in the lines of names as of ``applied``."""
         return self._core.worker.system.places
+
+    @property
+    def alarms(self) -> list[Divergence]:
+        """The alarms about differing states that the node knows."""
+        return self._raft._member.alarms
 
     @property
     def system_state(self) -> bytes:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import random
 import sys
 from collections.abc import Iterator
@@ -15,8 +14,12 @@ import msgspec
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import CommandRejected
 from raftkit_core.replicated.base import Replicated
+from raftkit_core.replicated.containers import StateSet
 from raftkit_core.replicated.machine import ReplicatedMachine, machine_type
 from raftkit_core.replicated.schema import MethodCall
+from raftkit_core.replicated.shapes import Shape
+from raftkit_core.replicated.state import State
+from raftkit_core.replicated.values import attributes_of, record_type, set_attribute
 from raftkit_core.state_machine.levels import Levels
 
 R = TypeVar("R", bound=Replicated)
@@ -37,10 +40,11 @@ class Rehearsal:
     """What :func:`rehearse` runs the methods on."""
 
     def __init__(self, kind: type[Replicated], step_ms: int = 1000, level: int | None = None) -> None:
-        self.machine: ReplicatedMachine = machine_type(kind)()  # type: ignore[arg-type]  # a class is hashable
+        self.machine: ReplicatedMachine = machine_type(kind)(_Watched)  # type: ignore[arg-type]  # a class is hashable
         levels = Levels.of(self.machine)
         self.machine.cluster_level = levels.newest if level is None else level
         levels.check(self.machine.cluster_level)
+        self.machine.reset()
         self.commands: list[MethodCall] = []
         """All commands so far."""
         self._name = kind.__name__
@@ -60,19 +64,19 @@ class Rehearsal:
             expected = self._apply(self._other, body)
         assert repr(result) == repr(expected), f"{name} gives {result!r} on one node and {expected!r} on another"
         other, self._other = self._other, self._copy()
-        assert self.machine.digest() == other.digest(), f"{name} leaves another state on another node"
+        is_alike = self.machine.digest() == other.digest() and _keys(self.machine) == _keys(other)
+        assert is_alike, f"{name} leaves another state on another node"
         if isinstance(result, CommandRejected):
             raise result
         return result
 
     def read(self, query: MethodCall, policy: ReadPolicy = ReadPolicy.READ_INDEX, *, timeout: float = 0.0) -> Any:
         """Raises: CommandRejected, AssertionError."""
-        before = self.machine.digest()
         try:
             return self.machine.query(query)
-        finally:
+        except _QueryChanged:
             name = f"{self._name}.{type(query).__name__}()"
-            assert self.machine.digest() == before, f"{name} changes the state: mark it with @command"
+            raise AssertionError(f"{name} changes the state: mark it with @command") from None
 
     def _apply(self, machine: ReplicatedMachine, body: bytes) -> Any:
         machine.log_index = len(self.commands)
@@ -84,14 +88,30 @@ class Rehearsal:
 
     def _copy(self) -> ReplicatedMachine:
         """The machine of a node that has restored a snapshot. Its sets have another order."""
-        other = type(self.machine)()
+        other = type(self.machine)(_Reordered)
         other.cluster_level = self.machine.cluster_level
-        encoded = msgspec.msgpack.encode(self.machine.get_state())
-        state = msgspec.msgpack.decode(encoded, type=self.machine.state_type)
-        for field in state.__struct_fields__:
-            setattr(state, field, _reordered(getattr(state, field)))
-        other.set_state(state)
+        other.set_state(self.machine.get_state())
         return other
+
+
+def _keys(machine: ReplicatedMachine) -> list[list[Any]]:
+    """The keys of the dicts in their order, which a digest ignores."""
+    return [list(each) for each in msgspec.structs.astuple(machine.get_state()) if isinstance(each, dict)]
+
+
+class _QueryChanged(Exception):
+    """A node discards what a query changes; but the method was probably meant as a command."""
+
+
+class _Watched(State):
+    def roll_back(self) -> None:
+        try:
+            has_changed = self.is_open and not self.is_command and self.prepare([]) != 0
+        except TypeError:
+            has_changed = False  # such as a cache beside the fields
+        super().roll_back()
+        if has_changed:
+            raise _QueryChanged
 
 
 # --- What nodes would not have alike ----------------------------------------------------------------------------------
@@ -155,16 +175,49 @@ class _AnySet(type):
         return isinstance(value, set)
 
 
-class _Reversed(set[Any], metaclass=_AnySet):
-    """A set as another process may have it."""
+class _Backwards(set[Any]):
+    """A set as another process may have it; so are the sets that are computed from it."""
+
+    __slots__ = ()
 
     def __iter__(self) -> Iterator[Any]:
         yield from reversed(list(super().__iter__()))
 
     def pop(self) -> Any:
-        value = next(iter(self))
-        self.discard(value)
-        return value
+        for value in self:
+            self.discard(value)
+            return value
+        raise KeyError("pop from an empty set")
+
+
+def _giving_reversed(operation: Any) -> Any:
+    def method(self: Any, *others: Any) -> Any:
+        result = operation(self, *others)
+        return result if result is NotImplemented else _Reversed(result)
+
+    return method
+
+
+for _name in ("__sub__", "__and__", "__or__", "__xor__", "difference", "intersection", "union", "copy"):
+    setattr(_Backwards, _name, _giving_reversed(getattr(set, _name)))
+
+
+class _Reversed(_Backwards, metaclass=_AnySet):
+    """Stands in for the name ``set``."""
+
+
+class _ReversedStateSet(_Backwards, StateSet):
+    __slots__ = ()
+
+
+class _Reordered(State):
+    """A state with another order in all of its sets."""
+
+    set_type = _ReversedStateSet
+
+    def lend(self, shape: Shape, value: Any) -> Any:
+        lent = super().lend(shape, value)
+        return lent if lent is value else _reordered(lent)
 
 
 @contextmanager
@@ -190,10 +243,8 @@ def _reordered(value: Any) -> Any:
         return list(map(_reordered, value))
     if kind is dict:
         return {key: _reordered(each) for key, each in value.items()}
-    if isinstance(value, msgspec.Struct):
-        held = {name: _reordered(getattr(value, name)) for name in kind.__struct_fields__}
-        return msgspec.structs.replace(value, **held)
-    if dataclasses.is_dataclass(kind):
-        held = {each.name: _reordered(getattr(value, each.name)) for each in dataclasses.fields(kind)}
-        return dataclasses.replace(value, **held)
+    record = record_type(kind)
+    if record is not None and not isinstance(value, tuple):
+        for name, each in attributes_of(value, record).items():
+            set_attribute(value, name, _reordered(each))
     return value

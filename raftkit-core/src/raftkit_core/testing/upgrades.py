@@ -12,6 +12,7 @@ from raftkit_core.replicated.base import Replicated
 from raftkit_core.replicated.machine import machine_maker
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.state_machine.levels import Levels
+from raftkit_core.state_machine.outcomes import HashingMachine
 from raftkit_core.testing.conformance.machine_case import apply, batch_of, chunks_of, fingerprint, meta_at, stream
 from raftkit_core.testing.rehearsal import Rehearsal
 from raftkit_core.types.adapter import AdapterContext
@@ -40,21 +41,21 @@ def check_upgrade(old: Any, new: Any, commands: Any) -> None:
 
 
 async def _check(old: Make, new: Make, commands: Sequence[Any]) -> None:
-    older, newer = await _opened(old), await _opened(new)
-    level = Levels.of(older).newest
+    older = await _opened(old)
+    level = older.cluster_level
+    newer = await _opened(new, level)
     assert older.name == newer.name, f"name was {older.name}, and is {newer.name}: it never changes"
     assert level <= Levels.of(newer).newest, f"the older code knows level {level}, the newer {Levels.of(newer).newest}"
-    difference = Levels.of(newer).difference(Levels.of(older).description(level), level)
+    before, after = (Levels.of(machine).with_annotated_types() for machine in (older, newer))
+    difference = after.difference(before.description(level), level)
     assert difference is None, f"{difference.what}; {difference.hint}"
-    older.cluster_level = newer.cluster_level = level
     for index, command in enumerate(commands, start=1):
         body = older.codec.encode_command(command)
         results = [await _result(machine, index, body, older) for machine in (older, newer)]
         assert results[0] == results[1], f"{command} gives {results[0]}, and {results[1]} with the newer code"
         assert await fingerprint(older) == await fingerprint(newer), f"the states differ after {command}"
     for what, source, make in (("newer", older, new), ("older", newer, old)):
-        taker = await _opened(make)
-        taker.cluster_level = level
+        taker = await _opened(make, level)
         await taker.restore_all(meta_at(len(commands)), stream(await chunks_of(source)), {})
         assert await fingerprint(taker) == await fingerprint(source), f"the {what} code restores another state"
         await taker.close()
@@ -62,9 +63,12 @@ async def _check(old: Make, new: Make, commands: Sequence[Any]) -> None:
     await newer.close()
 
 
-async def _opened(make: Make) -> RaftStateMachine[Any, Any]:
+async def _opened(make: Make, level: int | None = None) -> RaftStateMachine[Any, Any]:
     machine = make()
     await machine.open(AdapterContext("n1", clock=SystemClock()))
+    machine.cluster_level = level or Levels.of(machine).newest
+    if isinstance(machine, HashingMachine):
+        machine.reset()
     return machine
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from itertools import count, groupby, repeat
 from operator import attrgetter
@@ -308,6 +308,24 @@ def plain_decoder(machine: str) -> Callable[[bytes], Envelope]:
 def encode_membership(membership: Membership) -> bytes:
     """Canonical bytes: equal memberships give equal bytes in every process."""
     return _membership_encoder.encode(membership)
+
+
+class _Founding(Membership, frozen=True):
+    """The first entry of a cluster that begins above level 1. It is a valid membership too."""
+
+    levels: dict[str, int] = {}  # noqa: RUF012 - msgspec copies it
+
+
+def encode_first_membership(membership: Membership, levels: Mapping[str, int]) -> bytes:
+    """The payload of entry 0, with the levels at which the machines begin."""
+    return encode_membership(_Founding(membership.configs, membership.nodes, dict(levels)) if levels else membership)
+
+
+def first_levels(entry: Entry) -> dict[str, int]:
+    """The levels that ``entry`` begins a cluster at; empty for every other entry."""
+    if entry.index or entry.kind != MEMBERSHIP:
+        return {}
+    return msgspec.msgpack.decode(entry.payload, type=_Founding).levels
 
 
 def decode_membership(payload: bytes) -> Membership:

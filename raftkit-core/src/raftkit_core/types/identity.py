@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import msgspec
 from msgspec import UNSET, UnsetType
 
 from raftkit_core.types.ids import DEFAULT_GROUP, NodeId
 from raftkit_core.types.levels import StoredLevel
+from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import StoredMembership
 
 STORE_FORMAT = 2
@@ -39,6 +42,13 @@ class StoreIdentity(msgspec.Struct, frozen=True):
     addresses: StoredMembership | UnsetType = UNSET
     levels: dict[str, StoredLevel] | UnsetType = UNSET
     """For each machine, the level and description of the code that last worked with a quorum."""
+    skipped: tuple[LogId, ...] | UnsetType = UNSET
+    """Entries that are refused instead of applied, because they crash the state machine."""
+
+    def skipping(self, log_ids: Iterable[LogId]) -> StoreIdentity:
+        """This identity with more skipped entries."""
+        merged = dict.fromkeys((*(self.skipped or ()), *log_ids))
+        return msgspec.structs.replace(self, skipped=tuple(merged))
 
 
 class PeerIdentity(msgspec.Struct, frozen=True):

@@ -35,6 +35,8 @@ class HelloRequest(msgspec.Struct, frozen=True, array_like=True):
     protocol_max: int = PROTOCOL_MAX
     start: str = ""
     levels: dict[str, CodeLevels] = {}
+    skipped: tuple[LogId, ...] = ()
+    """Entries in the sender's log that ``raftkit storage skip`` has marked."""
 
 
 class HelloResponse(msgspec.Struct, frozen=True, array_like=True):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import ChangeMembers, Membership, Node
@@ -120,6 +121,24 @@ class SessionClosed(msgspec.Struct, frozen=True, array_like=True):
     existed: bool
 
 
+class CompareState(msgspec.Struct, frozen=True, array_like=True, tag="compare_state"):
+    """Ask any member for its hash of outcomes at ``index``. It also begins a digest at ``digest_index`` and takes
+    ``alarms`` as those of the cluster, if they are given. Result: :class:`StateReport`."""
+
+    index: int
+    digest_index: int | None = None
+    alarms: list[Divergence] | None = None
+
+
+class StateReport(msgspec.Struct, frozen=True, array_like=True):
+    """``index`` is lower than asked if the node lags. ``digest`` is its latest one, with the index of that."""
+
+    index: int
+    outcome_hash: int | None
+    digest: tuple[int, str] | None
+    alarms: list[Divergence]
+
+
 class PrepareLevels(msgspec.Struct, frozen=True, array_like=True, tag="prepare_levels"):
     """Prepare the store for a raise of these machines' levels: mark it so that older releases, which would ignore the
     levels, refuse to open it. Result: :class:`LevelsPrepared`."""
@@ -167,6 +186,7 @@ Operation = (
     | KeepSession
     | CloseSession
     | LookAt
+    | CompareState
     | PrepareLevels
     | RequestLevel
     | SetClientAddress

@@ -28,6 +28,7 @@ _STATUS: dict[type[RaftError], int] = {
     errors.Stopped: 503,
     errors.ForwardToLeader: 503,
     errors.QuorumNotEnough: 503,
+    errors.Diverged: 503,
     errors.NotApplied: 503,
     errors.Overloaded: 503,
     errors.TransferFailed: 503,

@@ -45,6 +45,10 @@ def readiness_problem(call: Call) -> RaftError | None:
         return Stopped(f"{call.raft.id} is shutting down", hint="ask another node")
     if metrics.needs_rejoin is not None:
         return NeedsRejoin(f"{call.raft.id} must rejoin: {metrics.needs_rejoin}")
+    try:
+        call.raft.check_readable()
+    except RaftError as error:
+        return error
     if metrics.current_leader is None:
         return QuorumNotEnough(f"{call.raft.id} knows no leader", hint="see: raftkit status")
     acked_ms = metrics.millis_since_quorum_ack

@@ -92,6 +92,8 @@ class NodeCollector(Collector):
         yield gauge("is_learner", "1 if this node is a learner.", status.role == "learner")
         yield gauge("fatal", "1 if this node has stopped for good.", status.fatal is not None)
         yield gauge("needs_rejoin", "1 if this node must rejoin.", status.needs_rejoin is not None)
+        is_named = any(alarm.node == status.id for alarm in status.diverged)
+        yield gauge("diverged", "1 if the state of this node differs from that of others, or from its past.", is_named)
         yield gauge("term", "Current term.", status.term)
         yield gauge("last_log_index", "Index of the last log entry.", status.last_log_index)
         yield gauge("commit_index", "Index of the last committed entry.", status.committed)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from raftkit_core.config import ReadPolicy
-from raftkit_core.errors import BadRequest
+from raftkit_core.errors import BadCommand, BadRequest
 from raftkit_core.types.kv import KV_MACHINE
 from raftkit_http.api.guard import Call
 from raftkit_http.api.schema import QueryResult
@@ -24,7 +24,11 @@ def query_of(raft: Raft, data: Any) -> Any:
         hint = "use get or list" if machine.name == KV_MACHINE else "give its class a query_type"
         raise BadRequest(f"the machine {machine.name} takes no queries from other processes", hint=hint)
     try:
+        if (decode := getattr(machine.codec, "decode_query", None)) is not None:
+            return decode(data)
         return msgspec.convert(data, machine.query_type, strict=True, str_keys=True)
+    except BadCommand as error:
+        raise BadRequest(clean(error.message), hint=error.hint) from error
     except msgspec.ValidationError as error:
         raise BadRequest(f"this is no query of {machine.name}: {clean(str(error))}") from error
 

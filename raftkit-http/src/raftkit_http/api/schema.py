@@ -405,7 +405,8 @@ class ClusterNode(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClusterAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """``state``: healthy, degraded, no leader, no quorum or not initialized; ``verdict`` and ``next_step`` in words."""
+    """``state``: healthy, degraded, diverged, no leader, no quorum or not initialized; ``verdict`` and
+    ``next_step`` in words."""
 
     asked: str
     cluster: str

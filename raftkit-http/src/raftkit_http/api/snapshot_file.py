@@ -19,6 +19,7 @@ async def get_snapshot(call: Call) -> web.StreamResponse:
     call.require_place()
     if call.api.closing:
         raise Stopped(f"{call.raft.id} is shutting down", hint="ask another node", retryable=True)
+    call.raft.check_readable()
     source = await call.raft.get_snapshot()
     if source is None:
         raise NotFound(f"{call.raft.id} has no snapshot yet", hint="let it write one: raftkit snapshot create")

@@ -7,7 +7,7 @@ const ICONS = {
 };
 const STATES = {
   "healthy": ["ok", "Healthy"], "degraded": ["warn", "Degraded"], "no leader": ["warn", "No leader"],
-  "no quorum": ["bad", "No quorum"], "not initialized": ["wait", "Not a cluster yet"],
+  "diverged": ["bad", "Diverged"], "no quorum": ["bad", "No quorum"], "not initialized": ["wait", "Not a cluster yet"],
 };
 const ROLES = {leader: "Leader", follower: "Follower", candidate: "Candidate", learner: "Learner", shutdown: "Shut down"};
 const $ = (id) => document.getElementById(id);
@@ -244,7 +244,9 @@ function members(cluster) {
 function fill(parts, node, cluster, span) {
   const status = node.status;
   const isLeader = node.id === cluster.leader;
-  const stopped = status && (status.fatal || status.needs_rejoin);
+  const alarm = status && status.diverged.find((each) => each.node === node.id);
+  const differs = alarm && `Its state differs in entries ${alarm.first_index} to ${alarm.last_index}.`;
+  const stopped = status && (status.fatal || status.needs_rejoin || differs);
   parts.item.dataset.state = status && !stopped ? "ok" : "down";
   const role = isLeader ? "leader" : status ? status.role : "unknown";
   parts.role.className = `badge ${role}`;
@@ -253,7 +255,7 @@ function fill(parts, node, cluster, span) {
   say(parts.voter, node.voter ? "voter" : "non-voter");
   parts.voter.hidden = role === "learner";
   parts.reach.className = `badge ${status && !stopped ? "good" : "poor"}`;
-  say(parts.reach, !status ? "no answer" : status.fatal ? "stopped" : status.needs_rejoin ? "must rejoin" : "answers");
+  say(parts.reach, !status ? "no answer" : status.fatal ? "stopped" : status.needs_rejoin ? "must rejoin" : alarm ? "diverged" : "answers");
   const facts = {
     term: status && count(status.term), last: status && count(status.last_log_index), commit: status && count(status.committed),
     applied: status && count(status.applied), behind: isLeader ? "leads" : count(node.lag_entries),
@@ -261,7 +263,7 @@ function fill(parts, node, cluster, span) {
     store: status && bytes(status.storage.size_bytes), up: status && age(status.uptime_ms),
   };
   for (const [key] of FACTS) say(parts.facts[key], facts[key] || "–");
-  const said = node.error || (status && (status.fatal || status.needs_rejoin));
+  const said = node.error || stopped;
   parts.trouble.hidden = !said;
   say(parts.trouble, said || "");
   say(parts.kind, status ? `${status.storage.adapter || "?"} · ${status.state_machine} · ${status.version}` : "");

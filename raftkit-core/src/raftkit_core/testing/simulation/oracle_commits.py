@@ -52,6 +52,8 @@ class OracleRecords:
         self._trace = trace
         self._single_term_leader = single_term_leader
         self._told_of = effective
+        self.diverged: NodeId | None = None
+        """The node whose state was changed on purpose; from then on states may differ."""
         self.breaches: list[Breach] = []
         self.on_breach: Callable[[], None] = lambda: None
         """Called after every breach."""
@@ -82,6 +84,8 @@ class OracleRecords:
 
     def breach(self, rule: str, node: NodeId, detail: str) -> None:
         assert rule in RULES or rule in NOT_RULES, f"{rule} is no rule"
+        if rule == "S12" and self.diverged is not None:
+            return
         self._trace.event("breach", node, f"{rule} {detail}")
         self.breaches.append(Breach(rule, node, detail, self._trace.now()))
         self.on_breach()

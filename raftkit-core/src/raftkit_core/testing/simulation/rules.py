@@ -84,6 +84,7 @@ _ALL = (
     _rule("S33", "a level rises only if every member supports it and none is configured to hold it", "oracle"),
     _rule("S34", "locks are granted in order, within their limits, alike on every node", "oracle"),
     _rule("S35", "a lock has one holder at a time, and a counter with a fence loses no update", "oracle"),
+    _rule("S40", "no alarm names a node whose state equals that of the majority", "oracle"),
     _rule("V1", "after the faults all members hold the same within 30 timeouts", "ending", "ring"),
     _rule("V2", "then ten writes and ten reads succeed within 10 timeouts", "ending", "ring"),
     _rule("V3", "V1 and V2 hold for a random quorum while the other nodes are down, mute or deaf", "ending"),
@@ -112,6 +113,7 @@ _ALL = (
     _rule("V14", "a leader without a quorum steps down in time", "ring"),
     _rule("V15", "the level rises when every member runs a newer release", "ending"),
     _rule("V16", "after the faults, with all nodes back, a client gets every lock", "ending"),
+    _rule("V20", "every member names a node whose state differs within five seconds", "ending"),
 )
 RULES: dict[str, Rule] = {rule.id: rule for rule in _ALL}
 

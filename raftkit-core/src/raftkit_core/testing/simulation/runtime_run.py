@@ -25,6 +25,7 @@ from raftkit_core.testing.simulation.sim_machine import RELEASES, DurableKv
 from raftkit_core.testing.simulation.simulation import Simulation
 from raftkit_core.testing.virtual_time import VirtualDeadlock, VirtualTimeLoop
 from raftkit_core.types.ids import NodeId
+from raftkit_core.types.kv import Delete
 
 RING = "runtime"
 GRACE_TURNS = 50
@@ -36,6 +37,8 @@ CALM_SECONDS = 2.5
 """How long a scenario without recovery runs after its faults."""
 RAISE_SECONDS = 10.0
 """V15: how long the level may take to rise after the last upgrade."""
+NOTICE_SECONDS = 5.0
+"""V20: how long a state may differ without an alarm."""
 TAIL_SECONDS = 300.0
 """V10: the latest end of a run after its last fault."""
 SHORT_TTL_MS = 2000
@@ -98,6 +101,8 @@ class RuntimeRun:
         else:
             await self._recover()
         sim.check_states()
+        if self.player.releases.all and not self.scenario.ends_early and not sim.config.hold_levels:
+            await self._divergence_is_noticed()
 
     async def _nothing_is_left(self) -> None:
         """S29: all tasks of all nodes have ended."""
@@ -245,6 +250,30 @@ class RuntimeRun:
             )
         except WaitTimeout as error:
             raise AssertionError(f"V15 {error}") from None
+
+    async def _divergence_is_noticed(self) -> None:
+        """V20: give one member a key of its own. If a command deletes it, the outcomes differ; else the digests."""
+        sim, random = self.sim, Random(f"{self.scenario.seed}/divergence")
+        leader = await sim.leader()
+        peers = sim.raft(leader).metrics().value.replication or {}
+        members = [leader, *(node for node in sim.running if node in peers and sim.agreed([leader, node]))]
+        if len(members) < 2:
+            return
+        victim = sim.oracle.diverged = random.choice(members)
+        machine: Any = sim.machine(victim)
+        machine.state.cells["planted"] = (b"", 1)
+        if random.random() < 0.5:
+            with suppress(RaftError):
+                await sim.write(Delete("planted"), node=leader)
+
+        def is_known() -> bool:
+            return all(any(alarm.node == victim for alarm in sim.inside(node).alarms) for node in members)
+
+        try:
+            await sim.eventually(is_known, f"an alarm about {victim}", NOTICE_SECONDS)
+        except WaitTimeout as error:
+            raise AssertionError(f"V20 {error}") from None
+        sim.trace.seen("divergence.noticed")
 
     async def _locks_are_free(self) -> None:
         """V16: within the time that the last holders may take, and that of their sessions."""

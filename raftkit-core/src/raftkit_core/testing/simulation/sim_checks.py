@@ -100,7 +100,7 @@ JOBS_BESIDES = 16
 
 
 class PeriodicChecks:
-    """Checks S22, S29, S31 and V10 on running nodes at regular intervals."""
+    """Checks S22, S29, S31, S40 and V10 on running nodes at regular intervals."""
 
     def __init__(self, sim: SimCluster) -> None:
         self.sim = sim
@@ -124,6 +124,9 @@ class PeriodicChecks:
             self.sim.oracle.sessions.look_at(index_of(inside.applied), inside.sessions.__contains__)
             if life.machine.is_at(index_of(inside.applied)):  # else the system machine may be ahead
                 self.sim.oracle.sessions.places.look_at(node_id, index_of(inside.applied), inside.places)
+            for alarm in inside.alarms:
+                if self.sim.oracle.diverged is None or (alarm.is_minority and alarm.node != self.sim.oracle.diverged):
+                    self.sim.oracle.breach("S40", node_id, f"says that {alarm}")
             if len(inside.queued) > MAX_QUEUED or inside.machine_jobs > JOBS_KEPT + JOBS_BESIDES:
                 self.sim.oracle.breach("S29", node_id, "a queue is longer than its bound")
             if self.sim.is_paused(node_id):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from raftkit_core.testing.simulation.mutants import clients as clients
+from raftkit_core.testing.simulation.mutants import divergence as divergence
 from raftkit_core.testing.simulation.mutants import elections as elections
 from raftkit_core.testing.simulation.mutants import environment as environment
 from raftkit_core.testing.simulation.mutants import followers as followers

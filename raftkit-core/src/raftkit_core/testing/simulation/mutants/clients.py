@@ -21,7 +21,6 @@ from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.kv import WriteResult
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.response import ClientWriteResponse
-from raftkit_core.types.vote import LeaderId
 
 
 def _waiters(waiting: WaitingClients) -> list[tuple[int, Any, float]]:
@@ -118,8 +117,9 @@ def _(patch: Patch) -> None:
 def _(patch: Patch) -> None:
     original = WaitingClients._answer
 
-    def answer(self: WaitingClients, future: Any, leader_id: LeaderId, log_id: LogId, response: Any) -> None:
-        original(self, future, log_id.leader_id, log_id, response)
+    def answer(self: WaitingClients, writers: Any, log_id: LogId, response: Any) -> None:
+        writers.leader_id = log_id.leader_id
+        original(self, writers, log_id, response)
 
     patch.set(WaitingClients, "_answer", answer)
 

@@ -1,0 +1,77 @@
+"""Descriptors for the attributes of a replicated class.
+
+Each asks the object's ``_raftkit``: on a node that is its state, in a caller its connection.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from functools import cached_property
+from typing import Any
+
+from msgspec.inspect import type_info
+
+from raftkit_core.replicated.shapes import Shape
+from raftkit_core.replicated.values import objects_in, record_type
+
+
+class Attribute:
+    """An annotated attribute: a part of the state."""
+
+    def __init__(self, name: str, type_: Any, initial: Any) -> None:
+        self.name = name
+        self.type = type_
+        self.initial = initial
+        self.shape = Shape(type_info(type_), initial)
+
+    def __get__(self, instance: Any, owner: object = None) -> Any:
+        return self if instance is None else instance._raftkit.get(self.name)
+
+    def __set__(self, instance: Any, value: Any) -> None:
+        instance._raftkit.set(self.name, value)
+
+
+class Constant:
+    """A mutable attribute without an annotation. It is no part of the state, so no command may change it."""
+
+    def __init__(self, name: str, value: Any) -> None:
+        self._name = name
+        self._value = value
+
+    def __get__(self, instance: Any, owner: object = None) -> Any:
+        if instance is not None:
+            instance._raftkit.guard(self._name, self._value)
+        return self._value
+
+    @staticmethod
+    def is_needed(value: Any) -> bool:
+        """Whether a change of ``value`` can be seen and undone."""
+        return any(
+            isinstance(each, dict | list | set | deque | bytearray) or record_type(type(each)) is not None
+            for each in objects_in(value, {})
+        )
+
+
+class Cached:
+    """A ``cached_property``. If it reads the state, its value lasts for one call."""
+
+    def __init__(self, name: str, original: cached_property[Any]) -> None:
+        self._name = name
+        self._original = original
+
+    def __get__(self, instance: Any, owner: object = None) -> Any:
+        if instance is None:
+            return self._original
+        value = vars(instance)[self._name] = instance._raftkit.cached(self._name, self._original.func, instance)
+        return value
+
+
+class Unguarded:
+    """Leaves constants and cached properties as Python has them."""
+
+    def guard(self, name: str, value: Any) -> None:
+        """A method reads the constant ``name``."""
+
+    def cached(self, name: str, compute: Any, instance: Any) -> Any:
+        """Return the value of a cached property."""
+        return compute(instance)

@@ -1,0 +1,77 @@
+"""Encodes and decodes the calls of a replicated class. No parameter of a new call is ever dropped."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from raftkit_core.errors import BadCommand
+from raftkit_core.replicated.losses import ENCODING_ERRORS, unknown_field
+from raftkit_core.replicated.schema import MethodCall, Schema, encode_call
+from raftkit_core.replicated.values import encode
+from raftkit_core.state_machine.interface import MsgspecCodec
+from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, is_deeper, with_room
+
+
+class CallCodec(MsgspecCodec):
+    """Results are plain data here; the caller, who knows the method, gives them their type.
+
+    ``decode_command`` ignores unknown parameters, because logs of earlier releases have them.
+    """
+
+    def __init__(self, schema: Schema) -> None:
+        super().__init__(schema.command_type, Any)
+        self.result_type = schema.result_type
+        self._schema = schema
+        self._query = msgspec.msgpack.Decoder(schema.query_type)
+        self._simple = {each.call_type for each in schema.commands.values() if each.is_immutable and not schema.new_in}
+        """Types of calls that have no fields to leave out or to lose."""
+
+    def encode_checked(self, command: Any) -> tuple[bytes, Any]:
+        if type(command) in self._simple:
+            body, decoded = self._encode_and_decode(command)
+        else:
+            body = encode_call(command)
+            decoded = self.decode_request(body)
+        if len(body) > MAX_COMMAND_DEPTH and is_deeper(body, MAX_COMMAND_DEPTH):
+            raise BadCommand(f"the command is nested deeper than {MAX_COMMAND_DEPTH} levels", hint="flatten it")
+        return body, decoded
+
+    def encode_command(self, command: Any) -> bytes:
+        return self.encode_checked(command)[0]
+
+    def decode_request(self, body: bytes) -> Any:
+        """Decode a command that is not in the log yet. Raises: BadCommand, also for an unknown parameter."""
+        return self._whole(body, self.decode_command(body))
+
+    def decode_query(self, query: Any) -> Any:
+        """A query, with its arguments as a command would get them. It may be the result of ``query_as_json``, or
+        a call of a class from another import of the module. Raises: BadCommand."""
+        try:
+            if not isinstance(query, MethodCall | str):
+                data, query = query, msgspec.convert(query, self._schema.query_type, str_keys=True)
+                self._check_known(data, query)
+            body = msgspec.convert(query, bytes) if isinstance(query, str) else encode_call(query)
+            return self._whole(body, with_room(self._query.decode, body))
+        except ENCODING_ERRORS as error:
+            raise BadCommand(f"this is no query of {self._schema.name}: {error}") from error
+
+    def _whole(self, body: bytes, call: Any) -> Any:
+        """Return ``call``, which was decoded from ``body``. Raises: BadCommand if it lacks a field of that."""
+        if with_room(encode, call) != body:
+            try:
+                data = with_room(msgspec.msgpack.decode, body)
+            except ENCODING_ERRORS:  # records as keys cannot be decoded without their type
+                data = msgspec.msgpack.decode(body, type=dict[str, msgspec.Raw])
+            self._check_known(data, call)
+        return call
+
+    def _check_known(self, data: Any, call: Any) -> None:
+        if (unknown := with_room(partial(unknown_field, data), call)) is not None:
+            raise BadCommand(
+                f"{type(call).__name__}() of {self._schema.name} does not know {unknown!r} on this node;"
+                " nothing was done",
+                hint="pass only what the class declares; if a newer release adds it, upgrade all nodes first",
+            )

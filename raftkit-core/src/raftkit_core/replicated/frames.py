@@ -1,0 +1,60 @@
+"""The snapshot of a replicated class: frames, each its length and ``[attribute, part]`` in MessagePack.
+
+A dict or list may come in several parts, each a valid value of the attribute's type.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from itertools import islice
+from typing import Any
+
+import msgspec
+
+from raftkit_core.state_machine.nesting import with_room
+from raftkit_core.state_machine.state_parts import PART_BYTES
+from raftkit_core.turns import take_turn
+
+FRAME_BYTES = 64 * 1024
+"""A part of a collection takes about this much."""
+
+_LENGTH = struct.Struct(">I")
+_decode = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw]).decode
+
+
+def frame(name: str, part: bytes) -> bytes:
+    encoded = msgspec.msgpack.encode((name, msgspec.Raw(part)))
+    return _LENGTH.pack(len(encoded)) + encoded
+
+
+def frames_of(name: str, items: Iterable[Any], encode: Callable[[list[Any]], bytes]) -> Iterator[bytes]:
+    """The frames of a collection; ``encode`` makes a part of some of its ``items``."""
+    count, rest = 256, iter(items)
+    while True:
+        taken = list(islice(rest, count))
+        part = with_room(encode, taken)
+        yield frame(name, part)
+        if len(taken) < count:
+            return
+        count = max(1, min(count * FRAME_BYTES // len(part), 8192))
+
+
+def chunks_of(frames: Iterable[bytes]) -> Iterator[bytes]:
+    """Frames, cut where they are too long."""
+    for each in frames:
+        for start in range(0, len(each), PART_BYTES):
+            yield each[start : start + PART_BYTES]
+
+
+async def read_frames(chunks: AsyncIterator[bytes], take: Callable[[str, msgspec.Raw], None]) -> None:
+    """Call ``take(attribute, part)`` for each frame. Raises: ValueError, msgspec.DecodeError."""
+    buffer = bytearray()
+    async for chunk in chunks:
+        buffer += chunk
+        while len(buffer) >= _LENGTH.size and len(buffer) >= (end := _LENGTH.size + _LENGTH.unpack_from(buffer)[0]):
+            take(*with_room(_decode, bytes(buffer[_LENGTH.size : end])))
+            del buffer[:end]
+            await take_turn()
+    if buffer:
+        raise ValueError("it ends too early")

@@ -1,0 +1,68 @@
+"""The hash of a state: the sum of a hash for each value with its path.
+
+So the order of keys does not count, and a command changes the hash by what it writes minus what it replaces. Nodes
+compare these numbers, also with other releases: a change here needs a new level of the system machine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import repeat
+from operator import methodcaller
+from typing import Any, TypeAlias
+from zlib import crc32
+
+from raftkit_core.replicated.containers import Container
+from raftkit_core.replicated.values import NewerFields, Tracked, are_plain, canonical, encode
+from raftkit_core.state_machine.nesting import with_room
+
+STEP_ENTRIES = 1024
+
+Content: TypeAlias = Callable[[Container], tuple[list[Any], list[Any] | None]]
+"""Gives the keys and values of a container; a set has no values."""
+
+committed: Content = methodcaller("committed")
+
+
+def seed_below(seed: int, key: Any, newer: NewerFields) -> int:
+    """The hash of the path that goes on with ``key``."""
+    return crc32(encode(canonical(key, newer)), seed)
+
+
+def entry_hash(seed: int, key: Any, value: Any, newer: NewerFields) -> int:
+    """The hash of an entry of a dict. The item of a set has the value None."""
+    if isinstance(value, Tracked):
+        return sum(partial_hashes(value, newer, committed))
+    # A CRC is linear; its square keeps two changes from cancelling each other in the sum.
+    return crc32(with_room(lambda pair: encode(canonical(pair, newer)), (key, value)), seed) ** 2
+
+
+def items_hash(seed: int, items: list[Any], newer: NewerFields) -> int:
+    """The hash of some items of a set."""
+    if are_plain(items):
+        return _plain_hash(seed, zip(items, repeat(None)))
+    return sum(entry_hash(seed, item, None, newer) for item in items)
+
+
+def _plain_hash(seed: int, pairs: Iterator[tuple[Any, Any]]) -> int:
+    """The sum of :func:`entry_hash` for plain keys and values, but faster."""
+    return sum(map(pow, map(crc32, map(encode, pairs), repeat(seed)), repeat(2)))
+
+
+def partial_hashes(container: Any, newer: NewerFields, content: Content) -> Iterator[int]:
+    """Numbers whose sum is the hash of ``container``; each takes a short time."""
+    seed = container.seed
+    yield seed**2
+    all_keys, all_values = content(container)
+    for start in range(0, len(all_keys), STEP_ENTRIES):
+        keys = all_keys[start : start + STEP_ENTRIES]
+        values = [None] * len(keys) if all_values is None else all_values[start : start + STEP_ENTRIES]
+        pairs = zip(keys, values, strict=True)
+        if are_plain(keys) and are_plain(values):
+            yield _plain_hash(seed, pairs)
+            continue
+        for key, value in pairs:
+            if isinstance(value, Tracked):
+                yield from partial_hashes(value, newer, content)
+            else:
+                yield entry_hash(seed, key, value, newer)

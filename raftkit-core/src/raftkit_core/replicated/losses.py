@@ -1,0 +1,145 @@
+"""Finds what a value loses when it is encoded and decoded. Conversions, such as from int to float, lose nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import msgspec
+
+from raftkit_core.replicated.values import (
+    PLAIN,
+    RecordType,
+    Tracked,
+    are_plain,
+    attributes_of,
+    canonical,
+    encode,
+    objects_in,
+    record_type,
+)
+
+ENCODING_ERRORS = (msgspec.MsgspecError, TypeError, ValueError, OverflowError)
+
+
+class Losses:
+    """Compares what one command has left with what a node would restore.
+
+    ``__post_init__`` runs at each decoding. It may recompute a field, unless the command has written that field. So
+    this class remembers what such records held when they were made.
+    """
+
+    def __init__(self) -> None:
+        self._made: dict[int, tuple[Any, dict[str, bytes | None]]] = {}
+        self.is_unsure = False
+        """Whether a loss was reported for a record that was not remembered; its field may only be out of date."""
+
+    def remember(self, value: Any, *, is_anew: bool = False) -> None:
+        """The records in ``value`` have just been made. ``is_anew``: its own ``__post_init__`` has run once more."""
+        if is_anew:
+            self._made.pop(id(value), None)
+        for each in objects_in(value, {}):
+            record = record_type(type(each))
+            if record is not None and record.has_post_init and id(each) not in self._made:
+                self._made[id(each)] = each, {name: _mark(held) for name, held in attributes_of(each, record).items()}
+
+    def find(self, given: Any, restored: Any) -> str | None:
+        """Describe the first thing that ``given`` has and ``restored`` has not; None if there is none."""
+        if type(given) in PLAIN and given == restored:
+            return None
+        record, other = record_type(type(given)), record_type(type(restored))
+        if record is not None:
+            return None if other is None else self._in_record(given, record, restored, other)
+        if other is not None:
+            unknown = unknown_field(given, restored)
+            return None if unknown is None else f"{type(restored).__name__} has no field {unknown}"
+        if isinstance(given, Mapping) and isinstance(restored, Mapping):
+            if len(given) != len(restored):
+                return f"of {len(given)} keys, {len(restored)} would be restored"
+            values = dict.values(given) if isinstance(given, dict) and isinstance(given, Tracked) else given.values()
+            return self.find(list(given), list(restored)) or self.find(list(values), list(restored.values()))
+        if isinstance(given, list | tuple | set | frozenset):
+            if isinstance(restored, set | frozenset):
+                return self._in_set(given, restored)
+            if isinstance(restored, list | tuple) and len(given) == len(restored):
+                if are_plain(given) and given == restored:
+                    return None
+                return next(filter(None, map(self.find, given, restored)), None)
+        return None if _is_converted(given, restored) else f"{given!r:.60} would be restored as {restored!r:.60}"
+
+    def _in_record(self, given: Any, record: RecordType, restored: Any, other: RecordType) -> str | None:
+        kind = type(given).__name__
+        if type(given) is not type(restored) and isinstance(given, type(restored)):
+            return f"a {kind} would be restored as a {type(restored).__name__}; use a union of tagged structs"
+        kept = attributes_of(restored, other)
+        for name, value in attributes_of(given, record).items():
+            loss = self.find(value, kept[name]) if name in kept else "it is no declared field, so it would be lost"
+            if loss is None:
+                continue
+            if not record.has_post_init:
+                return f"{kind}.{name}: {loss}"
+            _, made = self._made.get(id(given), (None, {}))
+            self.is_unsure |= not made
+            if name not in made or made[name] != _mark(value) or made[name] == _mark(kept.get(name)):
+                return f"{kind}.{name}: {loss} (__post_init__ runs at each restore)"
+            if made == {each: _mark(held) for each, held in attributes_of(given, record).items()}:
+                return f"{kind}.{name}: {loss}, though nothing that it may be derived from has changed"
+        return None
+
+    def _in_set(self, given: Iterable[Any], restored: set[Any] | frozenset[Any]) -> str | None:
+        if isinstance(given, set | frozenset) and are_plain(given) and given == restored:
+            return None
+        by_bytes = {encode(each): each for each in restored}
+        for item in given:
+            encoded = encode(item)
+            candidates = [by_bytes[encoded]] if encoded in by_bytes else restored
+            if all(self.find(item, each) for each in candidates):
+                return f"{item!r:.60} would not be restored as it is"
+        return None
+
+
+def _mark(value: Any) -> bytes | None:
+    """Bytes that are equal for equal values; None for what cannot be encoded."""
+    try:
+        return encode(canonical(value, {}))
+    except ENCODING_ERRORS:
+        return None
+
+
+def _is_converted(given: Any, restored: Any) -> bool:
+    if given == restored or _mark(given) == _mark(restored):
+        return True
+    try:
+        return bool(msgspec.msgpack.decode(encode(given), type=type(restored)) == restored)
+    except ENCODING_ERRORS:
+        return False
+
+
+def unknown_field(data: Any, decoded: Any) -> str | None:
+    """The path of a field that the untyped ``data`` has, and that was dropped in ``decoded``; None if there is none."""
+    record = record_type(type(decoded))
+    pairs: Iterable[tuple[Any, Any, Any]] = ()
+    if isinstance(data, dict) and record is not None:
+        for name in data:
+            if name not in record.fields and name != record.tag_field:
+                return f"{name!s:.60}"
+        pairs = ((name, data[name], getattr(decoded, field)) for name, field in record.fields.items() if name in data)
+    elif isinstance(data, dict) and isinstance(decoded, Mapping):
+        if len(data) > len(decoded):  # a TypedDict
+            return next(f"{name!s:.60}" for name in data if name not in decoded)
+        pairs = zip(data, data.values(), decoded.values(), strict=False)
+    elif isinstance(data, list | tuple):
+        if isinstance(decoded, msgspec.Struct) and record is not None:  # array_like
+            decoded = (record.tag,) * (record.tag is not None) + msgspec.structs.astuple(decoded)
+            if len(data) > len(decoded):
+                return str(len(decoded))
+        if isinstance(decoded, list | tuple):
+            pairs = zip(range(len(data)), data, decoded, strict=False)
+        elif isinstance(decoded, set | frozenset) and decoded and not are_plain(data):
+            # The order is lost, so an item must fit any one of the decoded items.
+            unfit = (each for each in data if all(unknown_field(each, other) for other in decoded))
+            pairs = (("item", each, next(iter(decoded))) for each in unfit)
+    for name, inner, decoded_inner in pairs:
+        if type(inner) not in PLAIN and (path := unknown_field(inner, decoded_inner)) is not None:
+            return f"{name!s:.60}.{path}"
+    return None

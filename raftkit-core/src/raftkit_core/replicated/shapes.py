@@ -1,0 +1,302 @@
+"""How the state holds, copies and checks the values of a declared type."""
+
+from __future__ import annotations
+
+import builtins
+import copy
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from functools import partial
+from typing import Annotated, Any, Literal, Union, get_origin
+from uuid import UUID
+
+import msgspec
+from msgspec import inspect
+
+from raftkit_core.replicated.losses import Losses
+from raftkit_core.replicated.values import PLAIN, canonical, encode, record_type
+from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, is_deeper, with_room
+
+TRACKED_DEPTH = 8
+"""Dicts and sets are tracked down to this many dicts below an attribute; ``Any`` could nest them without end."""
+
+_SCALARS: dict[type, type] = {
+    inspect.NoneType: type(None),
+    inspect.BoolType: bool,
+    inspect.IntType: int,
+    inspect.FloatType: float,
+    inspect.StrType: str,
+    inspect.BytesType: bytes,
+    inspect.DateTimeType: datetime,
+    inspect.DateType: date,
+    inspect.TimeType: time,
+    inspect.TimeDeltaType: timedelta,
+    inspect.UUIDType: UUID,
+    inspect.DecimalType: Decimal,
+}
+_OTHERS: dict[type, Any] = {inspect.AnyType: Any, inspect.RawType: msgspec.Raw, inspect.ExtType: msgspec.msgpack.Ext}
+_IMMUTABLE = (
+    *_SCALARS,
+    *(inspect.EnumType, inspect.LiteralType, inspect.UnionType, inspect.Metadata),
+    *(inspect.TupleType, inspect.VarTupleType, inspect.NamedTupleType, inspect.FrozenSetType),
+)
+_LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern", "tz")
+
+
+class Shape:
+    """A declared type. Its dicts and sets are tracked key by key; other mutable values are copied as a whole.
+
+    ``first`` is a first value. If it is a ``defaultdict`` or another subclass of dict, all values behave like it.
+    """
+
+    def __init__(self, info: Any, first: Any = None, depth: int = 0) -> None:
+        self.info = info
+        self._decode = msgspec.msgpack.Decoder(python_type(info)).decode
+        inside, members = list(types_in(info)), members_of(info)
+        self.plain_types = plain_types(info)
+        self.is_immutable = is_immutable(info)
+        self.is_frozen = all(map(_is_frozen, inside))
+        """Whether values are immutable, unless a frozen record is changed by force."""
+        self.has_post_init = any(map(_has_post_init, inside))
+        is_list = [type(each) for each in members] == [inspect.ListType]
+        self._has_immutable_items = is_list and is_immutable(members[0].item_type)
+        self._has_frozen_items = is_list and all(map(_is_frozen, types_in(members[0].item_type)))
+        self.default_factory: Callable[[], Any] | None = first.default_factory if type(first) is defaultdict else None
+        self._subclass = first if isinstance(first, dict) and type(first) not in (dict, defaultdict) else None
+        self.has_length_limit = any(_limits(each) for each in members)
+        self.tracked: dict[type, Entries] = {}
+        """The types of the entries, if a value may be a dict or a set."""
+        for each in members if depth < TRACKED_DEPTH and self._subclass is None else ():
+            if isinstance(each, inspect.AnyType):
+                each = inspect.type_info(dict)
+            if isinstance(each, inspect.DictType):
+                sample = None if self.default_factory is None else self.default_factory()
+                self.tracked[dict] = Entries(each, each.key_type, Shape(each.value_type, sample, depth + 1), self)
+            elif isinstance(each, inspect.SetType):
+                self.tracked[set] = Entries(each, each.item_type, self, self)
+
+    def decode(self, encoded: bytes | msgspec.Raw) -> tuple[Any, str | None]:
+        """Return a stored value, and why it does not fit the type (None: it fits). Releases up to 0.1.13 let such
+        values into the state; they are kept. Raises: what decoding raises, if it is another kind of value."""
+        try:
+            return with_room(self._decode, encoded), None
+        except msgspec.ValidationError as error:
+            data = msgspec.msgpack.decode(encoded)
+            if _member_for(self.info, data) is None:
+                raise
+            return _decode_leniently(self.info, data), str(error)
+
+    def copy(self, value: Any, *, is_for_query: bool) -> Any:
+        """A copy of a committed value that a method may change."""
+        if type(value) is list and (self._has_frozen_items if is_for_query else self._has_immutable_items):
+            return value.copy()
+        try:
+            value = self._decode(encode(value))
+        except msgspec.ValidationError:
+            value = copy.deepcopy(value)  # see decode()
+        if self._subclass is None or type(value) is not dict:
+            return value
+        made = copy.copy(self._subclass)
+        made.clear()
+        made.update(value)
+        return made
+
+    def restored(self, value: Any, before: Any, losses: Losses) -> tuple[Any, int]:
+        """Return ``value`` as a node would restore it, and its size in bytes. ``before`` is the value it replaces.
+
+        Raises: one of ENCODING_ERRORS if it does not fit the type, or would lose something.
+        """
+        if self._subclass is not None and isinstance(value, dict):
+            value = dict(value)  # msgspec ignores the order of an OrderedDict
+        encoded = encode(value)
+        if is_deeper(encoded, MAX_COMMAND_DEPTH):
+            raise ValueError(f"it is nested deeper than {MAX_COMMAND_DEPTH} levels")
+        try:
+            restored = self._decode(encoded)
+        except msgspec.ValidationError:
+            if before is not None and encode(canonical(before, {})) == encode(canonical(value, {})):
+                return before, len(encoded)  # the command has only read a value that did not fit; see decode()
+            raise
+        loss = with_room(partial(losses.find, value), restored)
+        if loss is None and self.has_post_init and (again := encode(restored)) != encoded:
+            loss = with_room(partial(Losses().find, restored), self._decode(again))
+        if loss is not None:
+            raise ValueError(loss)
+        return restored, len(encoded)
+
+
+class Entries:
+    """The types of the keys and values of a dict, or of the items (``key``) of a set."""
+
+    def __init__(self, info: Any, key: Any, value: Shape, owner: Shape | None) -> None:
+        self._keys = Shape(inspect.FrozenSetType(key))
+        """Keys are decoded within a set, where an untyped array becomes a tuple."""
+        self.value = value
+        self.default_factory = None if owner is None else owner.default_factory
+        self.exact_keys = plain_types(key) & ({str, bytes, int} if len(members_of(key)) == 1 else {str, bytes})
+        """Types of keys that are stored as they are, and that equal no stored key of another type."""
+        self.has_length_limit = bool(_limits(info))
+        self._info = info
+
+    def value_at(self, key: Any) -> Shape:
+        return self.value
+
+    def restored_key(self, key: Any, losses: Losses) -> Any:
+        """``key`` as a node would restore it. Raises: one of ENCODING_ERRORS."""
+        (restored,), _ = self._keys.restored([key], None, losses)
+        return restored
+
+    def check_length(self, length: int) -> None:
+        """Raises: ValueError."""
+        least, most = self._info.min_length, self._info.max_length
+        if least is not None and length < least:
+            raise ValueError(f"Expected a length >= {least}")
+        if most is not None and length > most:
+            raise ValueError(f"Expected a length <= {most}")
+
+
+# --- types as msgspec describes them ----------------------------------------------------------------------------------
+
+
+def members_of(info: Any) -> list[Any]:
+    """The members of a union, or the type itself; without descriptions."""
+    if isinstance(info, inspect.Metadata):
+        return members_of(info.type)
+    if isinstance(info, inspect.UnionType):
+        return [member for each in info.types for member in members_of(each)]
+    return [info]
+
+
+def types_in(info: Any, *, enters_metadata: bool = True) -> Iterator[Any]:
+    """A type and all types in it."""
+    stack, seen = [info], set()
+    while stack:
+        info = stack.pop()
+        if info is None or id(info) in seen:  # a record may contain itself
+            continue
+        seen.add(id(info))
+        yield info
+        stack += [getattr(info, name, None) for name in ("item_type", "key_type", "value_type")]
+        stack += [*getattr(info, "types", ()), *getattr(info, "item_types", ())]
+        stack += [field.type for field in getattr(info, "fields", ())]
+        if enters_metadata and isinstance(info, inspect.Metadata):
+            stack.append(info.type)
+
+
+def is_immutable(info: Any) -> bool:
+    return all(isinstance(each, _IMMUTABLE) for each in types_in(info))
+
+
+def plain_types(info: Any) -> frozenset[type]:
+    """The plain types whose values fit this type, if they can be encoded."""
+    kinds = (_SCALARS.get(type(each), object) for each in members_of(info) if not _limits(each))
+    return frozenset(kind for kind in kinds if kind in PLAIN)
+
+
+def python_type(info: Any) -> Any:
+    """The inverse of ``msgspec.inspect.type_info``."""
+    generic: Any
+    match info:
+        case inspect.Metadata():
+            return python_type(info.type)
+        case inspect.UnionType():
+            generic, arguments = Union, [*map(python_type, info.types)]
+        case inspect.LiteralType():
+            generic, arguments = Literal, [*info.values]
+        case inspect.TupleType():
+            generic, arguments = tuple, [*map(python_type, info.item_types)]
+        case inspect.VarTupleType():
+            generic, arguments = tuple, [python_type(info.item_type), ...]
+        case _ if hasattr(info, "cls"):
+            return info.cls
+        case _:
+            builtin = type(info).__name__.removesuffix("Type").lower()  # list, set, dict, bytearray …
+            generic = _SCALARS.get(type(info)) or _OTHERS.get(type(info)) or getattr(builtins, builtin)
+            names = [name for name in ("item_type", "key_type", "value_type") if hasattr(info, name)]
+            arguments = [python_type(getattr(info, name)) for name in names]
+    found = generic[tuple(arguments)] if arguments or generic is tuple else generic
+    return Annotated[found, msgspec.Meta(**limits)] if (limits := _limits(info)) else found
+
+
+def _limits(info: Any) -> dict[str, Any]:
+    return {name: limit for name in _LIMITS if (limit := getattr(info, name, None)) is not None}
+
+
+def _class_of(info: Any) -> Any:
+    return get_origin(info.cls) or info.cls
+
+
+def _is_frozen(info: Any) -> bool:
+    if not isinstance(info, inspect.StructType | inspect.DataclassType):
+        return isinstance(info, _IMMUTABLE)
+    kind = _class_of(info)
+    settings = getattr(kind, "__struct_config__", None) or getattr(kind, "__dataclass_params__", None)
+    return bool(getattr(settings, "frozen", False))
+
+
+def _has_post_init(info: Any) -> bool:
+    record = record_type(_class_of(info)) if hasattr(info, "fields") else None
+    return record is not None and record.has_post_init
+
+
+# --- values that do not fit their type --------------------------------------------------------------------------------
+
+
+def _member_for(info: Any, data: Any) -> Any:
+    """The member of the type that is encoded like the untyped collection ``data``; None if there is none."""
+    for each in members_of(info):
+        is_array = getattr(each, "array_like", False) or isinstance(
+            each, inspect.CollectionType | inspect.TupleType | inspect.NamedTupleType
+        )
+        tag = getattr(each, "tag", None)
+        if is_array:
+            if isinstance(data, list | tuple) and (tag is None or tag in data[:1]):
+                return each
+        elif isinstance(each, inspect.ByteArrayType) and isinstance(data, bytes):
+            return each
+        elif isinstance(data, dict) and (isinstance(each, inspect.DictType) or hasattr(each, "fields")):  # noqa: SIM102
+            if tag is None or data.get(each.tag_field) == tag:
+                return each
+    return None
+
+
+def _decode_leniently(info: Any, data: Any) -> Any:
+    """Give the untyped ``data`` its declared types wherever it fits them, and leave the rest as it is."""
+    if type(data) in plain_types(info):
+        return data
+    try:
+        return msgspec.msgpack.decode(encode(data), type=python_type(info))
+    except msgspec.ValidationError:
+        info = _member_for(info, data)
+    match info:
+        case None:
+            return data
+        case inspect.ByteArrayType():
+            return bytearray(data)
+        case inspect.DictType():
+            return {
+                _decode_leniently(info.key_type, key): _decode_leniently(info.value_type, data[key]) for key in data
+            }
+        case inspect.CollectionType():
+            kinds: dict[type, type] = {inspect.ListType: list, inspect.SetType: set, inspect.FrozenSetType: frozenset}
+            return kinds.get(type(info), tuple)(_decode_leniently(info.item_type, each) for each in data)
+        case inspect.TupleType():
+            return (*map(_decode_leniently, info.item_types, data), *data[len(info.item_types) :])
+    named = data
+    if not isinstance(data, dict):
+        values = data[getattr(info, "tag", None) is not None :]
+        named = {field.encode_name: each for field, each in zip(info.fields, values, strict=False)}
+    present = [field for field in info.fields if field.encode_name in named]
+    fields = {field.name: _decode_leniently(field.type, named[field.encode_name]) for field in present}
+    if isinstance(info, inspect.TypedDictType):
+        return data | fields
+    if any(field.required and field.name not in fields for field in info.fields):
+        return data
+    if not isinstance(info, inspect.DataclassType):
+        return _class_of(info)(**fields)
+    record = object.__new__(_class_of(info))
+    for name, value in fields.items():
+        object.__setattr__(record, name, value)
+    return record

@@ -1,0 +1,209 @@
+"""Looks into values of the state. A *record* is a msgspec struct, a dataclass, an attrs object or a named tuple."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import suppress
+from enum import Enum
+from functools import cached_property, lru_cache
+from operator import is_
+from typing import Any, NamedTuple, TypeAlias
+
+import msgspec
+from msgspec.inspect import type_info
+
+PLAIN = frozenset((bool, int, float, str, bytes, type(None)))
+POST_INIT = ("__post_init__", "__attrs_post_init__")
+"""Methods that run whenever a record is decoded."""
+
+NewerFields: TypeAlias = Mapping[type, Mapping[str, Any]]
+"""For each record type, the fields that the cluster's level does not have yet, with their defaults."""
+
+encode = msgspec.msgpack.encode
+
+
+class RecordType(NamedTuple):
+    fields: dict[str, str]
+    """The Python name of each field by its encoded name, sorted by the latter."""
+    tag_field: str | None
+    tag: str | int | None
+    has_post_init: bool
+    caches: frozenset[str]
+    """Names of its cached properties."""
+    defaults: dict[str, Any]
+    """The defaults of its fields, as far as they are simple."""
+
+
+def _record_type(kind: Any) -> RecordType | None:
+    """Describe ``kind``; None if it is no record."""
+    tag_field = tag = None
+    if issubclass(kind, msgspec.Struct):
+        fields = dict(zip(kind.__struct_encode_fields__, kind.__struct_fields__, strict=True))
+        tag_field, tag = kind.__struct_config__.tag_field, kind.__struct_config__.tag
+    elif hasattr(kind, "__dataclass_fields__"):
+        fields = {each.name: each.name for each in dataclasses.fields(kind)}
+    elif hasattr(kind, "__attrs_attrs__"):
+        fields = {each.name: each.name for each in kind.__attrs_attrs__}
+    elif issubclass(kind, tuple) and hasattr(kind, "_fields"):
+        fields = {name: name for name in kind._fields}
+    else:
+        return None
+    caches = (name for base in kind.__mro__ for name, each in vars(base).items() if isinstance(each, cached_property))
+    has_post_init = any(hasattr(kind, name) for name in POST_INIT)
+    return RecordType(
+        dict(sorted(fields.items())), tag_field, tag, has_post_init, frozenset(caches), _simple_defaults(kind)
+    )
+
+
+def _simple_defaults(kind: Any) -> dict[str, Any]:
+    defaults = {}
+    with suppress(TypeError, NameError):  # a record that is no declared type may have any annotations
+        for field in getattr(type_info(kind), "fields", ()):
+            defaults[field.name] = (
+                field.default_factory() if field.default_factory in (list, dict, set) else field.default
+            )
+    return {name: default for name, default in defaults.items() if is_simple_default(default)}
+
+
+def is_simple_default(value: Any) -> bool:
+    """Whether hashes leave out a field or attribute while it has this default, so that adding it changes no hash. Such
+    a default cannot change unnoticed: it is empty, or the description of a level has it."""
+    is_empty = isinstance(value, list | dict | set | frozenset | tuple) and not value
+    return is_empty or type(value) in PLAIN or isinstance(value, Enum)
+
+
+record_type: Callable[[Any], RecordType | None] = lru_cache(4096)(_record_type)
+
+
+def attributes_of(value: Any, record: RecordType) -> dict[str, Any]:
+    """The fields of a record, and the attributes that it has beside them. Cached properties are left out."""
+    found = {name: getattr(value, name, msgspec.UNSET) for name in record.fields.values()}
+    own = getattr(value, "__dict__", None)
+    if own and not own.keys() <= found.keys():
+        found |= {name: each for name, each in own.items() if name not in record.caches and name != "__orig_class__"}
+    return found
+
+
+def are_plain(values: Collection[Any]) -> bool:
+    return PLAIN.issuperset(map(type, values))
+
+
+def canonical(value: Any, newer: NewerFields) -> Any:
+    """``value`` as data whose encoding is the same on every node: sets, dicts and fields are sorted.
+
+    Nodes compare hashes of this, also with other releases. A change needs a new level of the system machine.
+    """
+    kind = type(value)
+    if kind in PLAIN:
+        return value
+    if (record := record_type(kind)) is not None:
+        defaults = {**record.defaults, **newer[kind]} if kind in newer else record.defaults
+        found: list[Any] = [record.tag]
+        for encoded, name in record.fields.items():
+            each = getattr(value, name, msgspec.UNSET)
+            if each is not msgspec.UNSET and not (name in defaults and each == defaults[name]):
+                found += encoded, each if type(each) in PLAIN else canonical(each, newer)
+        return found
+    if isinstance(value, list | tuple):
+        return value if are_plain(value) else [canonical(each, newer) for each in value]
+    if isinstance(value, set | frozenset | Mapping):
+        items = value.items() if isinstance(value, Mapping) else value
+        return sorted([encode(canonical(each, newer)) for each in items])
+    return value
+
+
+class Tracked:
+    """Base class of the containers that record their own changes."""
+
+    __slots__ = ()
+
+
+def objects_in(value: Any, seen: dict[int, Any]) -> Iterator[Any]:
+    """``value`` and the objects in it, except plain ones and those in ``seen``, to which they are added. Tracked
+    containers are returned, but not entered."""
+    stack = [value]
+    while stack:
+        value = stack.pop()
+        if type(value) in PLAIN or id(value) in seen:
+            continue
+        seen[id(value)] = value
+        yield value
+        inner: Collection[Any] = ()
+        if isinstance(value, Tracked):
+            continue
+        if isinstance(value, dict):
+            inner = value.values()
+        elif isinstance(value, list | tuple | deque):
+            inner = value
+        elif (record := record_type(type(value))) is not None:
+            inner = attributes_of(value, record).values()
+        if not are_plain(inner):
+            stack += inner
+
+
+class Backup:
+    """The content of objects, to be put back in place: references to them stay valid."""
+
+    def __init__(self) -> None:
+        self._seen: dict[int, Any] = {}
+        self._saved: list[tuple[Any, Any]] = []
+
+    def add(self, value: Any) -> None:
+        """Save ``value`` and all objects in it, unless they are saved already."""
+        for each in objects_in(value, self._seen):
+            if (content := _content(each)) is not None:
+                self._saved.append((each, content))
+
+    def size(self) -> int:
+        """The number of saved items and fields."""
+        return sum(len(content) for _, content in self._saved)
+
+    def restore(self) -> bool:
+        """Put the saved content back. Returns whether anything had changed."""
+        changed = [(value, content) for value, content in self._saved if not _is_same(_content(value), content)]
+        for value, content in changed:
+            _refill(value, content)
+        return bool(changed)
+
+
+def _content(value: Any) -> Any:
+    """A shallow copy of what can change in ``value``; None if nothing can, or if it is tracked."""
+    if isinstance(value, Tracked | tuple):
+        return None
+    if isinstance(value, dict):
+        return dict(value)
+    if isinstance(value, list | set | deque | bytearray):
+        return list(value)
+    record = record_type(type(value))
+    return None if record is None else attributes_of(value, record)
+
+
+def _is_same(now: Any, before: Any) -> bool:
+    if len(now) != len(before) or not all(map(is_, now, before)):
+        return False
+    return isinstance(now, list) or all(map(is_, now.values(), before.values()))
+
+
+def _refill(value: Any, content: Any) -> None:
+    if isinstance(value, dict | set):
+        value.clear()
+        value.update(content)
+    elif isinstance(value, list | deque | bytearray):
+        value.clear()
+        value.extend(content)
+    else:
+        getattr(value, "__dict__", {}).clear()
+        for name, each in content.items():
+            set_attribute(value, name, each)
+
+
+def set_attribute(record: Any, name: str, value: Any) -> None:
+    """Set an attribute, also of a frozen record."""
+    if not isinstance(record, msgspec.Struct):
+        object.__setattr__(record, name, value)
+    elif name in record.__struct_fields__:
+        msgspec.structs.force_setattr(record, name, value)
+    else:
+        vars(record)[name] = value

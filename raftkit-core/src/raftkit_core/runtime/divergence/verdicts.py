@@ -1,0 +1,39 @@
+"""Decides from the values that nodes have at one index which of them differ. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TypeAlias
+
+from raftkit_core.types.divergence import Divergence
+from raftkit_core.types.ids import NodeId
+from raftkit_core.types.membership import Membership
+
+Alarms: TypeAlias = dict[tuple[NodeId, str], Divergence]
+"""By node and check."""
+
+
+def majority_value(values: Mapping[NodeId, object], membership: Membership) -> object:
+    """The value that a quorum has; None if there is none."""
+    for value in values.values():
+        if all(2 * sum(values.get(voter) == value for voter in config) > len(config) for config in membership.configs):
+            return value
+    return None
+
+
+def judge(alarms: Alarms, check: str, index: int, values: Mapping[NodeId, object], membership: Membership) -> Alarms:
+    """Return the alarms after a comparison. Silence neither raises an alarm nor ends one: only agreement with a
+    majority does. A new alarm has the ``first_index`` 0."""
+    alarms, majority = dict(alarms), majority_value(values, membership)
+    if majority is None:
+        outvoted = {each.node for each in alarms.values() if each.is_minority}
+        values = {node: value for node, value in values.items() if node not in outvoted}
+        if len(set(values.values())) < 2:
+            return alarms
+    for node, value in values.items():
+        known = alarms.get((node, check), Divergence(node, check, 0, index))
+        if value != majority:
+            alarms[node, check] = Divergence(node, check, known.first_index, known.last_index, majority is not None)
+        elif index >= known.last_index:
+            alarms.pop((node, check), None)
+    return alarms

@@ -1,0 +1,109 @@
+"""Checks that a restarted node replays its log as it had applied it, and finds the entry that made it crash.
+
+Other nodes cannot notice code that was edited on all of them, so each node keeps receipts of its own.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+
+from raftkit_core.errors import ReplayDiffers
+from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.state_machine.outcomes import HashingMachine, OutcomeHistory
+from raftkit_core.storage.receipts import Receipt, ReceiptFile
+from raftkit_core.types.divergence import REPLAY, Divergence
+from raftkit_core.types.ids import NodeId
+
+log = logging.getLogger("raftkit.runtime")
+
+
+def skip_hint(index: int) -> str:
+    return (
+        "if this entry crashes every node, deploy a fix everywhere and restart; or stop all nodes and run on each:"
+        f" raftkit storage skip {index}"
+    )
+
+
+class ReplayCheck:
+    """``accepted`` is the setting ``accept_replay``; ``last_index`` the end of the log at the start."""
+
+    def __init__(
+        self, node_id: NodeId, file: ReceiptFile, machine: RaftStateMachine, *, accepted: str, last_index: int
+    ) -> None:
+        self._node_id = node_id
+        self._file = file
+        self._machine = machine
+        self._code_hash = machine.code_hash if isinstance(machine, HashingMachine) else 0
+        self._accepted = accepted
+        self._last_index = last_index
+        receipts, unfinished = file.read()
+        self._expected = deque(receipts)
+        self._receipted = receipts[-1].log_index if receipts else -1
+        self._is_outvoted = False
+        self._suspects: range | None = None
+        self._matched = -1
+        self.alarm: Divergence | None = None
+        if unfinished is not None:
+            log.error("node %s: its last run ended in entry %d; %s", node_id, unfinished, skip_hint(unfinished))
+
+    def continue_after(self, index: int) -> None:
+        """The state was replaced by that at ``index``."""
+        self._matched = index
+        while self._expected and self._expected[0].log_index <= index:
+            self._expected.popleft()
+
+    def batch_stop(self, start: int, stop: int, batch_entries: int) -> int:
+        """Where the batch from ``start`` must end, at ``stop`` or before. If the last run has crashed, it did so in
+        the batch after its last receipt: those entries are applied one by one, and each is recorded first."""
+        if start > self._last_index:
+            return stop
+        if self._suspects is None:
+            first = max(start, self._receipted + 1)
+            self._suspects = range(first, first + batch_entries)
+        if start in self._suspects:
+            self._file.begin(start)
+            return start + 1
+        return min(stop, self._suspects.start) if start < self._suspects.start else stop
+
+    def applied(self, index: int, outcome_hash: int, history: OutcomeHistory) -> None:
+        """A batch up to ``index`` was applied and will be answered next. Raises: ReplayDiffers."""
+        while self._expected and self._expected[0].log_index <= index:
+            receipt = self._expected.popleft()
+            if history.hash_at(receipt.log_index) in (None, receipt.outcome_hash):
+                self._matched = receipt.log_index
+            else:
+                self._differs(receipt)
+        if index > self._receipted and not self._is_outvoted:
+            self._file.add(index, outcome_hash, self._code_hash)
+
+    def _differs(self, receipt: Receipt) -> None:
+        found = Divergence(self._node_id, REPLAY, self._matched + 1, receipt.log_index)
+        code = f"code-{self._code_hash:08x}"
+        if self._accepted == code or not isinstance(self._machine, HashingMachine):
+            log.warning("%s; it goes on with the new outcome", found)
+            self._forget()
+        elif receipt.code_hash == self._code_hash:
+            self.alarm = found
+            self._expected.clear()
+        else:
+            raise ReplayDiffers(
+                f"the code of {self._machine.name} has changed, and {found}",
+                hint="start the earlier code, run raftkit snapshot create for each node, then start this code;"
+                f" or let the new outcome stand, on every node: the setting accept_replay={code}",
+            )
+
+    def set_outvoted(self, is_outvoted: bool) -> None:
+        """A node that differs from the majority keeps no receipts: a replay with mended code must differ."""
+        if is_outvoted and not self._is_outvoted:
+            self._forget()
+        self._is_outvoted = is_outvoted
+
+    def _forget(self) -> None:
+        """Drop all receipts: the outcomes that they record no longer count."""
+        self._file.clear()
+        self._expected.clear()
+        self._receipted = -1
+
+    def close(self) -> None:
+        self._file.close()

@@ -1,0 +1,106 @@
+"""The file in a node's data folder that says what the node has applied.
+
+A receipt is written before a batch is answered, without a sync: it survives a killed process, but a power loss may
+take the last ones. The file is a ring of fixed-size records. Its first record is the entry that the node is about to
+apply after a crash. A record that is torn, or of another store or cluster, fails its checksum and is ignored.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import struct
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+from zlib import crc32
+
+from raftkit_core.durable_files import open_file, write_at
+from raftkit_core.types.identity import StoreIdentity
+from raftkit_core.types.ids import DEFAULT_GROUP
+
+log = logging.getLogger("raftkit.runtime")
+
+RING_RECORDS = 8192
+_BODY = struct.Struct("<QII")
+_RECORD = struct.Struct(f"<{_BODY.size}sI")
+
+
+class Receipt(NamedTuple):
+    log_index: int
+    outcome_hash: int = 0
+    code_hash: int = 0
+
+
+class ReceiptFile:
+    """A failure of this file never stops the node; it is logged once. ``identity`` gives the store's current one."""
+
+    def __init__(self, folder: Path, identity: Callable[[], StoreIdentity]) -> None:
+        group = identity().group
+        self._path = folder / ("receipts" if group == DEFAULT_GROUP else f"receipts-{crc32(group.encode()):08x}")
+        self._identity = identity
+        self._descriptor: int | None = None
+        self._seed = 0
+        self._slot = 0
+        """Of the newest receipt."""
+        self._has_failed = False
+
+    def read(self) -> tuple[list[Receipt], int | None]:
+        """Return the receipts in log order, and the index of an entry that was begun and never finished."""
+        content, seed = b"", self._seed_of_store()
+        try:
+            with self._path.open("rb") as file:
+                content = file.read((RING_RECORDS + 1) * _RECORD.size)
+        except FileNotFoundError:
+            pass
+        except OSError as error:
+            self._failed(error)
+        records = enumerate(_RECORD.iter_unpack(content[: len(content) - len(content) % _RECORD.size]))
+        found = {slot: Receipt(*_BODY.unpack(body)) for slot, (body, check) in records if crc32(body, seed) == check}
+        begun = found.pop(0, None)
+        self._slot = max(found, key=found.__getitem__, default=0)
+        receipts = sorted(found.values())
+        settled = [each.log_index for each in receipts[-1:]] + [each.index for each in self._identity().skipped or ()]
+        return receipts, begun.log_index if begun is not None and begun.log_index > max(settled, default=-1) else None
+
+    def add(self, index: int, outcome_hash: int, code_hash: int) -> None:
+        self._slot = self._slot % RING_RECORDS + 1
+        self._write(self._slot, _BODY.pack(index, outcome_hash, code_hash))
+
+    def begin(self, index: int) -> None:
+        self._write(0, _BODY.pack(index, 0, 0))
+
+    def _write(self, slot: int, body: bytes) -> None:
+        try:
+            if self._descriptor is None:
+                self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+                self._descriptor, self._seed = open_file(self._path, os.O_WRONLY | os.O_CREAT), self._seed_of_store()
+            write_at(self._descriptor, _RECORD.pack(body, crc32(body, self._seed)), slot * _RECORD.size)
+        except OSError as error:
+            self._failed(error)
+
+    def clear(self) -> None:
+        self.close()
+        self._slot = 0
+        try:
+            self._path.unlink(missing_ok=True)
+        except OSError as error:
+            self._failed(error)
+
+    def close(self) -> None:
+        """The next write opens the file again."""
+        descriptor, self._descriptor = self._descriptor, None
+        if descriptor is not None:
+            try:
+                os.close(descriptor)
+            except OSError as error:
+                self._failed(error)
+
+    def _seed_of_store(self) -> int:
+        identity = self._identity()
+        return crc32(f"{identity.store_id}/{identity.cluster_id}".encode())
+
+    def _failed(self, error: OSError) -> None:
+        if not self._has_failed:
+            self._has_failed = True
+            log.warning("%s cannot be used, so a replay may go unchecked: %s", self._path, error)

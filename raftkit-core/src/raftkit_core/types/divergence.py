@@ -1,0 +1,43 @@
+"""The alarm that the state of a node is not what it should be."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from raftkit_core.types.ids import NodeId
+
+OUTCOMES, DIGEST, REPLAY = "outcomes", "digest", "replay"
+
+
+class Divergence(msgspec.Struct, frozen=True):
+    """The state of ``node`` began to differ at the entry ``first_index`` or later; it was noticed at ``last_index``.
+
+    ``check`` found it: ``outcomes`` or ``digest`` (compared with other nodes), or ``replay`` (compared with what the
+    node did before its restart). ``is_minority`` says that a majority of the voters agrees on another state.
+    """
+
+    node: NodeId
+    check: str
+    first_index: int
+    last_index: int
+    is_minority: bool = False
+
+    @property
+    def entries(self) -> str:
+        """The range of entries, in words."""
+        first, last = self.first_index, self.last_index
+        return f"entry {last}" if first == last else f"entries {first} to {last}"
+
+    def __str__(self) -> str:
+        if self.check == REPLAY:
+            return f"the replay of {self.node} differs from what it had acknowledged, in {self.entries}"
+        others = "the majority" if self.is_minority else "other nodes"
+        return f"the state of {self.node} differs from {others} in {self.entries}"
+
+
+def one_for_each_node(alarms: Iterable[Divergence]) -> list[Divergence]:
+    """The most telling alarm about each node, by node id."""
+    ranked = sorted(alarms, key=lambda each: (each.node, each.is_minority, each.check == OUTCOMES))
+    return list({each.node: each for each in ranked}.values())

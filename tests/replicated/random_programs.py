@@ -1,0 +1,360 @@
+"""Random replicated classes, and random programs that work on any of them.
+
+A program is a seed. It draws each step from what the declared types allow and from what it finds in the state, so the
+same function runs on a replicated object and on a plain one.
+"""
+
+import copy
+import dataclasses
+import enum
+import heapq
+from collections import abc
+from contextlib import suppress
+from datetime import UTC, date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from random import Random
+from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, Optional, TypedDict, TypeVar
+from uuid import UUID
+
+import attrs
+import msgspec
+
+from raftkit_core import Replicated, command, query
+
+T = TypeVar("T")
+
+
+class Colour(enum.StrEnum):
+    RED = "red"
+    BLUE = "blue"
+
+
+class Rank(enum.Enum):
+    LOW = 1
+    HIGH = 2
+
+
+@dataclasses.dataclass
+class Box(Generic[T]):
+    a: T
+
+
+class Tree(msgspec.Struct):
+    a: "list[Tree]" = []
+
+
+class Cat(msgspec.Struct, tag=True):
+    a: int
+
+
+class Dog(msgspec.Struct, tag=True):
+    a: int
+
+
+@dataclasses.dataclass
+class Doubled:
+    a: int
+    twice: int = dataclasses.field(init=False)
+
+    def __post_init__(self):
+        self.twice = 2 * self.a
+
+
+@dataclasses.dataclass(eq=False)
+class Type:
+    """``parts`` are the types inside: ``key``, ``item``, or by field."""
+
+    annotation: Any
+    make: abc.Callable[[Random], Any]
+    kind: str = "scalar"
+    parts: dict = dataclasses.field(default_factory=dict)
+    is_union: bool = False
+
+
+def one_of(annotation, *values, is_union=False):
+    return Type(annotation, lambda random: copy.deepcopy(random.choice(values)), is_union=is_union)
+
+
+NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
+INT = one_of(int, 0, 1, 2, 3, -7, 2**40)
+TEXT = one_of(str, "a", "b", "c", "ü", "")
+KEYS = [
+    *(INT, TEXT) * 3,
+    one_of(bool, True, False),
+    one_of(float, 0.5, 1, 1.0, 2, float("inf")),
+    one_of(bytes, b"", b"\xff"),
+    one_of(datetime, NOON, NOON.astimezone(timezone(timedelta(hours=2))), datetime(2030, 1, 2)),
+    one_of(date, date(2030, 1, 1), date(1999, 12, 31)),
+    one_of(time, time(1, 2), time(3, 4, 5, 6)),
+    one_of(timedelta, timedelta(1), timedelta(seconds=-0.5)),
+    one_of(UUID, UUID(int=1), UUID(int=2)),
+    one_of(Decimal, Decimal("1.0"), Decimal("1.00"), Decimal(3)),
+    one_of(Colour, *Colour, "red"),
+    one_of(Rank, *Rank),
+    one_of(Literal["x", "y"], "x", "y"),
+    one_of(Annotated[int, msgspec.Meta(ge=0)], *range(9), -1),
+    one_of(int | str | None, 1, "a", None, is_union=True),
+]
+ANY = one_of(Any, 1, "a", None, [1, [2]], (3,), {"a": {"b": [1]}}, {1: 2.5}, {}, is_union=True)
+ANY.kind, ANY.parts = "dict", {"key": TEXT, "item": ANY}
+TREE = Type(Tree, lambda random: Tree([Tree() for _ in range(random.randrange(2))]), "record")
+TREE.parts = {"a": Type(list[Tree], lambda random: [], "list", {"item": TREE})}
+LEAVES = [
+    *(ANY, TREE),
+    Type(bytearray, lambda random: bytearray(random.randrange(3)), "bytearray"),
+    one_of(msgspec.Raw, msgspec.Raw(b"\x01"), msgspec.Raw(b"\x91\x02"), is_union=True),
+    one_of(msgspec.msgpack.Ext, msgspec.msgpack.Ext(1, b"a"), msgspec.msgpack.Ext(2, b"")),
+    Type(Cat | Dog, lambda random: random.choice((Cat, Dog))(1), "record", {"a": INT}, is_union=True),
+    Type(Doubled, lambda random: Doubled(random.randrange(3)), "record", {"a": INT}),
+]
+
+
+def some(random, type_):
+    return [type_.make(random) for _ in range(random.randrange(3))]
+
+
+def record_of(random, fields, frozen):
+    pairs = [(name, each.annotation) for name, each in fields.items()]
+    flag = random.random() < 0.5
+    makers = [
+        lambda: msgspec.defstruct("R", pairs, frozen=frozen, array_like=flag, rename="upper"),
+        lambda: dataclasses.make_dataclass("R", pairs, frozen=frozen, slots=flag),
+        lambda: attrs.define(type("R", (), {"__annotations__": dict(pairs)}), frozen=frozen, slots=flag),
+        lambda: NamedTuple("R", pairs) if frozen else TypedDict("R", dict(pairs)),
+    ]
+    cls = random.choice(makers)()
+    kind = "frozen" if frozen else "record"
+    return Type(cls, lambda random: cls(**{name: each.make(random) for name, each in fields.items()}), kind, fields)
+
+
+def key_type(random):
+    first, second = random.choice(KEYS), random.choice(KEYS)
+    match random.randrange(12):
+        case 0:
+            return Type(tuple[first.annotation, second.annotation], lambda r: (first.make(r), second.make(r)))
+        case 1:
+            return Type(frozenset[first.annotation], lambda r: frozenset(some(r, first)))
+        case 2:
+            return record_of(random, {"a": first, "b": second}, frozen=True)
+    return first
+
+
+def any_type(random, known, depth):
+    """A type, often one of the ``known``, so that values can be put in two places."""
+    if known and random.random() < 0.3:
+        return random.choice(known)
+    made = new_type(random, known, depth)
+    annotation, make = made.annotation, made.make
+    match random.randrange(12):
+        case 0:
+            made = dataclasses.replace(made, annotation=Annotated[annotation, msgspec.Meta(description="text")])
+        case 1 if not made.is_union:
+            optional = Optional[annotation]  # noqa: UP045 - it works with every annotation
+            made = Type(optional, lambda r: make(r) if r.random() < 0.8 else None, made.kind, made.parts, True)
+        case 2 if made.kind in ("dict", "list", "set") and not made.is_union:
+            made = dataclasses.replace(made, annotation=Annotated[annotation, msgspec.Meta(max_length=2)])
+        case 3 if not made.is_union:
+            made = dataclasses.replace(made, annotation=NewType("New", annotation))
+    known.append(made)
+    return made
+
+
+def new_type(random, known, depth):
+    if depth == 0:
+        return random.choice(LEAVES) if random.random() < 0.3 else key_type(random)
+    key, item = key_type(random), any_type(random, known, random.randrange(depth))
+    match random.randrange(11):
+        case 0 | 1:
+            return Type(set[key.annotation], lambda r: set(some(r, key)), "set", {"key": key})
+        case 2 | 3:
+            generic = random.choice((list, list, abc.Sequence))
+            return Type(generic[item.annotation], lambda r: some(r, item), "list", {"item": item})
+        case 4:
+            return record_of(random, {"a": item, "b": key}, frozen=random.random() < 0.4)
+        case 5 if random.random() < 0.5:
+            return Type(Box[item.annotation], lambda r: Box(item.make(r)), "record", {"a": item})
+        case 5:
+            return Type(tuple[item.annotation, ...], lambda r: tuple(some(r, item)), "tuple", {"item": item})
+    annotation = random.choice((dict, dict, abc.MutableMapping))[key.annotation, item.annotation]
+    return Type(annotation, lambda r: {each: item.make(r) for each in some(r, key)}, "dict", {"key": key, "item": item})
+
+
+def shown(value):
+    """A value with its types and the order of its dicts, but not that of its sets."""
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{shown(key)}: {shown(each)}" for key, each in value.items()) + "}"
+    if isinstance(value, set | frozenset):
+        return f"{'set' if isinstance(value, set) else 'frozenset'}({', '.join(sorted(map(shown, value)))})"
+    if isinstance(value, list | tuple):
+        return f"{type(value).__name__}({', '.join(map(shown, value))})"
+    if isinstance(value, msgspec.Raw | msgspec.msgpack.Ext):
+        return f"{type(value).__name__}({msgspec.msgpack.encode(value)})"
+    if hasattr(value, "a"):
+        return type(value).__name__ + shown([getattr(value, name, None) for name in ("a", "b", "c", "d", "twice")])
+    return repr(value)
+
+
+class Failed(Exception):
+    pass
+
+
+class Program:
+    """``inner(state, seed, held)`` runs an inner command. ``held`` are references into the state, with their types."""
+
+    def __init__(self, state, root, seed, inner, held=()):
+        self.state, self.root, self.inner = state, root, inner
+        self.random = Random(seed)
+        self.held = list(held)
+        self.seen = []
+
+    def run(self):
+        random = self.random
+        for _ in range(random.randrange(7)):
+            if random.random() < 0.12:
+                try:
+                    self.seen += self.inner(self.state, random.getrandbits(32), self.held[-1:])
+                except Failed:
+                    self.seen.append("caught")
+            elif self.held and random.random() < 0.3:
+                self.step(*random.choice(self.held))
+            else:
+                self.step(self.state, self.root)
+        if random.random() < 0.25:
+            raise Failed
+        return self.seen
+
+    def value(self, type_):
+        """A new value; one that is in the state already; or, rarely, one that no node can store."""
+        same = [value for value, each in self.held if each is type_ and each not in (ANY, TREE, TREE.parts["a"])]
+        if same and self.random.random() < 0.6:
+            return self.random.choice(same)
+        if type_ is INT and self.random.random() < 0.03:
+            return self.random.choice((2**70, "text", 0.5))
+        return self.hold(type_.make(self.random), type_)
+
+    def hold(self, value, type_):
+        if type_.kind != "scalar":
+            self.held.append((value, type_))
+        return value
+
+    def enter(self, value, type_):
+        self.step(self.hold(value, type_), type_)
+
+    def step(self, value, type_):
+        is_leaf = type_.kind == "scalar" or value is None or (type_.kind == "dict" and not isinstance(value, dict))
+        if is_leaf or (value is not self.state and self.random.random() < 0.05):
+            self.seen.append(shown(value))
+        else:
+            getattr(self, f"in_{type_.kind}")(value, **type_.parts)
+
+    def in_frozen(self, value, **fields):
+        name = self.random.choice(list(fields))
+        self.enter(value[name] if isinstance(value, dict) else getattr(value, name), fields[name])
+
+    def in_record(self, value, **fields):
+        name = self.random.choice(list(fields))
+        if self.random.random() < 0.8 and fields[name].kind != "scalar":
+            self.in_frozen(value, **fields)
+        elif isinstance(value, dict):
+            value[name] = self.value(fields[name])
+        else:
+            setattr(value, name, self.value(fields[name]))
+
+    def in_tuple(self, value, item):
+        if value:
+            self.enter(self.random.choice(value), item)
+
+    def in_bytearray(self, value):
+        value.append(self.random.randrange(256))
+
+    def in_list(self, value, item):
+        steps = [
+            lambda: value.append(self.value(item)),
+            lambda: value.insert(0, self.value(item)),
+            lambda: value and self.enter(value.pop(), item),
+            lambda: value.sort(key=shown),
+            lambda: value.reverse(),
+            lambda: item is TEXT and heapq.heappush(value, self.value(item)),
+            lambda: self.in_tuple([] + value, item),  # noqa: RUF005 - it bypasses a subclass
+            lambda: self.in_tuple(value, item),
+        ]
+        self.random.choice(steps)()
+
+    def in_set(self, value, key):
+        one, others = key.make(self.random), set(some(self.random, key))
+        kept = {each for each in value if each in others}  # which of two equal items an intersection has is open
+        steps = [
+            *[lambda: value.add(one)] * 3,
+            lambda: value.discard(one),
+            lambda: one in value and value.remove(one),
+            lambda: len(value) == 1 and self.seen.append(shown(value.pop())),
+            lambda: value.clear(),
+            lambda: value.update(others, [one]),
+            lambda: value.difference_update(others),
+            lambda: value.intersection_update(kept),
+            lambda: value.symmetric_difference_update(others),
+            lambda: value.__ior__(others),
+            lambda: value.__isub__(others),
+            lambda: value.__iand__(kept),
+            lambda: value.__ixor__(others),
+            lambda: self.random.choice((copy.copy, copy.deepcopy, set.copy, type(value)))(value).add(one),
+        ]
+        self.random.choice(steps)()
+
+    def in_dict(self, value, key, item):
+        one = key.make(self.random)
+        copies = (dict, copy.copy, copy.deepcopy, lambda x: x.copy(), lambda x: {**x}, lambda x: x | {}, {}.__or__)
+        steps = [
+            *[lambda: value.__setitem__(one, self.value(item))] * 2,
+            *[lambda: self.enter(value.setdefault(one, self.value(item)), item)] * 5,
+            lambda: self.enter(value.get(one), item) if one in value else None,
+            lambda: one in value and value.__delitem__(one),
+            lambda: value and value.__delitem__(next(iter(value))),
+            lambda: one in value and self.enter(value.pop(one), item),
+            lambda: value.__setitem__(one, value.pop(one, self.value(item))),
+            lambda: value and self.enter(value.popitem()[1], item),
+            lambda: self.random.random() < 0.3 and value.clear(),
+            lambda: value.update([(one, self.value(item))]),
+            lambda: value.__ior__({one: self.value(item)}),
+            lambda: self.in_tuple(list(value.values()), item),
+            lambda: self.in_tuple([each for _, each in reversed(value.items())], item),
+            lambda: self.in_tuple(list(self.random.choice(copies)(value).values()), item),
+        ]
+        self.random.choice(steps)()
+
+
+def round_trip(value, annotation):
+    return msgspec.msgpack.decode(msgspec.msgpack.encode(value), type=annotation)
+
+
+def first_value(random, type_):
+    while True:
+        value = type_.make(random)
+        with suppress(msgspec.ValidationError):
+            round_trip(value, type_.annotation)
+            return value
+
+
+def random_class(random):
+    """A class that runs programs, the type of its state, and its first values."""
+    known = []
+    root = Type(None, None, "record", {name: any_type(random, known, random.randint(1, 3)) for name in "abcd"})
+    firsts = {name: first_value(random, each) for name, each in root.parts.items()}
+
+    def inner(self, seed, held):
+        return self.run(seed, held).result()
+
+    @command
+    def run(self, seed: int, held: Any) -> list[str]:
+        return Program(self, root, seed, inner, held).run()
+
+    @query
+    def look(self, seed: int) -> list[str]:
+        return Program(self, root, seed, lambda *_: []).run()
+
+    annotations = {name: each.annotation for name, each in root.parts.items()}
+    return (
+        type("App", (Replicated,), {"__annotations__": annotations, **firsts, "run": run, "look": look}),
+        root,
+        firsts,
+    )

@@ -1,0 +1,128 @@
+"""Random programs over random state types must do what plain Python does on a deep copy.
+
+The model copies the state, runs the program, and sends all of the state through MessagePack; after any error it keeps
+the old state. ``PROGRAM_SEEDS=FIRST:COUNT`` runs other seeds than the default ones.
+"""
+
+import copy
+import os
+from contextlib import suppress
+from random import Random
+
+import msgspec
+import pytest
+from random_programs import Failed, Program, random_class, round_trip, shown
+
+from raftkit_core.errors import CommandRejected, ConfigError
+from raftkit_core.replicated import containers, shapes, state, values, view
+from raftkit_core.replicated.machine import machine_type
+from raftkit_core.state_machine.outcomes import MASK
+from raftkit_core.testing.conformance.machine_case import batch_of, meta_at
+
+FIRST, COUNT = map(int, os.environ.get("PROGRAM_SEEDS", "0:200").split(":"))
+COMMANDS = 40
+
+
+class Model:
+    def __init__(self, root, firsts):
+        self.root = root
+        self.type = msgspec.defstruct("state", [(name, each.annotation) for name, each in root.parts.items()])
+        self.state = round_trip(firsts, self.type)
+
+    def inner(self, state, seed, held):
+        """Try it on a copy first, so that a failure leaves nothing."""
+        trial, objects = copy.deepcopy((state, [value for value, _ in held]))
+        Program(trial, self.root, seed, self.inner, zip(objects, [each for _, each in held], strict=True)).run()
+        return Program(state, self.root, seed, self.inner, held).run()
+
+    def run(self, seed):
+        trial = copy.deepcopy(self.state)
+        try:
+            seen = Program(trial, self.root, seed, self.inner).run()
+            self.state = round_trip(trial, self.type)
+        except Failed:
+            return "Failed"
+        except (msgspec.ValidationError, OverflowError):
+            return "TypeError"
+        return seen
+
+    def look(self, seed):
+        with suppress(Failed):
+            return Program(copy.deepcopy(self.state), self.root, seed, lambda *_: []).run()
+        return "Failed"
+
+
+def apply(machine, seed):
+    (result,) = machine.apply(batch_of(1, [machine.schema.methods["run"].call((seed, []), {})]))
+    return result.raised if isinstance(result, CommandRejected) else result
+
+
+def look(machine, seed):
+    try:
+        return machine.query(machine.schema.methods["look"].call((seed,), {}))
+    except CommandRejected as refusal:
+        return refusal.raised
+
+
+def state_hash(machine):
+    return int(b"".join(machine._digested()), 16)
+
+
+async def check(seed, monkeypatch):
+    random = Random(seed)
+    monkeypatch.setattr(state, "SORTED_AT_ONCE", random.choice((0, 1000)))
+    kind, root, firsts = random_class(random)
+    model, make = Model(root, firsts), machine_type.__wrapped__(kind)
+    replayed, restored = make(), make()
+    expected_hash, snapshot, since = state_hash(replayed), None, []
+    for number in range(COMMANDS):
+        where, program = f"seed {seed}, command {number}", random.getrandbits(32)
+        if snapshot is None and random.random() < 0.15:
+            snapshot, since = replayed.snapshot(), []
+        if random.random() < 0.3:
+            with suppress(ConfigError):  # it tried to change a dict or a set
+                assert look(replayed, program + 1) == model.look(program + 1), where
+        expected = model.run(program)
+        assert apply(replayed, program) == expected, where
+        expected_hash += replayed.outcomes[0] if isinstance(expected, list) else 0
+        if snapshot is not None and random.random() < 0.4:  # it is read some commands after it was taken
+            restored = make()
+            await restored.restore(meta_at(1), snapshot)
+            snapshot = None
+            for earlier in since:
+                apply(restored, earlier)
+        since.append(program)
+        assert apply(restored, program) == expected, where
+        assert restored.outcomes == replayed.outcomes, where
+        assert shown(restored.get_state()) == shown(model.state), where
+    assert shown(replayed.get_state()) == shown(model.state), f"seed {seed}"
+    assert replayed.digest() == restored.digest(), f"seed {seed}"
+    assert state_hash(replayed) & MASK == expected_hash & MASK, f"seed {seed}: the outcomes miss a change"
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("first", range(FIRST, FIRST + COUNT, 50))
+async def test_random_programs_agree_with_plain_python(first, monkeypatch):
+    for seed in range(first, min(first + 50, FIRST + COUNT)):
+        await check(seed, monkeypatch)
+
+
+BUGS = {
+    "methods get committed values": (shapes.Shape, "copy", lambda self, value, is_for_query: value),
+    "values are kept as they are": (shapes.Shape, "restored", lambda self, value, before, losses: (value, 0)),
+    "inner commands keep objects": (values.Backup, "restore", lambda self: False),
+    "removed keys come back last": (containers.StateDict, "in_order", lambda self: self),
+    "sets are not rolled back": (containers.StateSet, "roll_back", containers.StateSet.commit),
+    "snapshots see later commands": (view.View, "keep", lambda self, container: None),
+    "lengths are not checked": (shapes.Entries, "check_length", lambda self, length: None),
+    "sets are not hashed": (state, "items_hash", lambda seed, items, newer: 0),
+}
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("bug", BUGS)
+async def test_the_programs_find_a_planted_bug(bug, monkeypatch):
+    monkeypatch.setattr(*BUGS[bug])
+    with pytest.raises(AssertionError, match="seed"):  # noqa: PT012 - some seed finds it
+        for seed in range(200):
+            await check(seed, monkeypatch)

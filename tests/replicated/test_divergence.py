@@ -1,0 +1,170 @@
+"""Nodes notice by themselves that their states differ, and no caller gets a wrong outcome for a local error."""
+
+import asyncio
+
+import pytest
+from moody import Account, machines, variant
+
+from raftkit_core import Config
+from raftkit_core.errors import Diverged, OutcomeUnknown
+from raftkit_core.network.survey import Survey, verdict
+from raftkit_core.state_machine import outcomes
+from raftkit_core.state_machine.simple import SimpleStateMachine
+from raftkit_core.testing.cluster import memory_cluster
+from raftkit_core.testing.inside import Inside
+from raftkit_core.types.kv import Get, Put
+
+pytestmark = pytest.mark.virtual_time
+
+
+async def judged(cluster, digest=False):
+    answers = {name: await raft.status(digest=digest) for name, raft in cluster.rafts.items()}
+    return verdict(Survey(next(iter(answers.values())), answers, {}))
+
+
+async def alarmed(cluster, *nodes):
+    def is_known():
+        return all({each.node for each in Inside(raft).alarms} == set(nodes) for raft in cluster.rafts.values())
+
+    await cluster.eventually(is_known, f"alarms about {nodes}", timeout=5)
+
+
+@pytest.mark.parametrize("odd", ["n1", "n3"], ids=["leader", "follower"])
+async def test_a_node_in_the_minority_is_named_and_stops_answering(odd):
+    kinds = [variant(limit=80) if name == odd else Account for name in ("n1", "n2", "n3")]
+    async with memory_cluster(3, machine=machines(*kinds)) as cluster:
+        account = Account(cluster.raft("n2"))
+        await asyncio.gather(*(account.pay(amount) for amount in (1, 1, 70, 1)), return_exceptions=True)
+        await alarmed(cluster, odd)
+        state, sentence = await judged(cluster)
+        assert state == "diverged"
+        assert sentence.startswith(f"the state of {odd} differs from the majority in entries 4 to 5; ")
+        assert [each.kind for each in cluster.raft("n2").events()].count("divergence") == 1
+        with pytest.raises(Diverged):
+            await Account(cluster.raft(odd), policy="stale").left()
+        await cluster.eventually(lambda: cluster.raft("n2").current_leader() not in (odd, None), "another leader", 1)
+        assert await Account(cluster.raft(odd)).pay(1) == 96, "it forwards writes"
+
+        await cluster.kill(next(name for name in ("n1", "n3") if name != odd))
+        await asyncio.sleep(5)
+        assert await account.pay(1) == 95, "it still votes and stores entries"
+        await alarmed(cluster, odd)
+
+        await cluster.restart(odd)  # with the right code
+        await alarmed(cluster)
+        assert await Account(cluster.raft(odd)).left() == 95
+
+
+async def test_an_isolated_leader_gives_no_result():
+    async with memory_cluster(3, machine=machines(variant(fee=1), variant(fee=2)), config=ISOLATE) as cluster:
+        await Account(cluster.raft("n1")).pay(1)
+        await alarmed(cluster, "n1", "n2", "n3")
+        with pytest.raises(OutcomeUnknown, match="is committed, but the state of n1 differs"):
+            await Account(cluster.raft("n1")).pay(1)
+
+
+ISOLATE = Config(on_divergence="isolate")
+
+
+@pytest.mark.parametrize(("fees", "setting", "named"), [((0, 1, 2), "auto", "n1 n2 n3"), ((0, 0, 2), "alarm", "n3")])
+async def test_without_a_majority_or_by_the_setting_there_is_only_the_alarm(fees, setting, named):
+    kinds = machines(*(variant(fee=fee) for fee in fees))
+    async with memory_cluster(3, machine=kinds, config=Config(on_divergence=setting)) as cluster:
+        await Account(cluster.raft("n1")).pay(1)
+        await alarmed(cluster, *named.split())
+        assert [await Account(raft).left() for raft in cluster.rafts.values()] == [99 - fee for fee in fees]
+
+
+async def test_a_value_that_changes_without_a_command_is_noticed_under_writes():
+    async with memory_cluster(3) as cluster:
+        leader, odd = cluster.raft("n1"), cluster.raft("n3")
+        revision = (await leader.write(Put("key", b"right"))).log_id.index
+        await asyncio.sleep(10)
+        watch = odd.watch("key")
+        odd.machine._cells["key"] = (b"wrong", revision)
+        for _ in range(500):
+            await leader.write(Put("other", b""))
+            await asyncio.sleep(0.01)
+        assert (await judged(cluster))[1].startswith(
+            f"the state of n3 differs from the majority in entries {revision + 1}"
+        )
+        for reading in (odd.read(Get("key")), anext(watch)):
+            with pytest.raises(Diverged):
+                await reading
+
+
+class Total(SimpleStateMachine):
+    total = 0
+
+    def apply(self, command):
+        self.total += command
+
+    def get_state(self):
+        return self.total
+
+    def set_state(self, state):
+        self.total = state
+
+
+async def test_another_machine_gets_the_alarm_and_goes_on():
+    async with memory_cluster(3, machine=Total) as cluster:
+        cluster.raft("n2").machine.total = 7
+        await alarmed(cluster, "n2")
+        assert await cluster.raft("n2").read(lambda machine: machine.total) == 7
+
+
+async def test_a_difference_from_below_level_4_is_an_alarm_once_the_level_rises():
+    held = Config(hold_levels=True)
+    async with memory_cluster(3, machine=machines(Account, Account, variant(fee=1)), initialize=False) as cluster:
+        await cluster.stop("n2")
+        await cluster.start("n2", config=held)
+        await cluster.raft("n1").initialize(cluster.members("n1", "n2", "n3"))
+        await Account(cluster.raft("n1")).pay(1)
+        await asyncio.sleep(10)
+        assert (await judged(cluster, digest=True))[0] == "diverged", "differing digests are never healthy"
+        await cluster.restart("n2")
+        await asyncio.sleep(60)
+        await alarmed(cluster, "n3")
+        assert all(raft.fatal is None for raft in cluster.rafts.values())
+
+
+async def test_equal_nodes_raise_no_alarm_and_write_nothing(monkeypatch):
+    monkeypatch.setattr(outcomes, "HISTORY_ENTRIES", 8)
+    async with memory_cluster(3, machine=Account) as cluster:
+        for _ in range(20):
+            await asyncio.gather(*(Account(cluster.raft("n1")).pay(1) for _ in range(3)))
+            await asyncio.sleep(0.3)
+        cluster.raft("n3").trigger().snapshot()
+        await asyncio.sleep(1)
+        await cluster.restart("n3")
+        await asyncio.sleep(10)
+        assert (await judged(cluster))[0] == "healthy"
+        ((index, time_ms),) = {await Account(raft).clock() for raft in cluster.rafts.values()}
+        assert index == 61
+        assert time_ms > 5000, "a restored node knows the time"
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+async def test_an_error_that_a_majority_has_is_a_refusal(nodes):
+    async with memory_cluster(nodes, machine=Account) as cluster:
+        if nodes == 3:
+            await cluster.kill("n3")
+        for raft in cluster.rafts.values():
+            with pytest.raises(OSError, match="no disk"):
+                await Account(raft, timeout=0.2).archive()
+        assert await Account(raft).left() == 100
+
+
+async def test_an_error_of_the_leader_alone_leaves_the_outcome_unknown():
+    async with memory_cluster(3, machine=machines(Account, *[variant(has_disk=True)] * 2)) as cluster:
+        with pytest.raises(OutcomeUnknown, match="no majority has confirmed"):
+            await Account(cluster.raft("n1")).archive()
+        assert await Account(cluster.raft("n2")).left() == 101
+        await alarmed(cluster, "n1")
+
+
+async def test_a_repeated_write_gets_the_outcome_of_the_majority():
+    async with memory_cluster(3, machine=machines(Account, *[variant(has_disk=True)] * 2)) as cluster:
+        async with cluster.raft("n2").open_session() as session:
+            assert await Account(session).archive() is None
+        assert await Account(cluster.raft("n2")).left() == 101

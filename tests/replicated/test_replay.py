@@ -1,0 +1,160 @@
+"""A replay never changes acknowledged outcomes in silence, and a command that crashes every node can be skipped."""
+
+import asyncio
+import re
+from contextlib import AsyncExitStack, asynccontextmanager
+from decimal import Decimal
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+from moody import Account, variant
+
+from raftkit_cli.main import cli
+from raftkit_core import Config, Node, command, open_raft
+from raftkit_core.errors import CommandRejected, Fatal, OutcomeUnknown, ReplayDiffers
+from raftkit_core.storage import receipts
+from raftkit_core.types.operations import OpenSession
+from raftkit_core.types.session import SessionSerial
+
+
+def opened(folder, kind=Account, name="n1", **settings):
+    options = {"storage": "sqlite:raft.db", "network": f"memory:{folder.name}", "data_dir": folder / name}
+    return open_raft(name, state_machine=kind, config=Config(**settings), **options)
+
+
+@asynccontextmanager
+async def running(folder, kind=Account, **settings):
+    async with opened(folder, kind, **settings) as raft:
+        if raft.is_pristine:
+            await raft.initialize(["n1"])
+        await raft.wait(10).current_leader("n1")
+        yield raft
+
+
+async def pay(folder):
+    """Entry 2 pays 10, entry 3 is refused, entry 4 pays 1."""
+    async with running(folder) as raft:
+        await Account(raft).left()
+        await Account(raft).pay(10)
+        with pytest.raises(ValueError, match="above the limit"):
+            await Account(raft).pay(70)
+        await Account(raft).pay(1)
+
+
+async def balance(folder, kind, **settings):
+    async with running(folder, kind, **settings) as raft:
+        return await Account(raft).left(), [str(each) for each in (await raft.status()).diverged]
+
+
+@pytest.mark.parametrize(
+    ("edit", "entry", "after"), [({"limit": 80}, 3, 19), ({"fee": 1}, 2, 87), ({"rate": Decimal(2)}, 0, 89)]
+)
+async def test_edited_code_that_changes_an_outcome_starts_only_if_that_is_accepted(tmp_path, edit, entry, after):
+    await pay(tmp_path)
+    with pytest.raises(ReplayDiffers, match=f"in entry {entry}\n") as refused:
+        await balance(tmp_path, variant(**edit))
+    assert await balance(tmp_path, Account) == (89, []), "the way back"
+    accepted = re.search(r"accept_replay=(\S+)", refused.value.hint)[1]
+    assert await balance(tmp_path, variant(**edit), accept_replay=accepted) == (after, [])
+    assert await balance(tmp_path, variant(**edit)) == (after, [])
+    with pytest.raises(ReplayDiffers):
+        await balance(tmp_path, variant("Later", fee=5), accept_replay=accepted)
+
+
+async def test_a_harmless_edit_starts_and_any_edit_after_a_snapshot(tmp_path):
+    await pay(tmp_path)
+    async with running(tmp_path, variant(limit=60)) as raft:
+        assert await Account(raft).left() == 89
+        raft.trigger().snapshot()
+        await raft.wait(10).metrics(lambda metrics: metrics.snapshot is not None, "a snapshot")
+    assert await balance(tmp_path, variant("Later", limit=80, rate=Decimal(2))) == (89, [])
+
+
+async def test_new_attributes_and_fields_with_simple_defaults_change_no_outcome(tmp_path):
+    class Note(msgspec.Struct):
+        text: str
+
+    class TaggedNote(Note):
+        tags: list[str] = []  # noqa: RUF012
+        rank: int = 3
+
+    class Old(Account):
+        notes: dict[int, Note]
+
+        @command
+        def note(self) -> None:
+            self.notes[1] = Note("a")
+
+    class New(Old):
+        notes: dict[int, TaggedNote]
+        users: set[str]
+        most: int = 7
+
+    async with running(tmp_path, Old) as raft:
+        await Old(raft).note()
+    assert await balance(tmp_path, New) == (100, [])
+
+
+async def test_a_replay_that_differs_with_the_same_code_is_an_alarm(tmp_path, monkeypatch):
+    await pay(tmp_path)
+    monkeypatch.setattr(Account, "limit", 80)
+    alarm = "the replay of n1 differs from what it had acknowledged, in entry 3"
+    assert await balance(tmp_path, Account) == await balance(tmp_path, Account) == (19, [alarm])
+
+
+async def test_old_and_damaged_receipts_are_covered_by_later_ones(tmp_path, monkeypatch):
+    monkeypatch.setattr(receipts, "RING_RECORDS", 2)
+    await pay(tmp_path)
+    file = tmp_path / "n1" / "receipts"
+    file.write_bytes(file.read_bytes()[:-7] + b"garbage and more")
+    with pytest.raises(Fatal, match="in entries 0 to 4"):
+        await balance(tmp_path, variant(fee=1))
+    assert await balance(tmp_path, Account) == (89, [])
+
+
+async def test_a_node_runs_without_its_receipts(tmp_path, caplog):
+    (tmp_path / "n1" / "receipts").mkdir(parents=True)
+    await pay(tmp_path)
+    assert caplog.text.count("a replay may go unchecked") == 1
+
+
+async def skip(folder, name, index):
+    store = ["--id", name, "--data-dir", str(folder / name), "--state-machine", "import:moody:Account"]
+    return await asyncio.to_thread(CliRunner().invoke, cli, ["--yes", "storage", "skip", str(index), *store])
+
+
+async def test_a_skipped_command_is_refused_on_all_nodes_and_nothing_else_is_lost(tmp_path):
+    names = ("n1", "n2", "n3")
+    crash, pay_one = (
+        Account.__raftkit__.methods[name].call((each,), {}) for name, each in (("crash", False), ("pay", 1))
+    )
+    async with AsyncExitStack() as stack:
+        n1, n2, n3 = [await stack.enter_async_context(opened(tmp_path, name=name)) for name in names]
+        await n1.initialize({name: Node(f"memory:{tmp_path.name}/{name}") for name in names})
+        session = (await n1.call(OpenSession(600_000))).session
+        await Account(n3).left()
+        await n3.shutdown()
+        paid = (await n1.write(pay_one)).log_id.index
+        serials = [SessionSerial(session, serial) for serial in (1, 2, 3)]
+        results = await n1.write_many([pay_one, crash, pay_one], serials)
+        assert isinstance(results[1], OutcomeUnknown)
+
+    with pytest.raises(Fatal) as stopped:  # noqa: PT012 - it stops at the start, or when the entry is committed
+        async with opened(tmp_path) as n1, opened(tmp_path, name="n2") as n2:
+            while not (n1.fatal or n2.fatal):  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+            raise n1.fatal or n2.fatal
+    assert stopped.value.hint.endswith(f"raftkit storage skip {paid + 2}")
+    assert "has applied entry" in (await skip(tmp_path, "n1", paid)).output
+    assert "learns that from them" in (await skip(tmp_path, "n3", paid + 2)).output
+    for name in ("n1", "n2", "n2"):
+        assert f"skips entry {paid + 2}: {{'type': 'crash'" in (await skip(tmp_path, name, paid + 2)).output
+
+    async with AsyncExitStack() as stack:
+        nodes = [await stack.enter_async_context(opened(tmp_path, name=name)) for name in names]
+        assert [await Account(node, timeout=20).left() for node in nodes] == [97] * 3
+        with pytest.raises(CommandRejected, match="was skipped"):
+            await nodes[0].write(crash, session=serials[1])
+    async with opened(tmp_path, name="n3") as n3:
+        assert await Account(n3, policy="stale").left() == 97, "it has saved what it learned"
