@@ -23,6 +23,7 @@ from raftkit_core.network.client import (
     NodeReport,
     NodeStatus,
     PeerStatus,
+    SessionsStatus,
     StorageStatus,
 )
 from raftkit_core.types.kv import KeyValue, KvEvent, Put, WriteResult
@@ -174,6 +175,14 @@ class FakeClient(ClusterClient):
     @asynccontextmanager
     async def _holding(self, name: str, argument: Any) -> AsyncIterator[FakeHeld]:
         yield self._called(name, argument).held
+
+    async def list_sessions(self, *, after=0, limit=1000):
+        self._called("list_sessions")
+        return SessionsStatus(node="n1", total=0, sessions=[])
+
+    async def evict_session(self, session):
+        self._called("evict_session", session)
+        return 15.0
 
     async def status(self, *, digest: bool = False) -> NodeStatus:
         cluster = self._called("status")

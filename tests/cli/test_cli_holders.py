@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import msgspec
@@ -19,7 +20,8 @@ def test_status_shows_the_longest_lines_first_within_80_columns(raftkit: Any) ->
         sessions = raft.run(fill_lines)
         text = raftkit("status", endpoint=url).stdout
         places = raftkit.json("status", endpoint=url)["data"]["places"]
-        assert places == msgspec.to_builtins(raft.list_places())
+        ages = re.compile(r"'age_ms': \d+")
+        assert ages.sub("", str(places)) == ages.sub("", str(msgspec.to_builtins(raft.list_places())))
         with SyncClient([url]) as client:
             assert client.list_places("elect/<img s").names == 1
             assert len(client.list_places(limit=1000).lines) == 13

@@ -54,6 +54,8 @@ SUCCESS = {
     "kv watch": ["--limit", "1"],
     "lock": ["report", "true"],
     "elect": ["report", "true"],
+    "session list": [],
+    "session close": ["17"],
     "bench": ["--duration", "30ms"],
     "check linearizable": ["--operations", "20"],
     "check perf": ["--duration", "200ms"],

@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import signal
+import socket
 import sys
 import time
 from pathlib import Path
@@ -66,7 +67,7 @@ async def test_the_children_of_the_command_end_before_the_lock_is_free(tmp_path:
                 assert (tmp_path / "cleaned").exists()
         await process.communicate()  # until no process has the pipe
         assert (tmp_path / "cleaned").exists()
-        assert process.returncode == (-9 if number == signal.SIGKILL else 128 + number)
+        assert process.returncode == (-9 if number == signal.SIGKILL else 0)
 
 
 def test_only_list_needs_no_command(raftkit: Any) -> None:
@@ -87,7 +88,15 @@ async def test_list_shows_who_holds_what() -> None:
     async with open_raft("n1", storage="memory:", network=url, initial_cluster={"n1": Node(url)}) as raft:
         await raft.wait(20).any_leader()
         async with raft.elect("boss", b"ann") as term:
-            assert (await listed()).splitlines()[-1].split() == ["elect/boss", "ann", "-"]
+            *row, _age, _unit, value = (await listed()).splitlines()[-1].split()
+            assert [*row, value] == [
+                "elect/boss",
+                "holds",
+                str(term.session.id),
+                socket.gethostname(),
+                str(os.getpid()),
+                "ann",
+            ]
             assert json.loads(await listed("--json"))["data"]["lines"][0]["holders"][0]["token"] == term.token
 
 
@@ -99,3 +108,13 @@ def test_a_command_is_killed_at_its_deadline_although_raftkit_does_nothing() -> 
         assert output.read() == b""  # the shell and its child have ended
     running.close(0)
     assert running.status in (-signal.SIGKILL, -signal.SIGTERM)
+
+
+@pytest.mark.parametrize(
+    ("line", "warns"),
+    [("true -q", True), ("true --json a", True), ("true a -- b", True), ("-q true a", False), ("-- true -q", False)],
+)
+def test_an_argument_that_raftkit_takes_from_the_command_gives_a_warning(raftkit, line, warns):
+    done = raftkit("lock", "report", "--wait", "0s", *line.split())
+    assert (done.exit_code, "-- is missing before true" in done.stderr) == (0, warns)
+    assert raftkit.cluster.calls[-1] == ("lock", ("report", 0.0))

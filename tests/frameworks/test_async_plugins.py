@@ -37,7 +37,7 @@ async def test_theirs():
 def plugins(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with pytest-asyncio, which in the environment itself would take part in every pytest run."""
     if shutil.which("uv") is None:
-        pytest.skip("needs uv on PATH: pip install uv")
+        pytest.skip("needs uv on PATH")
     folder = tmp_path_factory.mktemp("plugins")
     installing = ["uv", "pip", "install", "--quiet", "--no-deps", "--target", folder, "pytest-asyncio==1.5.0"]
     subprocess.run(installing, check=True)

@@ -76,6 +76,17 @@ async def list_places(raft: Raft) -> None:
     assert (found.names, len(found.lines)) == (MAX_PLACES, 1000)
 
 
+async def list_sessions(raft):
+    await asyncio.gather(*(raft.open_session() for _ in range(1_000)))
+    assert len((await raft.list_sessions()).sessions) == 1_000
+
+
+async def resume_watch(raft):
+    last = (await raft.write_many(puts(10_000)))[-1].log_id.index
+    raft._core.worker.changes.continue_after(last)  # as after a restart
+    assert (await raft.resume_watch("quiet/", last - 9_000)).position == last
+
+
 def puts(count: int) -> list[Put]:
     return [Put(f"k{n}", b"") for n in range(count)]
 
@@ -88,6 +99,10 @@ OPERATIONS: dict[str, Callable[[Raft], Awaitable[Any]]] = {
     "status": lambda raft: raft.status(digest=True),
     "read": lambda raft: raft.read(ListKeys(limit=KEYS)),
     "list_places": list_places,
+    "list_sessions": list_sessions,
+    "kv_list": lambda raft: raft.kv_list(limit=KEYS),
+    "list_and_watch": lambda raft: raft.list_and_watch(),
+    "resume_watch": resume_watch,
     "trigger": snapshot,
     "watch": watch,
     "watch_query": lambda raft: asyncio.gather(*(raft.watch_query(ListKeys(limit=1_000)).take() for _ in range(100))),
@@ -106,6 +121,7 @@ CONSTANT = {
     "append_entries",
     "call",
     "change_membership",
+    "check_contact",
     "cluster_id",
     "config",
     "check_readable",
@@ -115,6 +131,7 @@ CONSTANT = {
     "decode_command",
     "ensure_linearizable",
     "events",
+    "evict_session",
     "external_request",
     "fail",
     "fatal",

@@ -1,4 +1,4 @@
-"""Wall clocks are for information only: setting one changes nothing in a run."""
+"""Wall clocks are for information only: setting one changes the ages that entries carry, but no step of a run."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from raftkit_core.testing.simulation import faults, runtime_run
 from raftkit_core.testing.simulation.report import SeedReport
 from raftkit_core.testing.simulation.runtime_scenario import plan
 from raftkit_core.testing.simulation.script import RuntimeAction
+from raftkit_core.testing.simulation.trace import Trace
 
 
 def test_setting_wall_clocks_does_not_change_a_run(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -17,11 +18,14 @@ def test_setting_wall_clocks_does_not_change_a_run(monkeypatch: pytest.MonkeyPat
     kept = [action for action in scenario.actions if action.kind != "set_wall"]
     actions = sorted([*kept, *dates], key=lambda action: action.at_s)
 
-    def with_jumps(*jumps: float) -> SeedReport:
+    def with_jumps(*jumps: float) -> tuple[SeedReport, list]:
+        steps = []
+        monkeypatch.setattr(Trace, "event", lambda self, kind, node, *_: steps.append((self.now(), kind, node)))
         monkeypatch.setattr(faults, "WALL_JUMPS", jumps)
-        return runtime_run.run(msgspec.structs.replace(scenario, actions=actions))
+        return runtime_run.run(msgspec.structs.replace(scenario, actions=actions)), steps
 
-    jumping, standing = with_jumps(*faults.WALL_JUMPS), with_jumps(0.0)
+    (jumping, steps), (standing, same_steps) = with_jumps(*faults.WALL_JUMPS), with_jumps(0.0)
     assert jumping.violation is None
     assert jumping.coverage["action.set_wall"] == len(dates)
-    assert jumping.trace_hash == standing.trace_hash
+    assert len(steps) > 100
+    assert (steps, jumping.coverage) == (same_steps, standing.coverage)

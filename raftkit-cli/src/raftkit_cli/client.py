@@ -28,7 +28,12 @@ LOOK_S = 1.0
 
 
 def make_client(
-    invocation: Invocation, target: Target, *, timeout_s: float | None = None, locks: bool = False
+    invocation: Invocation,
+    target: Target,
+    *,
+    timeout_s: float | None = None,
+    locks: bool = False,
+    lock_ttl: float | None = None,
 ) -> ClusterClient:
     """A client of ``target``, not yet opened; with ``locks``, one that can hold them.
 
@@ -41,6 +46,8 @@ def make_client(
     options: dict[str, Any] = {"timeout": invocation.timeout_s if timeout_s is None else timeout_s}
     if locks:
         options["locks"] = True
+    if lock_ttl is not None:
+        options["lock_ttl"] = lock_ttl
     token = read_token(invocation.token_file or target.token_file)
     if token is not None:
         options["token"] = token
@@ -73,6 +80,7 @@ def with_client(
     hint: str | None = None,
     limit_s: float | None = None,
     locks: bool = False,
+    lock_ttl: float | None = None,
 ) -> T:
     """Run ``work`` with a client of the selected cluster, in a new event loop.
 
@@ -82,13 +90,14 @@ def with_client(
         hint: What to do after an unknown outcome.
         limit_s: Deadline for work with several requests. Default: the timeout of one request.
         locks: The work needs a client that can hold locks.
+        lock_ttl: Their time to live in seconds, if it is not the default.
     """
     target = resolve(invocation)
 
     async def session() -> T:
         limit = (invocation.timeout_s if limit_s is None else limit_s) + GRACE_S
         try:
-            async with asyncio.timeout(limit), opened(invocation, target, locks=locks) as client:
+            async with asyncio.timeout(limit), opened(invocation, target, locks=locks, lock_ttl=lock_ttl) as client:
                 return await work(client)
         except TimeoutError as error:
             if changes is None:
@@ -111,9 +120,11 @@ def with_client(
 
 
 @asynccontextmanager
-async def opened(invocation: Invocation, target: Target, *, locks: bool = False) -> AsyncIterator[ClusterClient]:
+async def opened(
+    invocation: Invocation, target: Target, *, locks: bool = False, lock_ttl: float | None = None
+) -> AsyncIterator[ClusterClient]:
     """An open client of ``target``. At the end it stores the addresses of the members, if the target is a context."""
-    async with make_client(invocation, target, locks=locks) as client:
+    async with make_client(invocation, target, locks=locks, lock_ttl=lock_ttl) as client:
         client.remember(target.members or ())
         yield client
         if target.context is not None:

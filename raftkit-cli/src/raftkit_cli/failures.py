@@ -171,6 +171,7 @@ HINTS: Final[dict[str, str]] = {
     "COMMAND_REJECTED": "the state machine refused; nothing was changed",
     "PRECONDITION_FAILED": "nothing was changed; read the current value and revision: raftkit kv get KEY --json",
     "COMPACTED": "list the keys, then watch from the revision behind the list's: raftkit kv list PREFIX --json",
+    "SESSION_EVICTED": "stop the work that needs its locks, then open a new session",
     "SESSION_EXPIRED": "begin a new session; look at what was not confirmed before you repeat it",
     "TOO_MANY_SESSIONS": "close sessions that are not used, or wait until they expire",
     "TOO_MANY_PLACES": "leave locks and registrations that are not needed, or wait until their sessions end",
@@ -209,8 +210,8 @@ HINTS: Final[dict[str, str]] = {
     "REMOTE": _STATUS,
     "CONFIG": "correct that setting; raftkit config check FILE shows all of a file, --help the flags of a verb",
     "PLUGIN": "raftkit plugins list",
-    "UNKNOWN_SCHEME": "raftkit plugins list shows what is installed; install what is missing, e.g. pip install"
-    " 'raftkit-cli[all]'",
+    "UNKNOWN_SCHEME": "raftkit plugins list shows what is installed; install what is missing from raftkit's source"
+    " folder or wheels",
     "UNKNOWN_OPTION": "raftkit plugins list",
     "BAD_ADAPTER_URL": "write it like sqlite:node.db or http://127.0.0.1:7401",
     "DUPLICATE_SCHEME": "uninstall one of the two: raftkit plugins list",

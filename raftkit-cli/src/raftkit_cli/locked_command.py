@@ -1,115 +1,126 @@
-"""A command that never outlives its lock, even if ``raftkit lock`` is killed or paused.
-
-The command leads a process group. A watchdog process, which runs this file, reads lines ``GROUP DEADLINE`` from a pipe.
-It ends the group when the deadline passes or the pipe closes. Deadlines are values of ``time.monotonic``. Windows has
-neither group nor watchdog.
-"""
+"""A command that never outlives its lock. :mod:`raftkit_cli.lock_supervisor` runs it; Windows has no supervisor."""
 
 from __future__ import annotations
 
 import os
-import select
 import signal
+import socket
 import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
-LOOK_S = 0.02
-KILLED_S = 5.0
-STEP_S = 0.5
-"""The watchdog gets a new deadline if it is at least so much later."""
+from raftkit_cli import lock_supervisor
+from raftkit_cli.lock_supervisor import HAS_PROC, KILLED_S, descendants, send
+
+STEP_S = 0.05
+"""The supervisor gets a new deadline if it is at least so much later."""
 
 
 class LockedCommand:
-    """Starts ``command``, which may run until ``deadline``. Raises: OSError, ValueError."""
+    """Starts ``command``. It gets SIGTERM ``margin`` seconds before ``deadline``, a value of ``time.monotonic``, and
+    SIGKILL then. Raises: OSError, ValueError."""
 
     def __init__(
-        self, command: Sequence[str], environment: Mapping[str, str], output: int | None, deadline: float
+        self,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        output: int | None,
+        deadline: float,
+        margin: float = 0.0,
+        *,
+        waits_for_all: bool = True,
     ) -> None:
-        self._deadline = float("-inf")
-        self._watchdog: subprocess.Popen[bytes] | None = None
-        if os.name == "posix":
-            self._watchdog = subprocess.Popen(
-                [sys.executable, "-I", "-S", __file__],
-                bufsize=0,
-                stdin=subprocess.PIPE,
-                stdout=subprocess.DEVNULL,
-                start_new_session=True,
-            )
-        try:
-            # A session, because a mere group would be stopped when it reads from the terminal.
-            self._process = subprocess.Popen(command, env=environment, stdout=output, start_new_session=True)
-        except BaseException:
-            self._end_watchdog()
-            raise
-        self.allow(deadline)
+        self.deadline = deadline
+        self._reports = b""
+        self._channel: socket.socket | None = None
+        if os.name != "posix":
+            self._process = subprocess.Popen(command, env=environment, stdout=output)
+            return
+        self._channel, theirs = socket.socketpair()
+        self._channel.setblocking(False)
+        with theirs:
+            theirs.set_inheritable(True)
+            settings = map(str, (theirs.fileno(), deadline, margin, int(waits_for_all)))
+            try:
+                self._process = subprocess.Popen(
+                    [sys.executable, "-I", "-S", lock_supervisor.__file__, *settings, *command],
+                    env=environment,
+                    stdout=output,
+                    close_fds=False,  # only those that raftkit has inherited are inheritable
+                    start_new_session=not (HAS_PROC and _has_terminal()),
+                )
+            except BaseException:
+                self._channel.close()
+                raise
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the command or one of its descendants runs."""
+        if self._channel is None and time.monotonic() >= self.deadline - STEP_S:
+            self._process.kill()
+        return self._process.poll() is None
 
     @property
     def status(self) -> int | None:
-        """The exit status; None while the command runs."""
-        return self._process.poll()
+        """The exit status of the command itself; None while it runs. Raises: OSError if it could not be started."""
+        own = self._process.poll()
+        if (number := self._reported(b"failed")) is not None:
+            raise OSError(number, os.strerror(number))
+        status = self._reported(b"exited")
+        return own if status is None else status
+
+    @property
+    def was_ended(self) -> bool:
+        """Whether it got SIGTERM because its deadline was near."""
+        return self._reported(b"ending") is not None
 
     def allow(self, deadline: float) -> None:
         """Let the command run until ``deadline``."""
-        if self._watchdog is not None and self._watchdog.stdin is not None and deadline >= self._deadline + STEP_S:
-            self._deadline = deadline
-            with suppress(BrokenPipeError):
-                self._watchdog.stdin.write(f"{self._process.pid} {deadline}\n".encode())
+        if deadline >= self.deadline + STEP_S:
+            self.deadline = deadline
+            self._order("deadline", deadline)
+
+    def forward(self, number: int) -> None:
+        """Pass a signal on."""
+        self._order("signal", int(number))
 
     def close(self, deadline: float) -> None:
-        """End the command and its children by ``deadline``, if it still runs."""
+        """End the command and its descendants by ``deadline``, if they still run. Blocks."""
+        if self._channel is None:
+            self._process.kill()
+        self._order("deadline", deadline)
+        self._order("end", 0)
         try:
-            if self.status is None:
-                if self._watchdog is None:
-                    self._process.kill()
-                else:
-                    _end_group(self._process.pid, deadline, self._process)
-        finally:
-            self._end_watchdog()
-            with suppress(subprocess.TimeoutExpired):
-                self._process.wait(KILLED_S)
+            self._process.wait(max(deadline - time.monotonic(), 0) + 2 * KILLED_S)
+        except subprocess.TimeoutExpired:
+            self._process.kill()
+            self._process.wait()
+        pid = self._reported(b"started")
+        if pid is not None and self._process.returncode:  # the supervisor was killed
+            alive = [pid, *descendants(pid)] if self._reported(b"exited") is None else []
+            for each in (*alive, -pid):
+                send(each, signal.SIGKILL)
+        if self._channel is not None:
+            self._channel.close()
 
-    def _end_watchdog(self) -> None:
-        if self._watchdog is not None:
-            with self._watchdog:
-                self._watchdog.kill()
+    def _order(self, word: str, value: float) -> None:
+        if self._channel is not None:
+            with suppress(OSError):  # the supervisor has ended
+                self._channel.send(f"{word} {value}\n".encode())
+
+    def _reported(self, word: bytes) -> int | None:
+        if self._channel is not None:
+            with suppress(OSError):  # nothing new
+                self._reports += self._channel.recv(4096)
+        words = self._reports.split()
+        return int(words[words.index(word) + 1]) if word in words else None
 
 
-def _end_group(group: int, deadline: float, child: subprocess.Popen[bytes] | None = None) -> None:
-    """SIGTERM now; SIGKILL at ``deadline``, or at a second interruption."""
+def _has_terminal() -> bool:
     try:
-        _signal(group, signal.SIGTERM)
-        while time.monotonic() < deadline - LOOK_S and _signal(group, 0):
-            time.sleep(LOOK_S)
-            if child is not None:
-                child.poll()  # a zombie would count as a member
-    finally:
-        _signal(group, signal.SIGKILL)
-
-
-def _signal(group: int, number: int) -> bool:
-    """Return whether a process got it."""
-    try:
-        os.killpg(group, number)
-    except (ProcessLookupError, PermissionError):
+        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK))
+    except OSError:
         return False
     return True
-
-
-def _watch() -> None:
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a service manager sends it to every process
-    with open(0, "rb", buffering=0) as pipe:
-        last = line = pipe.readline()
-        while line:
-            last = line
-            left = max(float(line.split()[1]) - time.monotonic(), 0)
-            line = pipe.readline() if select.select([pipe], [], [], left)[0] else b""
-    if last:
-        group, deadline = last.split()
-        _end_group(int(group), float(deadline))
-
-
-if __name__ == "__main__":
-    _watch()

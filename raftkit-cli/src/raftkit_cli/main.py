@@ -42,6 +42,7 @@ class Root(LazyGroup):
         "kv": ("raftkit_cli.verbs.kv:kv", "Read and write keys."),
         "lock": ("raftkit_cli.verbs.lock:lock", "Run a command while holding a lock."),
         "elect": ("raftkit_cli.verbs.lock:elect", "Run a command on one of several machines."),
+        "session": ("raftkit_cli.verbs.session:session", "List client sessions, or evict one with its locks."),
         "bench": ("raftkit_cli.verbs.bench:bench", "How fast a running cluster is, seen from here."),
         "check": ("raftkit_cli.verbs.check:check", "Record what clients see, and judge whether it was right."),
         "config": ("raftkit_cli.verbs.config:config", "Check a raftkit.toml."),

@@ -18,6 +18,7 @@ from raftkit_core.errors import ConfigError, Fatal, LevelMismatch, NeedsRejoin, 
 from raftkit_core.instrument import Instrument
 from raftkit_core.lifetime.opening import opening
 from raftkit_core.network.interface import RaftNetworkFactory
+from raftkit_core.network.places import SESSION_SECONDS
 from raftkit_core.network.shared import shared_networks
 from raftkit_core.plugins import load_plugins
 from raftkit_core.plugins.manager import LoadedPlugins
@@ -55,6 +56,7 @@ async def open_raft(
     entropy: Random | None = None,
     instruments: Sequence[Instrument] = (),
     security: Security | None = None,
+    lock_ttl: float = SESSION_SECONDS,
 ) -> Raft:
     """A node to start: ``async with open_raft(…) as raft``, ``await`` in a notebook, ``with`` in a program without an
     event loop. See :class:`OpeningRaft`.
@@ -65,7 +67,7 @@ async def open_raft(
     files in ``data_dir`` (default ``raftkit-data/ID``). With a pristine store, the lowest id of ``initial_cluster``
     initializes the cluster and the others wait for it; later it is read only if all nodes have moved, see
     :meth:`Raft.find_members`. ``plugins`` are further plugin objects, or an already loaded set. ``security`` names
-    certificates and tokens.
+    certificates and tokens. ``lock_ttl`` is the number of seconds for which this program's locks outlive it.
 
     Raises, when it is started: ConfigError, PluginError, StorageError, IdentityError, NeedsRejoin, AddressInUse.
     """
@@ -124,6 +126,7 @@ async def open_raft(
         clock=clock,
         entropy=entropy,
         instruments=observers,
+        lock_ttl=lock_ttl,
     )
     try:
         if members:

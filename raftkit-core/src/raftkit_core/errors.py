@@ -218,6 +218,12 @@ class SessionExpired(RaftError):
     default_hint = "open a new session"
 
 
+class SessionEvicted(SessionExpired):
+    """An operator has evicted the session. It is not renewed, and keeps its locks until its time to live is over."""
+
+    code = "SESSION_EVICTED"
+
+
 class TooManySessions(RaftError):
     """The limit of client sessions is reached; none was opened."""
 

@@ -20,7 +20,7 @@ from raftkit_core.network.client import NodeReport
 from raftkit_core.network.client_session import WRITE_TIMEOUT, ClientSession, OpeningSession
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.network.locks import LockClient
-from raftkit_core.network.places import PlaceKeeper
+from raftkit_core.network.places import SESSION_SECONDS, PlaceKeeper, check_lock_ttl
 from raftkit_core.runtime.client_address import ClientAddress
 from raftkit_core.runtime.controls import LeadershipTerm, RuntimeConfig, Trigger, hold_leadership
 from raftkit_core.runtime.divergence.comparison import Comparison
@@ -38,6 +38,7 @@ from raftkit_core.runtime.raft_admin import RaftAdmin
 from raftkit_core.runtime.reads import LinearizableReads
 from raftkit_core.runtime.session_service import SessionService
 from raftkit_core.runtime.status import SURVEY_SECONDS, Surveyor
+from raftkit_core.runtime.watch_resume import skip_unchanged
 from raftkit_core.runtime.writes import Envelopes, HeldSessions, Session, Writes
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.state_machine.kv_watch import KvWatch
@@ -45,9 +46,9 @@ from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.condition import WriteCondition
 from raftkit_core.types.ids import DEFAULT_GROUP, NodeId, is_node_id
-from raftkit_core.types.kv import KV_MACHINE, Get, KeyValue, KvCommand, ListKeys, Transaction, WriteResult
+from raftkit_core.types.kv import KV_MACHINE, Get, KeyList, KeyValue, KvCommand, ListKeys, Transaction, WriteResult
 from raftkit_core.types.log_id import LogId
-from raftkit_core.types.operations import Operation
+from raftkit_core.types.operations import Evict, Evicted, Operation
 from raftkit_core.types.places import Granted, Line
 from raftkit_core.types.response import ClientWriteResponse
 from raftkit_core.types.session import DEFAULT_TTL_MS, SessionRef, SessionSerial
@@ -59,7 +60,9 @@ class Raft(RaftAdmin, LockClient):
     Timeouts are in seconds. Every method may raise ``Fatal`` (``Stopped`` after a shutdown).
     """
 
-    def __init__(self, parts: NodeParts, adapters: Adapters, data_dir: Path | None) -> None:
+    def __init__(
+        self, parts: NodeParts, adapters: Adapters, data_dir: Path | None, lock_ttl: float = SESSION_SECONDS
+    ) -> None:
         super().__init__(parts, adapters)
         core, identity, levels = self._core, self._identity, self._levels
         self.data_dir = data_dir
@@ -73,7 +76,7 @@ class Raft(RaftAdmin, LockClient):
             self._reads,
             self._sessions,
             levels,
-            lambda timeout: raising.reach_places(timeout),
+            lambda timeout, level: raising.reach_places(timeout, level),
             lambda: identity.current.cluster_id,
         )
         self._operations = OperationRunner(
@@ -97,7 +100,7 @@ class Raft(RaftAdmin, LockClient):
         self._writes = Writes(core, self.machine, envelopes, self._forwarder)
         self._held_sessions = HeldSessions(core, self._forwarder, self._writes)
         own_places = OwnPlaces(self._place_service, self._forwarder, self._held_sessions, WRITE_TIMEOUT)
-        self._places = PlaceKeeper(own_places, timeout=WRITE_TIMEOUT)
+        self._places = PlaceKeeper(own_places, timeout=WRITE_TIMEOUT, ttl=lock_ttl)
         self._beside: list[asyncio.Task[None]] = []
         self._closing: asyncio.Task[None] | None = None
 
@@ -119,6 +122,7 @@ class Raft(RaftAdmin, LockClient):
         entropy: Random | None = None,
         instruments: Instruments | None = None,
         owns_network: bool = True,
+        lock_ttl: float = SESSION_SECONDS,
     ) -> Raft:
         """Open the adapters, recover, serve peers and run. If anything fails, all adapters are closed again.
 
@@ -130,6 +134,7 @@ class Raft(RaftAdmin, LockClient):
             raise ConfigError(
                 f"{node_id!r} is not a node id", hint="use 1 to 63 of [A-Za-z0-9._-], first a letter or digit"
             )
+        check_lock_ttl(lock_ttl)
         config = Config() if config is None else config
         clock = SystemClock() if clock is None else clock
         entropy = Random() if entropy is None else entropy
@@ -153,7 +158,7 @@ class Raft(RaftAdmin, LockClient):
                 ended=lambda: handle[0]._ended(),
                 data_dir=data_dir,
             )
-            raft = cls(parts, adapters, data_dir)
+            raft = cls(parts, adapters, data_dir, lock_ttl)
             handle.append(raft)
             raft._core.prepare()
             await raft._service.processes.check_own_address()
@@ -357,12 +362,43 @@ class Raft(RaftAdmin, LockClient):
             self._core.check_running()
             raise WaitTimeout(f"the machine {self.machine.name} gave no answer within {timeout} s") from None
 
+    async def kv_list(
+        self,
+        prefix: str = "",
+        *,
+        limit: int = 1000,
+        after: str | None = None,
+        consistency: AnyReadPolicy = ReadPolicy.READ_INDEX,
+        timeout: float = WRITE_TIMEOUT,
+    ) -> KeyList:
+        """At most ``limit`` keys with ``prefix`` after ``after``, in order, with the revision of the list.
+
+        Raises: CommandRejected for another machine than ``kv/1``; as :meth:`read`.
+        """
+        if self.machine.name != KV_MACHINE:
+            raise CommandRejected(f"the machine {self.machine.name} has no keys", hint="use raft.read(query)")
+        revision = await self.read(lambda _: max(self._core.worker.applied_index, 0), consistency, timeout=timeout)
+        return KeyList(await self.read(ListKeys(prefix, limit, after), ReadPolicy.STALE, timeout=timeout), revision)
+
+    async def list_and_watch(self, prefix: str = "") -> tuple[KeyList, KvWatch]:
+        """All keys with ``prefix``, and a :meth:`watch` of every change since. The first changes may be in the list
+        already."""
+        keys = await self.kv_list(prefix, limit=2**31 - 1)
+        return keys, self.watch(prefix, keys.revision + 1)
+
+    async def resume_watch(self, prefix: str, from_revision: int) -> KvWatch:
+        """As :meth:`watch`. If the changes from ``from_revision`` on are no longer kept, as after a restart, it still
+        continues if the log shows that none of them concerned ``prefix``."""
+        self._core.check_running()
+        return self.watch(prefix, await skip_unchanged(self._core, prefix, from_revision))
+
     def watch(self, prefix: str = "", from_revision: int | None = None) -> KvWatch:
         """Changes of the keys with ``prefix``, in log order and without gaps, from ``from_revision`` on (None: from now
         on). Works on any node; one that lags shows changes later.
 
         Raises: CommandRejected for another machine than ``kv/1``. Also while iterating: Compacted (the revision is no
-        longer kept, or the reader was too slow); Stopped or Fatal with the node.
+        longer kept, or the reader was too slow); QuorumNotEnough if this node has lost contact with its cluster;
+        Stopped or Fatal with the node.
         """
         self._core.check_loop()
         self._core.check_running()
@@ -371,7 +407,7 @@ class Raft(RaftAdmin, LockClient):
             raise CommandRejected(
                 f"the machine {self.machine.name} has no keys to watch", hint="watch a query: raft.watch_query(…)"
             )
-        return KvWatch(changes, prefix, from_revision, self._core.check_readable)
+        return KvWatch(changes, prefix, from_revision, self._core.check_readable, self._core.contact.check_once_joined)
 
     def watch_query(
         self, query: Any, policy: AnyReadPolicy = ReadPolicy.READ_INDEX, *, from_revision: int = 0
@@ -382,13 +418,26 @@ class Raft(RaftAdmin, LockClient):
         Raises: ConfigError. While iterating: as :meth:`read`; Stopped or Fatal with the node.
         """
         self._core.check_loop()
-        return QueryWatch(lambda how: self.read(query, how), self._core.worker, read_policy(policy), from_revision)
+        return QueryWatch(
+            lambda how: self.read(query, how),
+            self._core.worker,
+            read_policy(policy),
+            from_revision,
+            self._core.contact.check_once_joined,
+        )
 
     # --- locks, elections, registries (see LockClient) --------------------------------------------------------------
 
     def _place_keeper(self) -> PlaceKeeper:
-        self._core.check_running()
+        if self._core.fatal is not None:  # a blocking lock is made outside the event loop
+            self._core.check_running()
         return self._places
+
+    async def evict_session(self, session: int, *, timeout: float = WRITE_TIMEOUT) -> float:
+        """Refuse all further renewals of a session. Its locks become free when its time to live is over, which is
+        returned in seconds. Raises: NotFound; LevelTooLow during an upgrade; what a write raises."""
+        evicted: Evicted = await self.call(Evict(session), timeout=timeout)
+        return evicted.ttl_ms / 1000
 
     async def granted_places(self, session: SessionRef, *, after: int = 0, timeout: float) -> list[Granted]:
         """For transports: the places of a client's session with a token above ``after``, as soon as there is one; none
@@ -442,10 +491,10 @@ class Raft(RaftAdmin, LockClient):
         """Transfer leadership if possible, stop, and close everything. Idempotent; ends within a bounded time."""
         self._core.check_loop()
         if self._closing is None:
-            self._closing = asyncio.ensure_future(self._close())
+            self._closing = asyncio.ensure_future(self._close(asyncio.current_task()))
         await asyncio.shield(self._closing)
 
-    async def _close(self) -> None:
+    async def _close(self, closer: object) -> None:
         for task in self._beside:
             task.cancel()
         if self._beside:
@@ -454,7 +503,7 @@ class Raft(RaftAdmin, LockClient):
         await self._comparison.close()
         await self._member.close()
         self._client_address.stop()
-        await self._places.close()
+        await self._places.close(lambda caller: caller is not closer)
         await self._held_sessions.abandon()
         await close_node(
             self._core,

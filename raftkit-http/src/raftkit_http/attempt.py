@@ -11,6 +11,7 @@ import aiohttp
 
 from raftkit_core.errors import (
     ConfigError,
+    Diverged,
     Fatal,
     ForwardToLeader,
     NeedsRejoin,
@@ -18,7 +19,9 @@ from raftkit_core.errors import (
     Overloaded,
     QuorumNotEnough,
     RaftError,
+    RPCTimeout,
     Unreachable,
+    WaitTimeout,
 )
 from raftkit_core.network.repeating import Attempts
 from raftkit_http.api.schema import MembersAnswer
@@ -132,6 +135,11 @@ class Attempt:
 
     def _judge(self, endpoint: str, error: RaftError) -> None:
         """Return if the next node may be asked. Raises: ``error``, or OutcomeUnknown."""
+        if (
+            isinstance(error, Diverged | Fatal | NeedsRejoin | OutcomeUnknown | RPCTimeout | WaitTimeout)
+            and self._only is None
+        ):
+            self._endpoints.failed(endpoint)  # the next call begins with another node
         if isinstance(error, Fatal | NeedsRejoin) and error.outcome == "not_applied":
             pass  # that node has stopped or must rejoin; another one may work
         elif self._again is not None:

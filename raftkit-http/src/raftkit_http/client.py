@@ -7,8 +7,8 @@ A change is sent again only if it provably had no effect: it was never sent, or 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Mapping, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import aclosing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar, overload
 from urllib.parse import quote
@@ -17,15 +17,26 @@ import aiohttp
 import msgspec
 
 from raftkit_core.config import AnyReadPolicy, ReadPolicy, read_policy
-from raftkit_core.errors import BadCommand, ConfigError, LevelTooLow, OutcomeUnknown, RaftError, UnknownOption
+from raftkit_core.errors import (
+    BadCommand,
+    BadRequest,
+    ConfigError,
+    LevelTooLow,
+    NotFound,
+    OutcomeUnknown,
+    RaftError,
+    UnknownOption,
+)
 from raftkit_core.network.client import (
     LINES_SHOWN,
+    SESSIONS_SHOWN,
     ClusterClient,
     Consistency,
     MembershipResult,
     NodeReport,
     NodeStatus,
     PlacesStatus,
+    SessionsStatus,
 )
 from raftkit_core.state_machine.kv_codec import KvCodec
 from raftkit_core.types.kv import (
@@ -33,6 +44,7 @@ from raftkit_core.types.kv import (
     CompareAndSet,
     Delete,
     Get,
+    KeyList,
     KeyValue,
     KvCommand,
     KvEvent,
@@ -46,9 +58,11 @@ from raftkit_http.api.schema import (
     MAX_LIST_KEYS,
     MSGPACK_TYPE,
     ClusterAnswer,
+    EvictedAnswer,
     HealthAnswer,
     KeyValueAnswer,
     ListAnswer,
+    MembersAnswer,
     QueryResult,
     TransferAnswer,
     WriteAnswer,
@@ -63,6 +77,8 @@ from raftkit_http.watching import Follower
 T = TypeVar("T")
 
 DEFAULT_TIMEOUT = 5.0
+DISCOVER_SECONDS = 30.0
+"""A client that is in use asks this often for the members."""
 
 _encoder = msgspec.json.Encoder()
 kv_codec = KvCodec()
@@ -101,6 +117,7 @@ class HttpClusterClient(ClusterClient):
         self._group = group
         self._tls = ca_context(None if ca is None else Path(ca)) if self._endpoints.need_tls else None
         self._session: aiohttp.ClientSession | None = None
+        self._discovering: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> HttpClusterClient:
         if self._session is not None:
@@ -110,8 +127,34 @@ class HttpClusterClient(ClusterClient):
 
     async def __aexit__(self, *exc_info: object) -> None:
         session, self._session = self._session, None
+        discovering, self._discovering = self._discovering, None
+        self._endpoints.discover = None
+        if discovering is not None:
+            discovering.cancel()
+            await asyncio.wait([discovering])
         if session is not None:
             await session.close()
+
+    def _discover(self, endpoint: str) -> None:
+        """Ask for the members in the background: once ``endpoint`` has failed, it is too late."""
+        loop, endpoints = asyncio.get_running_loop(), self._endpoints
+
+        async def ask() -> None:
+            with suppress(NotSent, Lost, ConfigError):
+                outgoing = Outgoing(method="GET", path="/v1/members")
+                answer = await exchange(self._http(), endpoint, outgoing, MembersAnswer, self._timeout)
+                if answer.data is not None and answer.data.members:
+                    endpoints.learn(answer.data.members)
+                    endpoints.discover_at = loop.time() + DISCOVER_SECONDS
+
+        if self._discovering is None or self._discovering.done():
+            endpoints.discover_at = loop.time() + 1.0  # if this attempt fails
+            self._discovering = loop.create_task(ask())
+
+    def _follow(self, params: Mapping[str, str], from_revision: int | None) -> AsyncGenerator[Any, None]:
+        follower = Follower(self._http(), self._endpoints, params, from_revision, self._timeout)
+        self._endpoints.discover = self._discover
+        return follower.events()
 
     # --- Status and membership --------------------------------------------------------------------------------------
 
@@ -166,6 +209,17 @@ class HttpClusterClient(ClusterClient):
     ) -> PlacesStatus:
         path = f"/v1/places?prefix={quote(prefix, safe='', errors='surrogatepass')}&limit={limit}"
         return await self._call(Outgoing(method="GET", path=path), PlacesStatus, only=address)
+
+    async def list_sessions(self, *, after: int = 0, limit: int = SESSIONS_SHOWN) -> SessionsStatus:
+        with _older_nodes_named("list sessions"):
+            return await self._call(
+                Outgoing(method="GET", path=f"/v1/sessions?after={after}&limit={limit}"), SessionsStatus
+            )
+
+    async def evict_session(self, session: int) -> float:
+        with _older_nodes_named("evict sessions"):
+            evicted = await self._call(json_post("/v1/sessions/evict", {"id": session}), EvictedAnswer, changes=True)
+        return evicted.ttl_ms / 1000
 
     async def initialize(self, members: dict[str, Node]) -> None:
         await self._call(json_post("/v1/initialize", {"members": members}), dict, changes=True)
@@ -277,12 +331,14 @@ class HttpClusterClient(ClusterClient):
         limit: int = 1000,
         after: str | None = None,
         consistency: Consistency = "linearizable",
-    ) -> list[KeyValue]:
-        """Reads page by page. Each page is as consistent as asked, but keys may change between two pages."""
-        found: list[KeyValue] = []
+    ) -> KeyList:
+        """Reads page by page. Each page is as consistent as asked, but keys may change between two pages. A watch
+        from the list's ``revision + 1`` misses nothing."""
+        found = KeyList()
         while len(found) < limit:
             page = {"prefix": prefix, "limit": min(limit - len(found), MAX_LIST_KEYS), "after": after}
             answer = await self._call(json_post("/v1/read", {"list": page, "consistency": consistency}), ListAnswer)
+            found.revision = min(found.revision, answer.revision) if found else answer.revision
             found += [item.to_key_value() for item in answer.items]
             if not answer.more or not answer.items:
                 break
@@ -292,7 +348,7 @@ class HttpClusterClient(ClusterClient):
     def watch(self, prefix: str = "", *, from_revision: int | None = None) -> AsyncGenerator[KvEvent, None]:
         """Continues at another node if one fails. Ends with an error if no node answers for ``timeout`` seconds."""
         params = {"prefix": prefix} if prefix else {}
-        return Follower(self._http(), self._endpoints, params, from_revision, self._timeout).events()
+        return self._follow(params, from_revision)
 
     @overload
     async def read(
@@ -333,7 +389,7 @@ class HttpClusterClient(ClusterClient):
             "consistency": read_policy(consistency).value,
         }
         last: Any = msgspec.UNSET
-        async with aclosing(Follower(self._http(), self._endpoints, params, None, self._timeout).events()) as answers:
+        async with aclosing(self._follow(params, None)) as answers:
             async for answer in answers:
                 if answer.result != last:  # another node answers first with what was seen already
                     last = answer.result
@@ -369,13 +425,30 @@ class HttpClusterClient(ClusterClient):
 
 
 def make_client(
-    endpoints: list[str], options: Mapping[str, Any], kind: type[HttpClusterClient] | None = None
+    endpoints: list[str], options: Mapping[str, Any], kind: Callable[..., HttpClusterClient] | None = None
 ) -> HttpClusterClient:
     """The factory for ``raftkit_register_clients``. Options: ``timeout`` (seconds), ``token``, ``ca``."""
     unknown = sorted(set(options) - {"ca", "timeout", "token"})
     if unknown:
         raise UnknownOption(f"the http client has no option {unknown[0]!r}", hint="known options: ca, timeout, token")
     return (HttpClusterClient if kind is None else kind)(endpoints, **options)
+
+
+@contextmanager
+def _older_nodes_named(what: str) -> Iterator[None]:
+    """Raises: LevelTooLow if a node of 0.1.13 or before does not know the route."""
+    try:
+        yield
+    except (NotFound, BadRequest) as error:
+        if not (
+            error.message.startswith(("there is no ", "unknown operation"))
+            or error.message.endswith("is not offered here")
+        ):
+            raise
+        raise LevelTooLow(
+            f"a node runs an older raftkit, which cannot {what}",
+            hint="upgrade every node: raftkit status names their releases",
+        ) from error
 
 
 def _get_status(digest: bool) -> Outgoing:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 
 from raftkit_core.errors import ConfigError
@@ -39,6 +39,9 @@ class Endpoints:
         self._leader: str | None = None
         self._failed: set[str] = set()
         self._answered: dict[str, float] = {}
+        self.discover: Callable[[str], None] | None = None
+        """Called with a node that has just answered, when it is time to ask for the members."""
+        self.discover_at = float("inf" if fixed else "-inf")
 
     def checked(self, address: str) -> str:
         """``address`` as an endpoint. Raises: ConfigError if it is invalid, or a token would travel unencrypted."""
@@ -61,6 +64,8 @@ class Endpoints:
         self._preferred = endpoint
         self._failed.discard(endpoint)
         self._answered[endpoint] = now
+        if now >= self.discover_at and self.discover is not None:
+            self.discover(endpoint)
 
     def failed(self, endpoint: str) -> None:
         self._failed.add(endpoint)

@@ -18,7 +18,7 @@ import aiohttp
 import msgspec
 
 from raftkit_core.errors import ConfigError, ErrorInfo, RaftError, from_info
-from raftkit_http.api.schema import GROUP_HEADER, JSON_TYPE
+from raftkit_http.api.schema import FAILOVER_HEADER, GROUP_HEADER, JSON_TYPE
 from raftkit_http.certificates import why_refused
 
 T = TypeVar("T")
@@ -156,7 +156,7 @@ def make_session(
     token: str | None, tls: ssl.SSLContext | None = None, *, group: str | None = None
 ) -> aiohttp.ClientSession:
     """An HTTP session without cookies, decompression, or proxies from the environment. The caller must close it."""
-    headers = {"Accept": JSON_TYPE, "Accept-Encoding": "identity"}
+    headers = {"Accept": JSON_TYPE, "Accept-Encoding": "identity", FAILOVER_HEADER: "1"}
     if token is not None:
         headers["Authorization"] = f"Bearer {token}"
     if group is not None:

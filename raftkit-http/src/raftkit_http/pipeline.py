@@ -19,9 +19,10 @@ import aiohttp
 import msgspec
 from aiohttp import WSMsgType
 
-from raftkit_core.errors import ConfigError, RequestTooLarge
+from raftkit_core.errors import ConfigError, Diverged, QuorumNotEnough, RequestTooLarge
 from raftkit_core.types.session import SessionSerial
 from raftkit_http.api.schema import ConsistencyName, KeyValueAnswer, WriteAnswer
+from raftkit_http.endpoints import WARM_SECONDS
 from raftkit_http.exchange import (
     CONNECT_SECONDS,
     KEEPALIVE_SECONDS,
@@ -35,7 +36,7 @@ from raftkit_http.exchange import (
     exchange,
     reason_of,
 )
-from raftkit_http.request_frames import PostItem, Reply, answers_of, decode_reply, encode_frame
+from raftkit_http.request_frames import PROBE_FRAME, PostItem, Reply, answers_of, decode_reply, encode_frame
 from raftkit_http.waiting_requests import KINDS, Kind, Pending, WaitingRequests
 
 T = TypeVar("T")
@@ -64,6 +65,7 @@ TICK_SECONDS = 0.1
 SILENCE_SECONDS = 0.9
 """Open a new connection if a request got no answer and nothing else arrived for this long."""
 CLOSE_SECONDS = 1.0
+RECONNECT_SECONDS = 1.0
 REFUSED_SECONDS = 30.0
 """How long to wait after a refusal before trying to open a WebSocket again."""
 
@@ -87,6 +89,7 @@ class Pipeline:
         self._idling: asyncio.TimerHandle | None = None
         self._is_closed = False
         self._refused_until = float("-inf")
+        self._reconnected_at = float("-inf")
 
     @staticmethod
     def takes(content: bytes) -> bool:
@@ -128,12 +131,23 @@ class Pipeline:
         # An answer that has arrived is read first, if this process was busy at the deadline.
         deadline = loop.call_at(pending.deadline, loop.call_soon, self._late, pending)
         try:
-            return await pending.answer
+            answer = await pending.answer
+            if isinstance(answer.error, QuorumNotEnough | Diverged):
+                self._reconnect(loop.time())
+            return answer
         finally:
             deadline.cancel()
             pending.answer.cancel()  # so that an abandoned request is not sent
             for connection in self._left:
                 connection.end_if_unused()
+
+    def _reconnect(self, now: float) -> None:
+        """The node cannot serve. A load balancer may give a new connection to another node."""
+        if self._connection is not None and now - self._reconnected_at >= RECONNECT_SECONDS and not self._is_closed:
+            self._reconnected_at = now
+            self._leave(self._connection)
+            if any(self._waiting.values()):
+                self._send_waiting()
 
     def _send_waiting(self) -> None:
         if self._connection is None:
@@ -250,6 +264,9 @@ class _Connection:
         self._bytes_in_flight = 0
         self._frame_id = 0
         self._work = asyncio.Event()
+        self._now = asyncio.get_running_loop().time
+        self._heard_at = self._now()
+        self._probing: asyncio.Future[None] | None = None
         self.silence = 0.0
         """Seconds without an answer, although one is due, or without a connection."""
         self.is_open = False
@@ -293,6 +310,7 @@ class _Connection:
         try:
             socket = await self._connect()
             self.is_open = True
+            self._heard_at = self._now()
             self.silence = 0.0
             try:
                 error = NotSent(await self._exchange(socket))
@@ -362,6 +380,9 @@ class _Connection:
             self._work.clear()
             if socket.closed:
                 return
+            is_idle = not self._flights and self._now() - self._heard_at > WARM_SECONDS
+            if is_idle and not self.is_left and self._waiting["writes"].has_ungrouped:
+                await self._probe(socket)
             frame = None if self.is_left else self._next_frame()
             if frame is not None:
                 await socket.send_bytes(frame)
@@ -369,6 +390,16 @@ class _Connection:
                 await asyncio.sleep(0)  # let other callers add requests to the next frame
             else:
                 await self._work.wait()
+
+    async def _probe(self, socket: aiohttp.ClientWebSocketResponse) -> None:
+        """Check that the node still answers, before a write that could not be retried elsewhere. Raises: Lost."""
+        self.is_open = False  # requests wait as for a new connection
+        probing = self._probing = asyncio.get_running_loop().create_future()
+        await socket.send_bytes(PROBE_FRAME)
+        await _listen_for(probing, CONNECT_SECONDS)
+        if not probing.done():
+            raise Lost("no answer in time")
+        self.is_open = True
 
     def _next_frame(self) -> bytes | None:
         """Encode the next requests of one group that fit into the window, and mark them as sent."""
@@ -405,6 +436,9 @@ class _Connection:
             if message.type is not WSMsgType.BINARY:
                 break
             self.silence = 0.0
+            self._heard_at = self._now()
+            if self._probing is not None and not self._probing.done():
+                self._probing.set_result(None)
             try:
                 self._settle(decode_reply(message.data))
             except (msgspec.MsgspecError, ValueError, RecursionError) as error:

@@ -7,13 +7,16 @@ import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
+from urllib.parse import quote
+
+from msgspec.structs import replace
 
 from raftkit_core.clock import SystemClock
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadRequest, RaftError
 from raftkit_core.network.client import Consistency
-from raftkit_core.network.client_session import ClientSession, OpeningSession
-from raftkit_core.network.places import PlaceKeeper
+from raftkit_core.network.client_session import ClientSession, OpeningSession, this_process
+from raftkit_core.network.places import SESSION_SECONDS, PlaceKeeper, check_lock_ttl
 from raftkit_core.network.repeating import Attempts
 from raftkit_core.replicated.schema import MethodCall, encode_call
 from raftkit_core.types.kv import (
@@ -30,6 +33,7 @@ from raftkit_core.types.places import Enter, Entered
 from raftkit_core.types.session import DEFAULT_TTL_MS, MAX_TTL_MS, SessionRef, SessionSerial
 from raftkit_http.api.place_schema import EnteredAnswer
 from raftkit_http.api.schema import (
+    OWNER_HEADER,
     KeyValueAnswer,
     SessionAnswer,
     SessionClosedAnswer,
@@ -56,6 +60,8 @@ class Client(HttpClusterClient):
 
     Without a session a write is sent again only if it provably had no effect. Writes of a session
     (:meth:`open_session`) can be sent any number of times and have one effect.
+
+    ``lock_ttl`` is the number of seconds for which this client's locks and registrations outlive it.
     """
 
     def __init__(
@@ -67,8 +73,11 @@ class Client(HttpClusterClient):
         ca: Path | str | None = None,
         discover: bool = True,
         group: str | None = None,
+        lock_ttl: float = SESSION_SECONDS,
     ) -> None:
         super().__init__(endpoints, timeout=timeout, token=token, ca=ca, discover=discover, group=group)
+        check_lock_ttl(lock_ttl)
+        self._lock_ttl = lock_ttl
         self._data_path: DataPath | None = None
         self._places: PlaceKeeper | None = None
         self._sessions: set[HttpSession] = set()
@@ -78,18 +87,22 @@ class Client(HttpClusterClient):
         await super().__aenter__()
         self._data_path = DataPath(self._http(), self._endpoints)
         calls = HttpPlaces(self._ask, self._open_for_places, self._timeout)
-        self._places = PlaceKeeper(calls, timeout=self._timeout)
+        self._places = PlaceKeeper(calls, timeout=self._timeout, ttl=self._lock_ttl)
+        self._endpoints.discover = self._discover
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
-        """Writes under way end: those that were sent with ``OutcomeUnknown``."""
-        if self._places is not None:
-            await self._places.close()
-        if self._data_path is not None:
-            self._data_path.is_closing = True
-            await asyncio.gather(*(session.close() for session in list(self._sessions)))
-            await self._data_path.close()
-        await super().__aexit__(*exc_info)
+        """Blocks under a lock are cancelled, and have 10 seconds to end. Then writes under way end: those that were
+        sent with ``OutcomeUnknown``."""
+        try:
+            if self._places is not None:
+                await self._places.close()
+        finally:
+            if self._data_path is not None:
+                self._data_path.is_closing = True
+                await asyncio.gather(*(session.close() for session in list(self._sessions)))
+                await self._data_path.close()
+            await super().__aexit__(*exc_info)
 
     def _data(self) -> DataPath:
         """Raises: ConfigError."""
@@ -152,10 +165,16 @@ class Client(HttpClusterClient):
         return OpeningSession(lambda: self._open_session(ttl))
 
     async def _open_session(self, ttl: float) -> HttpSession:
-        sent_at = SystemClock().monotonic()
-        opened = await self._call(
-            json_post("/v1/sessions", {"ttl_ms": round(ttl * 1000), "nonce": secrets.token_hex(16)}), SessionAnswer
-        )
+        owner, http, sent_at = this_process(), self._http(), 0.0
+        outgoing = json_post("/v1/sessions", {"ttl_ms": round(ttl * 1000), "nonce": secrets.token_hex(16)})
+        outgoing = replace(outgoing, headers={OWNER_HEADER: f"{owner.pid}@{quote(owner.host)}"})
+
+        def send(endpoint: str, timeout: float, patience: float) -> Awaitable[Answer[SessionAnswer]]:
+            nonlocal sent_at
+            sent_at = SystemClock().monotonic()  # the time at a silent node does not count: each attempt renews
+            return exchange(http, endpoint, outgoing, SessionAnswer, timeout, patience)
+
+        opened = await Attempt(self._endpoints, self._timeout).run(send)
         return HttpSession(self, opened, sent_at)
 
     async def _open_for_places(self, ttl: float) -> HttpSession:

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import Protocol, TypeVar
 from urllib.parse import quote
 
-from raftkit_core.errors import LevelTooLow, NotFound
+from raftkit_core.errors import Fatal, LevelTooLow, NeedsRejoin, NotFound, RaftError
 from raftkit_core.network.client_session import ClientSession
 from raftkit_core.network.places import PlaceCalls
 from raftkit_core.types.places import Enter, Granted, Line
@@ -52,6 +52,10 @@ class HttpPlaces(PlaceCalls):
         self._open_session = open_session
         self._timeout = timeout
         self._watches = 0
+
+    def is_final(self, error: RaftError) -> bool:
+        """A node that has stopped may come back, and there may be others."""
+        return super().is_final(error) and not isinstance(error, Fatal | NeedsRejoin)
 
     async def open_session(self, ttl: float) -> ClientSession:
         return await self._open_session(ttl)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftkit_core.plugins.hookspecs import hookimpl
@@ -39,12 +40,13 @@ def _make_network(url: AdapterUrl, context: AdapterContext) -> RaftNetworkFactor
 
 
 def _make_client(endpoints: list[str], options: Mapping[str, Any]) -> ClusterClient:
-    """``locks``: the client can hold locks; the other options are those of ``make_client``."""
+    """``locks``: the client can hold locks, with ``lock_ttl``. See ``make_client`` for other options."""
     from raftkit_http.client import make_client
 
-    rest = {name: value for name, value in options.items() if name != "locks"}
+    rest = {name: value for name, value in options.items() if name not in ("locks", "lock_ttl")}
     if not options.get("locks"):
         return make_client(endpoints, rest)
+    from raftkit_core.network.places import SESSION_SECONDS
     from raftkit_http.pipelined_client import Client
 
-    return make_client(endpoints, rest, Client)
+    return make_client(endpoints, rest, partial(Client, lock_ttl=options.get("lock_ttl", SESSION_SECONDS)))

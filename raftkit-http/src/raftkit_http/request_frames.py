@@ -34,6 +34,8 @@ class _Outcome(msgspec.Struct, frozen=True, array_like=True):
 
 
 _encoder = msgspec.msgpack.Encoder()
+PROBE_FRAME = _encoder.encode((0, "reads", ("stale", [""])))
+"""A request without effect that every node answers at once, if only with an error. No other frame has its id."""
 _replies = msgspec.msgpack.Decoder(Reply)
 _outcomes = msgspec.msgpack.Decoder(list[_Outcome])
 _answers = msgspec.msgpack.Decoder(WriteAnswer)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -14,10 +15,18 @@ from raftkit_core.config import AnyReadPolicy, ReadPolicy
 from raftkit_core.errors import ConfigError, OutcomeUnknown, RaftError
 from raftkit_core.forks import close_in_children
 from raftkit_core.loop_thread import LoopEnded, LoopThread
-from raftkit_core.network.client import LINES_SHOWN, Consistency, NodeStatus, PlacesStatus
+from raftkit_core.network.client import (
+    LINES_SHOWN,
+    SESSIONS_SHOWN,
+    Consistency,
+    NodeStatus,
+    PlacesStatus,
+    SessionsStatus,
+)
 from raftkit_core.network.client_session import WRITE_TIMEOUT
-from raftkit_core.network.sync_locks import SyncLockClient
-from raftkit_core.types.kv import Get, KeyValue, KvCommand, KvEvent, ListKeys, WriteResult
+from raftkit_core.network.places import SESSION_SECONDS
+from raftkit_core.network.sync_locks import SyncLockClient, close_locks
+from raftkit_core.types.kv import Get, KeyList, KeyValue, KvCommand, KvEvent, ListKeys, WriteResult
 from raftkit_core.types.session import DEFAULT_TTL_MS
 from raftkit_http.client import DEFAULT_TIMEOUT
 from raftkit_http.pipelined_client import Client, HttpSession
@@ -35,11 +44,14 @@ class _Connection:
         self.client = client
         self.thread = LoopThread("client", self.close)
         self.thread.run(client.__aenter__())
+        self.places = client._place_keeper()
 
     def close(self) -> None:
-        """Takes as long as the sessions need to end, at most ``CLOSE_SECONDS``."""
+        """Waits for blocks under a lock, then at most ``CLOSE_SECONDS`` for the sessions to end."""
         try:
-            self.thread.run(self.client.__aexit__(), CLOSE_SECONDS)
+            close_locks(self.thread, self.places)
+            with suppress(LoopEnded):
+                self.thread.run(self.client.__aexit__(), CLOSE_SECONDS)
         finally:
             self.thread.stop()
 
@@ -53,7 +65,7 @@ class SyncClient(SyncLockClient):
 
     The first call connects it, anew in each forked process, so that it can be a global of a module:
     ``client = SyncClient(["http://127.0.0.1:7401"])``. It is closed at the end of a ``with`` block, by :meth:`close`,
-    or when the program ends.
+    or when the program's last thread ends. A copy that is passed to a spawned process connects by itself, too.
     """
 
     def __init__(
@@ -65,17 +77,23 @@ class SyncClient(SyncLockClient):
         ca: Path | str | None = None,
         discover: bool = True,
         group: str | None = None,
+        lock_ttl: float = SESSION_SECONDS,
     ) -> None:
-        self._make = partial(Client, endpoints, timeout=timeout, token=token, ca=ca, discover=discover, group=group)
+        self._make = partial(
+            Client, endpoints, timeout=timeout, token=token, ca=ca, discover=discover, group=group, lock_ttl=lock_ttl
+        )
         self._make()  # raises for wrong arguments
         self._connection: _Connection | None = None
         self._abandon: finalize[..., SyncClient] | None = None
         """Closes the connection if nobody uses this client any more."""
         self._is_closed = False
-        self._lock_owners = set()
         self._lock = threading.RLock()
         """Reentrant: the garbage collector may end a watch in a thread that holds it."""
         close_in_children(self)
+
+    def __reduce__(self) -> tuple[Callable[..., SyncClient], tuple[Any, ...]]:
+        """A copy has the same arguments, the token included, and no connection, session or lock."""
+        return partial(type(self), **self._make.keywords), self._make.args
 
     def __enter__(self) -> SyncClient:
         with self._lock:
@@ -89,8 +107,11 @@ class SyncClient(SyncLockClient):
         self.close()
 
     def close(self) -> None:
-        """Close sessions and connections, and end the thread. Calls of other threads end with an error, writes that
-        were sent with ``OutcomeUnknown``. Idempotent."""
+        """Close sessions and connections, and end the thread. Blocks of other threads are told that their locks are
+        lost, and have 10 seconds to end. Then their calls end with an error, writes that were sent with
+        ``OutcomeUnknown``. Idempotent."""
+        if (connection := self._connection) is not None:
+            close_locks(connection.thread, connection.places)  # the blocks may still use this client
         with self._lock:
             connection, self._connection, self._is_closed = self._connection, None, True
             abandon, self._abandon = self._abandon, None
@@ -104,7 +125,6 @@ class SyncClient(SyncLockClient):
         if self._abandon is not None:
             self._abandon.detach()
         self._connection = self._abandon = None
-        self._lock_owners = set()
 
     def _connect(self) -> _Connection:
         """The connection of this process, made when it is first needed. Raises: ConfigError if the client is closed."""
@@ -112,10 +132,17 @@ class SyncClient(SyncLockClient):
             if self._is_closed:
                 raise ConfigError("the client is closed", hint=CLOSED_HINT)
             if self._connection is None:
-                self._connection = _Connection(self._make())
-                self._abandon = finalize(self, self._connection.abandon)
-                self._abandon.atexit = False  # the thread closes it before
+                return self._adopt(_Connection(self._make()))
             return self._connection
+
+    def _adopt(self, connection: _Connection) -> _Connection:
+        if self._connection is not None:
+            connection.abandon()  # a lock that was made before gevent's patches lets every greenlet in
+        else:
+            self._abandon = finalize(self, connection.abandon)
+            self._abandon.atexit = False  # the thread closes it
+            self._connection = connection
+        return self._connection
 
     def _run(self, call: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
         """Raises: what ``call`` raises; ConfigError if the client is closed, OutcomeUnknown if it was closed before
@@ -143,6 +170,14 @@ class SyncClient(SyncLockClient):
     def list_places(self, prefix: str = "", *, limit: int = LINES_SHOWN, address: str | None = None) -> PlacesStatus:
         """See :meth:`Client.list_places`."""
         return self._run(lambda client: client.list_places(prefix, limit=limit, address=address))
+
+    def list_sessions(self, *, after: int = 0, limit: int = SESSIONS_SHOWN) -> SessionsStatus:
+        """See :meth:`Client.list_sessions`."""
+        return self._run(lambda client: client.list_sessions(after=after, limit=limit))
+
+    def evict_session(self, session: int) -> float:
+        """See :meth:`Client.evict_session`."""
+        return self._run(lambda client: client.evict_session(session))
 
     def write(self, command: Any, *, timeout: float | None = None) -> Any:
         """See :meth:`Client.write`."""
@@ -176,7 +211,7 @@ class SyncClient(SyncLockClient):
         limit: int = 1000,
         after: str | None = None,
         consistency: Consistency = "linearizable",
-    ) -> list[KeyValue]:
+    ) -> KeyList:
         return self._run(lambda client: client.kv_list(prefix, limit=limit, after=after, consistency=consistency))
 
     def kv_put(self, key: str, value: bytes, *, if_revision: int | None = None) -> WriteResult:
@@ -195,6 +230,11 @@ class SyncClient(SyncLockClient):
     def watch(self, prefix: str = "", *, from_revision: int | None = None) -> Iterator[KvEvent]:
         """See :meth:`Client.watch`."""
         return self._iterated(lambda client: client.watch(prefix, from_revision=from_revision))
+
+    def list_and_watch(self, prefix: str = "") -> tuple[KeyList, Iterator[KvEvent]]:
+        """See :meth:`Client.list_and_watch`."""
+        keys = self.kv_list(prefix, limit=sys.maxsize)
+        return keys, self.watch(prefix, from_revision=keys.revision + 1)
 
     def watch_query(self, query: Any, consistency: AnyReadPolicy = ReadPolicy.READ_INDEX) -> Iterator[Any]:
         """See :meth:`Client.watch_query`."""

@@ -51,6 +51,11 @@ class WaitingRequests:
     def __bool__(self) -> bool:
         return bool(self._groups)
 
+    @property
+    def has_ungrouped(self) -> bool:
+        """Of writes: whether one without a session waits."""
+        return None in self._groups
+
     def add(self, pending: Pending) -> None:
         group = self._groups.get(pending.group)
         if group is None:

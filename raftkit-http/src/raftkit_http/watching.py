@@ -15,15 +15,17 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from raftkit_core.errors import BadRequest, Compacted, ErrorInfo, RaftError, Unreachable, from_info
+from raftkit_core.errors import BadRequest, Compacted, ErrorInfo, Fatal, NeedsRejoin, RaftError, Unreachable, from_info
 from raftkit_core.types.kv import MAX_TRANSACTION_COMMANDS, KvEvent
 from raftkit_core.types.response import QueryAnswer
-from raftkit_http.api.schema import KvEventBody, Revision
+from raftkit_http.api.schema import PROGRESS_HEADER, KvEventBody, Revision
 from raftkit_http.endpoints import Endpoints
 from raftkit_http.exchange import CONNECT_SECONDS, MAX_ANSWER_BYTES, Lost, answer_of, reason_of
 
 SILENCE_SECONDS = 35.0
-"""Leave a node that has sent nothing for this long; it sends something every 10 s."""
+"""Leave a node that has sent nothing for this long, or for ``SILENT_INTERVALS`` of the interval that it announces."""
+SILENT_INTERVALS = 2.5
+SILENCE_SECONDS_MIN = 2.0
 SHARE_SECONDS_MIN = 0.25
 """Each node has at least this long to begin its answer."""
 BACKOFF_SECONDS = 0.1
@@ -81,6 +83,18 @@ def read_event(name: str, payload: bytes) -> KvEvent | QueryAnswer | Progress | 
         raise Lost(f"the {name[:20]!r} event cannot be read") from error
 
 
+def _silence_seconds(response: aiohttp.ClientResponse) -> float:
+    text = response.headers.get(PROGRESS_HEADER, "")
+    if not (text.isascii() and text.isdecimal() and len(text) < 10):
+        return SILENCE_SECONDS
+    return min(max(SILENT_INTERVALS * int(text) / 1000, SILENCE_SECONDS_MIN), SILENCE_SECONDS)
+
+
+async def _next_chunk(response: aiohttp.ClientResponse, seconds: float) -> bytes:
+    async with asyncio.timeout(seconds):
+        return await response.content.readany()
+
+
 class Follower:
     """One watch over all endpoints. It fails after ``timeout`` seconds without an answer."""
 
@@ -109,6 +123,7 @@ class Follower:
         Raises: Compacted; Unreachable after ``timeout`` seconds without an answer; errors that a retry cannot help.
         """
         delay = BACKOFF_SECONDS
+        self._answered_at = self._now()
         while True:
             compacted: list[Compacted] = []
             started = self._answered_at
@@ -125,7 +140,7 @@ class Follower:
                     self._endpoints.failed(endpoint)
                     self._reasons[endpoint] = str(error)
                 except RaftError as error:
-                    if not error.retryable and error.code != "STOPPED":
+                    if not error.retryable and not isinstance(error, Fatal | NeedsRejoin):
                         raise
                     self._reasons[endpoint] = error.message
                     self._endpoints.failed(endpoint)
@@ -135,6 +150,7 @@ class Follower:
                     break  # start again with the best node
             if self._answered_at > started:
                 delay = BACKOFF_SECONDS
+                self._answered_at = self._now()  # the timeout counts from the end of the stream
             elif compacted:
                 raise min(compacted, key=lambda error: error.oldest)
             elif self._now() - self._answered_at >= self._timeout:
@@ -148,7 +164,7 @@ class Follower:
         params = dict(self._params)
         if self._next is not None:
             params["from_revision"] = str(self._next)
-        limits = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=SILENCE_SECONDS)
+        limits = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS)
         try:
             async with asyncio.timeout(seconds):
                 answering = await self._session.get(
@@ -160,11 +176,13 @@ class Follower:
                 )
             async with answering as response:
                 if response.status != 200 or response.content_type != "text/event-stream":
-                    answer = await answer_of(response, dict)
+                    async with asyncio.timeout(seconds):
+                        answer = await answer_of(response, dict)
                     raise answer.error or Lost("the answer is no event stream")
                 decoder = SseDecoder()
                 self._begun = []
-                async for chunk in response.content.iter_any():
+                silence = _silence_seconds(response)
+                while chunk := await _next_chunk(response, silence):
                     for name, payload in decoder.feed(chunk):
                         for event in self._take(endpoint, name, payload):
                             yield event

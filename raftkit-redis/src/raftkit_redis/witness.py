@@ -25,13 +25,13 @@ from __future__ import annotations
 import asyncio
 import os
 import zlib
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import msgspec
 
 from raftkit_core.durable_files import open_file, sync_data, write_at, write_durably
 from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError, StoreLostWrites
+from raftkit_core.loop_thread import LastingExecutor
 from raftkit_core.types.decoding import strictly
 
 SYNC_INTERVAL_S = 0.1
@@ -67,7 +67,7 @@ class Witness:
         self._synced = 0
         self._later: asyncio.Task[None] | None = None
         self._failure: StorageError | None = None
-        self._thread: ThreadPoolExecutor | None = None
+        self._thread: LastingExecutor | None = None
 
     def load(self) -> None:
         """Read the file; ``record`` stays None if there is none.
@@ -119,7 +119,7 @@ class Witness:
             self._file = open_file(self.path, os.O_RDWR)
         except OSError as error:
             raise self._error("open", error) from error
-        self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="raftkit-witness")
+        self._thread = LastingExecutor(max_workers=1, thread_name_prefix="raftkit-witness")
 
     async def note(self, record: Record, *, sync: bool = False) -> None:
         """Save ``record``; with ``sync``, durably. Raises: StorageError; after that, every call fails."""

@@ -10,13 +10,13 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from typing import TypeVar
 from urllib.parse import quote
 
 from raftkit_core.errors import StorageError
+from raftkit_core.loop_thread import LastingExecutor
 from raftkit_core.state_machine.kv_rules import cut, key_range
 from raftkit_core.state_machine.kv_stream import Row, encode_rows
 from raftkit_core.types.kv import KeyValue, ListKeys
@@ -36,7 +36,7 @@ class Readers:
         self.path = path
         self._idle: list[sqlite3.Connection] = []
         self._all: set[sqlite3.Connection] = set()
-        self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="raftkit-sqlite-view")
+        self._thread = LastingExecutor(max_workers=1, thread_name_prefix="raftkit-sqlite-view")
         self.is_closed = False
 
     def take(self) -> sqlite3.Connection:

@@ -17,7 +17,7 @@ from yarl import URL
 
 from raftkit_core.config import Config, ReadPolicy
 from raftkit_core.errors import RaftError
-from raftkit_core.network.client import MemberStatus, NodeReport, NodeStatus, PeerStatus, PlacesStatus
+from raftkit_core.network.client import MemberStatus, NodeReport, NodeStatus, PeerStatus, PlacesStatus, SessionsStatus
 from raftkit_core.runtime.figures import NodeFigures
 from raftkit_core.state_machine.interface import AppliedEntry, MsgspecCodec
 from raftkit_core.state_machine.kv import KvStateMachine
@@ -40,6 +40,8 @@ from raftkit_core.types.operations import (
     ChangeMembership,
     CloseSession,
     EnterPlace,
+    Evict,
+    Evicted,
     KeepSession,
     LeavePlace,
     MembershipDone,
@@ -235,6 +237,16 @@ class FakeRaft:
             raise self.failure
         return KvWatch(self.changes, prefix, from_revision)
 
+    async def resume_watch(self, prefix, from_revision):
+        return self.watch(prefix, from_revision)
+
+    def check_contact(self):
+        pass
+
+    async def list_sessions(self, *, after, limit):
+        await self._gate()
+        return SessionsStatus(node=self.id, total=0, sessions=[])
+
     def _apply(self, command: Any) -> Any:
         log_id = LogId(LeaderId(1, self.id), self.index)
         return self.machine.apply(OneEntry(AppliedEntry(log_id, 0, command)))[0]
@@ -262,6 +274,8 @@ class FakeRaft:
                 return SessionKept(30_000)
             case CloseSession():
                 return SessionClosed(True)
+            case Evict():
+                return Evicted(15_000)
             case EnterPlace():
                 return Entered(17)
             case LeavePlace():

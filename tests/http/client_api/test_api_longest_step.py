@@ -51,6 +51,7 @@ GROWING: dict[tuple[str, str], Request] = {
     ("GET", "/v1/status"): {"path": "/v1/status?digest=1"},
     ("GET", "/v1/snapshot"): {},
     ("GET", "/v1/places"): {},
+    ("GET", "/v1/sessions"): {},
     ("GET", "/v1/places/{name}"): {"path": "/v1/places/register/web"},
     ("GET", "/v1/ws"): {
         "frames": [
@@ -72,6 +73,7 @@ CONSTANT = {
     ("POST", "/v1/sessions"),
     ("POST", "/v1/sessions/keep-alive"),
     ("POST", "/v1/sessions/close"),
+    ("POST", "/v1/sessions/evict"),
     ("POST", "/v1/places"),
     ("POST", "/v1/places/granted"),
     ("POST", "/v1/places/leave"),

@@ -328,3 +328,20 @@ async def test_an_enter_that_waits_does_not_count_as_running(tmp_path: Path, api
                 await client.kv_put("k", b"others go on")
             async with await waiting as answer:
                 assert (await answer.json())["data"]["token"] > 0
+
+
+async def test_wait_ms_extends_the_default_timeout_and_reports_a_shorter_one(tmp_path, api_node, monkeypatch):
+    monkeypatch.setattr("raftkit_http.api.guard.GRACE_SECONDS", 0.05)
+    async with cluster(tmp_path, machine="kv") as nodes:
+        raft = nodes.rafts["n1"]
+        async with api_node(raft, ApiLimits(default_timeout=0.5)) as node, raft.open_session() as session:
+
+            async def ask(query):
+                body = {"session": session.ref.token, "serial": 1, "name": "lock/report", "wait_ms": 30_000}
+                async with node.http.post(f"{node.url}/v1/places{query}", json=body) as answer:
+                    return (await answer.json())["data"]
+
+            async with raft.lock("report"):
+                waiting = asyncio.create_task(ask(""))
+                assert await ask("?timeout_ms=800") == {"token": 0, "slot": 0, "wait_cut_short": "timeout_ms"}
+            assert (await waiting)["token"] > 0

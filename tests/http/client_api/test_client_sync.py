@@ -16,6 +16,7 @@ import pytest
 from library_nodes import cluster, encode, proxy
 
 from raftkit_core.errors import ConfigError, OutcomeUnknown, RaftError, Unreachable
+from raftkit_core.loop_thread import LoopThread
 from raftkit_core.testing.counting import Add
 from raftkit_core.types.kv import Put
 from raftkit_http import SyncClient
@@ -118,7 +119,7 @@ async def test_a_sync_client_that_is_closed_by_another_thread_leaves_nobody_wait
 async def test_a_sync_client_may_be_closed_while_another_thread_begins_a_call(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    submit = asyncio.run_coroutine_threadsafe
+    submit = LoopThread.call_soon
 
     def program(url: str) -> list[Any]:
         client = SyncClient([url]).__enter__()
@@ -126,18 +127,18 @@ async def test_a_sync_client_may_be_closed_while_another_thread_begins_a_call(
         closing = threading.Thread(target=client.close, daemon=True)
         told: list[Any] = []
 
-        def interrupted(call: Any, loop: asyncio.AbstractEventLoop) -> Any:
+        def interrupted(thread: LoopThread, callback: Any) -> Any:
             if threading.current_thread() is not closing and not closing.ident:
                 closing.start()
                 closing.join(0.1)
-            return submit(call, loop)
+            return submit(thread, callback)
 
-        monkeypatch.setattr(asyncio, "run_coroutine_threadsafe", interrupted)
+        monkeypatch.setattr(LoopThread, "call_soon", interrupted)
         try:
             client.kv_get("k")
         except RaftError as error:
             told.append(error.code)
-        monkeypatch.setattr(asyncio, "run_coroutine_threadsafe", submit)
+        monkeypatch.setattr(LoopThread, "call_soon", submit)
         closing.join(60)
         client.__enter__()  # and it opens again
         told.append(client.status().role)

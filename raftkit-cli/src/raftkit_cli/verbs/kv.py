@@ -11,6 +11,7 @@ from raftkit_cli.client import with_client
 from raftkit_cli.completion import keys
 from raftkit_cli.options import Invocation, VerbGroup, pass_invocation
 from raftkit_cli.output import bytes_fields, is_terminal, printable
+from raftkit_core.types.kv import KeyList, KvEvent
 
 if TYPE_CHECKING:
     from raftkit_core.network.client import ClusterClient, Consistency
@@ -188,7 +189,8 @@ def list_keys(
     keys_only: bool,
     consistency: Consistency,
 ) -> None:
-    """Keys that begin with PREFIX, in order."""
+    """Keys that begin with PREFIX, in order. With --json also the revision of the list, for kv watch --from."""
+    revisions: list[int] = []
 
     async def work(client: ClusterClient) -> list[KeyValue]:
         found: list[KeyValue] = []
@@ -197,6 +199,8 @@ def list_keys(
             wanted = PAGE if limit is None else min(PAGE, limit - len(found))
             page = await client.kv_list(prefix, limit=wanted, after=start, consistency=consistency)
             found += page
+            if isinstance(page, KeyList):
+                revisions.append(page.revision)
             if len(page) < wanted:
                 break
             start = page[-1].key
@@ -213,7 +217,8 @@ def list_keys(
             rows = [(printable(item.key), str(item.revision), _one_line(item.value)) for item in found]
             invocation.out.table(("KEY", "REVISION", "VALUE"), rows, spare=("REVISION",))
 
-    invocation.out.result("kv.list", {"prefix": prefix, "count": len(items), "items": items}, human)
+    revision = {"revision": min(revisions)} if revisions else {}
+    invocation.out.result("kv.list", {"prefix": prefix, "count": len(items), "items": items, **revision}, human)
 
 
 @kv.command("watch")
@@ -226,19 +231,29 @@ def list_keys(
     help="Begin with this revision. [default: the next change]",
 )
 @click.option("--limit", type=click.IntRange(min=1), default=None, metavar="N", help="End after N changes.")
+@click.option("--list", "lists", is_flag=True, help="First show the present keys, each as a put.")
 @pass_invocation
-def watch(invocation: Invocation, prefix: str, from_revision: int | None, limit: int | None) -> None:
+def watch(invocation: Invocation, prefix: str, from_revision: int | None, limit: int | None, lists: bool) -> None:
     """Show changes of the keys that begin with PREFIX, as they happen, in order and without gaps.
 
     Follows the cluster from node to node. With --json each change is a document on a line of its own. Exit 8 if no
-    node keeps the changes from REVISION on any more: list the keys, then watch behind the revision of the list.
+    node keeps the changes from REVISION on any more: begin again with --list.
     """
+    if lists and from_revision is not None:
+        raise click.UsageError("give --list or --from, not both")
 
     async def work(client: ClusterClient) -> None:
         from contextlib import aclosing
 
         left = limit
-        async with aclosing(client.watch(prefix, from_revision=from_revision)) as events:
+        keys, events = (
+            await client.list_and_watch(prefix)
+            if lists
+            else (KeyList(), client.watch(prefix, from_revision=from_revision))
+        )
+        async with aclosing(events):
+            for item in keys:
+                _show_event(invocation, KvEvent(key=item.key, value=item.value, revision=item.revision))
             async for event in events:
                 _show_event(invocation, event)
                 if left is not None:

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
+import signal
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -13,10 +17,13 @@ import msgspec
 
 from raftkit_cli.client import with_client
 from raftkit_cli.failures import CliError
-from raftkit_cli.holders import show_places
+from raftkit_cli.holders import show_holders
+from raftkit_cli.lock_supervisor import FORWARDED
 from raftkit_cli.locked_command import LockedCommand
 from raftkit_cli.options import Duration, Invocation, Verb, pass_invocation
+from raftkit_cli.output import printable
 from raftkit_core.errors import LockLost
+from raftkit_core.network.places import SESSION_SECONDS
 
 if TYPE_CHECKING:
     from raftkit_core.network.client import ClusterClient
@@ -24,8 +31,10 @@ if TYPE_CHECKING:
     from raftkit_core.network.places import Held
 
 FOREVER_S = 10 * 365 * 86400.0
-TERM_S = 3.0
-"""The command is asked to end so long before the lock can be lost."""
+TERM_SHARE = 0.2
+"""The command gets SIGTERM this part of the time to live before the lock can be lost."""
+LINGER_S = 1.0
+"""Descendants that outlive the command by so long are mentioned."""
 LOOK_S = 0.05
 STDERR = 2
 TOKEN_VARIABLE = "RAFTKIT_FENCING_TOKEN"
@@ -36,41 +45,85 @@ class _Wait(Duration):
     """A duration, or 0."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        return 0.0 if value == "0" else super().convert(value, param, ctx)
+        return 0.0 if re.fullmatch(r"0+(\.0+)?(ms|s|m|h)?", str(value)) else super().convert(value, param, ctx)
 
 
-@click.command(cls=Verb, name="lock")
+class _Runner(Verb):
+    """A subcommand that runs COMMAND under a lock."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        kwargs["params"] += [
+            click.Option(
+                ["--wait"], type=_Wait(), help="Longest time to wait; 0 tries once. Default: until it is free."
+            ),
+            click.Option(
+                ["--ttl"], type=Duration(), help="How long the lock outlives a killed raftkit. [default: 15s]"
+            ),
+            click.Option(
+                ["--leave-children"], is_flag=True, help="Release when COMMAND exits, even if it has started a daemon."
+            ),
+        ]
+        super().__init__(*args, **kwargs)
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        typed = tuple(args)
+        rest = super().parse_args(ctx, args)
+        command = ctx.params.get("command")
+        if command and typed[-len(command) :] != command and not ctx.resilient_parsing:
+            ctx.ensure_object(Invocation).out.warn(
+                f"-- is missing before {printable(command[0])}, so raftkit took some of its arguments as its own."
+                f" Write: {ctx.command_path} NAME [OPTIONS] -- COMMAND"
+            )
+        return rest
+
+
+@click.command(cls=_Runner, name="lock")
 @click.argument("name")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
-@click.option("--wait", type=_Wait(), help="Longest time to wait; 0 tries once. Default: until it is free.")
 @pass_invocation
-def lock(invocation: Invocation, name: str, command: tuple[str, ...], wait: float | None) -> int:
+def lock(
+    invocation: Invocation,
+    name: str,
+    command: tuple[str, ...],
+    wait: float | None,
+    ttl: float | None,
+    leave_children: bool,
+) -> int:
     """Run a command while holding a lock.
 
     \b
     raftkit lock backup --wait 0 -- ./backup.sh
     raftkit lock list    who holds what, and who waits
 
-    Exits with the status of COMMAND. In its environment, RAFTKIT_FENCING_TOKEN is a number that grows with every
-    holder. If the cluster cannot be reached, COMMAND and its children get SIGTERM 3 seconds before the lock can be
-    lost, and SIGKILL when it can. They also end if raftkit is killed or paused. COMMAND cannot open /dev/tty.
+    Holds the lock until COMMAND and all its descendants have ended, and exits with the status of COMMAND. COMMAND gets
+    raftkit's open files and signals. In its environment, RAFTKIT_FENCING_TOKEN is a number that grows with every
+    holder. If the cluster cannot be reached, they all get SIGTERM a fifth of --ttl before the lock can be lost, and
+    SIGKILL when it can. They also end if raftkit is killed or paused.
     """
     if not command:
-        if name != "list" or wait is not None:
+        if name != "list" or wait is not None or ttl is not None or leave_children:
             raise click.UsageError("COMMAND is missing: raftkit lock NAME -- COMMAND, or raftkit lock list")
         places = with_client(invocation, lambda client: client.list_places(limit=NAMES_LISTED))
         out = invocation.out
-        out.result("lock.list", msgspec.to_builtins(places), lambda: show_places(out, places, is_short=False))
+        out.result("lock.list", msgspec.to_builtins(places), lambda: show_holders(out, places))
         return 0
-    return _run_under(invocation, "lock", name, command, lambda client: client.lock(name, wait=wait))
+    return _run_under(invocation, name, command, lambda client: client.lock(name, wait=wait), ttl, leave_children)
 
 
-@click.command(cls=Verb, name="elect")
+@click.command(cls=_Runner, name="elect")
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.option("--value", default="", help="What others see of the elected one, such as its address.")
 @pass_invocation
-def elect(invocation: Invocation, name: str, command: tuple[str, ...], value: str) -> int:
+def elect(
+    invocation: Invocation,
+    name: str,
+    command: tuple[str, ...],
+    value: str,
+    wait: float | None,
+    ttl: float | None,
+    leave_children: bool,
+) -> int:
     """Run a command on one of several machines.
 
     \b
@@ -78,41 +131,78 @@ def elect(invocation: Invocation, name: str, command: tuple[str, ...], value: st
 
     Start it on every machine: one runs COMMAND, the others wait to take over. Otherwise as raftkit lock.
     """
-    return _run_under(invocation, "elect", name, command, lambda client: client.elect(name, os.fsencode(value)))
+    return _run_under(
+        invocation, name, command, lambda client: client.elect(name, os.fsencode(value), wait=wait), ttl, leave_children
+    )
 
 
 def _run_under(
-    invocation: Invocation, verb: str, name: str, command: tuple[str, ...], make: Callable[[ClusterClient], Lock]
+    invocation: Invocation,
+    name: str,
+    command: tuple[str, ...],
+    make: Callable[[ClusterClient], Lock],
+    ttl: float | None,
+    leave_children: bool,
 ) -> int:
     output = STDERR if invocation.out.as_json else None  # standard output has one document
+    margin = TERM_SHARE * (ttl or SESSION_SECONDS)
+
+    async def run(held: Held, signals: list[int]) -> int:
+        environment = {**os.environ, TOKEN_VARIABLE: str(held.token)}
+        running = LockedCommand(command, environment, output, _end_of(held), margin, waits_for_all=not leave_children)
+        try:
+            await _supervise(invocation, running, held, signals)
+        finally:
+            # An evicted holder keeps the rest of its lease. This blocks, so that no cancellation releases before.
+            running.close(running.deadline if held.is_valid or held.session.is_evicted else 0)
+        if running.was_ended:
+            raise LockLost(f"{name} could not be renewed, so the command was ended", hint="look at: raftkit status")
+        return running.status or 0
 
     async def work(client: ClusterClient) -> tuple[int, int]:
         async with make(client) as held:
-            environment = {**os.environ, TOKEN_VARIABLE: str(held.token)}
-            try:
-                running = LockedCommand(command, environment, output, _end_of(held))
-            except (OSError, ValueError) as error:
-                raise CliError("USAGE", f"{command[0]} cannot be started: {error}") from error
-            try:
-                return held.token, await _supervise(running, held, name)
-            finally:
-                running.close(_end_of(held))  # blocks, so that no cancellation gives the lock back before
+            with _caught_signals() as signals:
+                try:
+                    return held.token, await run(held, signals)
+                except (OSError, ValueError) as error:
+                    raise CliError("USAGE", f"{command[0]} cannot be started: {error}") from error
 
     invocation.is_endless = True
-    token, status = with_client(invocation, work, limit_s=FOREVER_S, locks=True)
+    token, status = with_client(invocation, work, limit_s=FOREVER_S, locks=True, lock_ttl=ttl)
     status = 128 - status if status < 0 else status
-    invocation.out.result(verb, {"name": name, "token": token, "exit_status": status}, lambda: None)
+    invocation.out.result(invocation.verb, {"name": name, "token": token, "exit_status": status}, lambda: None)
     return status
 
 
-async def _supervise(running: LockedCommand, held: Held, name: str) -> int:
-    """Wait for the command and return its exit status. Raises: LockLost if it must be ended."""
-    while (status := running.status) is None:
-        if held.seconds_left <= TERM_S:
-            raise LockLost(f"{name} could not be renewed, so the command was ended", hint="look at: raftkit status")
+@contextmanager
+def _caught_signals() -> Iterator[list[int]]:
+    """Collect the signals for the command in a list. Ignored ones stay ignored, as under ``nohup``."""
+    caught: list[int] = []
+    can_catch = os.name == "posix" and threading.current_thread() is threading.main_thread()
+    numbers = [signal.Signals[name] for name in FORWARDED] if can_catch else []
+    before = {
+        number: signal.signal(number, lambda got, _: caught.append(got))
+        for number in numbers
+        if signal.getsignal(number) not in (signal.SIG_IGN, None)
+    }
+    try:
+        yield caught
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+async def _supervise(invocation: Invocation, running: LockedCommand, held: Held, signals: list[int]) -> None:
+    """Pass renewals and signals on until the command and its descendants have ended."""
+    lingered = 0
+    while running.is_running:
         running.allow(_end_of(held))
+        while signals:
+            running.forward(signals.pop(0))
+        lingered += running.status is not None
+        if lingered == round(LINGER_S / LOOK_S):
+            invocation.out.note("the command has exited; waiting for processes that it started (see --leave-children)")
         await asyncio.sleep(LOOK_S)
-    return status
 
 
 def _end_of(held: Held) -> float:

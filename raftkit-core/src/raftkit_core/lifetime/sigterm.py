@@ -15,7 +15,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from types import FrameType
 
+from raftkit_core.loop_thread import close_all
+
 EXIT_STATUS = 128 + signal.SIGTERM
+LIMIT_SECONDS = 20.0
+"""The process ends so long after SIGTERM, whatever it does."""
+THREADS_SECONDS = 2.0
+"""Time for other threads, once the main thread has ended and all nodes are closed."""
 
 
 class _Sigterm:
@@ -30,13 +36,16 @@ class _Sigterm:
     @contextmanager
     def handled_by(self, end: Callable[[], object] | None) -> Iterator[None]:
         """Within the block SIGTERM calls ``end`` in the main thread, or raises SystemExit there if all are None."""
+        if self._process != os.getpid():  # a forked child opens a node of its own
+            self._process, self._ends, self._is_received = os.getpid(), [], False
         if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
             signal.signal(signal.SIGTERM, self._handle)
-        self._ends.append(end)
+        ends = self._ends
+        ends.append(end)
         try:
             yield
         finally:
-            self._ends.remove(end)
+            ends.remove(end)
             if not self._ends:
                 self._restore()
 
@@ -50,6 +59,10 @@ class _Sigterm:
         if not self._ends or os.getpid() != self._process:
             signal.raise_signal(signal.SIGTERM)
         self._is_received = True
+        _end_after(LIMIT_SECONDS)
+        if not threading.main_thread().is_alive():  # Python waits for the other threads
+            self.main_thread_ended()
+            return
         for end in list(self._ends):
             if end is not None:
                 end()
@@ -59,17 +72,42 @@ class _Sigterm:
         if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) == self._handle:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
+    def main_thread_ended(self) -> None:
+        """Python would wait for all other threads, which may never end."""
+        if self._is_received and os.getpid() == self._process:
+            close_all()
+            _flush()
+            if any(not each.daemon and each is not threading.current_thread() for each in threading.enumerate()):
+                _end_after(THREADS_SECONDS)
+
     def end_process(self) -> None:
         """End as SIGTERM ends a process, for those who look at the exit status (service managers, jobs)."""
         if self._is_received and os.getpid() == self._process:
-            for stream in (sys.stdout, sys.stderr):
-                with suppress(Exception):
-                    stream.flush()
+            _flush()
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.raise_signal(signal.SIGTERM)
 
 
+def _flush() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(Exception):
+            stream.flush()
+
+
+def _end_after(seconds: float) -> None:
+    def end() -> None:
+        signal.raise_signal(signal.SIGTERM)
+        os._exit(EXIT_STATUS)  # the first process of a container ignores the signal
+
+    timer = threading.Timer(seconds, end)
+    timer.daemon = True
+    with suppress(RuntimeError):  # Python 3.12 starts no thread at exit; the first timer runs already
+        timer.start()
+
+
 _sigterm = _Sigterm()
+with suppress(RuntimeError):  # the main thread has ended already
+    threading._register_atexit(_sigterm.main_thread_ended)  # type: ignore[attr-defined]
 atexit.register(_sigterm.end_process)
 
 handled_by = _sigterm.handled_by

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -11,11 +11,11 @@ from raftkit_core.config import AnyReadPolicy, ReadPolicy
 from raftkit_core.errors import Stopped
 from raftkit_core.lifetime.sigterm import handled_by
 from raftkit_core.loop_thread import LoopThread
-from raftkit_core.network.sync_locks import SyncLockClient
+from raftkit_core.network.sync_locks import SyncLockClient, close_locks
 from raftkit_core.raft import Raft
 from raftkit_core.runtime.controls import LeadershipTerm
 from raftkit_core.runtime.writes import Session
-from raftkit_core.types.kv import KvEvent
+from raftkit_core.types.kv import KeyList, KvEvent
 from raftkit_core.types.session import DEFAULT_TTL_MS
 
 P = ParamSpec("P")
@@ -45,7 +45,6 @@ class SyncRaft(SyncLockClient):
     def __init__(self, start: Callable[[], Coroutine[Any, Any, Raft]]) -> None:
         self._thread = LoopThread("node", self.shutdown)
         self._sigterm = ExitStack()
-        self._lock_owners = set()
         try:
             self._raft = self._thread.run(start())
         except BaseException:
@@ -78,6 +77,9 @@ class SyncRaft(SyncLockClient):
     read = _blocking(Raft.read)
     status = _blocking(Raft.status)
     list_places = _blocking(Raft.list_places)
+    list_sessions = _blocking(Raft.list_sessions)
+    evict_session = _blocking(Raft.evict_session)
+    kv_list = _blocking(Raft.kv_list)
     initialize = _blocking(Raft.initialize)
     set_members = _blocking(Raft.set_members)
     transfer_leader = _blocking(Raft.transfer_leader)
@@ -95,7 +97,20 @@ class SyncRaft(SyncLockClient):
 
     def watch(self, prefix: str = "", from_revision: int | None = None) -> Iterator[KvEvent]:
         """See :meth:`Raft.watch`."""
-        return self._thread.iterated(lambda: aiter(self._raft.watch(prefix, from_revision)))
+
+        async def changes() -> AsyncIterator[KvEvent]:
+            raft = self._raft
+            async for event in (
+                raft.watch(prefix) if from_revision is None else await raft.resume_watch(prefix, from_revision)
+            ):
+                yield event
+
+        return self._thread.iterated(changes)
+
+    def list_and_watch(self, prefix: str = "") -> tuple[KeyList, Iterator[KvEvent]]:
+        """See :meth:`Raft.list_and_watch`."""
+        keys, changes = self.run(lambda raft: raft.list_and_watch(prefix))
+        return keys, self._thread.iterated(lambda: changes)
 
     def watch_query(self, query: Any, policy: AnyReadPolicy = ReadPolicy.READ_INDEX) -> Iterator[Any]:
         """See :meth:`Raft.watch_query`."""
@@ -104,6 +119,7 @@ class SyncRaft(SyncLockClient):
     def shutdown(self) -> None:
         """Transfer leadership if possible, stop, and close everything. Idempotent."""
         with self._sigterm, suppress(Stopped):
+            close_locks(self._thread, self._raft._places)
             self.run(Raft.shutdown)
         self._thread.stop()
 

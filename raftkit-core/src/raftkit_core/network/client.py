@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Sequence
 from typing import Any, Literal
@@ -11,12 +12,13 @@ import msgspec
 from raftkit_core.errors import ConfigError, Fatal, NeedsRejoin, QuorumNotEnough
 from raftkit_core.network.locks import LockClient
 from raftkit_core.types.divergence import Divergence
-from raftkit_core.types.kv import KeyValue, KvCommand, KvEvent, WriteResult
+from raftkit_core.types.kv import KeyList, KeyValue, KvCommand, KvEvent, WriteResult
 from raftkit_core.types.membership import Node
 from raftkit_core.types.metrics import NodeEvent
 
 Consistency = Literal["linearizable", "lease", "stale"]
 
+SESSIONS_SHOWN = 1000
 LINES_SHOWN = 10
 """Lines in an overview of the cluster."""
 
@@ -100,11 +102,43 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PlaceStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """A holder or a waiter. ``token`` is 0 while it waits. ``label`` is the beginning of its value, as text."""
+    """A holder or a waiter. ``token`` is 0 while it waits. ``label`` is the beginning of its value, as text.
+
+    ``host`` and ``pid`` name its process. ``age_ms`` is the time since its grant, or since its request while it waits.
+    These are None if an older client or node did not record them.
+    """
 
     session: int
     token: int
     label: str
+    host: str | None = None
+    pid: int | None = None
+    age_ms: int | None = None
+    evicted: bool = False
+
+
+class SessionStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """An open session. ``held`` and ``waiting`` count its locks and registrations; ``holds`` and ``waits_for`` name the
+    first three of each. ``host``, ``pid`` and ``age_ms`` are None if an older client or node did not record them."""
+
+    id: int
+    host: str | None
+    pid: int | None
+    age_ms: int | None
+    ttl_ms: int
+    evicted: bool
+    held: int
+    waiting: int
+    holds: list[str]
+    waits_for: list[str]
+
+
+class SessionsStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """Open sessions, oldest first, as far as ``node`` has applied the log. ``total`` counts all of them."""
+
+    node: str
+    total: int
+    sessions: list[SessionStatus]
 
 
 class LineStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -263,6 +297,27 @@ class ClusterClient(LockClient, ABC):
         """Who holds and who waits, for at most ``limit`` (1 to 1,000) names with ``prefix``, such as ``lock/``. For
         display only: the node at ``address`` (None: the first that answers) may lag."""
         raise ConfigError(f"{type(self).__name__} cannot list locks", hint="talk to the cluster over http")
+
+    async def list_sessions(self, *, after: int = 0, limit: int = SESSIONS_SHOWN) -> SessionsStatus:
+        """At most ``limit`` (1 to 1,000) open sessions with an id above ``after``. For display only: the node that
+        answers may lag."""
+        raise ConfigError(f"{type(self).__name__} cannot list sessions", hint="talk to the cluster over http")
+
+    async def evict_session(self, session: int) -> float:
+        """Refuse all further renewals of a session. Its locks become free when its time to live is over, which is
+        returned in seconds. Needs the role ``admin``.
+
+        Raises: NotFound; LevelTooLow during an upgrade.
+        """
+        raise ConfigError(f"{type(self).__name__} cannot evict sessions", hint="talk to the cluster over http")
+
+    async def list_and_watch(self, prefix: str = "") -> tuple[KeyList, AsyncGenerator[KvEvent, None]]:
+        """All keys with ``prefix``, and a :meth:`watch` of every change since. The first changes may be in the list
+        already."""
+        keys = await self.kv_list(prefix, limit=sys.maxsize)
+        if not isinstance(keys, KeyList):
+            raise ConfigError(f"lists of {type(self).__name__} have no revision", hint="talk to the cluster over http")
+        return keys, self.watch(prefix, from_revision=keys.revision + 1)
 
     def watch(self, prefix: str = "", *, from_revision: int | None = None) -> AsyncGenerator[KvEvent, None]:
         """Changes of the keys with ``prefix``, in log order and without gaps, from ``from_revision`` on (None: from now

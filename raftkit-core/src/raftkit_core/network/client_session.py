@@ -9,17 +9,26 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
+import socket
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
-from contextlib import suppress
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
 from raftkit_core.clock import Clock
-from raftkit_core.errors import OutcomeUnknown, Overloaded, RaftError, ResultForgotten, SessionExpired
+from raftkit_core.errors import (
+    Fatal,
+    OutcomeUnknown,
+    Overloaded,
+    RaftError,
+    ResultForgotten,
+    SessionEvicted,
+    SessionExpired,
+)
 from raftkit_core.network.repeating import is_result
-from raftkit_core.types.session import SessionRef, SessionSerial
+from raftkit_core.types.session import MAX_HOST_CHARS, Owner, SessionRef, SessionSerial
 
 SessionT = TypeVar("SessionT", bound="ClientSession")
 
@@ -35,6 +44,11 @@ RESULTS_LEFT = 8
 """Results that an idle session may leave in the cluster: it keeps 100,000 of 10,000 sessions."""
 IDLE_SECONDS = 1.0
 """A session without a write for so long is idle."""
+
+
+def this_process() -> Owner:
+    """The owner of sessions that are opened here."""
+    return Owner(socket.gethostname().encode(errors="replace").decode()[:MAX_HOST_CHARS], os.getpid())
 
 
 class Serials:
@@ -86,6 +100,8 @@ class ClientSession(ABC):
         self._acknowledging: asyncio.Task[None] | None = None
         self._ended: RaftError | None = None
         self._is_closed = False
+        self.is_close_pending = False
+        """Whether the cluster could not be told of the close; see :meth:`send_close`."""
         self._keeping = asyncio.get_running_loop().create_task(self._keep_alive(), name=f"session {ref.id}")
 
     # --- for subclasses -----------------------------------------------------------------------------------------------
@@ -123,6 +139,11 @@ class ClientSession(ABC):
     def is_expired(self) -> bool:
         """Whether the cluster has reported that the session no longer exists."""
         return self._ended is not None
+
+    @property
+    def is_evicted(self) -> bool:
+        """Whether the cluster has refused a renewal because an operator evicted the session."""
+        return isinstance(self._ended, SessionEvicted)
 
     @property
     def is_closed(self) -> bool:
@@ -191,8 +212,16 @@ class ClientSession(ABC):
         self._wake()
         await self._end_tasks()
         if self._ended is None:
-            with suppress(RaftError):
-                await self._send_close(timeout)
+            await self.send_close(timeout)
+
+    async def send_close(self, timeout: float) -> None:
+        """Try to tell the cluster that the session is closed. Sets ``is_close_pending``."""
+        try:
+            await self._send_close(timeout)
+        except RaftError as error:
+            self.is_close_pending = error.retryable or error.outcome == "unknown" or isinstance(error, Fatal)
+        else:
+            self.is_close_pending = False
 
     async def abandon(self) -> None:
         """Stop keep-alives without telling the cluster; the session expires."""

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
-from contextlib import suppress
+import os
+from collections.abc import AsyncGenerator, Iterable
+from functools import partial
 from math import isnan
 from types import TracebackType
-from typing import Self
+from typing import Literal, Self, TypeVar, overload
 
-from raftkit_core.errors import BadRequest, ConfigError, LockHeld, LockLost, RaftError
+from raftkit_core.errors import BadRequest, ConfigError, RaftError, WaitTimeout
+from raftkit_core.network.exit_guard import guard, guarded_exit
 from raftkit_core.network.interruption import Interruption
-from raftkit_core.network.places import PAUSE_SECONDS, Held, PlaceKeeper, is_final
+from raftkit_core.network.places import PAUSE_SECONDS, Held, LockRequest, PlaceKeeper
 from raftkit_core.types.places import MAX_CAPACITY, MAX_NAME_CHARS, MAX_VALUE_BYTES, Enter, Holder
 
 LOCK = "lock/"
@@ -23,119 +25,152 @@ WATCH_SECONDS = 10.0
 """A watcher asks again after so long, so that it leaves a node that is silent or cut off."""
 
 
-class Lock:
-    """A lock, a slot of a semaphore, or an elected role: ``async with client.lock("report") as held``.
+class Use(LockRequest):
+    """A request made through a lock object, which any number of tasks or threads may share."""
 
-    The block is cancelled before anybody else can be granted, and then raises ``LockLost``.
-    """
+    guard: object = None
+    """See :func:`guard`."""
+    interruption: Interruption | None = None
 
-    def __init__(self, keeper: PlaceKeeper, enter: Enter, wait: float | None) -> None:
+    def raise_if_lost(self, cause: BaseException | None = None) -> None:
+        """Raises: LockLost."""
+        if self.held is not None and self.held.is_lost and not self.is_registration:
+            raise self.held.lost("was lost before the end of its block") from cause
+
+
+UseT = TypeVar("UseT", bound=Use)
+
+
+def use_of(uses: Iterable[UseT], caller: object) -> UseT | None:
+    """The granted request of ``caller``, or else the oldest: one task or thread may release what another acquired."""
+    granted = [use for use in list(uses) if use.held is not None and use.process == os.getpid()]
+    return next((use for use in reversed(granted) if use.caller is caller), granted[0] if granted else None)
+
+
+def wait_of(blocking: object, timeout: float | None, default: float | None) -> float | None:
+    """The seconds that ``acquire`` may wait. Raises: BadRequest."""
+    if type(blocking) is not bool or (timeout is not None and not (blocking and _is_seconds(timeout) and timeout >= 0)):
+        raise BadRequest(f"acquire takes blocking=False or timeout=SECONDS, not {blocking=}, {timeout=}")
+    return (default if timeout is None else timeout) if blocking else 0
+
+
+class Requests:
+    """Makes and releases the requests of a lock or a registration."""
+
+    def __init__(self, keeper: PlaceKeeper, enter: Enter, wait: float | None = None) -> None:
         if wait is not None and not _is_seconds(wait):
             raise BadRequest(f"wait is a number of seconds or None, not {wait!r}")
         self._keeper = keeper
         self._enter = enter
         self._wait = wait
-        self._owner: tuple[str, object] | None = None
-        self._held: Held | None = None
-        self._interruption: Interruption | None = None
+        self._uses: dict[Use, None] = {}
+
+    async def _acquire(self, wait: float | None, *, is_block: bool) -> Held:
+        use = Use(self._keeper, self._enter, wait, asyncio.current_task())
+        try:
+            self._uses[use] = None
+            if is_block:
+                use.interruption = Interruption()
+                use.on_lost = use.interruption.request
+                use.guard = guard(self, use, partial(self._end_soon, asyncio.get_running_loop(), use))
+            return await self._keeper.enter(use)
+        except BaseException:
+            self._end(use)
+            raise
+
+    def _end_soon(self, loop: asyncio.AbstractEventLoop, use: Use) -> None:
+        use.is_ended = True
+        if use.process == os.getpid() and not loop.is_closed():
+            schedule = loop.call_soon if asyncio._get_running_loop() is loop else loop.call_soon_threadsafe
+            schedule(self._end, use)
+
+    def _end(self, use: Use) -> bool:
+        """Begin the release. Returns whether only the loss of the lock has cancelled its block."""
+        self._keeper.release(use)
+        self._uses.pop(use, None)
+        use.guard = None
+        return use.interruption is not None and use.interruption.withdraw()
+
+    async def _release(self, use: Use | None, error: BaseException | None) -> bool:
+        use = use or use_of(self._uses, asyncio.current_task())
+        if use is None or use.process != os.getpid():
+            return False
+        try:
+            is_ours = self._end(use)
+        except BaseException:
+            self._end(use)
+            raise
+        await self._keeper.leave(use)
+        if error is None or (is_ours and isinstance(error, asyncio.CancelledError)):
+            use.raise_if_lost(error)
+        return True
+
+    @guarded_exit
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None = None,
+        error: BaseException | None = None,
+        trace: TracebackType | None = None,
+        *,
+        use: Use | None = None,
+    ) -> None:
+        await self._release(use, error)
+
+
+class Lock(Requests):
+    """A lock, a slot of a semaphore, or an elected role: ``async with client.lock("report") as held``.
+
+    The block is cancelled before anybody else can be granted, and then raises ``LockLost``. The object may be used
+    again, and by several tasks.
+    """
 
     async def __aenter__(self) -> Held:
         """Raises: WaitTimeout, LockHeld, TooManyPlaces, LevelTooLow, Unreachable."""
-        owners = self._keeper.owners
-        owner = self._enter.name, asyncio.current_task()
-        if owner in owners:
-            raise LockHeld(f"{self._enter.name} is held by this task already: it would wait for itself")
-        if self._owner is not None:
-            raise LockHeld(f"another task uses this object for {self._enter.name}", hint="make one for each block")
-        self._owner = owner
-        owners.add(owner)
-        interruption = Interruption()
+        return await self._acquire(self._wait, is_block=True)
+
+    @overload
+    async def acquire(self, blocking: Literal[True] = ..., timeout: float | None = ...) -> Held: ...
+    @overload
+    async def acquire(self, blocking: bool, timeout: float | None = ...) -> Held | None: ...
+    async def acquire(self, blocking: bool = True, timeout: float | None = None) -> Held | None:
+        """Acquire without a block. A loss cancels nothing then: call ``held.raise_if_lost()`` before each step.
+
+        ``timeout`` replaces the lock's ``wait``. ``blocking=False`` tries once, and returns None if the lock is taken.
+
+        Raises: WaitTimeout, LockHeld, TooManyPlaces, LevelTooLow, Unreachable.
+        """
         try:
-            self._held = await self._keeper.enter(self._enter, self._wait, interruption.request)
-        except BaseException:
-            interruption.withdraw()
-            self._disown()
-            raise
-        self._interruption = interruption
-        return self._held
+            return await self._acquire(wait_of(blocking, timeout, self._wait), is_block=False)
+        except WaitTimeout:
+            if blocking:
+                raise
+            return None
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        held, interruption = self._held, self._interruption
-        assert held is not None, "the block was entered"
-        assert interruption is not None, "the block was entered"
-        self._held = self._interruption = None
-        is_ours = interruption.withdraw()
-        try:
-            await self._keeper.leave(held)
-        finally:
-            self._disown()
-        if held.is_lost and (error is None or (is_ours and isinstance(error, asyncio.CancelledError))):
-            raise LockLost(f"{held.name} was lost before the end of its block") from error
+    async def release(self) -> bool:
+        """Release what :meth:`acquire` gave. Returns False if this object holds nothing.
 
-    def _disown(self) -> None:
-        owner, self._owner = self._owner, None
-        assert owner is not None, "the block was entered"
-        self._keeper.owners.remove(owner)
+        Raises: LockLost if the lock was lost meanwhile.
+        """
+        return await self._release(None, None)
 
 
-class Registration:
+class Registration(Requests):
     """A value in a registry. It vanishes with its owner, and comes back by itself after a loss."""
-
-    def __init__(self, keeper: PlaceKeeper, enter: Enter) -> None:
-        self._keeper = keeper
-        self._enter = enter
-        self._held: Held | None = None
-        self._lost = asyncio.Event()
-        self._keeping: asyncio.Task[None] | None = None
 
     @property
     def is_valid(self) -> bool:
         """Whether the value is certainly in the registry."""
-        return self._held is not None and self._held.is_valid
+        return any(use.held is not None and use.held.is_valid for use in list(self._uses))
 
     async def __aenter__(self) -> Self:
         """Raises: TooManyPlaces, LevelTooLow, Unreachable."""
-        if self._keeping is not None:
-            raise LockHeld(f"this registration of {self._enter.name} is in use", hint="make one for each block")
-        await self._register()
-        self._keeping = asyncio.create_task(self._keep(), name=f"keep {self._enter.name}")
+        await self._acquire(None, is_block=True)
         return self
-
-    async def __aexit__(self, *exc_info: object) -> None:
-        keeping, self._keeping = self._keeping, None
-        assert keeping is not None, "the block was entered"
-        keeping.cancel()
-        self._lost.set()
-        held, self._held = self._held, None
-        if held is not None:
-            await self._keeper.leave(held)  # before any other await, at which this task could be cancelled
-        await asyncio.wait([keeping])
-
-    async def _register(self) -> None:
-        self._lost.clear()
-        self._held = await self._keeper.enter(self._enter, None, self._lost.set)
-
-    async def _keep(self) -> None:
-        """Register again after each loss."""
-        while True:
-            await self._lost.wait()
-            if self._keeping is None:
-                break
-            self._held = None
-            with suppress(RaftError):
-                await self._register()
-            if self._held is None:
-                self._lost.set()
-                await asyncio.sleep(PAUSE_SECONDS)
-        if self._held is not None:  # the block ended, and the request dropped the cancellation
-            await self._keeper.leave(self._held)
 
 
 class LockClient:
-    """Locks, elections and registries. They work beside any state machine. All places of one client end with it, at the
-    latest 15 seconds after it was last heard."""
+    """Locks, elections and registries. They work beside any state machine. All places of one client end with it, or
+    ``lock_ttl`` seconds (default: 15) after the leader last heard it."""
 
     def _place_keeper(self) -> PlaceKeeper:
         """Raises: ConfigError."""
@@ -193,7 +228,7 @@ class LockClient:
                 # Each answer is linearizable. Revisions are not compared: they fall when a backup is restored.
                 line = await self._place_keeper().calls.line(known, former.revision, WATCH_SECONDS)
             except RaftError as error:
-                if is_final(error):
+                if keeper.calls.is_final(error):
                     raise
                 await asyncio.sleep(PAUSE_SECONDS)
             if line.holders != former.holders:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftkit_core.network.locks import Lock, LockClient, Registration
 from raftkit_core.network.places import Held
-from raftkit_core.network.sync_locks import SyncHeld
+from raftkit_core.network.sync_locks import SyncHeld, SyncLock
 from raftkit_core.types.places import Holder
 
-__all__ = ["Held", "Holder", "Lock", "LockClient", "Registration", "SyncHeld"]
+__all__ = ["Held", "Holder", "Lock", "LockClient", "Registration", "SyncHeld", "SyncLock"]

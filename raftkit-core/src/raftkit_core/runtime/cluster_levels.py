@@ -185,18 +185,18 @@ class ClusterLevels:
                 retryable=can_rise,
             )
 
-    def check_places(self, *, is_last_word: bool) -> None:
-        """Check that the level with places can be reached; ``is_last_word``: that it is. Raises: LevelTooLow, which is
+    def check_places(self, level: int = PLACES_LEVEL, *, is_last_word: bool) -> None:
+        """Check that this system level can be reached; ``is_last_word``: that it is. Raises: LevelTooLow, which is
         retryable if no member is known to prevent it."""
         reached = self._system.level(SYSTEM_MACHINE)
-        behind = self._behind(SYSTEM_MACHINE, PLACES_LEVEL, is_last_word=is_last_word)
-        if reached < PLACES_LEVEL and (behind or is_last_word):
+        behind = self._behind(SYSTEM_MACHINE, level, is_last_word=is_last_word)
+        if reached < level and (behind or is_last_word):
+            what = "locks, elections and registrations" if level == PLACES_LEVEL else "evictions"
             why = f" ({', '.join(behind)})" if behind else ""
             raise LevelTooLow(
-                f"locks, elections and registrations need level {PLACES_LEVEL} of {SYSTEM_MACHINE}, the cluster is at"
-                f" {reached}{why}; nothing was written",
+                f"{what} need level {level} of {SYSTEM_MACHINE}, the cluster is at {reached}{why}; nothing was written",
                 hint="the level rises when every member runs the newer raftkit: raftkit status",
-                retryable=not self._behind(SYSTEM_MACHINE, PLACES_LEVEL, is_last_word=False),
+                retryable=not self._behind(SYSTEM_MACHINE, level, is_last_word=False),
             )
 
     # --- the others -------------------------------------------------------------------------------------------------
@@ -209,6 +209,10 @@ class ClusterLevels:
         self._heard[peer] = theirs
         if conflicts := self._conflicts(peer):
             raise conflicts[0].error
+
+    def lacks_system_level(self, peer: NodeId | None, level: int) -> bool:
+        """Whether the last hello of ``peer`` showed code that does not know this level of the system machine."""
+        return peer in self._heard and self._heard[peer].get(SYSTEM_MACHINE, OLDER).newest < level
 
     def is_at_fault(self, peer: NodeId) -> bool:
         """Whether this node is the one that must stop: its code does not support the cluster's level, or a quorum works

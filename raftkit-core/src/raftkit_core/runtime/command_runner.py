@@ -45,6 +45,7 @@ from raftkit_core.runtime.replication import HeartbeatSender, ReplicationStream,
 from raftkit_core.runtime.snapshots import SnapshotTransfers
 from raftkit_core.runtime.stalls import StallDetector
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
+from raftkit_core.runtime.ticker import SessionKeeper
 from raftkit_core.runtime.waiting_clients import WaitingClients
 from raftkit_core.storage.interface import RaftSnapshotStorage, SnapshotSink
 from raftkit_core.types.ids import IoId, NodeId, RequestId
@@ -76,6 +77,7 @@ class CommandRunner:
         waiting: WaitingClients,
         instruments: Instruments,
         stalls: StallDetector,
+        sessions: SessionKeeper,
         notify: Callable[..., None],
         notify_now: Callable[..., None],
         failed: Callable[[BaseException], None],
@@ -83,6 +85,7 @@ class CommandRunner:
     ) -> None:
         self._config = config
         self._retire_store = retire
+        self._sessions = sessions
         self._engine = engine
         self._writer = writer
         self._worker = worker
@@ -347,9 +350,8 @@ class CommandRunner:
         if client is None:
             self._notify(self._engine.on_transfer_response, command.session, command.target, None)
             return
-        self._calls.start(
-            client, "transfer_leader", command.request, self._vote_timeout, self._transfer_answered, command
-        )
+        request = self._sessions.pass_on(command.session, command.request, self._stalls.now())
+        self._calls.start(client, "transfer_leader", request, self._vote_timeout, self._transfer_answered, command)
 
     def _transfer_answered(self, command: SendTransferLeader, error: BaseException | None, answer: Any) -> None:
         if error is not None:

@@ -98,15 +98,15 @@ class LevelRaising:
         settling = {name for name, since in self._known_since.items() if now - since < SETTLING_SECONDS} - levels.needed
         return {name: level for name, level in raised.items() if name not in settling}
 
-    async def reach_places(self, timeout: float) -> None:
-        """Leader only: raise the system machine to the level that has places, unless it is there.
+    async def reach_places(self, timeout: float, level: int = PLACES_LEVEL) -> None:
+        """Leader only: raise the system machine to ``level``, unless it is there.
 
         Raises: LevelTooLow if a member does not know it, or ``timeout`` is over.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
-        while self._core.worker.system.level(SYSTEM_MACHINE) < PLACES_LEVEL:
-            self._levels.check_places(is_last_word=loop.time() >= deadline)
+        while self._core.worker.system.level(SYSTEM_MACHINE) < level:
+            self._levels.check_places(level, is_last_word=loop.time() >= deadline)
             self._levels.needed.add(SYSTEM_MACHINE)
             await asyncio.sleep(WAIT_SECONDS)
             self._core.check_running()

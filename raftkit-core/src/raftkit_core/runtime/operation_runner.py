@@ -21,6 +21,7 @@ from raftkit_core.types.operations import (
     CloseSession,
     CompareState,
     EnterPlace,
+    Evict,
     KeepSession,
     LeavePlace,
     LevelReached,
@@ -100,6 +101,8 @@ class OperationRunner:
                 return await self._places.enter(operation, timeout)
             case LeavePlace():
                 return await self._places.leave(operation, timeout)
+            case Evict():
+                return await self._places.evict(operation, timeout)
             case PrepareLevels():
                 return await self._prepare_levels(operation)
             case RequestLevel():

@@ -25,6 +25,7 @@ from raftkit_core.errors import (
 )
 from raftkit_core.network.client import NodeReport
 from raftkit_core.network.repeating import Attempts
+from raftkit_core.runtime.leader_contact import can_fail_over
 from raftkit_core.runtime.limits import within
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.turns import take_turn
@@ -37,6 +38,8 @@ from raftkit_core.types.operations import (
     CloseSession,
     CompareState,
     EnterPlace,
+    Evict,
+    Evicted,
     KeepSession,
     LeavePlace,
     LevelReached,
@@ -76,6 +79,7 @@ RESULTS: dict[type[Any], type[Any]] = {
     SetClientAddress: ClientAddressSet,
     EnterPlace: Entered,
     LeavePlace: PlaceLeft,
+    Evict: Evicted,
 }
 NAMES: dict[str, type[Any]] = {
     "write": Write,
@@ -92,6 +96,7 @@ NAMES: dict[str, type[Any]] = {
     "set_client_address": SetClientAddress,
     "enter_place": EnterPlace,
     "leave_place": LeavePlace,
+    "evict": Evict,
 }
 _NAME_OF = {operation: name for name, operation in NAMES.items()}
 _encoder = msgspec.msgpack.Encoder()
@@ -178,11 +183,14 @@ class Pauses:
         await asyncio.sleep(RETRY_SECONDS)
         while True:
             now, leader = loop.time(), self._leaders.leader()
-            if self._core.fatal is not None or now >= end:
+            if self._core.fatal is not None or now >= end or self._core.contact.should_fail_over:
                 return
             if leader is not None and (leader != self._asked or now >= until):
                 break
-            await self._leaders.changed(self._asked, (end if leader is None else min(until, end)) - now)
+            seconds = (end if leader is None else min(until, end)) - now
+            await self._leaders.changed(
+                self._asked, min(seconds, PAUSE_SECONDS_MAX) if can_fail_over.get() else seconds
+            )
         self._seconds = RETRY_SECONDS if leader != self._asked else min(2 * self._seconds, PAUSE_SECONDS_MAX)
         await take_turn(OPERATION_SHARE)  # thousands may have waited for the same leader
 
@@ -216,7 +224,7 @@ class Forwarder:
         Raises: OutcomeUnknown if an answer was lost; the leader's own error; ForwardToLeader or QuorumNotEnough if no
         leader was found before the deadline.
         """
-        if isinstance(operation, OpenSession | KeepSession | CloseSession | LeavePlace):
+        if isinstance(operation, OpenSession | KeepSession | CloseSession | LeavePlace | Evict):
             return await self.call_again(lambda: operation, timeout)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
@@ -230,7 +238,7 @@ class Forwarder:
                 except (ForwardToLeader, QuorumNotEnough, Unreachable) as error:
                     # Nothing entered a log, and a new leader may be elected soon. Retry only if an attempt of the same
                     # length fits: one cut off by the deadline would make the outcome unknown.
-                    if 2 * loop.time() - began + RETRY_SECONDS >= deadline:
+                    if 2 * loop.time() - began + RETRY_SECONDS >= deadline or self._core.contact.should_fail_over:
                         raise self._no_leader(error) from error
                 await pauses.wait()
 
@@ -288,7 +296,7 @@ class Forwarder:
                     raise
                 if told is not None:
                     raise told from error
-                if loop.time() + RETRY_SECONDS >= deadline:
+                if loop.time() + RETRY_SECONDS >= deadline or self._core.contact.should_fail_over:
                     if isinstance(error, ForwardToLeader | QuorumNotEnough | Unreachable):
                         error = self._no_leader(error)
                     raise error if attempts is None else attempts.given_up(error)  # noqa: B904 - it has its own cause
@@ -300,7 +308,7 @@ class Forwarder:
         try:
             return await run(operation, timeout)
         except ForwardToLeader as error:
-            if error.leader is None:
+            if error.leader is None or self._core.contact.should_fail_over:
                 raise
             return await self.ask(error.leader, operation, timeout)
 

@@ -6,16 +6,16 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from raftkit_core.config import ReadPolicy
-from raftkit_core.errors import SessionExpired
+from raftkit_core.errors import BadRequest, NotFound, SessionExpired
 from raftkit_core.runtime.cluster_levels import ClusterLevels
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.runtime.reads import LinearizableReads
 from raftkit_core.runtime.session_service import SessionService
-from raftkit_core.state_machine.system import PLACES_LEVEL, SYSTEM_MACHINE, system_payload
-from raftkit_core.state_machine.system_commands import Leave, RaiseTokens
-from raftkit_core.types.operations import EnterPlace, LeavePlace, PlaceLeft
+from raftkit_core.state_machine.system import EVICTION_LEVEL, PLACES_LEVEL, SYSTEM_MACHINE, system_payload
+from raftkit_core.state_machine.system_commands import EvictSession, Leave, RaiseTokens
+from raftkit_core.types.operations import EnterPlace, Evict, Evicted, LeavePlace, PlaceLeft
 from raftkit_core.types.places import Entered, Granted, Holder, Line
-from raftkit_core.types.session import SessionRef
+from raftkit_core.types.session import MAX_SERIAL, SessionRef
 
 TOKENS_PER_SECOND = 2**20
 """A cluster made from a backup begins with tokens above those that the former one can have given out since."""
@@ -35,7 +35,7 @@ class PlaceService:
         reads: LinearizableReads,
         sessions: SessionService,
         levels: ClusterLevels,
-        reach_places: Callable[[float], Awaitable[None]],
+        reach_places: Callable[[float, int], Awaitable[None]],
         cluster_id: Callable[[], str | None],
     ) -> None:
         self._core = core
@@ -55,12 +55,31 @@ class PlaceService:
 
     async def _prepare(self, deadline: float) -> None:
         """Reach the level that has places, and raise tokens above those of earlier clusters with this data."""
-        if self._are_tokens_raised():
-            return
-        self._levels.check_places(is_last_word=False)
+        if not self._are_tokens_raised():
+            await self._reach(PLACES_LEVEL, deadline)
+            await self.raise_tokens(self._left(deadline))
+        core = self._core
+        if core.sessions.needs_wall_clock(core.engine):
+            core.notify(core.sessions.note_wall_clock, core.engine, core.clock.wall)
+
+    async def _reach(self, level: int, deadline: float) -> None:
+        engine = self._core.engine
+        # A follower may remember an old hello of another follower, so it refuses only for a leader that could not.
+        if engine.is_leader or self._levels.lacks_system_level(engine.known_leader, level):
+            self._levels.check_places(level, is_last_word=False)
         await self._reads.ensure(ReadPolicy.LEASE, self._left(deadline))
-        await self._reach_places(self._left(deadline))
-        await self.raise_tokens(self._left(deadline))
+        await self._reach_places(self._left(deadline), level)
+
+    async def evict(self, operation: Evict, timeout: float) -> Evicted:
+        """Raises: BadRequest, NotFound, LevelTooLow, and what a write raises."""
+        if type(operation.session) is not int or not 1 <= operation.session <= MAX_SERIAL:
+            raise BadRequest(f"the id of a session is a positive integer, not {operation.session!r}")
+        deadline = asyncio.get_running_loop().time() + timeout
+        await self._reach(EVICTION_LEVEL, deadline)
+        done = await self._core.propose(system_payload(EvictSession(operation.session)), self._left(deadline))
+        if done.data is None:
+            raise NotFound(f"the session {operation.session} is not open", hint="look at: raftkit session list")
+        return Evicted(done.data)
 
     async def raise_tokens(self, timeout: float) -> bool:
         """Raise fencing tokens above those of an earlier cluster with this data. Returns True at once if that was done
@@ -106,6 +125,7 @@ class PlaceService:
             left = deadline - asyncio.get_running_loop().time()
             if found or left <= 0:
                 return found
+            self._core.contact.check()
             await worker.place_waits.changed(session.id, left)
 
     async def line(self, name: str, after: int | None, timeout: float) -> Line:
@@ -120,6 +140,7 @@ class PlaceService:
             left = deadline - asyncio.get_running_loop().time()
             if left <= 0:
                 break
+            self._core.contact.check()
             await worker.place_waits.changed(name, left)
         places = worker.system.places
         line = places.line(name)

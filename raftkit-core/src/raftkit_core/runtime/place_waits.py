@@ -50,13 +50,13 @@ class PlaceWaits:
         self._system.places.revision = index
         self._changed_at.clear()
         self._known_since = index
-        self._wake_all()
+        self.wake_all()
 
     def close(self) -> None:
         self._is_closed = True
-        self._wake_all()
+        self.wake_all()
 
-    def _wake_all(self) -> None:
+    def wake_all(self) -> None:
         for key in list(self._waiters):
             self._wake(key)
 

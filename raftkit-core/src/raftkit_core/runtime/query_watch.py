@@ -15,12 +15,15 @@ from raftkit_core.types.response import QueryAnswer
 
 PAUSE_SECONDS = 0.05
 """The query is asked at most this often."""
+CHECK_SECONDS = 1.0
+"""An idle watch checks this often that its node still hears a leader."""
 
 
 class QueryWatch:
     """``async for answer in watch``. Answers in between may be skipped; an older one never comes after a newer one.
 
-    It ends only by an exception: that of the query, ``Stopped`` or ``Fatal`` with the node. A watch needs no closing.
+    It ends only by an exception: that of the query, ``Stopped`` or ``Fatal`` with the node, or, unless its policy
+    is ``stale``, ``QuorumNotEnough`` if the node has lost contact with its cluster. A watch needs no closing.
     """
 
     def __init__(
@@ -29,8 +32,10 @@ class QueryWatch:
         worker: StateMachineWorker,
         policy: ReadPolicy,
         from_revision: int = 0,
+        check_contact: Callable[[], None] = lambda: None,
     ) -> None:
         self._ask = ask
+        self._check_contact = None if policy is ReadPolicy.STALE else check_contact
         self._worker = worker
         self._policy = policy
         """For the next question: the first one is as consistent as the caller wants, later ones are asked here."""
@@ -64,10 +69,12 @@ class QueryWatch:
                 await asyncio.sleep(pause if left is None else min(pause, left))
                 continue
             try:
-                async with asyncio.timeout(left):
+                async with asyncio.timeout(CHECK_SECONDS if left is None else min(left, CHECK_SECONDS)):
                     await self._worker.wait_applied(self._next)
             except TimeoutError:
-                return []
+                if self._check_contact is not None:
+                    self._check_contact()
+                continue
             await take_turn(line="watches")  # all watches may ask after the same entry
             applied = self._worker.applied_index
             result = await self._ask(self._policy)

@@ -25,6 +25,7 @@ from raftkit_core.runtime.client_writes import ClientWrites
 from raftkit_core.runtime.command_runner import CommandRunner
 from raftkit_core.runtime.events import Announcements
 from raftkit_core.runtime.inbox import Balancer, Call, ClientWrite, Inbox, Read, Request
+from raftkit_core.runtime.leader_contact import LeaderContact
 from raftkit_core.runtime.limits import bounded
 from raftkit_core.runtime.log_writer import LogWriter
 from raftkit_core.runtime.metrics import Watchers
@@ -82,6 +83,7 @@ class RaftCore:
         self.stalls = stalls
         self.inbox = Inbox()
         self.sessions = SessionKeeper(worker.system)
+        self.contact = LeaderContact(engine, clock)
         self.watchers = Watchers()
         """Tasks that wait for the next turn that may have changed the metrics."""
         self.lease_watchers: dict[Callable[[], None], None] = {}
@@ -129,6 +131,7 @@ class RaftCore:
             waiting=waiting,
             instruments=instruments,
             stalls=stalls,
+            sessions=self.sessions,
             notify=self.notify,
             notify_now=self.notify_now,
             failed=self.fail,
@@ -444,7 +447,13 @@ class RaftCore:
     def _tick(self, now: float) -> None:
         if self.tick_enabled:
             self.engine.handle_tick(now)
+            if self.worker.system.places:
+                self.sessions.note_wall_clock(self.engine, self.clock.wall, now)
             self.sessions.expire(self.engine, self.worker.applied, now)
+        if self.contact.tick(now):
+            self.worker.place_waits.wake_all()
+            if self.worker.changes is not None:
+                self.worker.changes.wake()
         self.waiting.sweep(now)
         self.runner.sweep(now)
         self._watch_storage(now)

@@ -10,11 +10,18 @@ from raftkit_core.config import Config
 from raftkit_core.engine.engine import Engine
 from raftkit_core.engine.raft_state import RaftState
 from raftkit_core.errors import BadRequest
-from raftkit_core.network.client import LINES_SHOWN, NodeReport, NodeStatus, PlacesStatus
+from raftkit_core.network.client import (
+    LINES_SHOWN,
+    SESSIONS_SHOWN,
+    NodeReport,
+    NodeStatus,
+    PlacesStatus,
+    SessionsStatus,
+)
 from raftkit_core.runtime.divergence.member import Member
 from raftkit_core.runtime.events import EVENTS_KEPT
 from raftkit_core.runtime.figures import NodeFigures
-from raftkit_core.runtime.holders import places_status
+from raftkit_core.runtime.holders import places_status, sessions_status
 from raftkit_core.runtime.metrics import Wait, Watch
 from raftkit_core.runtime.node_parts import Adapters, NodeParts
 from raftkit_core.runtime.status import NodeView, node_status
@@ -186,7 +193,21 @@ class RaftObserver:
         self._core.check_running()
         if limit < 1:
             raise BadRequest(f"limit is {limit}", hint="ask for at least 1 name")
-        return await places_status(self.id, self._core.worker.system.places, prefix, limit)
+        return await places_status(self.id, self._core.worker.system, prefix, limit, self._core.clock.wall())
+
+    async def list_sessions(self, *, after: int = 0, limit: int = SESSIONS_SHOWN) -> SessionsStatus:
+        """At most ``limit`` open sessions with an id above ``after``. For display only: this node may lag.
+
+        Raises: BadRequest.
+        """
+        self._core.check_running()
+        if limit < 1:
+            raise BadRequest(f"limit is {limit}", hint="ask for at least 1 session")
+        return await sessions_status(self.id, self._core.worker.system, after, limit, self._core.clock.wall())
+
+    def check_contact(self) -> None:
+        """For transports. Raises: QuorumNotEnough if this node has heard no leader for so long that watches end."""
+        self._core.contact.check()
 
     async def report(self, events_after: int = 0) -> NodeReport:
         """Status and events of this node, for a survey."""

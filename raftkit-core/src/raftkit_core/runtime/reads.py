@@ -141,6 +141,8 @@ class LinearizableReads:
         deadline = loop.time() + timeout
         while True:
             self._core.check_running()
+            if self._core.contact.should_fail_over:
+                raise self._unconfirmed(ForwardToLeader(f"{self._core.engine.config.id} hears no leader"))
             left = max(deadline - loop.time(), 0.001)
             try:
                 if self._core.engine.is_leader:

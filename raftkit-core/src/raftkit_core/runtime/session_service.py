@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Callable
 
 from raftkit_core.config import ReadPolicy
-from raftkit_core.errors import BadRequest, ForwardToLeader, OutcomeUnknown, SessionExpired
+from raftkit_core.errors import BadRequest, ForwardToLeader, OutcomeUnknown, SessionEvicted, SessionExpired
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.runtime.reads import LinearizableReads
-from raftkit_core.state_machine.system import system_payload
+from raftkit_core.state_machine.system import EVICTION_LEVEL, SYSTEM_MACHINE, system_payload
 from raftkit_core.state_machine.system_commands import CloseSession as SystemCloseSession
+from raftkit_core.state_machine.system_commands import ExpireSessions, OpenOwnedSession, SystemCommand
 from raftkit_core.state_machine.system_commands import OpenSession as SystemOpenSession
-from raftkit_core.state_machine.system_commands import SystemCommand
 from raftkit_core.types.operations import (
     CloseSession,
     KeepSession,
@@ -107,7 +107,12 @@ class SessionService:
         return opened
 
     async def _open(self, operation: OpenSession, timeout: float) -> SessionOpened:
-        done = await self._write(SystemOpenSession(operation.ttl_ms), timeout)
+        if self._core.worker.applied is None:  # the first entry of a new cluster sets its level
+            await self._reads.ensure(ReadPolicy.LEASE, timeout)
+        command = SystemOpenSession(operation.ttl_ms)
+        if self._core.worker.system.level(SYSTEM_MACHINE) >= EVICTION_LEVEL:
+            command = OpenOwnedSession(operation.ttl_ms, operation.owner, int(self._core.clock.wall() * 1000))
+        done = await self._write(command, timeout)
         cluster_id = self._cluster_id()
         assert cluster_id is not None, "a node that commits entries belongs to a cluster"
         return SessionOpened(SessionRef(cluster_id, done.data), operation.ttl_ms)
@@ -132,6 +137,12 @@ class SessionService:
             core.sessions.follow(core.engine, core.worker.applied, now)
             if session_id not in core.worker.system.sessions:
                 raise SessionExpired(f"the session {session_id} is not open")
+            if core.sessions.is_evicted(session_id):
+                raise SessionEvicted(f"the session {session_id} was evicted")
+            if core.sessions.has_passed_on(core.worker.applied):
+                # Refused during the transfer. After a failed one, this entry voids the times that were passed on.
+                await self._write(ExpireSessions(()), max(deadline - loop.time(), 0.001))
+                continue
             expiry = core.sessions.expiry_of(session_id)
             if expiry is None:
                 break

@@ -21,7 +21,7 @@ from raftkit_core.errors import (
     QuorumNotEnough,
     RaftError,
 )
-from raftkit_core.network.client_session import ClientSession, OpeningSession
+from raftkit_core.network.client_session import ClientSession, OpeningSession, this_process
 from raftkit_core.network.repeating import Attempts
 from raftkit_core.runtime.cluster_levels import ClusterLevels
 from raftkit_core.runtime.inbox import ClientWrite
@@ -331,7 +331,9 @@ class HeldSessions:
     async def _open(self, ttl: float, timeout: float) -> Session:
         core = self._core
         sent_at = core.clock.monotonic()
-        opened: SessionOpened = await self._forwarder.call(OpenSession(round(ttl * 1000)), timeout)
+        opened: SessionOpened = await self._forwarder.call(
+            OpenSession(round(ttl * 1000), owner=this_process()), timeout
+        )
         session = Session(self._forwarder.call, self._send_write, opened, core.config, core.clock, sent_at=sent_at)
         self._held = [held for held in self._held if not held.is_closed] + [session]
         return session

@@ -62,7 +62,7 @@ class ChangeRing:
             if self._entries > self._max_entries or self._bytes > self._max_bytes:
                 self._drop_oldest()
         if self._waiters:
-            self._wake()
+            self.wake()
 
     def _drop_oldest(self) -> None:
         """Remove old batches until the limits are met; the newest one stays."""
@@ -79,12 +79,12 @@ class ChangeRing:
         self._entries = self._bytes = 0
         self.position = index
         self.oldest = index + 1
-        self._wake()
+        self.wake()
 
     def close(self) -> None:
         """End all watches: no more changes will come."""
         self.is_closed = True
-        self._wake()
+        self.wake()
 
     def parts_from(self, index: int) -> Iterator[KvPart]:
         """Batches with entries at or after ``index``. Add nothing while iterating."""
@@ -104,7 +104,7 @@ class ChangeRing:
             if waiter in self._waiters:
                 self._waiters.remove(waiter)
 
-    def _wake(self) -> None:
+    def wake(self) -> None:
         waiters, self._waiters = self._waiters, []
         for waiter in waiters:
             if not waiter.done():
@@ -116,7 +116,8 @@ class KvWatch:
 
     It ends only by an exception: ``Compacted`` if the next change is no longer kept here, ``Stopped`` or ``Fatal`` with
     the node. ``error.oldest`` is the lowest revision a watch can start from: list the keys again, or continue at
-    another node. A watch needs no closing.
+    another node. ``QuorumNotEnough`` means that the node has lost contact with its cluster; iterate again to continue.
+    A watch needs no closing.
     """
 
     def __init__(
@@ -125,9 +126,11 @@ class KvWatch:
         prefix: str = "",
         from_revision: int | None = None,
         check_running: Callable[[], None] = lambda: None,
+        check_contact: Callable[[], None] = lambda: None,
     ) -> None:
         self._ring = ring
         self._check_running = check_running
+        self._check_contact = check_contact
         self._prefix = prefix
         self._next = ring.position + 1 if from_revision is None else from_revision
         self._ready: deque[KvEvent] = deque()
@@ -161,6 +164,8 @@ class KvWatch:
                     if found:
                         self._ready.extend(found[limit:])  # the rest of a transaction
                         return found[:limit]
+                    if is_at_end:
+                        self._check_contact()
                     await (self._ring.changed() if is_at_end else asyncio.sleep(0))
         except TimeoutError:
             return []

@@ -9,8 +9,9 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, TypeVar
+
+from raftkit_core.loop_thread import LastingExecutor
 
 T = TypeVar("T")
 
@@ -38,7 +39,7 @@ def with_room(function: Callable[[Any], T], argument: Any) -> T:
         sys.setrecursionlimit(max(levels, _ROOM_LEVELS))
         size_bytes = threading.stack_size(_ROOM_BYTES)
         try:
-            with ThreadPoolExecutor(1) as thread:
+            with LastingExecutor(1) as thread:
                 return thread.submit(function, argument).result()
         finally:
             threading.stack_size(size_bytes)

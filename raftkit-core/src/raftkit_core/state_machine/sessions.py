@@ -156,7 +156,7 @@ class Sessions:
         return self._sessions[session_id].ttl_ms
 
     def details(self, session_id: int) -> Details:
-        return self._sessions[session_id].details
+        return self._sessions[session_id].details if session_id in self._sessions else _NO_DETAILS
 
     def newer_than(self, session_id: int) -> list[int]:
         """Sessions opened after ``session_id``; ids follow the log."""

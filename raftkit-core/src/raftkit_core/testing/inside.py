@@ -71,6 +71,12 @@ class Inside:
         """Futures kept for clients and peers that wait for an answer."""
         return len(self._core.waiting) + len(self._core.waiting._requests)
 
+    def overdue_sessions(self, now: float) -> list[int]:
+        """The sessions whose time to live is over, if this node leads."""
+        keeper = self._core.sessions
+        is_counting = keeper._is_granted and keeper._leadership == self.engine.session
+        return [known for known, at in keeper._deadlines.items() if at <= now] if is_counting else []
+
     def overdue(self, since: float) -> int:
         """How many callers had a deadline before ``since`` (monotonic time of this node) and are not answered."""
         return self._core.waiting.overdue(since)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Annotated, TypeAlias
 
 import msgspec
@@ -83,6 +83,15 @@ class KeyValue(msgspec.Struct, frozen=True, kw_only=True):
     key: str
     value: bytes
     revision: int
+
+
+class KeyList(list[KeyValue]):
+    """Listed keys. They show every change up to ``revision``, and perhaps later ones, so a watch from ``revision + 1``
+    misses nothing."""
+
+    def __init__(self, items: Iterable[KeyValue] = (), revision: int = 0) -> None:
+        super().__init__(items)
+        self.revision = revision
 
 
 class KvEvent(msgspec.Struct, frozen=True, kw_only=True):

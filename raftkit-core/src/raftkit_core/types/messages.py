@@ -143,10 +143,14 @@ class InstallSnapshotResponse(msgspec.Struct, frozen=True, array_like=True):
 
 
 class TransferLeaderRequest(msgspec.Struct, frozen=True, array_like=True):
-    """The leader of ``vote`` asks the target to campaign at once if it holds ``last_log_id`` durably."""
+    """The leader of ``vote`` asks the target to campaign at once if it holds ``last_log_id`` durably.
+
+    ``sessions_left_ms``: the remaining time to live of client sessions, by id.
+    """
 
     vote: Vote
     last_log_id: LogId | None
+    sessions_left_ms: dict[int, int] = {}
 
 
 class TransferLeaderResponse(msgspec.Struct, frozen=True, array_like=True):

@@ -9,7 +9,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import ChangeMembers, Membership, Node
 from raftkit_core.types.places import Enter
-from raftkit_core.types.session import DEFAULT_TTL_MS, SessionRef, SessionSerial
+from raftkit_core.types.session import DEFAULT_TTL_MS, Owner, SessionRef, SessionSerial
 
 
 class Write(msgspec.Struct, frozen=True, array_like=True, tag="write"):
@@ -74,6 +74,7 @@ class OpenSession(msgspec.Struct, frozen=True, array_like=True, tag="open_sessio
 
     ttl_ms: int = DEFAULT_TTL_MS
     nonce: str = ""
+    owner: Owner = Owner()
 
 
 class KeepSession(msgspec.Struct, frozen=True, array_like=True, tag="keep_session"):
@@ -86,6 +87,16 @@ class CloseSession(msgspec.Struct, frozen=True, array_like=True, tag="close_sess
     """Close a session. Result: :class:`SessionClosed`, even if it does not exist."""
 
     session: SessionRef
+
+
+class Evict(msgspec.Struct, frozen=True, array_like=True, tag="evict"):
+    """Refuse all further renewals of the session with this id. Result: :class:`Evicted`."""
+
+    session: int
+
+
+class Evicted(msgspec.Struct, frozen=True, array_like=True):
+    ttl_ms: int
 
 
 class EnterPlace(msgspec.Struct, frozen=True, array_like=True, tag="enter_place"):
@@ -192,4 +203,5 @@ Operation = (
     | SetClientAddress
     | EnterPlace
     | LeavePlace
+    | Evict
 )

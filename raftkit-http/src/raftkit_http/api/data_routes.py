@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftkit_core.network.client import SessionsStatus
 from raftkit_http.api import (
     kv,
     place_schema,
@@ -69,6 +70,7 @@ def data_routes() -> list[Route]:
             sessions.post_session,
             body=schema.OpenSessionRequest,
             example={"ttl_ms": 30_000},
+            headers=(schema.OWNER_HEADER,),
             answers={"session": schema.SessionAnswer},
             about="Writes that name the session and a serial of their own happen once, however often they are sent.",
         ),
@@ -91,6 +93,27 @@ def data_routes() -> list[Route]:
             body=schema.SessionRequest,
             example={"session": SESSION_EXAMPLE},
             answers={"session-closed": schema.SessionClosedAnswer},
+        ),
+        Route(
+            "GET",
+            "/v1/sessions",
+            "read",
+            "List open sessions",
+            sessions.get_sessions,
+            query=("after", "limit"),
+            answers={"sessions": SessionsStatus},
+            about="For display only: this node answers from what it has applied, also without a quorum.",
+        ),
+        Route(
+            "POST",
+            "/v1/sessions/evict",
+            "admin",
+            "Evict a session",
+            sessions.post_evict,
+            body=schema.EvictRequest,
+            example={"id": 42},
+            answers={"session-evicted": schema.EvictedAnswer},
+            about="Keep-alives are refused from now on. The session keeps its locks until its time to live is over.",
         ),
         Route(
             "POST",

@@ -16,6 +16,7 @@ import msgspec
 from aiohttp import web
 
 from raftkit_core import errors
+from raftkit_core.runtime.leader_contact import can_fail_over
 from raftkit_http.access import ANYONE, NOBODY, Access, Caller, RouteRole, TooManyFailures, Unauthenticated, audit
 from raftkit_http.api.decode import (
     BodyTooSlow,
@@ -29,9 +30,9 @@ from raftkit_http.api.decode import (
 from raftkit_http.api.envelope import encoder_for, failure, status_of
 from raftkit_http.api.metrics import ApiMetrics
 from raftkit_http.api.room import Room
-from raftkit_http.api.schema import JSON_TYPE
+from raftkit_http.api.schema import FAILOVER_HEADER, JSON_TYPE
 from raftkit_http.api.sending import refuse_body, send_in_pieces
-from raftkit_http.api.timeouts import Timeouts
+from raftkit_http.api.timeouts import Timeout, Timeouts
 from raftkit_http.connection import CONNECTION
 from raftkit_http.frames import abort
 
@@ -50,6 +51,8 @@ LARGE_ANSWER_BYTES = 64 * 1024
 """Answers above this size count towards ``max_unsent_bytes``."""
 UNCOUNTED_BODY_BYTES = 16 * 1024
 """Bodies up to this size need no place: their number is bounded by ``max_requests``."""
+WAIT_SHARE = 0.8
+"""The part of a short timeout in which a request may wait for other clients."""
 GRACE_SECONDS = 1.0
 """How long after the deadline to wait for the answer of ``Raft``, before the outcome is reported as unknown."""
 
@@ -129,6 +132,7 @@ class Call:
         *,
         owned: bool = False,
         caller: Caller = ANYONE,
+        is_deadline_given: bool = False,
     ) -> None:
         self.api = api
         self.raft = api.raft
@@ -146,6 +150,8 @@ class Call:
         """Size of the body, once it has been read."""
         self.now = asyncio.get_running_loop().time
         self._deadline = deadline
+        self._is_deadline_given = is_deadline_given
+        self._timeout: Timeout | None = None
         self._half_time = self.remaining / 2
         self._patience = min(api.limits.patience, self._half_time)
         self._owned = owned  # runs in a task of the API
@@ -157,7 +163,18 @@ class Call:
 
     def timeout(self) -> AbstractContextManager[None]:
         """Ends a block that runs beyond the deadline and its grace. Raises: TimeoutError."""
-        return self.api.timeouts.at(self._deadline + GRACE_SECONDS)
+        self._timeout = self.api.timeouts.at(self._deadline + GRACE_SECONDS)
+        return self._timeout
+
+    def allow_wait(self, seconds: float) -> float:
+        """Extend the default deadline by a wait for other clients. Returns the seconds that it may take: fewer than
+        asked if the request has set its own deadline."""
+        if self._is_deadline_given:
+            return min(seconds, max(WAIT_SHARE * self.remaining, self.remaining - GRACE_SECONDS))
+        self._deadline += seconds
+        if self._timeout is not None:
+            self._timeout.due += seconds
+        return seconds
 
     def require_place(self) -> None:
         """Raises: Overloaded if the node has too many connections to serve this one."""
@@ -361,7 +378,10 @@ class ClientApi:
             return failure(request, error, caller=caller, status=412 if has_precondition_header(request) else None)
         except errors.RaftError as error:
             log.debug("%s %s for %s: %s: %s", route.method, route.path, caller.name, error.code, error.message)
-            return failure(request, error, caller=caller)
+            response = failure(request, error, caller=caller)
+            if isinstance(error, errors.QuorumNotEnough | errors.Diverged) and can_fail_over.get():
+                response.force_close()  # a load balancer may give the next connection to another node
+            return response
         except TimeoutError:
             return failure(request, self._late(call), caller=caller)
         except Exception as error:
@@ -388,12 +408,20 @@ class ClientApi:
             return call.begun
 
     def _call(self, route: Route, request: web.Request, caller: Caller) -> Call:
+        can_fail_over.set(request.headers.get(FAILOVER_HEADER) == "1")
         query = Query(request, *route.query)
         limits = self.limits
         asked_ms = query.integer("timeout_ms", minimum=1, maximum=2**31)
         usual = limits.admin_timeout if route.role == "admin" else limits.default_timeout
         timeout = usual if asked_ms is None else min(asked_ms / 1000, limits.max_timeout)
-        return Call(self, request, query, asyncio.get_running_loop().time() + timeout, caller=caller)
+        return Call(
+            self,
+            request,
+            query,
+            asyncio.get_running_loop().time() + timeout,
+            caller=caller,
+            is_deadline_given=asked_ms is not None,
+        )
 
     @contextmanager
     def admitted(self, *, count: bool = True) -> Iterator[None]:

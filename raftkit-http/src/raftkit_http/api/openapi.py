@@ -65,6 +65,10 @@ QUERY: dict[str, Json] = {
 """Query parameters by name; those that mean something else on one route are in :data:`OWN_QUERY`."""
 
 OWN_QUERY: dict[tuple[Key, str], Json] = {
+    (("GET", "/v1/sessions"), "after"): {
+        "schema": {"type": "integer", "minimum": 0, "maximum": MAX_SAFE_INT - 1},
+        "description": "Only sessions with a higher id.",
+    },
     (("GET", "/v1/events"), "after"): {
         "schema": {"type": "integer", "minimum": 0, "maximum": MAX_SAFE_INT - 1},
         "description": "Only events with a higher number.",
@@ -80,6 +84,7 @@ OWN_QUERY: dict[tuple[Key, str], Json] = {
 }
 
 HEADERS: dict[str, str] = {
+    "Raftkit-Owner": "PID@HOST of the client, for lists of sessions and locks. Default: its address.",
     "Raftkit-Session": "The session of the write; together with Raftkit-Serial.",
     "Raftkit-Serial": "The serial of the write in its session: the same when it is sent again.",
     "Raftkit-Acknowledged-Floor": "Every serial up to this one has been answered.",

@@ -14,6 +14,7 @@ from raftkit_http.api.schema import MAX_SAFE_INT, Request, Serial, SessionText, 
 MAX_WAIT_MS = 60_000
 
 WaitMs = Annotated[int, Meta(ge=0, le=MAX_WAIT_MS)]
+CutShort = Annotated[str, Meta(description="Why the answer comes before wait_ms is over. Ask again.")] | UnsetType
 
 
 class EnterRequest(Request, kw_only=True):
@@ -45,6 +46,7 @@ class EnteredAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
     token: int | None
     slot: int
+    wait_cut_short: CutShort = UNSET
 
 
 class GrantedRequest(Request):
@@ -67,6 +69,7 @@ class GrantedAnswer(msgspec.Struct, frozen=True, kw_only=True):
     """Places of the session with a token above ``after``; none if there was none in time."""
 
     granted: list[GrantedBody]
+    wait_cut_short: CutShort = UNSET
 
 
 class LeaveRequest(Request):
@@ -108,14 +111,16 @@ class LineAnswer(msgspec.Struct, frozen=True, kw_only=True):
     revision: int
     holders: list[HolderBody]
     waiting: int
+    wait_cut_short: CutShort = UNSET
 
     @classmethod
-    def of(cls, line: Line) -> LineAnswer:
+    def of(cls, line: Line, cut_short: CutShort = UNSET) -> LineAnswer:
         return cls(
             name=line.name,
             revision=line.revision,
             holders=[HolderBody.of(holder) for holder in line.holders],
             waiting=line.waiting,
+            wait_cut_short=cut_short,
         )
 
     def to_line(self) -> Line:

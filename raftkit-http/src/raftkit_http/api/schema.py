@@ -32,6 +32,9 @@ from raftkit_http.settings import with_port
 
 JSON_TYPE = "application/json"
 MSGPACK_TYPE = "application/msgpack"
+OWNER_HEADER = "Raftkit-Owner"
+FAILOVER_HEADER = "Raftkit-Failover"
+PROGRESS_HEADER = "Raftkit-Progress-Ms"
 GROUP_HEADER = "Raftkit-Group"
 """The group that a request is for, where several share an address."""
 
@@ -289,6 +292,19 @@ class SessionAnswer(msgspec.Struct, frozen=True, kw_only=True):
     session: str
     ttl_ms: int
     valid_ms: int
+
+
+class EvictRequest(Request):
+    """``id`` is the number of a session, as lists show it."""
+
+    id: Annotated[int, Meta(ge=1, lt=MAX_SAFE_INT)]
+
+
+class EvictedAnswer(msgspec.Struct, frozen=True, kw_only=True):
+    """The session ends ``ttl_ms`` after its last renewal."""
+
+    id: int
+    ttl_ms: int
 
 
 class SessionClosedAnswer(msgspec.Struct, frozen=True, kw_only=True):

@@ -272,7 +272,15 @@ class SocketConnection:
 
     async def _answer(self, taken: Taken) -> tuple[int, bool, Any]:
         frame, deadline = taken.frame, taken.deadline
-        call = Call(self._api, self._call.request, self._call.query, deadline, owned=True, caller=self._call.caller)
+        call = Call(
+            self._api,
+            self._call.request,
+            self._call.query,
+            deadline,
+            owned=True,
+            caller=self._call.caller,
+            is_deadline_given=frame.timeout_ms is not None,
+        )
         call.body_bytes, call.encode = taken.size, _encoder.encode
         try:
             self._api.access.require_current(call.caller)

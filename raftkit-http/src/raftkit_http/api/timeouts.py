@@ -13,20 +13,20 @@ class Timeouts:
     """``with timeouts.at(due):`` is like ``async with asyncio.timeout_at(due):``."""
 
     def __init__(self) -> None:
-        self._blocks: dict[int, _Block] = {}
+        self._blocks: dict[int, Timeout] = {}
         self._deadlines = Deadlines(self._expired, self._blocks)
 
-    def at(self, due: float) -> _Block:
+    def at(self, due: float) -> Timeout:
         if due < self._deadlines.timer_at:
             self._deadlines.arm(due, asyncio.get_running_loop())
-        return _Block(self._blocks, due)
+        return Timeout(self._blocks, due)
 
     def _expired(self, key: int) -> None:
         self._blocks.pop(key).interruption.request()
 
 
-class _Block:
-    def __init__(self, running: dict[int, _Block], due: float) -> None:
+class Timeout:
+    def __init__(self, running: dict[int, Timeout], due: float) -> None:
         self._running = running
         self.due = due
         self.interruption = Interruption()

@@ -7,8 +7,8 @@ answer to a query.
 
 The first event is a ``progress`` with the revision before the first change. ``id`` is a revision: when a browser's
 ``EventSource`` reconnects, it sends the last one as ``Last-Event-ID``, and the watch continues after it. If a watch
-cannot continue, it sends ``end`` with an error: ``COMPACTED`` (with ``oldest``) or ``STOPPED``. It is closed if the
-client does not read.
+cannot continue, it sends ``end`` with an error: ``COMPACTED`` (with ``oldest``), ``STOPPED``, or ``NO_QUORUM`` if
+the node has lost contact with its cluster. It is closed if the client does not read.
 
 The changes of a transaction share a revision. All but the last have ``more`` and no ``id``, so that a watch that breaks
 between them continues with the whole transaction.
@@ -27,7 +27,9 @@ from typing import Any
 import msgspec
 from aiohttp import hdrs, web
 
-from raftkit_core.errors import BadRequest, Compacted, Fatal, Overloaded, RaftError, Stopped
+from raftkit_core.config import ReadPolicy
+from raftkit_core.errors import BadRequest, Compacted, Fatal, Overloaded, QuorumNotEnough, RaftError, Stopped
+from raftkit_core.runtime.leader_contact import can_fail_over
 from raftkit_core.runtime.query_watch import QueryWatch
 from raftkit_core.state_machine.kv_watch import KvWatch
 from raftkit_core.turns import take_turn
@@ -38,7 +40,7 @@ from raftkit_http.api.discretion import info_for
 from raftkit_http.api.envelope import ErrorBody
 from raftkit_http.api.guard import Call
 from raftkit_http.api.query import query_of
-from raftkit_http.api.schema import MAX_SAFE_INT, KvEventBody
+from raftkit_http.api.schema import MAX_SAFE_INT, PROGRESS_HEADER, KvEventBody
 from raftkit_http.api.write import require_kv
 from raftkit_http.frames import abort
 from raftkit_http.printable import quoted
@@ -52,6 +54,8 @@ HEADERS = {
 }
 POLL_SECONDS = 1.0
 """How often to check on an idle watch whether the client is still connected."""
+FAILOVER_PROGRESS_SECONDS = 2.0
+"""Interval of progress events for a client that leaves a silent node."""
 WRITE_BYTES = 64 * 1024
 
 _json = msgspec.json.Encoder()
@@ -59,14 +63,14 @@ _json = msgspec.json.Encoder()
 
 async def get_watch(call: Call) -> web.StreamResponse:
     try:
-        watch = _open(call)
+        watch = await _open(call)
     except RaftError as refusal:
         may_come_back = refusal.retryable or isinstance(refusal, Compacted | Fatal)
         if not may_come_back or EVENT_STREAM not in call.request.headers.get(hdrs.ACCEPT, ""):
             raise
         return web.Response(body=_end(call, refusal), headers=HEADERS)
     api = call.api
-    response = web.StreamResponse(headers=HEADERS)
+    response = web.StreamResponse(headers=HEADERS | {PROGRESS_HEADER: str(int(_progress_seconds(call) * 1000))})
     response.content_length = None
     await response.prepare(call.request)
     call.begun = response
@@ -84,7 +88,7 @@ async def get_watch(call: Call) -> web.StreamResponse:
     return response
 
 
-def _open(call: Call) -> KvWatch | QueryWatch:
+async def _open(call: Call) -> KvWatch | QueryWatch:
     """Raises: Compacted, Stopped, Overloaded; BadRequest, NotFound."""
     call.require_place()
     api = call.api
@@ -95,12 +99,25 @@ def _open(call: Call) -> KvWatch | QueryWatch:
         raise Stopped(f"{call.raft.id} is shutting down", hint="watch at another node", retryable=True)
     if len(api.watches) >= api.limits.max_watches:
         raise Overloaded(f"{call.raft.id} serves {api.limits.max_watches} watches already", hint="ask another node")
+    _check_contact(call)
     if asked is None:
-        return call.raft.watch(call.query.text("prefix") or "", _start(call))
+        prefix, start = call.query.text("prefix") or "", _start(call)
+        return call.raft.watch(prefix) if start is None else await call.raft.resume_watch(prefix, start)
     if call.query.text("prefix") is not None:
         raise BadRequest("a watch has a prefix or a query, not both")
     query = query_of(call.raft, decode_json(asked.encode(), Any))
     return call.raft.watch_query(query, call.query.consistency(), from_revision=_start(call) or 0)
+
+
+def _check_contact(call: Call) -> None:
+    """Raises: QuorumNotEnough, unless the client has asked for stale answers."""
+    if call.query.text("consistency") != ReadPolicy.STALE.value:
+        call.raft.check_contact()
+
+
+def _progress_seconds(call: Call) -> float:
+    usual = call.api.limits.watch_progress_seconds
+    return min(usual, FAILOVER_PROGRESS_SECONDS) if can_fail_over.get() else usual
 
 
 def _start(call: Call) -> int | None:
@@ -121,6 +138,8 @@ class WatchStream:
         self._limits = call.api.limits
         self._watch = watch
         self._response = response
+        self._sent = 0
+        """The last revision that the client was told."""
         headers = call.request.headers
         self._is_older_client = (
             "aiohttp/" in headers.get(hdrs.USER_AGENT, "") and headers.get(hdrs.ACCEPT) == EVENT_STREAM
@@ -141,7 +160,7 @@ class WatchStream:
     async def _forward(self) -> None:
         """Send the changes of one progress interval, or a progress event if there are none."""
         loop = asyncio.get_running_loop()
-        until = loop.time() + self._limits.watch_progress_seconds
+        until = loop.time() + _progress_seconds(self._call)
         while not self._is_gone():
             left = until - loop.time()
             if left <= 0:
@@ -152,10 +171,12 @@ class WatchStream:
             if events:
                 await self._send_all(events)
                 return
+            _check_contact(self._call)
 
     async def _send_all(self, events: Sequence[KvEvent | QueryAnswer]) -> None:
         await take_turn(1 / 4, line="watches")  # all watches may have the same events to send
         pending = bytearray()
+        self._sent = events[-1].revision
         for event in events:
             if isinstance(event, QueryAnswer):
                 pending += _frame("answer", event, event.revision)
@@ -175,12 +196,14 @@ class WatchStream:
             await self._send(bytes(pending))
 
     def _progress(self) -> bytes:
-        position = self._watch.position
+        position = self._sent = self._watch.position
         return _frame("progress", {"revision": position}, position)
 
     async def _end(self, error: RaftError) -> None:
         try:
-            await self._send(_end(self._call, error))
+            # After these errors all changes that the watch has passed were sent, so the client can continue there.
+            is_ahead = isinstance(error, Fatal | QuorumNotEnough) and self._watch.position > self._sent
+            await self._send((self._progress() if is_ahead else b"") + _end(self._call, error))
             await self._response.write_eof()
         except (ConnectionError, TimeoutError):
             self._abort()

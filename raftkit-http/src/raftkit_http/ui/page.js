@@ -308,18 +308,25 @@ function places(all) {
   if (!all) return;
   const some = all.lines.length < all.names ? ` · ${all.lines.length} of ${count(all.names)} names shown` : "";
   say($("places-note"), `${count(all.held)} held, ${count(all.waiting)} waiting${some} · as ${all.node} sees it`);
-  const lines = JSON.stringify(all.lines);
+  const lines = JSON.stringify(all.lines, (key, value) => key === "age_ms" ? minutes(value) : value);
   if (lines === known.lines) return;  // keeps the reader's selection
   known.lines = lines;
   $("lines").replaceChildren(...all.lines.map((line) => make("tr", {},
     make("th", {scope: "row", title: line.name}, make("p", {text: line.name})), who(line.holders, line.held), who(line.waiters, line.waiting))));
 }
 
+function minutes(ms) { return ms == null ? null : ms < 60000 ? "under 1 min" : `${count(Math.floor(ms / 60000))} min`; }
+
 function who(first, total) {
   const rows = first.map((place) => {
     const session = `session ${place.session}`;
     const row = make("p", {title: place.token ? `${session}, token ${place.token}` : session}, make("bdi", {text: place.label || session}));
     if (place.label) row.append(" ", make("span", {class: "term", text: session}));
+    const details = [place.host, place.pid && `pid ${place.pid}`, place.host && minutes(place.age_ms), place.evicted && "evicted"].filter(Boolean).join(", ");
+    if (details) {
+      row.title += `, ${details}`;
+      row.append(" ", make("bdi", {class: "term", text: details}));
+    }
     return row;
   });
   if (total > first.length) rows.push(make("p", {class: "quiet", text: `and ${count(total - first.length)} more`}));

@@ -143,6 +143,8 @@ _IMPORTANT_WITH_LOCKS = (
     "place.granted_at_once",
     "place.waits",
     "lock.counted",
+    "session.evicted",
+    "action.transfer",
     "lock.lock_lost",
     "lock.wait_timeout",
     "election.won",

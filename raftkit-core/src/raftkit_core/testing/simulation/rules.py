@@ -84,6 +84,8 @@ _ALL = (
     _rule("S33", "a level rises only if every member supports it and none is configured to hold it", "oracle"),
     _rule("S34", "locks are granted in order, within their limits, alike on every node", "oracle"),
     _rule("S35", "a lock has one holder at a time, and a counter with a fence loses no update", "oracle"),
+    _rule("S36", "an evicted session is never renewed", "oracle"),
+    _rule("S37", "a leader's deadline for a session, also an inherited one, is not before the client's", "oracle"),
     _rule("S40", "no alarm names a node whose state equals that of the majority", "oracle"),
     _rule("V1", "after the faults all members hold the same within 30 timeouts", "ending", "ring"),
     _rule("V2", "then ten writes and ten reads succeed within 10 timeouts", "ending", "ring"),

@@ -31,7 +31,7 @@ RING = "runtime"
 GRACE_TURNS = 50
 """Iterations of the event loop in which a cancelled task must end."""
 OPERATIONS = frozenset(
-    {"put", "put_once", "get", "lease_get", "cas", "delete", "abandon", "put_counted", "count", "lock"}
+    {"put", "put_once", "get", "lease_get", "cas", "delete", "abandon", "put_counted", "count", "lock", "evict"}
 )
 CALM_SECONDS = 2.5
 """How long a scenario without recovery runs after its faults."""
@@ -162,6 +162,8 @@ class RuntimeRun:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(action.pick % 40 / 1000 if action.pick % 5 == 0 else None):
                         await self.sim.clients.locks.count(client, action.key, action.for_s)
+            elif action.kind == "evict":
+                await self.sim.clients.locks.evict(client, action.pick)
             elif action.kind == "abandon":
                 await client.leave_session(close=action.pick % 3 == 0, when_late=action.pick % 3 == 1)
             elif action.kind == "delete":

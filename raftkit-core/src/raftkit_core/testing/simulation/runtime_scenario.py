@@ -53,7 +53,7 @@ PROFILES = ("mixed", "swarm", "staged", "network", "disk", "members", "calm", "s
 """``swarm`` omits half of the kinds of faults and draws the rates of the rest. ``staged`` plays difficult scenes
 (runtime_scenes.py). ``mixed`` alternates; so does ``bursts``, where several frames arrive at a time. In ``stores``
 disks are copied and damaged. In ``upgrades`` nodes change the release of the state machine. In ``locks``
-clients count under locks."""
+clients count under locks, while holders are evicted and leadership is transferred."""
 
 _TURNS = ("swarm", "staged", "network", "staged", "disk", "staged", "swarm", "staged", "members")
 _BURST_TURNS = ("swarm", "network", "staged", "swarm", "members", "disk")
@@ -74,12 +74,12 @@ _RATES: dict[str, dict[str, float]] = {
     "calm": {},
     "stores": {"copy": 0.15, "damage": 0.15, "crash": 0.1, "snapshot": 0.15, "purge": 0.1, "transfer": 0.1, "cut": 0.1},
     "upgrades": {**_MEMBERS, "crash": 0.1, "pause": 0.05, "isolate": 0.1, "cut": 0.1, "snapshot": 0.2, "purge": 0.1},
-    "locks": {**_NETWORK, **_PROCESS, "transfer": 0.12, "snapshot": 0.2, "purge": 0.1},
+    "locks": {**_NETWORK, **_PROCESS, "transfer": 0.5, "snapshot": 0.2, "purge": 0.1},
     "staged": {},
 }
 _NEWER = {"put_counted": 2.0, "count": 1.0}
 """Rates per second of commands of newer programs, in ``upgrades``."""
-_LOCKS = {"put": 1.0, "lock": 6.0}
+_LOCKS = {"put": 1.0, "lock": 6.0, "evict": 0.3}
 """Rates per second in ``locks``."""
 
 

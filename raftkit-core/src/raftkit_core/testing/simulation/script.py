@@ -90,7 +90,7 @@ RuntimeActionKind = Literal[
     "storm", "slow_disk", "hang_disk", "full_disk", "failing_disk", "rot",
     "transfer", "elect", "snapshot", "purge", "add", "remove", "swap",
     "depose", "deafen", "ambush_winner", "ambush_install", "set_wall", "damage", "copy",
-    "upgrade", "rollback", "put_counted", "count", "lock",
+    "upgrade", "rollback", "put_counted", "count", "lock", "evict",
 ]  # fmt: skip
 
 

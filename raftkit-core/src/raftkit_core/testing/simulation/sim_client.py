@@ -77,7 +77,8 @@ class SimSession(ClientSession):
     @property
     def is_counted_on(self) -> bool:
         """Whether the client may still rely on the session, even if it sends nothing more."""
-        return not self._is_given_back and self._ended is None and self._clock.monotonic() < self._valid_until
+        is_open = self._ended is None or self.is_evicted  # an evicted client may use the rest of its lease
+        return not self._is_given_back and is_open and self._clock.monotonic() < self._valid_until
 
     @property
     def next_serial(self) -> int:
@@ -85,7 +86,7 @@ class SimSession(ClientSession):
         return self._serials._last + 1
 
     async def close(self, *, timeout: float = CLOSE_SECONDS) -> None:
-        self._is_given_back = True
+        self._is_given_back = not self.is_evicted
         await super().close(timeout=timeout)
 
     def _node(self) -> Raft:
@@ -97,7 +98,10 @@ class SimSession(ClientSession):
     async def _send_keep_alive(self, timeout: float) -> None:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
+        was_evicted = self.id in self._sim.oracle.sessions.evicted
         await self._node().call(KeepSession(self.ref), timeout=timeout)
+        if was_evicted:
+            self._sim.oracle.breach("S36", "", f"session {self.id} is renewed after its eviction")
         if self._is_bad_weather() or self.on_late_answer is not None:
             self._sim.trace.seen("session.kept_late")
             await asyncio.sleep(self._chance.uniform(0.0, max(0.0, deadline - loop.time())))

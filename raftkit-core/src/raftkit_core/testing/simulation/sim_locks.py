@@ -88,6 +88,8 @@ class SimLocks:
         """The last token of each slot."""
         self._inside: dict[str, str] = {}
         """The client that runs in each slot."""
+        self._sessions: dict[str, int] = {}
+        """The session that held each slot last."""
         self._counters: dict[str, Counter] = {}
         self._counted: dict[str, int] = {}
 
@@ -110,6 +112,7 @@ class SimLocks:
                 if held.slot >= capacity or held.token <= self._tokens.get(slot, 0):
                     sim.oracle.breach("S35", "", f"{client.name} gets {held!r} as {slot} after {self._tokens}")
                 self._inside[slot], self._tokens[slot] = client.name, held.token
+                self._sessions[slot] = held.session.id
                 sim.trace.event("lock", client.name, (slot, held.token))
                 try:
                     await self._count(slot, self._counters.setdefault(slot, Counter()), held, seconds)
@@ -127,6 +130,13 @@ class SimLocks:
         self._counted[name] = self._counted.get(name, 0) + 1
         if counter.value != self._counted[name]:
             self._sim.oracle.breach("S35", "", f"the counter {name} lost an update before {held!r}")
+
+    async def evict(self, client: Client, pick: int) -> None:
+        """Evict a present or recent holder. Raises: RaftError."""
+        if sessions := list(self._sessions.values()):
+            await client.at_a_node(
+                lambda raft: raft.evict_session(sessions[pick % len(sessions)], timeout=PATIENCE_SECONDS)
+            )
 
     async def are_free(self, client: Client, seconds: float) -> None:
         """V16: ``client`` gets every lock within ``seconds``, whichever nodes it asks. Raises: RaftError."""

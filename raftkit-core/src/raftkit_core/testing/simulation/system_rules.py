@@ -1,11 +1,11 @@
-"""Rules on client sessions (S23, S31) and on state machine levels (S33), derived from the committed log.
+"""Rules on client sessions (S23, S31, S37) and on state machine levels (S33), derived from the committed log.
 
 The code shares nothing with ``state_machine/sessions`` but the entries.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 
@@ -14,6 +14,7 @@ from raftkit_core.state_machine.sessions import MAX_RESULTS, MAX_SESSIONS
 from raftkit_core.state_machine.system import SYSTEM_MACHINE, raises_level
 from raftkit_core.state_machine.system_commands import (
     CloseSession,
+    EvictSession,
     ExpireSessions,
     Leave,
     OpenSession,
@@ -56,6 +57,7 @@ class SessionRules:
         """Observations of entries that are not known to be committed yet."""
         self._counted_on: dict[int, Callable[[], bool]] = {}
         self._ended: dict[int, str] = {}
+        self.evicted: set[int] = set()
         self.places = PlaceRules(trace, breach)
 
     # --- what the log says ------------------------------------------------------------------------------------------
@@ -133,6 +135,10 @@ class SessionRules:
                         self._ended[each] = f"expired at {index}"
                 self.places.ended(command.sessions, index)
                 self.look_at_promises()
+            case EvictSession():
+                if command.session in self._open:
+                    self._trace.seen("session.evicted")
+                    self.evicted.add(command.session)
             case RaiseTokens():
                 self.places.raised(command)
             case Enter():
@@ -175,6 +181,12 @@ class SessionRules:
             if session_id <= applied_index and not has_session(session_id):
                 self._ended.setdefault(session_id, f"gone from a node that has applied {applied_index}")
         self.look_at_promises()
+
+    def look_at_deadlines(self, node: NodeId, overdue: Iterable[int]) -> None:
+        """S37: no client relies on a session whose time is over at the leader ``node``."""
+        for session_id in overdue:
+            if session_id in self._counted_on and self._counted_on[session_id]():
+                self._breach("S37", node, f"finds the time of session {session_id} over, its client counts on it")
 
     def look_at_promises(self) -> None:
         """S31: no client relies on an ended session."""

@@ -5,12 +5,18 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from raftkit_core.network.places import PlaceKeeper
+from raftkit_core.runtime import place_service
+from raftkit_core.runtime.ticker import SessionKeeper
 from raftkit_core.state_machine.places import Line, Place, Places
 from raftkit_core.state_machine.sessions import Sessions
 from raftkit_core.state_machine.system import SystemMachine, Tokens
+from raftkit_core.state_machine.system_commands import CloseSession
 from raftkit_core.testing.simulation.mutants.mutant import Patch, mutant
 from raftkit_core.types.log_id import LogId
+from raftkit_core.types.messages import TransferLeaderRequest
 
 
 @mutant(
@@ -145,3 +151,57 @@ def _(patch: Patch) -> None:
         return result
 
     patch.set(SystemMachine, "apply", apply)
+
+
+@mutant(
+    "eviction-frees-at-once",
+    "safety",
+    "runtime",
+    "An eviction closes the session while its holder still counts on its lease.",
+    profile="locks",
+)
+def _(patch: Patch) -> None:
+    patch.set(place_service, "EvictSession", CloseSession)
+
+
+@mutant(
+    "evicted-session-is-renewed",
+    "safety",
+    "runtime",
+    "A leader confirms keep-alives of an evicted session.",
+    profile="locks",
+)
+def _(patch: Patch) -> None:
+    patch.set(SessionKeeper, "is_evicted", lambda self, session_id: False)
+
+
+@mutant(
+    "renewal-after-passing-on",
+    "safety",
+    "runtime",
+    "A leader confirms keep-alives after it has passed the remaining times on to its successor.",
+    profile="locks",
+)
+def _(patch: Patch) -> None:
+    patch.set(SessionKeeper, "has_passed_on", lambda self, applied: False)
+
+
+@mutant(
+    "passed-times-miss-renewals",
+    "safety",
+    "runtime",
+    "A leader that transfers passes on deadlines from before the latest keep-alives.",
+    profile="locks",
+)
+def _(patch: Patch) -> None:
+    original = SessionKeeper.pass_on
+
+    def pass_on(
+        self: SessionKeeper, leadership: int, request: TransferLeaderRequest, now: float
+    ) -> TransferLeaderRequest:
+        passed = original(self, leadership, request, now).sessions_left_ms
+        return replace(
+            request, sessions_left_ms={known: int((at - now) * 1000) for at, known in self._order if known in passed}
+        )
+
+    patch.set(SessionKeeper, "pass_on", pass_on)

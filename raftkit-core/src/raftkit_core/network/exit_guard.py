@@ -1,0 +1,48 @@
+"""Cleans up after a ``with`` statement whose ``__exit__`` was interrupted before it could do anything.
+
+A signal handler can raise at the first instruction of ``__exit__``, which no ``try`` covers. But the statement looks
+``__exit__`` up just before it calls ``__enter__``, and drops it when it ends. So each lookup gives a new object, and
+the end of that object marks the end of the statement.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, TypeVar, cast
+from weakref import ref
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+_looked_up: ContextVar[ref[partial[Any]] | None] = ContextVar("looked_up", default=None)
+
+
+class _GuardedExit:
+    def __init__(self, method: Callable[..., Any]) -> None:
+        self._method = method
+
+    def __get__(self, manager: object, owner: type | None = None) -> Callable[..., Any]:
+        if manager is None:
+            return self._method
+        bound = partial(self._method, manager)
+        _looked_up.set(ref(bound))
+        return bound
+
+
+def guarded_exit(method: F) -> F:
+    """Decorator for ``__exit__`` or ``__aexit__``. The method must take the keyword argument ``use``."""
+    return cast(F, _GuardedExit(method))
+
+
+def guard(manager: object, use: object, ended: Callable[[], None]) -> object:
+    """Call first in ``__enter__``. The statement passes ``use`` to its ``__exit__``, and calls ``ended`` at its end if
+    the returned object still exists. Has no effect without a statement, as in an ``ExitStack``."""
+    found = _looked_up.get()
+    _looked_up.set(None)
+    if found is None or (bound := found()) is None or bound.args[0] is not manager:
+        return None
+    bound.keywords["use"] = use
+    watching = ref(bound, lambda _: ended())
+    del bound  # a traceback would keep it
+    return watching

@@ -1,0 +1,71 @@
+"""Notices that this node has lost contact with its cluster, so that callers do not wait here in vain."""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+
+from raftkit_core.clock import Clock
+from raftkit_core.engine.engine import Engine
+from raftkit_core.errors import QuorumNotEnough
+
+WATCH_TIMEOUTS = 5
+"""Election timeouts without a leader after which every watch ends."""
+
+can_fail_over: ContextVar[bool] = ContextVar("can_fail_over", default=False)
+"""Set by a transport while it serves a client that retries at other nodes. Such a client is refused after one election
+timeout without a leader; other callers wait until their deadline."""
+
+
+class LeaderContact:
+    """Measures for how long this node has neither led nor heard a leader."""
+
+    def __init__(self, engine: Engine, clock: Clock) -> None:
+        self._engine = engine
+        self._now = clock.monotonic
+        self._heard_at = self._woken_at = clock.monotonic()
+        self._has_heard = False
+
+    def tick(self, now: float) -> bool:
+        """Returns whether waiting callers must check the contact: once per election timeout while it is lost."""
+        if self._engine.is_leader or self._engine.hears_leader(now):
+            self._heard_at = now
+            if not self._is_stalled(now):
+                self._woken_at = now
+            self._has_heard = self._has_heard or self._engine.is_leader or self._engine.state.last_contact is not None
+        if now - self._woken_at > self._engine.config.election_timeout_max:
+            self._woken_at = now
+            return True
+        return False
+
+    def _is_stalled(self, now: float) -> bool:
+        since = self._engine.state.io.idle_since()
+        return since is not None and now - since > self._engine.config.storage_stall_timeout
+
+    def _is_silent_for(self, timeouts: int) -> bool:
+        engine, now = self._engine, self._now()
+        if engine.is_leader or engine.hears_leader(now) or not engine.config.enable_heartbeat:
+            return False
+        return now - self._heard_at > timeouts * engine.config.election_timeout_max
+
+    @property
+    def should_fail_over(self) -> bool:
+        """Whether the current caller should be refused now, so that it asks another node."""
+        return can_fail_over.get() and self._is_silent_for(1)
+
+    def check(self) -> None:
+        """Raises: QuorumNotEnough if a caller that waits for changes would miss them here."""
+        if can_fail_over.get() and self._is_stalled(self._now()):
+            raise QuorumNotEnough(
+                f"{self._engine.config.id} cannot follow its cluster: its storage hangs", hint="ask another node"
+            )
+        if self.should_fail_over or self._is_silent_for(WATCH_TIMEOUTS):
+            raise QuorumNotEnough(
+                f"{self._engine.config.id} has heard no leader for {self._now() - self._heard_at:.1f} s: it is cut off"
+                " or removed, or the cluster has no quorum",
+                hint="ask another node, or look at: raftkit status",
+            )
+
+    def check_once_joined(self) -> None:
+        """As :meth:`check`, but a node that has just started may wait for its first leader."""
+        if self._has_heard:
+            self.check()

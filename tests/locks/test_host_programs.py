@@ -1,0 +1,225 @@
+"""Locks in programs with threads, child processes, signals and terminals."""
+
+import contextvars
+import os
+import pty
+import signal
+import subprocess
+import sys
+import textwrap
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import pytest
+
+from raftkit_core import Node, open_raft
+from raftkit_core.errors import LockHeld, WaitTimeout
+from raftkit_core.testing.ports import free_urls
+
+process = pytest.mark.process
+OPEN = {
+    "SyncClient": "SyncClient([URL.replace('127.0.0.1', 'localhost')])",
+    "SyncRaft": "open_raft('n1', storage='sqlite:n1.db', state_machine='sqlite-kv', network='memory:own',"
+    " initial_cluster={'n1': Node('memory:own/n1')}).result()",
+}
+HEAD = """
+import multiprocessing, os, sys, threading, time
+from raftkit_core import Node, open_raft
+from raftkit_core.types.kv import Put
+from raftkit_http import SyncClient
+"""
+
+
+@pytest.fixture
+def url():
+    return free_urls(1)[0]
+
+
+@pytest.fixture
+def raft(url):
+    with open_raft("n1", storage="memory:", snapshots="memory:", network=url) as raft:
+        raft.initialize({"n1": Node(url)})
+        yield raft
+
+
+@pytest.fixture
+def start(raft, tmp_path):
+    with ExitStack() as stack:
+
+        def start(*words, **options):
+            options = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, **options}
+            started = stack.enter_context(
+                subprocess.Popen([sys.executable, "-u", *words], cwd=tmp_path, text=True, **options)
+            )
+            stack.callback(started.kill)
+            return started
+
+        yield start
+
+
+@pytest.fixture
+def python(start, url, tmp_path):
+    def python(way, text):
+        (tmp_path / "program.py").write_text(f"{HEAD}URL = {url!r}\nclient = {OPEN[way]}\n{textwrap.dedent(text)}")
+        return start("-W", "ignore::DeprecationWarning", "program.py")
+
+    return python
+
+
+@pytest.fixture
+def locked(start, url):
+    return lambda script, *flags, **options: start(
+        "-m", "raftkit_cli", "-e", url, "lock", "job", *flags, "--", "bash", "-c", script, **options
+    )
+
+
+def test_a_thread_waits_for_its_lock_of_another_context_but_not_of_its_own(raft):
+    lock, first = raft.lock("job"), contextvars.copy_context()
+    first.run(lock.acquire)
+    with pytest.raises(WaitTimeout):
+        contextvars.copy_context().run(lock.acquire, timeout=0.01)
+    with pytest.raises(LockHeld):
+        first.run(raft.lock("job").acquire)
+    with ThreadPoolExecutor(1) as pool:
+        assert pool.submit(first.run, lock.acquire, False).result() is None
+        assert pool.submit(lock.release).result()
+    assert first.run(lock.acquire, False)
+
+
+def test_threads_share_a_lock_object_as_a_decorator(raft):
+    @raft.lock("job")
+    def token(_):
+        return raft.list_places().lines[0].holders[0].token
+
+    with ThreadPoolExecutor(4) as pool:
+        assert len(set(pool.map(token, range(20)))) == 20
+    assert raft.list_places().names == 0
+
+
+@process
+@pytest.mark.parametrize("way", OPEN)
+def test_a_worker_thread_keeps_its_lock_after_the_main_thread_has_ended(python, raft, way):
+    program = python(
+        way,
+        """
+        inside = threading.Event()
+        def work():
+            with client.lock("job") as held:
+                inside.set()
+                threading.main_thread().join()
+                held.write(Put("k", b"v"))
+                # Both need a thread pool: for a view of SQLite, and to resolve a name.
+                client.status(digest=True)
+                SyncClient([URL.replace("127.0.0.1", "localhost")]).status()
+            print("done")
+        threading.Thread(target=work).start()
+        inside.wait()
+    """,
+    )
+    assert program.communicate()[0] == "done\n"
+    assert raft.list_sessions().total == 0
+
+
+@process
+@pytest.mark.parametrize("way", OPEN)
+def test_a_forked_child_leaves_the_blocks_of_its_parent_quietly(python, way):
+    program = python(
+        way,
+        """
+        with client.lock("job"), client.register("web", b""), client.open_session():
+            if os.fork() == 0:
+                sys.exit(0)
+            print(os.wait()[1], client.list_places().held)
+    """,
+    )
+    assert program.communicate()[0] == "0 2\n"
+
+
+@process
+def test_a_spawned_process_gets_a_client_without_its_locks(python):
+    program = python(
+        "SyncClient",
+        """
+        def work(client):
+            with client.lock("other"):
+                print(client.lock("job").acquire(False), [each.ttl_ms for each in client.list_sessions().sessions])
+        if __name__ == "__main__":
+            with SyncClient([URL], lock_ttl=40) as client, client.lock("job"):
+                child = multiprocessing.get_context("spawn").Process(target=work, args=(client,))
+                child.start()
+                child.join()
+    """,
+    )
+    assert program.communicate()[0] == "None [40000, 40000]\n"
+
+
+@process
+@pytest.mark.parametrize("main", ["time.sleep(600)", "pass"])
+def test_sigterm_ends_a_program_whose_thread_goes_on_and_does_not_release_its_lock(python, raft, main):
+    program = python(
+        "SyncRaft",
+        f"""
+        import raftkit_core.network.places
+        raftkit_core.network.places.CLOSE_SECONDS = 0.2
+        def work():
+            with SyncClient([URL], lock_ttl=300).lock("job"), client.lock("job"):
+                print("begins")
+                time.sleep(600)
+        threading.Thread(target=work).start()
+        {main}
+    """,
+    )
+    assert program.stdout.readline() == "begins\n"
+    program.terminate()
+    assert program.wait(60) == -signal.SIGTERM
+    assert raft.list_places().held == 1
+
+
+@process
+def test_a_command_gets_descriptors_and_signals(locked):
+    reading, writing = os.pipe()
+    os.write(writing, b"passed\n")
+    os.close(writing)
+    traps = "for s in HUP USR1 USR2; do trap \"echo $s\" $s; done; trap 'exit 7' INT"
+    command = locked(f"{traps}; cat <&{reading}; while :; do sleep 0.05; done", pass_fds=[reading])
+    os.close(reading)
+    assert command.stdout.readline() == "passed\n"
+    for name in ("HUP", "USR1", "USR2"):
+        command.send_signal(signal.Signals[f"SIG{name}"])
+        assert command.stdout.readline() == f"{name}\n"
+    command.send_signal(signal.SIGINT)
+    assert command.wait(60) == 7
+
+
+@process
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL, signal.SIGSTOP])
+def test_a_daemon_of_the_command_holds_the_lock_and_ends_before_it_is_free(locked, raft, number):
+    command = locked("setsid sleep 100 & echo $!", "--ttl", "3s")
+    daemon = int(command.stdout.readline())
+    assert "waiting for processes that it started" in command.stdout.readline()
+    assert raft.list_places().held == 1
+    command.send_signal(number)
+    with raft.lock("job", wait=60):
+        assert not os.path.exists(f"/proc/{daemon}")
+
+
+@process
+def test_leave_children_releases_when_the_command_exits(locked, raft):
+    command = locked("cat <&0 &", "--leave-children")
+    assert (command.wait(60), raft.list_places().held) == (0, 0)
+    assert command.communicate("still runs")[0] == "still runs"
+
+
+@process
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_a_command_uses_the_terminal_and_gets_one_interrupt(locked):
+    master, slave = pty.openpty()
+    script = "trap 'echo INT' INT; read word </dev/tty; echo $word; sleep 1; sleep 0.5; echo done"
+    command = locked(script, start_new_session=True, preexec_fn=lambda: os.open(os.ttyname(slave), os.O_RDWR))
+    os.write(master, b"typed\n")
+    assert command.stdout.readline() == "typed\n"
+    os.write(master, b"\x03")
+    assert command.communicate()[0] == "INT\ndone\n"
+    os.close(master)
+    os.close(slave)

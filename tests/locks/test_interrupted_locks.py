@@ -1,0 +1,216 @@
+"""An exception at any step of acquiring and releasing leaks no lock, and lets no two holders overlap.
+
+Python runs signal handlers when a function begins and after a call returns. These tests raise at each such step in
+turn, also within the standard library. The exception and the lock object stay alive, so no garbage collection helps.
+"""
+
+import asyncio
+import gc
+import sys
+import threading
+import time
+from inspect import CO_COROUTINE, CO_GENERATOR
+from itertools import count
+
+import pytest
+
+from raftkit_core import Node, open_raft
+from raftkit_core.testing.cluster import memory_cluster
+from raftkit_core.testing.ports import free_urls
+from raftkit_http import Client, SyncClient
+
+# An interrupted caller may have made a coroutine that it never starts, or be in a finalizer, which only reports it.
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:coroutine .* was never awaited", "ignore:(?s).*Injected:pytest.PytestUnraisableExceptionWarning"
+)
+SLOW = pytest.mark.process
+CASES = pytest.mark.parametrize(
+    ("form", "is_taken"),
+    [
+        ("with", False),
+        ("with", True),
+        pytest.param("acquire", False, marks=SLOW),
+        pytest.param("acquire", True, marks=SLOW),
+        ("register", False),
+    ],
+)
+
+
+class Injected(BaseException):
+    pass
+
+
+class Injection:
+    def __init__(self, step, counts=lambda frame: True):
+        self.left, self.counts, self.error = step, counts, None
+
+    def __call__(self, frame, event, _):
+        is_suspension = event == "return" and frame.f_code.co_flags & (CO_COROUTINE | CO_GENERATOR)
+        if (
+            event in ("call", "return", "c_return")
+            and not is_suspension
+            and frame.f_code.co_filename != __file__
+            and self.counts(frame)
+        ):
+            self.left -= 1
+            if self.left < 0:
+                self.error = Injected(f"{event} in {frame}")
+                raise self.error
+
+    def __enter__(self):
+        sys.setprofile(self)
+
+    def __exit__(self, kind, error, trace):
+        sys.setprofile(None)
+        return error is self.error
+
+
+@pytest.fixture(autouse=True)
+def _collect_only_at_the_end():
+    gc.disable()
+    yield
+    gc.enable()
+    gc.collect(1)
+
+
+@pytest.fixture(scope="module")
+def node():
+    (url,) = free_urls(1)
+    with open_raft("n1", storage="memory:", snapshots="memory:", network=url) as raft:
+        raft.initialize({"n1": Node(url)})
+        with raft.lock("first", wait=60):
+            pass
+        yield raft, url
+
+
+def tokens(status):
+    return [holder.token for line in status.lines for holder in line.holders]
+
+
+def attempt(lock, form, injection, work):
+    try:
+        with injection:
+            if form == "acquire":
+                work(lock.acquire())
+                lock.release()
+            else:
+                with lock as held:
+                    work(held)
+    finally:
+        if form == "acquire":
+            lock.release()
+
+
+async def attempt_in_task(lock, form, injection, work):
+    try:
+        with injection:
+            if form == "acquire":
+                await work(await lock.acquire())
+                await lock.release()
+            else:
+                async with lock as held:
+                    await work(held)
+    finally:
+        if form == "acquire":
+            await lock.release()
+
+
+@CASES
+@pytest.mark.parametrize("way", [pytest.param("SyncClient", marks=SLOW), "SyncRaft"])
+def test_an_exception_at_every_step_of_a_thread(node, way, form, is_taken):
+    raft, url = node
+
+    def work(held):
+        injection = sys.getprofile()
+        sys.setprofile(None)
+        assert held.is_valid if form == "register" else tokens(raft.list_places()) == [held.token]
+        sys.setprofile(injection)
+
+    def rival(inside, done):
+        with raft.lock("job", wait=20) as held:
+            inside.set()
+            while not raft.list_places().waiting and not done.wait(0.001):
+                pass
+            assert tokens(raft.list_places()) == [held.token]
+
+    with SyncClient([url]) as remote:
+        client = remote if way == "SyncClient" else raft
+        lock = client.register("job", b"") if form == "register" else client.lock("job", wait=20)
+        for step in count():
+            injection, inside, done = Injection(step), threading.Event(), threading.Event()
+            other = threading.Thread(target=rival if is_taken else lambda *_: inside.set(), args=(inside, done))  # noqa: B023
+            other.start()
+            inside.wait(20)
+            attempt(lock, form, injection, work)
+            done.set()
+            other.join()
+            with client.lock("later"):  # whatever was sent before has arrived
+                pass
+            for _ in range(20_000):
+                if not raft.list_places().names:
+                    break
+                time.sleep(0.001)
+            assert not raft.list_places().names, injection.error
+            if injection.error is None:
+                break
+    print(step, "steps")
+    assert step > 100
+
+
+def in_lock_code(frame):
+    """The transport and the node are shared with other tasks; the cancellations below interrupt those."""
+    return frame.f_globals.get("__name__", "").removeprefix("raftkit_core.network.") in (
+        "locks",
+        "places",
+        "exit_guard",
+        "interruption",
+    )
+
+
+@CASES
+@pytest.mark.parametrize("how", ["raise", "cancel"])
+@pytest.mark.parametrize("way", ["Client", pytest.param("Raft", marks=pytest.mark.virtual_time)])
+async def test_an_exception_at_every_step_of_a_task(node, way, how, form, is_taken):
+    async with Client([node[1]]) if way == "Client" else memory_cluster(1) as opened:
+        client = opened if way == "Client" else await opened.leader()
+        lock = client.register("job", b"") if form == "register" else client.lock("job", wait=20)
+        rival = client.lock("job", wait=20)
+
+        async def places():
+            return node[0].list_places() if way == "Client" else await client.list_places()
+
+        async def work(held):
+            assert held.is_valid if form == "register" else tokens(await places()) == [held.token]
+            assert not rival_works
+
+        for step in count():
+            if rival_works := is_taken:
+                await rival.acquire()
+            injection = Injection(
+                step,
+                lambda frame: how == "raise" and in_lock_code(frame) and asyncio.current_task() is task,  # noqa: B023
+            )
+            task = asyncio.create_task(attempt_in_task(lock, form, injection, work))
+            releasing = None
+            for turn in count():
+                if task.done():
+                    break
+                if how == "cancel" and turn == step:
+                    task.cancel()
+                if (await places()).waiting and rival_works:
+                    rival_works, releasing = False, asyncio.create_task(rival.release())
+                await asyncio.sleep(0 if turn < 200 else 0.01)
+            await (releasing or rival.release())
+            if not task.cancelled():
+                task.result()
+            async with client.lock("later"):  # whatever was sent before has arrived
+                pass
+            for _ in range(5_000):
+                if not (await places()).names:
+                    break
+                await asyncio.sleep(0.001)
+            assert not (await places()).names, (step, injection.error)
+            if injection.error is None and not task.cancelled():
+                break
+    print(step, "steps")
+    assert step > (50 if how == "raise" else 2)
