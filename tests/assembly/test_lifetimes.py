@@ -262,7 +262,11 @@ asyncio.run(main())
 def ended_by_sigterm(program: str, folder: Path) -> tuple[int, str]:
     """Exit status and output of ``program``, which gets SIGTERM when it is ready."""
     with subprocess.Popen(
-        [sys.executable, "-c", program], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=folder
+        [sys.executable, "-W", "ignore:This process", "-c", program],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        cwd=folder,
     ) as process:
         assert process.stdout is not None
         line = process.stdout.readline()

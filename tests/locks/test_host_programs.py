@@ -103,6 +103,7 @@ def test_a_worker_thread_keeps_its_lock_after_the_main_thread_has_ended(python, 
         way,
         """
         inside = threading.Event()
+        late = SyncClient([URL.replace("127.0.0.1", "localhost")]).__enter__()
         def work():
             with client.lock("job") as held:
                 inside.set()
@@ -110,7 +111,7 @@ def test_a_worker_thread_keeps_its_lock_after_the_main_thread_has_ended(python, 
                 held.write(Put("k", b"v"))
                 # Both need a thread pool: for a view of SQLite, and to resolve a name.
                 client.status(digest=True)
-                SyncClient([URL.replace("127.0.0.1", "localhost")]).status()
+                late.status()
             print("done")
         threading.Thread(target=work).start()
         inside.wait()

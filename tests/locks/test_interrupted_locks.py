@@ -214,3 +214,17 @@ async def test_an_exception_at_every_step_of_a_task(node, way, how, form, is_tak
                 break
     print(step, "steps")
     assert step > (50 if how == "raise" else 2)
+
+
+@pytest.mark.virtual_time
+async def test_an_exception_in_the_task_that_sends_the_release_frees_the_lock(monkeypatch):
+    async def interrupted(*_):
+        raise Injected
+
+    async with memory_cluster(1) as cluster:
+        raft = await cluster.leader()
+        monkeypatch.setattr(raft._places.calls, "leave", interrupted)
+        async with raft.lock("job"):
+            pass
+        await asyncio.sleep(1)
+        assert not (await raft.list_places()).names

@@ -375,8 +375,13 @@ def close_all() -> None:
             close()
 
 
+def do_other_threads_run() -> bool:
+    """Whether Python would wait for another thread at exit."""
+    return any(not each.daemon and each is not threading.current_thread() for each in threading.enumerate())
+
+
 def _close_unless_threads_run() -> None:
-    if all(thread.daemon or thread is threading.current_thread() for thread in threading.enumerate()):
+    if not do_other_threads_run():
         close_all()
 
 

@@ -11,11 +11,12 @@ import os
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from types import FrameType
 
-from raftkit_core.loop_thread import close_all
+from raftkit_core.loop_thread import close_all, do_other_threads_run
 
 EXIT_STATUS = 128 + signal.SIGTERM
 LIMIT_SECONDS = 20.0
@@ -77,8 +78,9 @@ class _Sigterm:
         if self._is_received and os.getpid() == self._process:
             close_all()
             _flush()
-            if any(not each.daemon and each is not threading.current_thread() for each in threading.enumerate()):
-                _end_after(THREADS_SECONDS)
+            if do_other_threads_run() and not _end_after(THREADS_SECONDS):
+                time.sleep(THREADS_SECONDS)
+                _end()
 
     def end_process(self) -> None:
         """End as SIGTERM ends a process, for those who look at the exit status (service managers, jobs)."""
@@ -94,15 +96,20 @@ def _flush() -> None:
             stream.flush()
 
 
-def _end_after(seconds: float) -> None:
-    def end() -> None:
-        signal.raise_signal(signal.SIGTERM)
-        os._exit(EXIT_STATUS)  # the first process of a container ignores the signal
+def _end() -> None:
+    signal.raise_signal(signal.SIGTERM)
+    os._exit(EXIT_STATUS)  # the first process of a container ignores the signal
 
-    timer = threading.Timer(seconds, end)
+
+def _end_after(seconds: float) -> bool:
+    """Returns False if no timer can be started, as in Python 3.12.0 to 3.12.2 once the main thread has ended."""
+    timer = threading.Timer(seconds, _end)
     timer.daemon = True
-    with suppress(RuntimeError):  # Python 3.12 starts no thread at exit; the first timer runs already
+    try:
         timer.start()
+    except RuntimeError:
+        return False
+    return True
 
 
 _sigterm = _Sigterm()

@@ -7,6 +7,7 @@ time to live, so that it knows of a loss before the cluster grants anybody else.
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
@@ -33,6 +34,7 @@ from raftkit_core.types.places import Enter, Entered, Granted, Line
 from raftkit_core.types.session import MAX_TTL_MS, MIN_TTL_MS, SessionRef
 
 T = TypeVar("T")
+log = logging.getLogger("raftkit")
 
 SESSION_SECONDS = 15.0
 """Default time to live of a client's session: so long its places may outlive it."""
@@ -522,5 +524,14 @@ class PlaceKeeper:
     def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = asyncio.create_task(work)
         self._tasks[task] = None
-        task.add_done_callback(self._tasks.pop)
+        task.add_done_callback(self._forget)
         return task
+
+    def _forget(self, task: asyncio.Task[Any]) -> None:
+        """A task that a signal handler has ended may not have released its lock; closing the session does."""
+        del self._tasks[task]
+        if not task.cancelled() and (error := task.exception()) is not None:
+            if not isinstance(error, SystemExit | KeyboardInterrupt):
+                log.error("a lock request was interrupted; its session is given up", exc_info=error)
+            if self._session is not None:
+                self._retire(self._session)
