@@ -285,9 +285,13 @@ def test_a_program_hands_over_at_sigterm_and_ends_as_by_the_signal(program: str,
 
 
 SCRIPT = """
-import atexit, os, signal, time
+import os, signal, time
 from raftkit_core import Node, Replicated, command, open_raft, query
 from raftkit_core.types.kv import Get, Put
+
+def tell_of_close(raft):
+    stop = raft._thread.stop
+    raft._thread.stop = lambda: (stop(), print(type(raft._raft.fatal).__name__))
 
 def opening():
     return open_raft(
@@ -301,7 +305,7 @@ def opening():
 def test_a_script_s_node_is_closed_in_order_at_sigterm(start: str, tmp_path: Path) -> None:
     program = """
     raft.write(Put("a", b"1"))
-    atexit.register(lambda: print(raft._thread.is_stopped))
+    tell_of_close(raft)
     begun, begin = os.pipe()
     child = os.fork()
     if child == 0:
@@ -313,7 +317,7 @@ def test_a_script_s_node_is_closed_in_order_at_sigterm(start: str, tmp_path: Pat
     print("ready", flush=True)
     time.sleep(600)
 """
-    assert ended_by_sigterm(SCRIPT + start + program, tmp_path) == (-signal.SIGTERM, "True\n")
+    assert ended_by_sigterm(SCRIPT + start + program, tmp_path) == (-signal.SIGTERM, "Stopped\n")
 
 
 @pytest.mark.process
@@ -321,7 +325,7 @@ def test_a_node_without_a_block_is_closed_when_its_program_ends(tmp_path: Path) 
     program = """
 raft = opening().result()
 raft.write(Put("a", b"1"))
-atexit.register(lambda: print(raft._thread.is_stopped))
+tell_of_close(raft)
 """
     run = subprocess.run(
         [sys.executable, "-W", "default", "-c", SCRIPT + program],
@@ -330,4 +334,4 @@ atexit.register(lambda: print(raft._thread.is_stopped))
         cwd=tmp_path,
         timeout=60,
     )
-    assert (run.returncode, run.stdout, run.stderr) == (0, "True\n", "")
+    assert (run.returncode, run.stdout, run.stderr) == (0, "Stopped\n", "")

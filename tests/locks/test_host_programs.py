@@ -137,6 +137,35 @@ def test_a_forked_child_leaves_the_blocks_of_its_parent_quietly(python, way):
 
 
 @process
+@pytest.mark.parametrize("way", OPEN)
+def test_an_atexit_handler_releases_a_lock(python, way):
+    program = python(
+        way,
+        """
+        import atexit
+        lock = client.lock("job")
+        atexit.register(lambda: print(lock.release(), client.list_places().held))
+        lock.acquire()
+    """,
+    )
+    assert program.communicate()[0] == "True 0\n"
+
+
+@process
+def test_a_forked_worker_closes_its_session_when_it_ends(python):
+    program = python(
+        "SyncClient",
+        """
+        child = multiprocessing.get_context("fork").Process(target=client.lock("job")(print), args=("works",))
+        child.start()
+        child.join()
+        print(client.list_sessions().total)
+    """,
+    )
+    assert program.communicate()[0] == "works\n0\n"
+
+
+@process
 def test_a_spawned_process_gets_a_client_without_its_locks(python):
     program = python(
         "SyncClient",

@@ -380,13 +380,13 @@ def do_other_threads_run() -> bool:
     return any(not each.daemon and each is not threading.current_thread() for each in threading.enumerate())
 
 
-def _close_unless_threads_run() -> None:
-    if not do_other_threads_run():
+def _close_in_worker() -> None:
+    """A worker of ``multiprocessing`` may skip atexit, so it closes when its only thread ends."""
+    multiprocessing = sys.modules.get("multiprocessing")
+    if multiprocessing is not None and multiprocessing.parent_process() is not None and not do_other_threads_run():
         close_all()
 
 
-# The first runs when the main thread ends, also in workers of multiprocessing, which skip atexit. The second runs after
-# all other threads that are no daemons.
 with suppress(RuntimeError):  # the main thread has ended already
-    threading._register_atexit(_close_unless_threads_run)  # type: ignore[attr-defined]
-atexit.register(close_all)
+    threading._register_atexit(_close_in_worker)  # type: ignore[attr-defined]
+atexit.register(close_all)  # runs after all non-daemon threads, and after handlers that are registered later

@@ -75,16 +75,17 @@ class _Sigterm:
 
     def main_thread_ended(self) -> None:
         """Python would wait for all other threads, which may never end."""
-        if self._is_received and os.getpid() == self._process:
+        if self._is_received and os.getpid() == self._process and do_other_threads_run():
             close_all()
             _flush()
-            if do_other_threads_run() and not _end_after(THREADS_SECONDS):
+            if not _end_after(THREADS_SECONDS):
                 time.sleep(THREADS_SECONDS)
                 _end()
 
     def end_process(self) -> None:
         """End as SIGTERM ends a process, for those who look at the exit status (service managers, jobs)."""
         if self._is_received and os.getpid() == self._process:
+            close_all()
             _flush()
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.raise_signal(signal.SIGTERM)

@@ -35,7 +35,7 @@ class Use(LockRequest):
     def raise_if_lost(self, cause: BaseException | None = None) -> None:
         """Raises: LockLost."""
         if self.held is not None and self.held.is_lost and not self.is_registration:
-            raise self.held.lost("was lost before the end of its block") from cause
+            raise self.held.lost("was lost before it was released") from cause
 
 
 UseT = TypeVar("UseT", bound=Use)
@@ -243,7 +243,7 @@ def _enter(prefix: str, name: str, value: bytes = b"", *, capacity: int = 1) -> 
     """Raises: BadRequest."""
     most = MAX_NAME_CHARS - len(prefix)
     if type(name) is not str or not 1 <= len(name) <= most or not name.isprintable():
-        raise BadRequest(f"a name is printable text of 1 to {most} characters, not {str(name)[:80]!r}")
+        raise BadRequest(f"a name is printable text of 1 to {most} characters, not {name!r:.80}")
     if type(value) is not bytes or len(value) > MAX_VALUE_BYTES:
         raise BadRequest(f"a value is bytes, {MAX_VALUE_BYTES} at most")
     return Enter(prefix + name, value, capacity)
