@@ -1,5 +1,6 @@
 """Locks in programs with threads, child processes, signals and terminals."""
 
+import asyncio
 import contextvars
 import os
 import pty
@@ -8,13 +9,14 @@ import subprocess
 import sys
 import textwrap
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, aclosing
 
 import pytest
 
 from raftkit_core import Node, open_raft
 from raftkit_core.errors import LockHeld, WaitTimeout
 from raftkit_core.testing.ports import free_urls
+from raftkit_http import Client
 
 process = pytest.mark.process
 OPEN = {
@@ -253,3 +255,80 @@ def test_a_command_uses_the_terminal_and_gets_one_interrupt(locked):
     assert command.communicate()[0] == "INT\ndone\n"
     os.close(master)
     os.close(slave)
+
+
+@process
+def test_an_interrupt_ends_raftkit_as_it_ends_the_command(locked, raft):
+    command = locked("echo begins; exec sleep 100")
+    assert command.stdout.readline() == "begins\n"
+    command.send_signal(signal.SIGINT)
+    assert (command.wait(60), raft.list_places().held) == (-signal.SIGINT, 0)
+
+
+@process
+def test_a_nested_command_is_refused_the_same_lock_only(locked, url, tmp_path):
+    (tmp_path / "plain").write_text("echo without a first line")
+    (tmp_path / "plain").chmod(0o700)
+    inner = f"{sys.executable} -m raftkit_cli -e {url} lock"
+    output = locked(f"{inner} -- other ./plain; {inner} job -- true").communicate()[0]
+    assert all(text in output for text in ("NAME is missing", "without a first line", "LOCK_HELD"))
+
+
+@process
+@pytest.mark.parametrize("way", OPEN)
+def test_a_daemon_thread_that_watches_ends_quietly(python, way):
+    program = python(
+        way,
+        """
+        client.write(Put("k", b""))
+        changes = client.watch(from_revision=1)
+        next(changes)
+        threading.Thread(target=list, args=(changes,), daemon=True).start()
+        time.sleep(0.1)
+    """,
+    )
+    assert program.communicate()[0] == ""
+
+
+def test_release_does_not_end_a_block(raft):
+    lock = raft.lock("job")
+    with lock as held, ThreadPoolExecutor(1) as pool:
+        assert not pool.submit(lock.release).result()
+        assert held.is_valid
+
+
+async def test_watches_go_on_after_a_timeout(raft, url):
+    async with (
+        Client([url], timeout=30) as client,
+        aclosing((await client.list_and_watch())[1]) as changes,
+        aclosing(client.watch_members("web")) as lists,
+    ):
+        assert await anext(lists) == []
+        for watch in changes, lists:
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(anext(watch), 0.05)
+        async with client.register("web", b"me"):
+            await client.kv_put("k", b"v")
+            assert ((await anext(changes)).key, len(await anext(lists))) == ("k", 1)
+
+
+@process
+@pytest.mark.parametrize("way", OPEN)
+def test_a_blocking_watch_goes_on_after_an_interrupt(python, way):
+    program = python(
+        way,
+        """
+        import signal
+        signal.signal(signal.SIGALRM, signal.default_int_handler)
+        client.write(Put("a", b""))
+        changes = client.watch(from_revision=1)
+        next(changes)
+        try:
+            signal.setitimer(signal.ITIMER_REAL, 0.1)
+            next(changes)
+        except KeyboardInterrupt:
+            client.write(Put("b", b""))
+        print(next(changes).key)
+    """,
+    )
+    assert program.communicate()[0] == "b\n"

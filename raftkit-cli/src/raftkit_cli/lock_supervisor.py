@@ -13,8 +13,10 @@ On Linux it adopts orphans and finds descendants in /proc. Elsewhere it knows on
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
 import select
+import shutil
 import signal
 import subprocess
 import sys
@@ -54,6 +56,17 @@ def send(pid: int, number: int) -> bool:
     return True
 
 
+def _start(command: list[str]) -> subprocess.Popen[bytes]:
+    """Start as a shell does, which also runs a script without ``#!``. Raises: OSError."""
+    try:
+        # With a terminal, this process and the command stay in raftkit's process group.
+        return subprocess.Popen(command, close_fds=False, start_new_session=os.getsid(0) == os.getpid())
+    except OSError as error:
+        if error.errno != errno.ENOEXEC:
+            raise
+    return _start(["/bin/sh", shutil.which(command[0]) or command[0], *command[1:]])
+
+
 class Supervisor:
     def __init__(self, channel: int, deadline: float, margin: float, *, waits_for_all: bool) -> None:
         self._channel = channel
@@ -72,8 +85,7 @@ class Supervisor:
         if HAS_PROC:
             ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
         try:
-            # With a terminal, this process and the command stay in raftkit's process group.
-            process = subprocess.Popen(command, close_fds=False, start_new_session=os.getsid(0) == os.getpid())
+            process = _start(command)
         except OSError as error:
             self._report("failed", error.errno or 0)
             return

@@ -76,6 +76,10 @@ class LockedCommand:
         """Whether it got SIGTERM because its deadline was near."""
         return self._reported(b"ending") is not None
 
+    def pids(self) -> list[int]:
+        """The processes that still run, where the system tells."""
+        return list(descendants(self._process.pid))
+
     def allow(self, deadline: float) -> None:
         """Let the command run until ``deadline``."""
         if deadline >= self.deadline + STEP_S:

@@ -9,9 +9,9 @@ import os
 import selectors
 import sys
 import threading
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import AbstractAsyncContextManager, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any, ParamSpec, TypeVar
 
 from raftkit_core.errors import Stopped
@@ -220,8 +220,12 @@ class LoopThread:
             self._waiting.pop(call, None)
             self.call_soon(lambda: begun[0].cancel() if begun else call.close())
             raise
+        has_result = bool(begun) and begun[0].done() and not begun[0].cancelled() and begun[0].exception() is None
         if not begun:
             call.close()
+        if _exiting and not has_result and self._thread is not None and threading.current_thread().daemon:
+            raise SystemExit  # ends the thread without a traceback, as the end of the program would
+        if not begun:
             raise LoopEnded(self._why, outcome="not_applied")
         if not begun[0].done() or begun[0].cancelled():
             raise LoopEnded(f"the {self._owner} was closed before there was an answer")
@@ -268,26 +272,7 @@ class LoopThread:
 
     def iterated(self, make: Callable[[], AsyncIterator[T]]) -> Iterator[T]:
         """``async for item in make()`` for a thread."""
-
-        async def begin() -> AsyncIterator[T]:
-            return make()
-
-        async def following(items: AsyncIterator[T]) -> T:
-            return await anext(items)
-
-        items = self.run(begin())
-        try:
-            while True:
-                try:
-                    yield self.run(following(items))
-                except StopAsyncIteration:
-                    return
-        finally:
-            close = getattr(items, "aclose", None)
-            # The garbage collector may end this generator in the thread itself. The event loop then closes ``items``.
-            if close is not None and not self.is_current:
-                with suppress(LoopEnded):
-                    self.run(close())
+        return BlockingIterator(lambda: nullcontext((None, self)), lambda _: make())
 
     def stop(self) -> None:
         """Cancel all calls and end the thread. Idempotent."""
@@ -335,6 +320,53 @@ class LoopThread:
         for number in [*(self._selector.get_map() or ()), *own]:
             os.dup2(null, number, inheritable=False)
         os.close(null)
+
+
+class BlockingIterator(Generator[T, None, None]):
+    """``async for item in make(client)`` for a thread; ``running`` gives the client and its loop. Unlike a generator,
+    it goes on after a signal handler has interrupted the wait for an item."""
+
+    def __init__(
+        self,
+        running: Callable[[], AbstractContextManager[tuple[Any, LoopThread]]],
+        make: Callable[[Any], AsyncIterator[T]],
+    ) -> None:
+        self._running = running
+        self._make = make
+        self._thread: LoopThread | None = None
+        self._items: AsyncIterator[T] | None = None
+        self._ready: list[T] = []
+        self._is_closed = False
+
+    async def _read(self, client: object) -> None:
+        if self._items is None:
+            self._items = self._make(client)
+        if not self._ready:
+            self._ready.append(await anext(self._items))
+
+    def send(self, value: None) -> T:
+        if not self._is_closed:
+            with suppress(StopAsyncIteration), self._running() as (client, thread):
+                self._thread = self._thread or thread
+                try:
+                    self._thread.run(self._read(client))
+                except LoopEnded as error:
+                    raise LoopEnded(error.message, outcome="not_applied") from None
+            if self._ready:
+                return self._ready.pop(0)
+        raise StopIteration
+
+    def throw(self, *error: Any) -> T:
+        self.close()
+        raise error[0]
+
+    def close(self) -> None:
+        self._is_closed = True
+        close, self._items = getattr(self._items, "aclose", None), None
+        # The garbage collector may call this in the loop's thread. The items then end because they are dropped.
+        if close is not None and self._thread is not None and not self._thread.is_current:
+            with suppress(LoopEnded):
+                self._thread.run(close())
 
 
 _inherited: list[object] = []

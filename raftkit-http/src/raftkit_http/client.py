@@ -38,6 +38,7 @@ from raftkit_core.network.client import (
     PlacesStatus,
     SessionsStatus,
 )
+from raftkit_core.network.lasting_watch import LastingWatch
 from raftkit_core.state_machine.kv_codec import KvCodec
 from raftkit_core.types.kv import (
     KV_MACHINE,
@@ -151,10 +152,10 @@ class HttpClusterClient(ClusterClient):
             endpoints.discover_at = loop.time() + 1.0  # if this attempt fails
             self._discovering = loop.create_task(ask())
 
-    def _follow(self, params: Mapping[str, str], from_revision: int | None) -> AsyncGenerator[Any, None]:
+    def _follow(self, params: Mapping[str, str], from_revision: int | None) -> AsyncGenerator[list[Any], None]:
         follower = Follower(self._http(), self._endpoints, params, from_revision, self._timeout)
         self._endpoints.discover = self._discover
-        return follower.events()
+        return follower.batches()
 
     # --- Status and membership --------------------------------------------------------------------------------------
 
@@ -348,7 +349,7 @@ class HttpClusterClient(ClusterClient):
     def watch(self, prefix: str = "", *, from_revision: int | None = None) -> AsyncGenerator[KvEvent, None]:
         """Continues at another node if one fails. Ends with an error if no node answers for ``timeout`` seconds."""
         params = {"prefix": prefix} if prefix else {}
-        return self._follow(params, from_revision)
+        return LastingWatch(self._follow(params, from_revision))
 
     @overload
     async def read(
@@ -378,10 +379,11 @@ class HttpClusterClient(ClusterClient):
         outgoing = json_post("/v1/read", {"query": query_as_json(query), "consistency": policy})
         return (await self._call(outgoing, QueryResult, timeout=timeout)).result
 
-    async def watch_query(
-        self, query: Any, consistency: AnyReadPolicy = ReadPolicy.READ_INDEX
-    ) -> AsyncGenerator[Any, None]:
+    def watch_query(self, query: Any, consistency: AnyReadPolicy = ReadPolicy.READ_INDEX) -> AsyncGenerator[Any, None]:
         """The answer to a query of your own machine, and again each time it has changed. See :meth:`watch`."""
+        return LastingWatch(self._answers(query, consistency))
+
+    async def _answers(self, query: Any, consistency: AnyReadPolicy) -> AsyncGenerator[list[Any], None]:
         from raftkit_core.replicated.schema import query_as_json
 
         params = {
@@ -389,11 +391,11 @@ class HttpClusterClient(ClusterClient):
             "consistency": read_policy(consistency).value,
         }
         last: Any = msgspec.UNSET
-        async with aclosing(self._follow(params, None)) as answers:
+        async with aclosing(LastingWatch(self._follow(params, None))) as answers:
             async for answer in answers:
                 if answer.result != last:  # another node answers first with what was seen already
                     last = answer.result
-                    yield last
+                    yield [last]
 
     # --- Sending ----------------------------------------------------------------------------------------------------
 

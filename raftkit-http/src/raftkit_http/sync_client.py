@@ -14,7 +14,7 @@ from weakref import finalize
 from raftkit_core.config import AnyReadPolicy, ReadPolicy
 from raftkit_core.errors import ConfigError, OutcomeUnknown, RaftError
 from raftkit_core.forks import close_in_children
-from raftkit_core.loop_thread import LoopEnded, LoopThread
+from raftkit_core.loop_thread import BlockingIterator, LoopEnded, LoopThread
 from raftkit_core.network.client import (
     LINES_SHOWN,
     SESSIONS_SHOWN,
@@ -152,9 +152,7 @@ class SyncClient(SyncLockClient):
             return connection.thread.run(call(connection.client))
 
     def _iterated(self, call: Callable[[Client], AsyncIterator[T]]) -> Iterator[T]:
-        connection = self._connect()
-        with _closing_named():
-            yield from connection.thread.iterated(lambda: call(connection.client))
+        return BlockingIterator(self._running, call)
 
     @contextmanager
     def _running(self) -> Iterator[tuple[Client, LoopThread]]:

@@ -15,7 +15,17 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from raftkit_core.errors import BadRequest, Compacted, ErrorInfo, Fatal, NeedsRejoin, RaftError, Unreachable, from_info
+from raftkit_core.errors import (
+    BadRequest,
+    Compacted,
+    ConfigError,
+    ErrorInfo,
+    Fatal,
+    NeedsRejoin,
+    RaftError,
+    Unreachable,
+    from_info,
+)
 from raftkit_core.types.kv import MAX_TRANSACTION_COMMANDS, KvEvent
 from raftkit_core.types.response import QueryAnswer
 from raftkit_http.api.schema import PROGRESS_HEADER, KvEventBody, Revision
@@ -117,8 +127,8 @@ class Follower:
         self._answered_at = self._now()
         self._reasons: dict[str, str] = {}
 
-    async def events(self) -> AsyncGenerator[Any, None]:
-        """Each is a KvEvent, or a QueryAnswer if ``params`` has a query.
+    async def batches(self) -> AsyncGenerator[list[Any], None]:
+        """Events that arrived together. Each is a KvEvent, or a QueryAnswer if ``params`` has a query.
 
         Raises: Compacted; Unreachable after ``timeout`` seconds without an answer; errors that a retry cannot help.
         """
@@ -132,8 +142,8 @@ class Follower:
             for endpoint in endpoints:
                 try:
                     async with aclosing(self._stream(endpoint, share)) as stream:
-                        async for event in stream:
-                            yield event
+                        async for batch in stream:
+                            yield batch
                 except Compacted as error:
                     compacted.append(error)
                 except Lost as error:
@@ -158,9 +168,11 @@ class Follower:
             await asyncio.sleep(delay * (0.5 + random.random() / 2))
             delay = min(delay * 2, BACKOFF_SECONDS_MAX)
 
-    async def _stream(self, endpoint: str, seconds: float) -> AsyncGenerator[KvEvent | QueryAnswer, None]:
+    async def _stream(self, endpoint: str, seconds: float) -> AsyncGenerator[list[KvEvent | QueryAnswer], None]:
         """The changes that ``endpoint`` sends. Raises: Lost, also if it does not begin to answer within ``seconds``;
         the error that it answers."""
+        if self._session.closed:
+            raise ConfigError("the client is closed")
         params = dict(self._params)
         if self._next is not None:
             params["from_revision"] = str(self._next)
@@ -183,9 +195,15 @@ class Follower:
                 self._begun = []
                 silence = _silence_seconds(response)
                 while chunk := await _next_chunk(response, silence):
-                    for name, payload in decoder.feed(chunk):
-                        for event in self._take(endpoint, name, payload):
-                            yield event
+                    batch = []
+                    try:
+                        for name, payload in decoder.feed(chunk):
+                            batch += self._take(endpoint, name, payload)
+                    except (Lost, RaftError):
+                        yield batch
+                        raise
+                    if batch:
+                        yield batch
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise Lost(reason_of(error)) from error
 

@@ -6,11 +6,13 @@ import asyncio
 import os
 import re
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
 
 import click
 import msgspec
@@ -22,7 +24,7 @@ from raftkit_cli.lock_supervisor import FORWARDED
 from raftkit_cli.locked_command import LockedCommand
 from raftkit_cli.options import Duration, Invocation, Verb, pass_invocation
 from raftkit_cli.output import printable
-from raftkit_core.errors import LockLost
+from raftkit_core.errors import LockHeld, LockLost
 from raftkit_core.network.places import SESSION_SECONDS
 
 if TYPE_CHECKING:
@@ -38,6 +40,8 @@ LINGER_S = 1.0
 LOOK_S = 0.05
 STDERR = 2
 TOKEN_VARIABLE = "RAFTKIT_FENCING_TOKEN"
+HELD_VARIABLE = "RAFTKIT_HELD_LOCKS"
+"""``NAME=TOKEN`` of each lock that is held until this process has ended, separated by spaces."""
 NAMES_LISTED = 1000
 
 
@@ -69,10 +73,16 @@ class _Runner(Verb):
         typed = tuple(args)
         rest = super().parse_args(ctx, args)
         command = ctx.params.get("command")
-        if command and typed[-len(command) :] != command and not ctx.resilient_parsing:
+        if ctx.resilient_parsing:
+            return rest
+        if command and typed[-len(command) :] != command:
             ctx.ensure_object(Invocation).out.warn(
                 f"-- is missing before {printable(command[0])}, so raftkit took some of its arguments as its own."
                 f" Write: {ctx.command_path} NAME [OPTIONS] -- COMMAND"
+            )
+        elif command and typed[-len(command) - 2 : -len(command)] == ("--", ctx.params["name"]):
+            ctx.ensure_object(Invocation).out.warn(
+                f"NAME is missing before --, so the lock is named {ctx.params['name']!r}; is a variable empty?"
             )
         return rest
 
@@ -146,9 +156,13 @@ def _run_under(
 ) -> int:
     output = STDERR if invocation.out.as_json else None  # standard output has one document
     margin = TERM_SHARE * (ttl or SESSION_SECONDS)
+    known, outer = f"{invocation.verb}/{name}", os.environ.get(HELD_VARIABLE, "").split()
+    signals: list[int] = []
 
-    async def run(held: Held, signals: list[int]) -> int:
+    async def run(held: Held) -> int:
         environment = {**os.environ, TOKEN_VARIABLE: str(held.token)}
+        if not leave_children:
+            environment[HELD_VARIABLE] = " ".join([*outer, f"{quote(known)}={held.token}"])
         running = LockedCommand(command, environment, output, _end_of(held), margin, waits_for_all=not leave_children)
         try:
             await _supervise(invocation, running, held, signals)
@@ -160,24 +174,48 @@ def _run_under(
         return running.status or 0
 
     async def work(client: ClusterClient) -> tuple[int, int]:
-        async with make(client) as held:
-            with _caught_signals() as signals:
+        asked = make(client)
+        await _refuse_reentry(client, known, outer)
+        async with asked as held:
+            with _caught_signals(signals):
                 try:
-                    return held.token, await run(held, signals)
+                    return held.token, await run(held)
                 except (OSError, ValueError) as error:
                     raise CliError("USAGE", f"{command[0]} cannot be started: {error}") from error
 
     invocation.is_endless = True
-    token, status = with_client(invocation, work, limit_s=FOREVER_S, locks=True, lock_ttl=ttl)
-    status = 128 - status if status < 0 else status
+    try:
+        token, ended = with_client(invocation, work, limit_s=FOREVER_S, locks=True, lock_ttl=ttl)
+    except KeyboardInterrupt:
+        if not invocation.out.as_json:
+            _die_of_interrupt()
+        raise
+    status = 128 - ended if ended < 0 else ended
     invocation.out.result(invocation.verb, {"name": name, "token": token, "exit_status": status}, lambda: None)
+    if ended == -signal.SIGINT and signal.SIGINT in signals:
+        _die_of_interrupt()
     return status
 
 
+def _die_of_interrupt() -> None:
+    """A shell stops its script at Ctrl-C only if the command has died of the signal."""
+    if os.name == "posix":
+        sys.stdout.flush()
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        signal.raise_signal(signal.SIGINT)
+
+
+async def _refuse_reentry(client: ClusterClient, name: str, outer: list[str]) -> None:
+    """Raises: LockHeld if an enclosing ``raftkit lock`` holds ``name`` in this cluster."""
+    if any(each.startswith(f"{quote(name)}=") for each in outer):
+        for line in (await client.list_places(name, limit=NAMES_LISTED)).lines:
+            if line.name == name and any(f"{quote(name)}={holder.token}" in outer for holder in line.holders):
+                raise LockHeld(f"{name} is held by the raftkit that started this one: it would wait for itself")
+
+
 @contextmanager
-def _caught_signals() -> Iterator[list[int]]:
+def _caught_signals(caught: list[int]) -> Iterator[None]:
     """Collect the signals for the command in a list. Ignored ones stay ignored, as under ``nohup``."""
-    caught: list[int] = []
     can_catch = os.name == "posix" and threading.current_thread() is threading.main_thread()
     numbers = [signal.Signals[name] for name in FORWARDED] if can_catch else []
     before = {
@@ -186,7 +224,7 @@ def _caught_signals() -> Iterator[list[int]]:
         if signal.getsignal(number) not in (signal.SIG_IGN, None)
     }
     try:
-        yield caught
+        yield
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
@@ -194,14 +232,19 @@ def _caught_signals() -> Iterator[list[int]]:
 
 async def _supervise(invocation: Invocation, running: LockedCommand, held: Held, signals: list[int]) -> None:
     """Pass renewals and signals on until the command and its descendants have ended."""
-    lingered = 0
+    lingered = forwarded = 0
     while running.is_running:
         running.allow(_end_of(held))
-        while signals:
-            running.forward(signals.pop(0))
+        while forwarded < len(signals):
+            running.forward(signals[forwarded])
+            forwarded += 1
         lingered += running.status is not None
         if lingered == round(LINGER_S / LOOK_S):
-            invocation.out.note("the command has exited; waiting for processes that it started (see --leave-children)")
+            pids = "".join(f" {pid}" for pid in running.pids()[:10])
+            invocation.out.note(
+                f"the command has exited; waiting for processes that it started{pids and ':'}{pids}"
+                " (see --leave-children)"
+            )
         await asyncio.sleep(LOOK_S)
 
 

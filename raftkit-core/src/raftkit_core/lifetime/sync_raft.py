@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -11,6 +11,7 @@ from raftkit_core.config import AnyReadPolicy, ReadPolicy
 from raftkit_core.errors import Stopped
 from raftkit_core.lifetime.sigterm import handled_by
 from raftkit_core.loop_thread import LoopThread
+from raftkit_core.network.lasting_watch import LastingWatch
 from raftkit_core.network.sync_locks import SyncLockClient, close_locks
 from raftkit_core.raft import Raft
 from raftkit_core.runtime.controls import LeadershipTerm
@@ -98,14 +99,13 @@ class SyncRaft(SyncLockClient):
     def watch(self, prefix: str = "", from_revision: int | None = None) -> Iterator[KvEvent]:
         """See :meth:`Raft.watch`."""
 
-        async def changes() -> AsyncIterator[KvEvent]:
+        async def changes() -> AsyncGenerator[list[KvEvent], None]:
             raft = self._raft
-            async for event in (
-                raft.watch(prefix) if from_revision is None else await raft.resume_watch(prefix, from_revision)
-            ):
-                yield event
+            watch = raft.watch(prefix) if from_revision is None else await raft.resume_watch(prefix, from_revision)
+            while True:
+                yield await watch.take()
 
-        return self._thread.iterated(changes)
+        return self._thread.iterated(lambda: LastingWatch(changes()))
 
     def list_and_watch(self, prefix: str = "") -> tuple[KeyList, Iterator[KvEvent]]:
         """See :meth:`Raft.list_and_watch`."""

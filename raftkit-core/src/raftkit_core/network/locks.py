@@ -13,6 +13,7 @@ from typing import Literal, Self, TypeVar, overload
 from raftkit_core.errors import BadRequest, ConfigError, RaftError, WaitTimeout
 from raftkit_core.network.exit_guard import guard, guarded_exit
 from raftkit_core.network.interruption import Interruption
+from raftkit_core.network.lasting_watch import LastingWatch
 from raftkit_core.network.places import PAUSE_SECONDS, Held, LockRequest, PlaceKeeper
 from raftkit_core.types.places import MAX_CAPACITY, MAX_NAME_CHARS, MAX_VALUE_BYTES, Enter, Holder
 
@@ -28,6 +29,7 @@ WATCH_SECONDS = 10.0
 class Use(LockRequest):
     """A request made through a lock object, which any number of tasks or threads may share."""
 
+    is_block = False
     guard: object = None
     """See :func:`guard`."""
     interruption: Interruption | None = None
@@ -41,9 +43,12 @@ class Use(LockRequest):
 UseT = TypeVar("UseT", bound=Use)
 
 
-def use_of(uses: Iterable[UseT], caller: object) -> UseT | None:
-    """The granted request of ``caller``, or else the oldest: one task or thread may release what another acquired."""
-    granted = [use for use in list(uses) if use.held is not None and use.process == os.getpid()]
+def use_of(uses: Iterable[UseT], caller: object, *, is_block: bool) -> UseT | None:
+    """The granted request of ``caller``, or else the oldest: one task or thread may release what another acquired.
+    Only its own end releases a block."""
+    granted = [
+        use for use in list(uses) if use.is_block == is_block and use.held is not None and use.process == os.getpid()
+    ]
     return next((use for use in reversed(granted) if use.caller is caller), granted[0] if granted else None)
 
 
@@ -70,6 +75,7 @@ class Requests:
         try:
             self._uses[use] = None
             if is_block:
+                use.is_block = True
                 use.interruption = Interruption()
                 use.on_lost = use.interruption.request
                 use.guard = guard(self, use, partial(self._end_soon, asyncio.get_running_loop(), use))
@@ -92,7 +98,6 @@ class Requests:
         return use.interruption is not None and use.interruption.withdraw()
 
     async def _release(self, use: Use | None, error: BaseException | None) -> bool:
-        use = use or use_of(self._uses, asyncio.current_task())
         if use is None or use.process != os.getpid():
             return False
         try:
@@ -114,7 +119,7 @@ class Requests:
         *,
         use: Use | None = None,
     ) -> None:
-        await self._release(use, error)
+        await self._release(use or use_of(self._uses, asyncio.current_task(), is_block=True), error)
 
 
 class Lock(Requests):
@@ -151,7 +156,7 @@ class Lock(Requests):
 
         Raises: LockLost if the lock was lost meanwhile.
         """
-        return await self._release(None, None)
+        return await self._release(use_of(self._uses, asyncio.current_task(), is_block=False), None)
 
 
 class Registration(Requests):
@@ -214,14 +219,17 @@ class LockClient:
         line = await keeper.calls.line(_enter(REGISTRY, name).name, None, keeper.timeout)
         return line.holders
 
-    async def watch_members(self, name: str) -> AsyncGenerator[list[Holder], None]:
+    def watch_members(self, name: str) -> AsyncGenerator[list[Holder], None]:
         """The list of :meth:`members`, now and after each change; never an older one after a newer. Fast changes may be
         skipped. After the first list it outlasts times in which no node answers. It never ends by itself: leave it by
         ``break`` in an ``aclosing`` block."""
+        return LastingWatch(self._member_lists(name))
+
+    async def _member_lists(self, name: str) -> AsyncGenerator[list[list[Holder]], None]:
         keeper = self._place_keeper()
         known = _enter(REGISTRY, name).name
         line = await keeper.calls.line(known, None, keeper.timeout)
-        yield list(line.holders)
+        yield [list(line.holders)]
         while True:
             former = line
             try:
@@ -232,7 +240,7 @@ class LockClient:
                     raise
                 await asyncio.sleep(PAUSE_SECONDS)
             if line.holders != former.holders:
-                yield list(line.holders)
+                yield [list(line.holders)]
 
 
 def _is_seconds(wait: object) -> bool:

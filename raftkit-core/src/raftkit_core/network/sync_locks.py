@@ -14,7 +14,7 @@ from types import TracebackType
 from typing import Any, Literal, cast, overload
 
 from raftkit_core.errors import LockHeld, WaitTimeout
-from raftkit_core.loop_thread import LoopEnded, LoopThread, is_exiting
+from raftkit_core.loop_thread import BlockingIterator, LoopEnded, LoopThread, is_exiting
 from raftkit_core.network.exit_guard import guard, guarded_exit
 from raftkit_core.network.locks import LockClient, Registration, Requests, Use, use_of, wait_of
 from raftkit_core.network.places import Held, PlaceKeeper
@@ -114,6 +114,7 @@ class _SyncRequests(ContextDecorator):
                 use.on_lost = partial(self._tell_loss, use.enter.name)
                 self._uses[use] = None
                 if is_block:
+                    use.is_block = True
                     use.guard = guard(self, use, partial(self._end, use))
                 use.check_reentry()
                 thread.run(use.keeper.enter(use))
@@ -139,7 +140,6 @@ class _SyncRequests(ContextDecorator):
         use.guard, use.on_lost = None, lambda: None
 
     def _release(self, use: _SyncUse | None, error: BaseException | None) -> bool:
-        use = use or use_of(self._uses, threading.current_thread())
         if use is None or use.process != os.getpid():
             return False
         try:
@@ -161,7 +161,7 @@ class _SyncRequests(ContextDecorator):
         *,
         use: _SyncUse | None = None,
     ) -> None:
-        self._release(use, error)
+        self._release(use or use_of(self._uses, threading.current_thread(), is_block=True), error)
 
 
 class SyncLock(_SyncRequests):
@@ -193,7 +193,7 @@ class SyncLock(_SyncRequests):
 
     def release(self) -> bool:
         """See ``Lock.release``. Any thread may call it."""
-        return self._release(None, None)
+        return self._release(use_of(self._uses, threading.current_thread(), is_block=False), None)
 
 
 def _held_by(use: _SyncUse) -> SyncHeld:
@@ -270,5 +270,4 @@ class SyncLockClient:
 
     def watch_members(self, name: str) -> Generator[list[Holder], None, None]:
         """See ``Client.watch_members``."""
-        with self._running() as (client, thread):
-            yield from thread.iterated(lambda: client.watch_members(name))
+        return BlockingIterator(self._running, lambda client: client.watch_members(name))
