@@ -103,6 +103,7 @@ def test_any_exception_fails_only_its_command(fail, message, caplog):
     replica = Replica(Counts)
     refusal = replica.refuses(lambda app: app.counts.update({len(app.counts): 1}) or fail(app), message)
     assert msgspec.json.encode(to_info(refusal))
+    assert b"failed and changed nothing\nTraceback" in caplog.text.encode()
     assert replica.run(lambda app: app.counts.setdefault(0, 2)) == 2
 
 

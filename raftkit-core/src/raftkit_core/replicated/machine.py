@@ -20,7 +20,7 @@ from raftkit_core.replicated.codec import CallCodec
 from raftkit_core.replicated.frames import chunks_of, read_frames
 from raftkit_core.replicated.legacy import LegacyState
 from raftkit_core.replicated.losses import ENCODING_ERRORS
-from raftkit_core.replicated.refusals import may_be_local, refusal_of
+from raftkit_core.replicated.refusals import escape_traceback, may_be_local, refusal_of
 from raftkit_core.replicated.schema import Method, Schema
 from raftkit_core.replicated.state import State
 from raftkit_core.replicated.values import PLAIN, POST_INIT, encode
@@ -35,6 +35,7 @@ from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
 
 log = logging.getLogger("raftkit")
+log.addFilter(escape_traceback)
 
 _MISTAKES = (AttributeError, NameError, TypeError, AssertionError, LookupError, ArithmeticError, RecursionError)
 

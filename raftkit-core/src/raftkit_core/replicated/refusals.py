@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import logging
+from contextlib import suppress
+
 from raftkit_core.errors import CommandRejected
 
 TEXT_CHARACTERS = 64 * 1024
@@ -24,11 +27,26 @@ def _text(thing: object) -> str:
     try:
         arguments = thing.args if isinstance(thing, BaseException) else ()
         text = arguments[0] if len(arguments) == 1 and isinstance(arguments[0], str) else str(thing)
-        return text[:TEXT_CHARACTERS].encode(errors="backslashreplace").decode()
+        return _escaped(text[:TEXT_CHARACTERS])
     except MemoryError:
         raise
     except Exception as failure:
         return f"(its text cannot be shown: {type(failure).__name__})"
+
+
+def _escaped(text: str) -> str:
+    """Replace lone surrogates, which UTF-8 cannot encode, by their escape sequences."""
+    return text.encode(errors="backslashreplace").decode()
+
+
+def escape_traceback(record: logging.LogRecord) -> bool:
+    """A logging filter that escapes the traceback of ``record`` if a handler could not write it as UTF-8."""
+    if record.exc_info:
+        with suppress(Exception):  # the handler then fails likewise, and reports it
+            text = logging.Formatter().formatException(record.exc_info)
+            if _escaped(text) != text:
+                record.exc_text = _escaped(text)
+    return True
 
 
 def may_be_local(error: BaseException | None) -> bool:
