@@ -22,6 +22,7 @@ from raftkit_core.testing.pytest_plugin import run_in_a_loop
 
 sys.path.insert(0, str(Path(__file__).parent))
 import patient_loop
+from redis_storage.redis_servers import BINARIES, NO_SERVER
 
 SystemClock.monotonic = staticmethod(patient_loop.monotonic)  # type: ignore[method-assign]
 
@@ -41,6 +42,8 @@ def _no_foreign_plugins(monkeypatch: pytest.MonkeyPatch) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("--loop") == "patient":
         patient_loop.install()
+    if config.getoption("--require-redis") and not BINARIES:
+        raise pytest.UsageError(f"--require-redis {NO_SERVER}")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -50,6 +53,17 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         default="patient",
         help="what async tests on real time run on",
     )
+    parser.addoption("--require-redis", action="store_true", help="fail without a Redis server, instead of skipping")
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    skipped = sum(NO_SERVER in str(report.longrepr) for report in terminalreporter.stats.get("skipped", []))
+    if skipped:
+        terminalreporter.write_line(
+            f"{skipped} tests of raftkit-redis were skipped: each {NO_SERVER}.\n"
+            "Install one with `apt-get install redis-server`, `dnf install valkey` or `brew install valkey`.",
+            yellow=True,
+        )
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

@@ -10,8 +10,8 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "redis_storage"))
 
 @pytest.fixture
 def broker_binary():
-    from redis_servers import BINARIES
+    from redis_servers import BINARIES, NO_SERVER
 
     if not BINARIES:
-        pytest.skip("needs redis-server or valkey-server on PATH")
+        pytest.skip(NO_SERVER)
     return next(iter(BINARIES.values()))
