@@ -10,8 +10,6 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-import redis
-
 from raftkit_core.testing.ports import free_ports
 
 STRICT = {"appendonly": "yes", "appendfsync": "always"}
@@ -19,10 +17,10 @@ NO_SERVER = "needs redis-server or valkey-server on PATH"
 """The reason of every test that skips without a server; the summary of a run counts them."""
 
 
-def find_binaries(path: str | None = None) -> dict[str, Path]:
+def find_binaries() -> dict[str, Path]:
     """Every different Redis or Valkey server on PATH, by a name such as ``redis-7.0.15``."""
     found: dict[str, Path] = {}
-    for folder in os.get_exec_path(None if path is None else {"PATH": path}):
+    for folder in os.get_exec_path():
         for kind in ("valkey", "redis"):
             binary = shutil.which(f"{kind}-server", path=folder)
             if binary is None or Path(binary).resolve() in {known.resolve() for known in found.values()}:
@@ -92,15 +90,22 @@ class RedisServer:
         assert self._process is not None
         self._process.send_signal(signal.SIGCONT)
 
+    def _client(self, password: str | None = None) -> Any:
+        import redis  # not at the top: tests/conftest.py imports this module, also where only raftkit-core is installed
+
+        return redis.Redis(port=self.port, password=password)
+
     def command(self, *arguments: Any, password: str | None = None) -> Any:
         """One command over a connection of its own."""
-        with redis.Redis(port=self.port, password=password) as client:
+        with self._client(password) as client:
             return client.execute_command(*arguments)
 
     def has_waitaof(self) -> bool:
+        from redis import ResponseError
+
         try:
             self.command("WAITAOF", 0, 0, 1)
-        except redis.ResponseError:
+        except ResponseError:
             return False
         return True
 
@@ -113,7 +118,7 @@ class RedisServer:
 
     def connections(self) -> list[tuple[str, str]]:
         """Id and name of every connection."""
-        with redis.Redis(port=self.port) as client:
+        with self._client() as client:
             return [(str(item["id"]), str(item["name"])) for item in client.client_list()]
 
 
