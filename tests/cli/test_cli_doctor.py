@@ -31,7 +31,7 @@ def test_versions_that_differ_and_the_foreign_package_are_named(raftkit: Any, mo
     monkeypatch.setattr(health, "installed", numbers.get)
     document = raftkit.json("doctor", code=5)
     assert document["error"]["message"] == "versions differ: raftkit-core 0.1.0, raftkit-cli 0.2.0"
-    assert "pip install --upgrade raftkit-core raftkit-cli" in document["error"]["hint"]
+    assert "pip install ./raftkit-core ./raftkit-cli" in document["error"]["hint"]
     assert ("warning", "the package raftkit 0.1.0 is another project") in findings(document, "packages")
 
 

@@ -23,6 +23,7 @@ from raftkit_core.errors import (
     Unreachable,
 )
 from raftkit_core.plugins import LoadedPlugins
+from raftkit_core.plugins.install_hints import install_hint
 
 
 @pytest.mark.parametrize(
@@ -131,12 +132,12 @@ def test_a_node_that_stopped_shows_the_code_of_what_stopped_it(capsys: pytest.Ca
 
 def test_everything_that_is_missing_is_installed_by_one_command(raftkit: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     def find(_plugins: object, kind: str, scheme: str) -> None:
-        raise UnknownScheme(f"no {kind} is called {scheme}", hint=f"pip install raftkit-{scheme}")
+        raise UnknownScheme(f"no {kind} is called {scheme}", hint=install_hint(f"raftkit-{scheme}"))
 
     monkeypatch.setattr(LoadedPlugins, "find", find)
     error = raftkit.json("demo", code=9)["error"]
     assert error["message"] == "no storage is called sqlite; no network is called http"
-    assert error["hint"] == "pip install raftkit-sqlite raftkit-http"
+    assert error["hint"] == "in raftkit's source folder: pip install ./raftkit-core ./raftkit-sqlite ./raftkit-http"
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])

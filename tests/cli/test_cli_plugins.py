@@ -151,7 +151,7 @@ def test_check_finds_out_what_an_import_names(raftkit: Any, tmp_path: Path, monk
 
 def test_check_of_nothing_says_what_to_do(raftkit: Any) -> None:
     document = raftkit.json("plugins", "check", "nonsense:", code=3)
-    assert "pip install -e ." in document["error"]["hint"]
+    assert "pip install --no-deps -e ." in document["error"]["hint"]
 
 
 def test_a_plugin_of_a_later_api_is_broken_with_words_and_stops_nothing(raftkit: Any) -> None:

@@ -23,7 +23,7 @@ def why_not() -> str | None:
     if sys.implementation.name != "cpython" or sys.platform == "win32":
         return "needs CPython and a Unix: the wheel for others is the pure one"
     if shutil.which("uv") is None:
-        return "needs uv on PATH: pip install uv"
+        return "needs uv on PATH: see CONTRIBUTING.md"
     compiler = str(sysconfig.get_config_var("CC") or "cc").split()[0]
     if shutil.which(compiler) is None:
         return f"needs the C compiler {compiler}: apt-get install gcc"

@@ -100,7 +100,7 @@ def test_the_hint_for_a_broken_import_is_a_pip_command(site: Any, context: Any) 
     site.install("alpha", "import no_such_driver\n")
     with pytest.raises(BrokenPlugin) as refused:
         site.load().log_storage("alpha:", context)
-    assert refused.value.hint == "pip install --upgrade --force-reinstall raftkit-alpha"
+    assert refused.value.hint == "reinstall raftkit-alpha from where you got it"
     assert isinstance(refused.value.__cause__, ModuleNotFoundError)
 
 
@@ -196,14 +196,17 @@ def test_an_unknown_scheme_lists_what_is_known(site: Any, context: Any) -> None:
     assert refused.value.message == "no log storage is called 'lmdb'; known: alpha, import, memory"
 
 
+INSTALL = "in raftkit's source folder: pip install ./raftkit-core"
+
+
 @pytest.mark.parametrize(
     ("make", "name", "hint"),
     [
-        ("log_storage", "sqlite:n1.db", "pip install raftkit-sqlite"),
-        ("log_storage", "redis://h/0", "pip install raftkit-redis"),
-        ("log_storage", "rediss://h/0", "pip install raftkit-redis"),
-        ("network", "https://h:1", "pip install raftkit-http"),
-        ("state_machine", "sqlite-kv", "pip install raftkit-sqlite"),
+        ("log_storage", "sqlite:n1.db", f"{INSTALL} ./raftkit-sqlite"),
+        ("log_storage", "redis://h/0", f"{INSTALL} ./raftkit-redis"),
+        ("log_storage", "rediss://h/0", f"{INSTALL} ./raftkit-redis"),
+        ("network", "https://h:1", f"{INSTALL} ./raftkit-http"),
+        ("state_machine", "sqlite-kv", f"{INSTALL} ./raftkit-sqlite"),
         ("log_storage", "sqlit:n1.db", "did you mean sqlite?"),
         ("log_storage", "n1.db", "for a file write sqlite:n1.db"),
         ("log_storage", "kv", "kv is a state machine, not a log storage"),

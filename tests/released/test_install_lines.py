@@ -1,35 +1,86 @@
-"""Every way to install that README.md names works as it is typed, in an empty environment."""
+"""The commands of README.md work as they are typed, and install our files although a higher version is on offer."""
 
 from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
+import zipfile
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
+from old_version import PACKAGES, ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
-INSTALL = (ROOT / "README.md").read_text().partition("\n## Install\n")[2].partition("\n## ")[0]
-BLOCKS = re.findall(r"^```console\n(.*?)^```", INSTALL, re.DOTALL | re.MULTILINE)
+import clean_commands
 
-pytestmark = [pytest.mark.released, pytest.mark.timeout(600)]
+README = (ROOT / "README.md").read_text()
+CONSOLE = re.compile(r"^```console\n(.*?)^```", re.DOTALL | re.MULTILINE)
+FOLDERS, WHEELS, PIP_FROM_GIT, UV_FROM_GIT = CONSOLE.findall(README.partition("\n## Install\n")[2])
+MAKE_ENVIRONMENT = FOLDERS.splitlines(keepends=True)[0]
+STEP_S = 500
+
+pytestmark = [pytest.mark.released, pytest.mark.timeout(900)]
 
 
-@pytest.mark.parametrize("block", BLOCKS, ids=["uv tool", "pip from the clone", "pip from wheels"])
-def test_the_command_is_there_after(block: str, tmp_path: Path) -> None:
-    clone, empty = tmp_path / "clone", tmp_path / "empty"
-    subprocess.run(["git", "clone", "--quiet", "--no-hardlinks", str(ROOT), str(clone)], check=True)
-    subprocess.run([sys.executable, "-m", "venv", str(empty)], check=True)
-    environment = {
-        **os.environ,
-        "PATH": f"{empty / 'bin'}:{os.environ['PATH']}",
-        "UV_TOOL_DIR": str(tmp_path / "tools"),
-        "UV_TOOL_BIN_DIR": str(empty / "bin"),
-    }
-    typed = re.sub(r"^\$ ", "", block, flags=re.MULTILINE) + f"\n{empty}/bin/raftkit plugins list"
-    done = subprocess.run(["bash", "-ec", typed], cwd=clone, env=environment, capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
-    for scheme in ("sqlite", "redis", "http"):
-        assert scheme in done.stdout
+@pytest.fixture
+def source(tmp_path: Path) -> Path:
+    """The packages as a tarball has them, without git."""
+    folder = tmp_path / "source"
+    for name in PACKAGES:
+        shutil.copytree(ROOT / name, folder / name, ignore=shutil.ignore_patterns("__pycache__"))
+    for name in ("pyproject.toml", ".gitignore"):
+        shutil.copy(ROOT / name, folder)
+    return folder
+
+
+def strangers_wheels(folder: Path) -> str:
+    """Empty packages with our names and a higher version, which all our requirements accept."""
+    folder.mkdir()
+    higher = version("raftkit-core").rpartition(".")[0] + ".999"
+    for name in PACKAGES:
+        stem = f"{name.replace('-', '_')}-{higher}"
+        with zipfile.ZipFile(folder / f"{stem}-py3-none-any.whl", "w") as wheel:
+            wheel.writestr(f"{stem}.dist-info/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: {higher}\n")
+            wheel.writestr(f"{stem}.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+            wheel.writestr(f"{stem}.dist-info/RECORD", "")
+    return str(folder)
+
+
+def type_in(folder: Path, block: str, **variables: str) -> str:
+    """Run a console block with the Python from which this environment was made, and ``~`` beside the folder."""
+    typed = re.sub(r"^\$ ", "", block, flags=re.MULTILINE).replace("~/", f"{folder.parent}/")
+    path = f"{sys.base_prefix}/bin{os.pathsep}{os.environ['PATH']}"
+    config = str(folder.parent / "config")
+    return clean_commands.run(
+        "bash", "-ec", typed, cwd=folder, seconds=STEP_S, PATH=path, RAFTKIT_CONFIG_DIR=config, **variables
+    )
+
+
+def test_the_first_command_runs_the_demo(source: Path) -> None:
+    assert "PASS" in type_in(source, CONSOLE.findall(README)[0].splitlines()[0] + " --deadline 180s")
+
+
+@pytest.mark.parametrize(
+    "block",
+    [FOLDERS, MAKE_ENVIRONMENT + WHEELS, MAKE_ENVIRONMENT + PIP_FROM_GIT, UV_FROM_GIT],
+    ids=["folders", "wheels", "pip from git", "uv from git"],
+)
+def test_the_demo_runs_without_the_source_after(block: str, source: Path, tmp_path: Path) -> None:
+    if "$URL" in block:  # a repository of its own, because this checkout may be shallow
+        git = ["git", "-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"]
+        for words in (["init", "-q"], ["add", "."], ["commit", "-qm", "all"]):
+            subprocess.run([*git, *words], cwd=source, check=True, timeout=STEP_S)
+    programs, strangers = tmp_path / "venvs/raftkit/bin", strangers_wheels(tmp_path / "strangers")
+    tools = {"UV_TOOL_DIR": str(tmp_path / "tools"), "UV_TOOL_BIN_DIR": str(programs)}
+    type_in(source, block, URL=source.as_uri(), PIP_FIND_LINKS=strangers, UV_FIND_LINKS=strangers, **tools)
+
+    shutil.rmtree(source)
+    source.mkdir()
+    plugins = type_in(source, f"{programs}/raftkit plugins list")
+    for name in ("raftkit-sqlite", "raftkit-redis", "raftkit-http"):
+        assert name in plugins
+    type_in(source, f"{programs}/raftkit certs dev n1")  # needs the extra
+    assert "PASS" in type_in(source, f"{programs}/raftkit demo --deadline 180s")

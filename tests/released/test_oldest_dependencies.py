@@ -27,7 +27,7 @@ Command = Callable[..., str]
 def raftkit(tmp_path_factory: pytest.TempPathFactory) -> Command:
     """The ``raftkit`` command of an environment with the lowest version of every direct dependency."""
     if shutil.which("uv") is None:
-        pytest.skip("needs uv on PATH: pip install uv")
+        pytest.skip("needs uv on PATH: see CONTRIBUTING.md")
     folder = tmp_path_factory.mktemp("oldest")
     clean_commands.run("uv", "venv", "-q", "--python", sys.executable, "environment", cwd=folder, seconds=STEP_S)
     clean_commands.run(

@@ -154,7 +154,7 @@ def _cryptography() -> tuple[Any, Any, Any, Any]:
         from cryptography.hazmat.primitives.asymmetric import ec
     except ImportError:
         raise ConfigError(
-            "making certificates needs the package cryptography", hint="pip install 'raftkit-cli[all]'"
+            "making certificates needs the package cryptography", hint="pip install cryptography"
         ) from None
     return x509, ec, serialization, hashes
 

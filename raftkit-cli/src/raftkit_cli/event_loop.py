@@ -12,7 +12,7 @@ from typing import Literal, TypeAlias, cast
 LoopChoice: TypeAlias = Literal["auto", "asyncio", "uvloop"]
 LoopFactory: TypeAlias = Callable[[], asyncio.AbstractEventLoop]
 CHOICES: tuple[LoopChoice, ...] = ("auto", "asyncio", "uvloop")
-INSTALL = "pip install 'raftkit-http[fast]'"
+INSTALL = "pip install uvloop"
 
 
 def loop_factory(choice: LoopChoice) -> LoopFactory | None:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from raftkit_cli.output import human_bytes
 from raftkit_core.durable_files import sync_file
 from raftkit_core.plugins import DoctorCheck, DoctorFinding
+from raftkit_core.plugins.install_hints import install_hint
 
 if TYPE_CHECKING:
     from raftkit_core.plugins import LoadedPlugins
@@ -57,9 +58,7 @@ def _packages() -> Iterator[DoctorFinding]:
     found = {name: number for name in PACKAGES if (number := installed(name)) is not None}
     if len(set(found.values())) > 1:
         told = ", ".join(f"{name} {number}" for name, number in found.items())
-        yield DoctorFinding(
-            "error", f"versions differ: {told}", hint=f"pip install --upgrade {' '.join(found)}: all of one version"
-        )
+        yield DoctorFinding("error", f"versions differ: {told}", hint=install_hint(*found))
     else:
         yield DoctorFinding("ok", f"{', '.join(found)}: {next(iter(found.values()))}")
     foreign = installed(FOREIGN)
@@ -79,9 +78,9 @@ def _plugins(plugins: LoadedPlugins) -> Iterator[DoctorFinding]:
     active = [info for info in known if info.state == "active"]
     yield DoctorFinding("ok", f"active: {', '.join(info.name for info in active)}")
     if not any(info.storage for info in active if info.name != "core"):
-        yield DoctorFinding("warning", "no storage keeps anything on a disk", hint="pip install raftkit-sqlite")
+        yield DoctorFinding("warning", "no storage keeps anything on a disk", hint=install_hint("raftkit-sqlite"))
     if not any(info.network for info in active if info.name != "core"):
-        yield DoctorFinding("warning", "no network reaches other processes", hint="pip install raftkit-http")
+        yield DoctorFinding("warning", "no network reaches other processes", hint=install_hint("raftkit-http"))
 
 
 def _folder(folder: Path) -> Iterable[DoctorFinding]:

@@ -107,7 +107,7 @@ def _require_pytest() -> None:
         raise CliError(
             "CONFIG",
             "the conformance kit needs pytest, which is not installed",
-            hint='pip install "raftkit-core[testing]"',
+            hint="pip install pytest hypothesis",
         )
 
 
@@ -134,7 +134,7 @@ def _checks(plugins: LoadedPlugins, target: str) -> dict[tuple[str, str], type[C
         raise CliError(
             "NOT_FOUND",
             f"no plugin, distribution or adapter is called {url.scheme!r}",
-            hint="raftkit plugins list; install it first, for one of your own: pip install -e .",
+            hint="raftkit plugins list; install it first, for one of your own: pip install --no-deps -e .",
         )
     if kinds[0] != "network" and "{case}" not in target and (url.host or url.path.startswith("/")):
         raise CliError(

@@ -75,6 +75,7 @@ def check_schemes(invocation: Invocation, *, storage: str, network: str) -> bool
 def _find_all(plugins: LoadedPlugins, wanted: dict[Kind, str]) -> None:
     """Raises: PluginError; UnknownScheme that lists everything that is missing, with one command to install it."""
     from raftkit_core.errors import UnknownScheme
+    from raftkit_core.plugins.install_hints import merged_install_hints
 
     missing = []
     for kind, scheme in wanted.items():
@@ -84,8 +85,7 @@ def _find_all(plugins: LoadedPlugins, wanted: dict[Kind, str]) -> None:
             missing.append(error)
     if not missing:
         return
-    install = "pip install "
-    if len(missing) == 1 or not all((error.hint or "").startswith(install) for error in missing):
+    hint = merged_install_hints([error.hint or "" for error in missing])
+    if len(missing) == 1 or hint is None:
         raise missing[0]
-    names = " ".join((error.hint or "").removeprefix(install) for error in missing)
-    raise UnknownScheme("; ".join(error.message for error in missing), hint=install + names)
+    raise UnknownScheme("; ".join(error.message for error in missing), hint=hint)

@@ -107,7 +107,8 @@ def new(invocation: Invocation, kind: str, name: str, where: Path | None) -> Non
 
     \b
     raftkit plugins new storage lmdb
-    pip install -e "raftkit-lmdb[test]" && pytest raftkit-lmdb
+    pip install pytest hypothesis && pip install --no-deps -e ./raftkit-lmdb
+    pytest raftkit-lmdb
     """
     from raftkit_cli.scaffold import check_name, render, write_package
 
@@ -129,7 +130,8 @@ def new(invocation: Invocation, kind: str, name: str, where: Path | None) -> Non
         out.line(f"{folder}: {len(rendered)} files of a {kind.replace('-', ' ')} that works")
         for path in sorted(rendered):
             out.line(f"  {path}")
-        out.line(f'Next: pip install -e "{folder}[test]" && (cd {folder} && pytest)')
+        out.line("Next: pip install pytest hypothesis")
+        out.line(f'      (cd "{folder}" && pip install --no-deps -e . && pytest)')
         for line in _try_it(kind, names.name, folder):
             out.line(f"      {line}")
 

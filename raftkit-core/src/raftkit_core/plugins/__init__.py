@@ -2,7 +2,7 @@
 
 ``hookspecs`` the hooks · ``registry`` what they register · ``url`` adapter URLs · ``plugin`` one plugin · ``manager`` a
 set of plugins, which makes adapters · ``trace`` what plugins do while loading · ``builtin`` the plugin of raftkit-core,
-and ``importing`` adapters of the application (``import:``, objects).
+``importing`` adapters of the application (``import:``, objects), and ``install_hints`` how to install what is missing.
 
 Names are imported on first use (PEP 562), so that ``hookimpl`` needs only pluggy.
 """

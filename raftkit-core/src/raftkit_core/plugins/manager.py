@@ -22,6 +22,7 @@ from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.plugins import hookspecs as core_hookspecs
 from raftkit_core.plugins.hookspecs import PROJECT, DoctorCheck
 from raftkit_core.plugins.importing import make_given
+from raftkit_core.plugins.install_hints import install_hint, reinstall_hint
 from raftkit_core.plugins.plugin import (
     CORE,
     DISABLE_VARIABLE,
@@ -350,7 +351,7 @@ class LoadedPlugins:
         ]
         published = PUBLISHED[kind].get(scheme)
         if published and not any(canonical(plugin.distribution) == published for plugin in self._plugins):
-            hints.append(f"pip install {published}")
+            hints.append(install_hint(published))
         if not hints:
             hints += self._guesses(kind, scheme, known)
         broken = [f"{plugin}: {plugin.reason}" for plugin in self._plugins if plugin.state == "broken"]
@@ -434,10 +435,9 @@ def _make(found: Registration, interface: Callable[..., T], *arguments: object) 
     except RaftError:
         raise
     except Exception as error:
-        hint = f"pip install --upgrade --force-reinstall {found.distribution}"
         raise BrokenPlugin(
             f"{where} cannot make its {noun} {found.scheme!r}: {text_of(error)}",
-            hint=None if found.distribution == APPLICATION else hint,
+            hint=None if found.distribution == APPLICATION else reinstall_hint(found.distribution),
         ) from error
     wanted: Any = interface  # an abstract class: mypy takes it as a callable only
     if not isinstance(made, wanted):

@@ -14,6 +14,7 @@ import msgspec
 
 from raftkit_core.errors import BrokenPlugin, PluginError, RaftError
 from raftkit_core.plugins.hookspecs import PROJECT
+from raftkit_core.plugins.install_hints import reinstall_hint
 from raftkit_core.plugins.registry import APPLICATION, PUBLISHED, Kind, Registration
 
 if TYPE_CHECKING:
@@ -92,7 +93,7 @@ class Plugin:
         if wanted > API_VERSION:
             raise PluginError(
                 f"it is written for plugin API {wanted}, this raftkit-core offers {API_VERSION}: "
-                f"pip install --upgrade raftkit-core, or an older {self.distribution}"
+                f"install a newer raftkit, or an older {self.distribution}"
             )
 
     def error(self) -> BrokenPlugin:
@@ -102,7 +103,7 @@ class Plugin:
         elif isinstance(self.cause, PluginError):
             hint = f"report it to the authors of {self.distribution}, or set {DISABLE_VARIABLE}={self.name}"
         else:
-            hint = f"pip install --upgrade --force-reinstall {self.distribution}"
+            hint = reinstall_hint(self.distribution)
         return BrokenPlugin(f"plugin {self} is broken: {self.reason}", hint=hint)
 
     def info(self) -> PluginInfo:
