@@ -11,7 +11,6 @@ import os
 import signal
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from types import FrameType
@@ -79,7 +78,7 @@ class _Sigterm:
             close_all()
             _flush()
             if not _end_after(THREADS_SECONDS):
-                time.sleep(THREADS_SECONDS)
+                threading.Event().wait(THREADS_SECONDS)
                 _end()
 
     def end_process(self) -> None:
