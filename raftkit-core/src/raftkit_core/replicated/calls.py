@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import inspect
 import warnings
-from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator, Mapping, Sequence
-from typing import Any, Generic, Protocol, TypeVar
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Generator, Iterator, Mapping, Sequence
+from typing import Any, Generic, Protocol, TypeVar, cast
 
 import msgspec
 
@@ -191,26 +191,41 @@ class Query(Call[T_co]):
 
 
 class Answers(Generic[T_co]):
-    """Answers of a watched query, for ``async for``; for a blocking connection, for ``for``."""
+    """Answers of a watched query, for ``async for``; for a blocking connection, for ``for``. Unlike a generator, it
+    goes on after a wait for an answer was interrupted."""
 
     def __init__(self, reach: Reach, method: Method, found: Any) -> None:
         self._reach = reach
         self._method = method
-        self._found = found
+        self._found: Any = aiter(found) if isinstance(found, AsyncIterable) else iter(found)
 
-    async def __aiter__(self) -> AsyncIterator[T_co]:
+    def __aiter__(self) -> AsyncIterator[T_co]:
+        return self
+
+    async def __anext__(self) -> T_co:
         try:
-            async for data in self._found:
-                yield self._reach.result_of(self._method, data)
+            return cast(T_co, self._reach.result_of(self._method, await anext(self._found)))
         except RaftError as error:
             raise self._reach.explained(error)  # noqa: B904 - it has its own cause
 
     def __iter__(self) -> Iterator[T_co]:
+        return self
+
+    def __next__(self) -> T_co:
         try:
-            for data in self._found:
-                yield self._reach.result_of(self._method, data)
+            return cast(T_co, self._reach.result_of(self._method, next(self._found)))
         except RaftError as error:
             raise self._reach.explained(error)  # noqa: B904 - it has its own cause
+
+    async def aclose(self) -> None:
+        """End the watch. Dropping it does so too."""
+        if (close := getattr(self._found, "aclose", None)) is not None:
+            await close()
+
+    def close(self) -> None:
+        """As :meth:`aclose`, for a blocking connection."""
+        if (close := getattr(self._found, "close", None)) is not None:
+            close()
 
 
 class Done(Call[T]):
