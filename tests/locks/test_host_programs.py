@@ -8,13 +8,15 @@ import signal
 import subprocess
 import sys
 import textwrap
+import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, aclosing
+from contextlib import ExitStack, aclosing, suppress
 
 import pytest
 
-from raftkit_core import Node, open_raft
+from raftkit_core import Node, Replicated, command, open_raft, query
 from raftkit_core.errors import LockHeld, WaitTimeout
+from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.ports import free_urls
 from raftkit_http import Client
 
@@ -51,7 +53,7 @@ def start(raft, tmp_path):
         def start(*words, **options):
             options = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, **options}
             started = stack.enter_context(
-                subprocess.Popen([sys.executable, "-u", *words], cwd=tmp_path, text=True, **options)
+                subprocess.Popen([sys.executable, *words], cwd=tmp_path, text=True, **options)
             )
             stack.callback(started.kill)
             return started
@@ -63,7 +65,7 @@ def start(raft, tmp_path):
 def python(start, url, tmp_path):
     def python(way, text):
         (tmp_path / "program.py").write_text(f"{HEAD}URL = {url!r}\nclient = {OPEN[way]}\n{textwrap.dedent(text)}")
-        return start("-W", "ignore::DeprecationWarning", "program.py")
+        return start("-u", "-W", "ignore::DeprecationWarning", "program.py")
 
     return python
 
@@ -266,6 +268,44 @@ def test_an_interrupt_ends_raftkit_as_it_ends_the_command(locked, raft):
 
 
 @process
+@pytest.mark.parametrize("name", ["SIGHUP", "SIGUSR1", "SIGINT", "SIGTERM"])
+def test_a_waiter_that_a_signal_ends_leaves_the_queue(locked, raft, name):
+    with raft.lock("job"):
+        command, number = locked("true", "--ttl", "300s"), signal.Signals[name]
+        while not raft.list_places().waiting:
+            time.sleep(0.02)
+        command.send_signal(number)
+        assert command.wait(60) == (128 + number if name == "SIGTERM" else -number)
+        assert (raft.list_places().waiting, raft.list_sessions().total) == (0, 1)
+
+
+@process
+@pytest.mark.parametrize("state", ["closed", "full"])
+def test_descendants_finish_whatever_has_become_of_standard_error(locked, state):
+    reading, writing = os.pipe()
+    with open(reading, "rb") as reader, open(writing, "wb") as writer:
+        if state == "closed":
+            reader.close()
+        else:
+            os.set_blocking(writing, False)
+            with suppress(BlockingIOError):
+                while os.write(writing, b"."):
+                    pass
+            os.set_blocking(writing, True)
+        command = locked("(sleep 5; echo finished) & exit 7", "--ttl", "3s", stderr=writer)
+        assert command.stdout.readline() == "finished\n"
+    assert command.wait(60) == 7
+
+
+@process
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+@pytest.mark.parametrize("variables", [{}, {"LC_CTYPE": "C"}, {"LC_CTYPE": "C.UTF-8"}])
+def test_a_command_gets_the_locale_of_its_caller(locked, variables):
+    command = locked("echo $LC_CTYPE", env={"PATH": os.environ["PATH"], **variables})
+    assert command.communicate()[0].strip() == variables.get("LC_CTYPE", "")
+
+
+@process
 def test_a_nested_command_is_refused_the_same_lock_only(locked, url, tmp_path):
     (tmp_path / "plain").write_text("echo without a first line")
     (tmp_path / "plain").chmod(0o700)
@@ -310,6 +350,30 @@ async def test_watches_go_on_after_a_timeout(raft, url):
         async with client.register("web", b"me"):
             await client.kv_put("k", b"v")
             assert ((await anext(changes)).key, len(await anext(lists))) == ("k", 1)
+
+
+class Tally(Replicated):
+    total: int
+
+    @command
+    def add(self) -> None:
+        self.total += 1
+
+    @query
+    def count(self) -> int:
+        return self.total
+
+
+@pytest.mark.virtual_time
+async def test_the_watch_of_a_replicated_class_goes_on_after_a_timeout():
+    async with memory_cluster(1, machine=Tally) as cluster:
+        tally = Tally(await cluster.leader())
+        counts = aiter(tally.count().watch())
+        assert await anext(counts) == 0
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(anext(counts), 5)
+        await tally.add()
+        assert await anext(counts) == 1
 
 
 @process

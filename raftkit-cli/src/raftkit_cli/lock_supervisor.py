@@ -56,11 +56,24 @@ def send(pid: int, number: int) -> bool:
     return True
 
 
+def environment() -> dict[str, str]:
+    """This process's environment, without the ``LC_CTYPE`` that Python sets in the C locale, as under cron. Only Linux
+    tells the original value."""
+    found = dict(os.environ)
+    with suppress(OSError), open("/proc/self/environ", "rb") as file:
+        entries = file.read().split(b"\0")
+        found.pop("LC_CTYPE", None)
+        found.update(os.fsdecode(entry).split("=", 1) for entry in entries if entry.startswith(b"LC_CTYPE="))
+    return found
+
+
 def _start(command: list[str]) -> subprocess.Popen[bytes]:
     """Start as a shell does, which also runs a script without ``#!``. Raises: OSError."""
     try:
         # With a terminal, this process and the command stay in raftkit's process group.
-        return subprocess.Popen(command, close_fds=False, start_new_session=os.getsid(0) == os.getpid())
+        return subprocess.Popen(
+            command, env=environment(), close_fds=False, start_new_session=os.getsid(0) == os.getpid()
+        )
     except OSError as error:
         if error.errno != errno.ENOEXEC:
             raise

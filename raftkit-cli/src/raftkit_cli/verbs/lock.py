@@ -9,7 +9,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
@@ -20,7 +20,7 @@ import msgspec
 from raftkit_cli.client import with_client
 from raftkit_cli.failures import CliError
 from raftkit_cli.holders import show_holders
-from raftkit_cli.lock_supervisor import FORWARDED
+from raftkit_cli.lock_supervisor import FORWARDED, environment
 from raftkit_cli.locked_command import LockedCommand
 from raftkit_cli.options import Duration, Invocation, Verb, pass_invocation
 from raftkit_cli.output import printable
@@ -43,6 +43,8 @@ TOKEN_VARIABLE = "RAFTKIT_FENCING_TOKEN"
 HELD_VARIABLE = "RAFTKIT_HELD_LOCKS"
 """``NAME=TOKEN`` of each lock that is held until this process has ended, separated by spaces."""
 NAMES_LISTED = 1000
+FATAL_WHILE_WAITING = ("SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGALRM")
+"""They end a waiter. So do SIGINT and SIGTERM, which raise an exception in every subcommand."""
 
 
 class _Wait(Duration):
@@ -158,12 +160,13 @@ def _run_under(
     margin = TERM_SHARE * (ttl or SESSION_SECONDS)
     known, outer = f"{invocation.verb}/{name}", os.environ.get(HELD_VARIABLE, "").split()
     signals: list[int] = []
+    fatal: list[int] = []
 
     async def run(held: Held) -> int:
-        environment = {**os.environ, TOKEN_VARIABLE: str(held.token)}
+        variables = {**environment(), TOKEN_VARIABLE: str(held.token)}
         if not leave_children:
-            environment[HELD_VARIABLE] = " ".join([*outer, f"{quote(known)}={held.token}"])
-        running = LockedCommand(command, environment, output, _end_of(held), margin, waits_for_all=not leave_children)
+            variables[HELD_VARIABLE] = " ".join([*outer, f"{quote(known)}={held.token}"])
+        running = LockedCommand(command, variables, output, _end_of(held), margin, waits_for_all=not leave_children)
         try:
             await _supervise(invocation, running, held, signals)
         finally:
@@ -177,32 +180,46 @@ def _run_under(
         asked = make(client)
         await _refuse_reentry(client, known, outer)
         async with asked as held:
-            with _caught_signals(signals):
+            with _caught_signals(FORWARDED, signals.append):
                 try:
                     return held.token, await run(held)
                 except (OSError, ValueError) as error:
                     raise CliError("USAGE", f"{command[0]} cannot be started: {error}") from error
 
+    async def work_until_signal(client: ClusterClient) -> tuple[int, int]:
+        """A waiter that simply died would stay in the queue, and block the lock until its session expires."""
+        loop, working = asyncio.get_running_loop(), asyncio.create_task(work(client))
+
+        def withdraw(number: int) -> None:
+            fatal.append(number)
+            loop.call_soon_threadsafe(working.cancel)
+
+        with _caught_signals(FATAL_WHILE_WAITING, withdraw):
+            return await working
+
     invocation.is_endless = True
     try:
-        token, ended = with_client(invocation, work, limit_s=FOREVER_S, locks=True, lock_ttl=ttl)
+        token, ended = with_client(invocation, work_until_signal, limit_s=FOREVER_S, locks=True, lock_ttl=ttl)
     except KeyboardInterrupt:
         if not invocation.out.as_json:
-            _die_of_interrupt()
+            _die_of(signal.SIGINT)
         raise
+    finally:
+        if fatal:
+            _die_of(fatal[0])
     status = 128 - ended if ended < 0 else ended
     invocation.out.result(invocation.verb, {"name": name, "token": token, "exit_status": status}, lambda: None)
     if ended == -signal.SIGINT and signal.SIGINT in signals:
-        _die_of_interrupt()
+        _die_of(signal.SIGINT)
     return status
 
 
-def _die_of_interrupt() -> None:
-    """A shell stops its script at Ctrl-C only if the command has died of the signal."""
+def _die_of(number: int) -> None:
+    """End as the signal would have. A shell stops its script at Ctrl-C only if the command has died of the signal."""
     if os.name == "posix":
         sys.stdout.flush()
-        signal.signal(signal.SIGINT, signal.SIG_DFL)
-        signal.raise_signal(signal.SIGINT)
+        signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)
 
 
 async def _refuse_reentry(client: ClusterClient, name: str, outer: list[str]) -> None:
@@ -214,12 +231,12 @@ async def _refuse_reentry(client: ClusterClient, name: str, outer: list[str]) ->
 
 
 @contextmanager
-def _caught_signals(caught: list[int]) -> Iterator[None]:
-    """Collect the signals for the command in a list. Ignored ones stay ignored, as under ``nohup``."""
+def _caught_signals(names: Iterable[str], handle: Callable[[int], None]) -> Iterator[None]:
+    """Call ``handle`` for these signals. Ignored ones stay ignored, as under ``nohup``."""
     can_catch = os.name == "posix" and threading.current_thread() is threading.main_thread()
-    numbers = [signal.Signals[name] for name in FORWARDED] if can_catch else []
+    numbers = [signal.Signals[name] for name in names] if can_catch else []
     before = {
-        number: signal.signal(number, lambda got, _: caught.append(got))
+        number: signal.signal(number, lambda got, _: handle(got))
         for number in numbers
         if signal.getsignal(number) not in (signal.SIG_IGN, None)
     }
@@ -240,12 +257,21 @@ async def _supervise(invocation: Invocation, running: LockedCommand, held: Held,
             forwarded += 1
         lingered += running.status is not None
         if lingered == round(LINGER_S / LOOK_S):
-            pids = "".join(f" {pid}" for pid in running.pids()[:10])
-            invocation.out.note(
-                f"the command has exited; waiting for processes that it started{pids and ':'}{pids}"
-                " (see --leave-children)"
-            )
+            asyncio.get_running_loop().run_in_executor(None, _mention_descendants, invocation, running.pids())
         await asyncio.sleep(LOOK_S)
+
+
+def _mention_descendants(invocation: Invocation, pids: list[int]) -> None:
+    """Runs in a thread: a full pipe must not stop the renewals, nor a closed one the descendants."""
+    listed = "".join(f" {pid}" for pid in pids[:10])
+    try:
+        invocation.out.note(
+            f"the command has exited; waiting for processes that it started{listed and ':'}{listed}"
+            " (see --leave-children)"
+        )
+    except OSError:  # Python would try again at exit, and replace the command's exit status by 120
+        with open(os.devnull, "wb") as null:
+            os.dup2(null.fileno(), STDERR)
 
 
 def _end_of(held: Held) -> float:
