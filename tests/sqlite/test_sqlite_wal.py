@@ -15,6 +15,8 @@ from raftkit_core.storage.interface import LogBatch, LogState
 from raftkit_core.testing.conformance.log_storage import context, entries, log_id, opened, read_all, vote, write
 from raftkit_core.types.log_id import index_of
 from raftkit_sqlite import SqliteLogStorage, SqliteOptions
+from raftkit_sqlite.lock import FileLock
+from raftkit_sqlite.wal import KEPT_BYTES, WalLength
 
 HEADER, FRAME = 32, 24 + 4096
 FIELDS = {"page": 0, "size": 4, "salt 1": 8, "salt 2": 12, "checksum 1": 16, "checksum 2": 20, "content": 24 + 2000}
@@ -113,8 +115,66 @@ async def test_verify_names_a_damaged_write_ahead_log(tmp_path: Path) -> None:
     assert ["n1.db-wal" in finding.problem for finding in report.findings] == [True]
 
 
-async def test_a_log_cut_anywhere_gives_the_state_after_a_whole_transaction(tmp_path: Path) -> None:
+async def test_a_log_that_was_emptied_or_cut_is_refused_until_it_is_put_back(tmp_path: Path) -> None:
     crashed, states = await crashed_store(tmp_path)
+    wal = crashed.with_name("n1.db-wal")
+    whole = wal.read_bytes()
+    last_but_one = [at for at, is_commit in frames(crashed) if is_commit][-2] + FRAME
+    for cut in (0, 1, HEADER, HEADER + FRAME, last_but_one, len(whole) - 1):
+        wal.write_bytes(whole[:cut])
+        with pytest.raises(StorageCorrupt, match=rf"n1\.db-wal was cut from {len(whole)} to {cut} bytes"):
+            await state_of(crashed)
+    wal.write_bytes(whole)
+    assert await state_of(crashed) == states[-1]
+
+
+async def test_a_log_cut_within_the_unconfirmed_transaction_gives_the_state_before_it(tmp_path: Path) -> None:
+    live = tmp_path / "live"
+    live.mkdir()
+    async with opened(lambda: SqliteLogStorage(live / "n1.db")) as storage:
+        await write(storage, LogBatch(vote=vote(1)))
+        before = await storage.read_state()
+        path = copy_store(live, tmp_path / "crashed")
+        await write(storage, LogBatch(entries=entries(1, 0, 3, b"x" * 3000)))
+        path.with_name("n1.db-wal").write_bytes((live / "n1.db-wal").read_bytes()[:-1])
+    assert await state_of(path) == before
+
+
+async def test_a_crash_at_any_step_of_emptying_the_log_is_not_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The log is emptied when a store opens and when it closes. The files are copied before each change of the lock
+    file, and after it."""
+    crashed, _ = await crashed_store(tmp_path)
+    copies: list[Path] = []
+    expect_wal = FileLock.expect_wal
+
+    def copying(lock: FileLock, expected: bool, *, synced: bool = False) -> None:
+        copies.append(copy_store(crashed.parent, tmp_path / f"crash{len(copies)}"))
+        expect_wal(lock, expected, synced=synced)
+        copies.append(copy_store(crashed.parent, tmp_path / f"crash{len(copies)}"))
+
+    with monkeypatch.context() as patched:
+        patched.setattr(FileLock, "expect_wal", copying)
+        async with opened(lambda: SqliteLogStorage(crashed)) as storage:
+            at_open = len(copies)
+            await write(storage, LogBatch(vote=vote(9)))
+    assert 0 < at_open < len(copies)
+    votes = [(await state_of(path)).vote for path in copies]
+    assert votes == [vote(8)] * at_open + [vote(9)] * (len(copies) - at_open)
+
+
+def test_a_log_may_be_shorter_only_after_sqlite_has_restarted_it() -> None:
+    long = WalLength(KEPT_BYTES + 10 * FRAME, "old")
+    assert WalLength(KEPT_BYTES, "old").is_cut_from(long)
+    assert not WalLength(KEPT_BYTES, "new").is_cut_from(long)
+    assert WalLength(KEPT_BYTES - 1, "new").is_cut_from(long)
+
+
+async def test_without_a_recorded_length_a_cut_log_gives_the_state_after_a_whole_transaction(tmp_path: Path) -> None:
+    """Earlier releases record no length."""
+    crashed, states = await crashed_store(tmp_path)
+    crashed.with_name("n1.db.lock").write_text('{"node":"n1","pid":1,"host":"h","wal":true,"synced":true}')
     size = crashed.with_name("n1.db-wal").stat().st_size
     rng = random.Random(13)
     found = []

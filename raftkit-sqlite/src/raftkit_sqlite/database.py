@@ -13,6 +13,7 @@ import sqlite3
 import threading
 from collections import deque
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 
 import aiosqlite
@@ -30,7 +31,7 @@ class JobConnection(sqlite3.Connection):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self.jobs: deque[Job] = deque()
-        self.before_close: Callable[[], None] = _nothing
+        self.around_close: Callable[[], AbstractContextManager[None]] = nullcontext
         self.on_close: Callable[[], None] = _nothing
 
     def commit(self) -> None:
@@ -39,8 +40,8 @@ class JobConnection(sqlite3.Connection):
     def close(self) -> None:
         # Release the lock here, so that it outlives the connection, whoever ends the thread.
         try:
-            self.before_close()
-            super().close()
+            with self.around_close():
+                super().close()
         finally:
             self.on_close()
 

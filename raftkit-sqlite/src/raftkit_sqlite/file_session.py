@@ -8,7 +8,8 @@ from __future__ import annotations
 import os
 import sqlite3
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import ClassVar, TypeVar
 
@@ -22,7 +23,7 @@ from raftkit_sqlite.database import JobConnection
 from raftkit_sqlite.lock import FileLock
 from raftkit_sqlite.records import meta_checksum, place
 from raftkit_sqlite.translate import corrupt, translate
-from raftkit_sqlite.wal import damage_in
+from raftkit_sqlite.wal import WalLength, damage_in
 
 Result = TypeVar("Result")
 
@@ -41,6 +42,7 @@ class FileSession(ABC):
     def __init__(self, path: Path, context: AdapterContext) -> None:
         self.failure: StorageError | None = None
         self._path = path.resolve() if path.is_symlink() else path  # SQLite keeps its other files beside the target
+        self._wal = self._path.with_name(self._path.name + "-wal")
         self.node_id = context.node_id
         self.group = context.group
         self._context = context
@@ -104,8 +106,7 @@ class FileSession(ABC):
         except (OSError, sqlite3.Error) as error:
             raise translate(error, self._path, subject="store", verb="open") from error
         try:
-            # SQLite empties and removes the write-ahead log when it closes. After a crash, both files remain.
-            connection.before_close = lambda: self.lock.expect_wal(False)
+            connection.around_close = self._closing
             schema.configure(connection, self._path, self._settings())
             (version,) = connection.execute("PRAGMA user_version").fetchone()
             schema.check_format(self._path, version, self.form)
@@ -124,27 +125,39 @@ class FileSession(ABC):
             raise
         return connection
 
+    @contextmanager
+    def _closing(self) -> Iterator[None]:
+        """SQLite checkpoints and removes the write-ahead log when it closes. If the disk fails, the log remains."""
+        was_expected, length = self.lock.expects_wal, self.lock.expected_length
+        self.lock.expect_wal(False)
+        yield
+        if was_expected and self.failure is not None:
+            with suppress(OSError):
+                if not WalLength.of(self._wal).is_cut_from(length):
+                    self.lock.expect_length(length)
+                    self.lock.expect_wal(True)
+
     def _empty_wal(self, connection: sqlite3.Connection) -> None:
         """Move the whole write-ahead log into the database, so that it contains no parts of an interrupted
         transaction."""
-        (busy, _, _) = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+        (busy, _, _) = connection.execute("PRAGMA wal_checkpoint(RESTART)").fetchone()
         if busy:
             return  # another program reads the file
-        self.lock.expect_wal(False)
-        self._has_own_wal = True
+        self.lock.expect_wal(False)  # before the file is emptied, or a crash in between would look like a loss
+        (busy, _, _) = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+        self._has_own_wal = not busy
 
     def _check_wal(self) -> None:
         """Refuse a write-ahead log that has lost confirmed writes; SQLite would open the rest without an error.
 
         Raises: StorageCorrupt, OSError.
         """
-        name = self._path.name
-        wal = self._path.with_name(name + "-wal")
+        name, wal = self._path.name, self._wal
         if self.lock.expects_synced_wal and (damage := damage_in(wal)) is not None:
             raise corrupt(wal, subject="store", verb="open", what=f"{damage}; SQLite would lose confirmed writes")
-        if self.lock.expects_wal and not wal.exists():
+        if self.lock.expects_wal and (loss := self._loss_of_wal()) is not None:
             raise StorageCorrupt(
-                f"{self._path}: {name}-wal is missing, and with it the last confirmed writes, unless another program"
+                f"{self._path}: {name}-wal {loss}, so the last confirmed writes are lost, unless another program"
                 " has opened the store since the node ended",
                 subject="store",
                 verb="open",
@@ -152,6 +165,21 @@ class FileSession(ABC):
                 f" moved the content over and nothing is missing: then delete {name}.lock. Otherwise start"
                 f" {self.node_id} with an empty folder, then: raftkit member rejoin {self.node_id}",
             )
+
+    def _loss_of_wal(self) -> str | None:
+        """What the write-ahead log lacks; None if nothing. Raises: OSError."""
+        if not self._wal.exists():
+            return "is missing"
+        found, expected = WalLength.of(self._wal), self.lock.expected_length
+        return f"was cut from {expected.size} to {found.size} bytes" if found.is_cut_from(expected) else None
+
+    def _expect_wal(self) -> None:
+        """Record that the write-ahead log has confirmed writes, and its length if that is synced and has changed."""
+        self.lock.expect_wal(True, synced=self._syncs_every_commit and self._has_own_wal)
+        if self._syncs_every_commit:
+            with suppress(OSError):  # the earlier length stays valid
+                if os.stat(self._wal).st_size != self.lock.expected_length.size:
+                    self.lock.expect_length(WalLength.of(self._wal))
 
     # --- The table meta ---------------------------------------------------------------------------------------------
 
@@ -196,7 +224,7 @@ class FileSession(ABC):
             body()
             connection.execute("COMMIT")
             if self._keeps_what_it_confirms:
-                self.lock.expect_wal(True, synced=self._syncs_every_commit and self._has_own_wal)
+                self._expect_wal()
         except BaseException as error:
             # SQLite ignores a failed sync and accepts the next write as if nothing had been lost.
             self._latch(connection, error, subject=subject, verb="write")
@@ -244,8 +272,13 @@ class FileSession(ABC):
 
     def finish(self, connection: sqlite3.Connection) -> None:
         """Remove the write-ahead log, unless a write failed: then leave the disk unchanged."""
-        if self.failure is None:
-            connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+        if self.failure is not None:
+            return
+        try:
+            self._empty_wal(connection)
+        except sqlite3.Error as error:
+            self.failure = translate(error, self._path, subject="store", verb="write")
+            raise
 
 
 def size_of(path: Path) -> int:

@@ -20,19 +20,23 @@ from raftkit_core.durable_files import sync_data
 from raftkit_core.errors import StorageError, StorageLocked
 from raftkit_core.forks import close_in_children
 from raftkit_core.types.ids import NodeId
+from raftkit_sqlite.wal import WalLength
 
 LOCK_SUFFIX = ".lock"
 NAME_WAIT_S = 0.2
 """How long a refused process waits for the name of a holder that has just taken the lock."""
 _LOCK_BYTE = 1 << 30
 """On Windows a locked byte cannot be read, so lock one far behind the holder's name."""
+_RECORD_BYTES = 512
+"""The record is padded to one sector, so that an update is atomic and does not change the file's size."""
 
 
 class Holder(msgspec.Struct, frozen=True):
     """The holder of a store.
 
     ``wal``: confirmed writes are in the write-ahead log, so that file must exist. ``synced``: every transaction in it
-    was synced before the next began, so that damage can be distinguished from an interrupted write.
+    was synced before the next began, so that damage can be distinguished from an interrupted write. ``length``: the
+    file was at least this long.
     """
 
     node: NodeId
@@ -40,6 +44,7 @@ class Holder(msgspec.Struct, frozen=True):
     host: str
     wal: bool = False
     synced: bool = False
+    length: WalLength = WalLength()
 
     def __str__(self) -> str:
         return f"node {self.node}, process {self.pid} on {self.host}"
@@ -65,6 +70,11 @@ class FileLock:
         """Whether every transaction in that write-ahead log was synced before the next began."""
         return self._holder is not None and self._holder.synced
 
+    @property
+    def expected_length(self) -> WalLength:
+        """The last recorded length of that write-ahead log."""
+        return WalLength() if self._holder is None else self._holder.length
+
     def expect_wal(self, expected: bool, *, synced: bool = False) -> None:
         """Record durably which write-ahead log the next holder must find, even after a crash.
 
@@ -72,10 +82,26 @@ class FileLock:
         """
         if self._fd is None or self._holder is None or (self._holder.wal, self._holder.synced) == (expected, synced):
             return
-        self._holder = msgspec.structs.replace(self._holder, wal=expected, synced=synced)
+        length = self._holder.length if expected else WalLength()
+        self._record(self._fd, msgspec.structs.replace(self._holder, wal=expected, synced=synced, length=length))
         with suppress(OSError):
-            _overwrite(self._fd, msgspec.json.encode(self._holder))
             sync_data(self._fd)
+
+    def expect_length(self, length: WalLength) -> None:
+        """Record the synced length of the write-ahead log.
+
+        The record is not synced: after a power loss it may be an earlier one, which the log also satisfies.
+        """
+        if self._fd is not None and self._holder is not None:
+            self._record(self._fd, msgspec.structs.replace(self._holder, length=length))
+
+    def _record(self, fd: int, holder: Holder) -> None:
+        self._holder = holder
+        try:
+            _overwrite(fd, holder)
+        except OSError:
+            with suppress(OSError):
+                os.ftruncate(fd, 0)
 
     def acquire(self, node_id: NodeId) -> None:
         """Take the lock or fail, without waiting.
@@ -91,9 +117,10 @@ class FileLock:
             host=socket.gethostname(),
             wal=before is not None and before.wal,
             synced=before is not None and before.synced,
+            length=WalLength() if before is None else before.length,
         )
         try:
-            _overwrite(fd, msgspec.json.encode(self._holder))
+            _overwrite(fd, self._holder)
         except OSError as error:  # a full disk: locked, but without a name
             self.release()
             raise StorageError(f"cannot write the lock file {self._path}: {error.strerror}", verb="open") from error
@@ -212,10 +239,11 @@ def _processes_with(path: Path) -> set[int]:
     return found
 
 
-def _overwrite(fd: int, content: bytes) -> None:
-    os.ftruncate(fd, 0)
+def _overwrite(fd: int, holder: Holder) -> None:
+    content = msgspec.json.encode(holder).ljust(_RECORD_BYTES)
     os.lseek(fd, 0, os.SEEK_SET)
     os.write(fd, content)
+    os.ftruncate(fd, len(content))
 
 
 if sys.platform == "win32":

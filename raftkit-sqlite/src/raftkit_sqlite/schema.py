@@ -21,6 +21,7 @@ from raftkit_core.types.vote import Vote
 from raftkit_sqlite.options import SqliteOptions
 from raftkit_sqlite.records import meta_checksum, place
 from raftkit_sqlite.translate import corrupt
+from raftkit_sqlite.wal import KEPT_BYTES
 
 SCRATCH_SUFFIX = ".new"
 
@@ -198,7 +199,7 @@ def configure(connection: sqlite3.Connection, path: Path, settings: Mapping[str,
         "temp_store": 2,
         "trusted_schema": 0,
         "cell_size_check": 1,
-        "journal_size_limit": 64 * 1024 * 1024,
+        "journal_size_limit": KEPT_BYTES,
     }
     for name, value in wanted.items():
         connection.execute(f"PRAGMA {name}={value}").fetchall()

@@ -5,23 +5,48 @@ transaction that was interrupted by a power loss, but if an older frame is damag
 Each transaction is synced before the next begins, so a wrong frame before a later transaction is damage. In the last
 transaction, damage and an interrupted write look the same.
 
+A log that was cut short looks whole, so its length is recorded outside of it, as a :class:`WalLength`.
+
 The format: https://sqlite.org/fileformat2.html#the_write_ahead_log
 """
 
 from __future__ import annotations
 
+import os
 import struct
 from itertools import count
 from pathlib import Path
 from typing import BinaryIO, TypeAlias
 
+import msgspec
+
 Sums: TypeAlias = tuple[int, int]
+
+KEPT_BYTES = 64 * 1024 * 1024
+"""``journal_size_limit``: when SQLite restarts a longer log, it shortens the file to this size."""
 
 _HEADER_BYTES = 32
 _FRAME_HEADER_BYTES = 24
 _MAGIC = 0x377F0682  # its lowest bit: checksums are over big-endian words
 _MASK = 0xFFFFFFFF
 _SECTOR_BYTES = 512
+
+
+class WalLength(msgspec.Struct, frozen=True):
+    """The synced size of a write-ahead log, and its salts, which change whenever SQLite restarts the log."""
+
+    size: int = 0
+    salts: str = ""
+
+    @classmethod
+    def of(cls, path: Path) -> WalLength:
+        """Raises: OSError."""
+        with path.open("rb", buffering=0) as file:
+            return cls(salts=file.read(_HEADER_BYTES)[16:24].hex(), size=file.seek(0, os.SEEK_END))
+
+    def is_cut_from(self, earlier: WalLength) -> bool:
+        """Whether the log is shorter than SQLite itself can have made it since ``earlier``."""
+        return self.size < (earlier.size if self.salts == earlier.salts else min(earlier.size, KEPT_BYTES))
 
 
 def damage_in(path: Path) -> str | None:
