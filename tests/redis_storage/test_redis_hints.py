@@ -85,17 +85,11 @@ async def refusal_hint(store: Any) -> str:
         ("proto-max-bulk-len", "1048576"),
     ],
 )
-async def test_a_followed_hint_keeps_every_key(
-    start_configured: Any, store_at: Any, caplog: pytest.LogCaptureFixture, name: str, bad: str
-) -> None:
+async def test_a_followed_hint_keeps_every_key(start_configured: Any, store_at: Any, name: str, bad: str) -> None:
     server = start_configured(**({"appendonly": "yes"} | {name: bad}))
     fill(server)
     store = store_at(server)
-    if name == "no-appendfsync-on-rewrite" and server.has_waitaof():
-        await write_vote(store)  # served, because WAITAOF waits for the end of a rewrite
-        follow(server, caplog.text)
-    else:
-        follow(server, await refusal_hint(store))
+    follow(server, await refusal_hint(store))
     before = contents(server)
     server.kill()
     server.start()

@@ -9,6 +9,7 @@ import pytest
 
 from raftkit_core.errors import StorageError
 from raftkit_core.storage.interface import LogBatch
+from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.vote import LeaderId, Vote
 from raftkit_redis.server_check import ServerFacts
 
@@ -31,12 +32,11 @@ async def test_each_unsafe_setting_is_refused_with_the_command_that_corrects_it(
         ("appendfsync", "no", "always", "appendfsync is no"),
         ("maxmemory-policy", "allkeys-lru", "noeviction", "maxmemory-policy is allkeys-lru"),
         ("proto-max-bulk-len", "1048576", "536870912", "at most 1048576 bytes"),
+        ("no-appendfsync-on-rewrite", "yes", "no", "no-appendfsync-on-rewrite is yes"),
         ("appendonly", "no", "yes", "appendonly is no"),
     ]
     if not await trusts_everysec(store):
         unsafe.append(("appendfsync", "everysec", "always", "appendfsync is everysec"))
-    if not redis_server.has_waitaof():
-        unsafe.append(("no-appendfsync-on-rewrite", "yes", "no", "no-appendfsync-on-rewrite is yes"))
     for name, bad, good, words in unsafe:
         redis_server.command("CONFIG", "SET", name, bad)
         try:
@@ -62,6 +62,24 @@ async def test_everysec_is_served_where_waitaof_can_wait_for_the_flush(start_red
         server.kill()
         server.start(appendfsync="everysec")
         assert (await log.read_state()).vote == Vote(LeaderId(1, "n1"))
+
+
+async def test_an_existing_store_is_served_with_a_warning_if_the_server_pauses_its_flushes(
+    start_redis: Any, store_at: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    server = start_redis()
+    if not server.has_waitaof():
+        pytest.skip("without WAITAOF such a server is always refused")
+    store = store_at(server)
+    async with store.opened() as log:
+        await log.save_identity(StoreIdentity(node_id="n1", store_id="ab" * 16, cluster="test"))
+        server.command("CONFIG", "SET", "no-appendfsync-on-rewrite", "yes")
+        for term in (1, 2):
+            await log.write(LogBatch(vote=Vote(LeaderId(term, "n1"))))
+    assert caplog.text.count("CONFIG SET no-appendfsync-on-rewrite no") == 1
+    async with store.opened() as log:
+        assert (await log.read_state()).vote == Vote(LeaderId(2, "n1"))
+    assert caplog.text.count("CONFIG SET no-appendfsync-on-rewrite no") == 2
 
 
 async def test_relaxed_accepts_a_server_without_a_file_and_says_so(start_redis: Any, store_at: Any) -> None:

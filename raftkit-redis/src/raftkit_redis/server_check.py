@@ -8,6 +8,7 @@ promoted replica may have lost a vote, so replicas, Sentinel and Cluster are alw
 
 from __future__ import annotations
 
+import logging
 import re
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -19,6 +20,8 @@ from raftkit_core.types.ids import MAX_ENTRY_BYTES
 from raftkit_redis.hints import SWITCH_FILE_ON, change_setting
 from raftkit_redis.link import Argument, RedisLink
 from raftkit_redis.options import RedisOptions
+
+logger = logging.getLogger("raftkit.redis")
 
 _FILE_KEYS = ("appendonly", "appendfsync", "no-appendfsync-on-rewrite")
 _CONFIG_KEYS = (*_FILE_KEYS, "maxmemory-policy", "proto-max-bulk-len")
@@ -50,11 +53,12 @@ class ServerFacts:
 
     @property
     def fsync_always(self) -> bool:
-        return (
-            self.aof_enabled
-            and self.config.get("appendfsync") == "always"
-            and self.config.get("no-appendfsync-on-rewrite", "no") == "no"
-        )
+        return self.aof_enabled and self.config.get("appendfsync") == "always" and not self.pauses_fsync
+
+    @property
+    def pauses_fsync(self) -> bool:
+        """Whether the server does not flush during a background save or rewrite."""
+        return self.config.get("no-appendfsync-on-rewrite", "no") != "no"
 
     @property
     def can_wait_for_fsync(self) -> bool:
@@ -161,6 +165,23 @@ def check_server(facts: ServerFacts, options: RedisOptions) -> None:
         )
     if options.durability == "strict":
         _check_durability(facts, where)
+
+
+def check_pauses(facts: ServerFacts, options: RedisOptions, *, is_new_store: bool) -> None:
+    """Refuse a server that pauses its flushes for a new store, and warn of it for an existing one.
+
+    ``WAITAOF`` keeps writes safe there, but a save that outlasts ``timeout_ms`` stops the node. Raises: StorageError.
+    """
+    if options.durability != "strict" or not facts.pauses_fsync:
+        return
+    problem = (
+        f"{facts.product} {facts.version} at {options.location} does not write to disk during a background save, so a "
+        f"save of more than {options.timeout_s:g} s stops the node: no-appendfsync-on-rewrite is yes"
+    )
+    remedy = change_setting("no-appendfsync-on-rewrite", "no")
+    if is_new_store:
+        raise _refused(problem, remedy)
+    logger.warning("%s; %s", problem, remedy)
 
 
 def _check_durability(facts: ServerFacts, where: str) -> None:

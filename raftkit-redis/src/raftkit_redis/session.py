@@ -30,6 +30,7 @@ from raftkit_redis.scripts import Script
 from raftkit_redis.server_check import (
     ServerFacts,
     ask_server,
+    check_pauses,
     check_server,
     has_complete_file,
     is_loading,
@@ -113,16 +114,20 @@ class FencedSession:
     async def _check_server(self) -> None:
         facts = await ask_server(self._link)
         check_server(facts, self.options)
-        if self.options.durability == "strict" and not facts.fsync_always and self.facts is None:
-            always = facts.config.get("appendfsync") == "always"
-            name, good = ("no-appendfsync-on-rewrite", "no") if always else ("appendfsync", "always")
+        fsync = facts.config.get("appendfsync")
+        if self.options.durability == "strict" and fsync != "always" and self.facts is None:
             logger.warning(
-                "writes to %s wait longer than they need, because %s is %s: %s",
+                "writes to %s wait longer than they need, because appendfsync is %s: %s",
                 self.options.location,
-                name,
-                facts.config.get(name),
-                change_setting(name, good),
+                fsync,
+                change_setting("appendfsync", "always"),
             )
+        self._adopt(facts)
+
+    def _adopt(self, facts: ServerFacts) -> None:
+        """Use ``facts`` from now on. Warns if the server has begun to pause its flushes."""
+        if self.facts is not None and not self.facts.pauses_fsync:
+            check_pauses(facts, self.options, is_new_store=False)
         self.facts = facts
 
     async def _claim(self, answer: list[Any]) -> StoreIdentity | None:
@@ -130,6 +135,9 @@ class FencedSession:
         seen = self._look(answer, me)
         if self._witness is not None:
             self._witness.check(seen.record, self.options.location)
+        assert self.facts is not None, "the server is checked first"
+        check_pauses(self.facts, self.options, is_new_store=seen.identity is None)
+        if self._witness is not None:
             self._witness.open()
         _live_owners.add(self.owner)
         self.claimed = True
@@ -324,8 +332,9 @@ class FencedSession:
         if settings != self._settings:
             if isinstance(settings, Exception):
                 raise settings
-            self.facts = self.facts.with_file_settings(settings)
-            check_server(self.facts, self.options)
+            facts = self.facts.with_file_settings(settings)
+            check_server(facts, self.options)
+            self._adopt(facts)
             self._settings = settings
         if not waited:
             return

@@ -75,7 +75,8 @@ class Witness:
         Raises: StorageCorrupt if it has no readable slot, StorageError if it cannot be read.
         """
         try:
-            data = self.path.read_bytes()
+            with self.path.open("rb") as file:
+                data = file.read(2 * SLOT_BYTES)
         except FileNotFoundError:
             return
         except OSError as error:
