@@ -10,6 +10,7 @@ from pathlib import Path
 CORE = Path(__file__).resolve().parents[2] / "raftkit-core/src/raftkit_core"
 MAY = {
     "clock.py": {"time"},  # the one place
+    "lifetime/sigterm.py": {"time"},  # a thread that waits for the end of the program
     "plugins/trace.py": {"time"},  # how long hooks took, for people
     "network/tokens.py": {"secrets", "time"},  # makes secrets and waits for a lock, at the command line
     "raft.py": {"random"},  # the default of an argument

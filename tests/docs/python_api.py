@@ -110,9 +110,15 @@ def _methods(cls: type) -> Iterator[tuple[str, str, str]]:
         if name.startswith(("_", "test_")):  # the cases of the kits are the clauses of the contracts
             continue
         if isinstance(value, property):
-            yield name, f"{name}: {value.fget.__annotations__['return']}", markdown_of(inspect.getdoc(value))
+            yield name, f"{name}: {value.fget.__annotations__['return']}", markdown_of(_docstring(cls, name))
         elif isinstance(value, staticmethod | classmethod) or inspect.isroutine(value):
-            yield name, signature(name, getattr(value, "__func__", value)), markdown_of(inspect.getdoc(value))
+            yield name, signature(name, getattr(value, "__func__", value)), markdown_of(_docstring(cls, name))
+
+
+def _docstring(cls: type, name: str) -> str | None:
+    """The nearest one in our own classes: those of the standard library differ between Pythons."""
+    members = [vars(base)[name] for base in cls.__mro__ if _is_ours(base) and name in vars(base)]
+    return next((text for member in members if (text := getattr(member, "__func__", member).__doc__)), None)
 
 
 def _is_ours(cls: type) -> bool:

@@ -105,7 +105,8 @@ async def test_a_header_is_bounded_in_lines_and_bytes(caplog: pytest.LogCaptureF
     async with listening() as server:
         for lines in (b"A: " + b"x" * 9000 + b"\r\n", b"A: b\r\n" * 65):
             assert (await exchange(server, HEAD + lines + b"Content-Length: 0\r\n\r\n")).startswith(b"HTTP/1.0 400")
-        assert b"GGG" not in await exchange(server, b"G" * 100_000)
+        with suppress(ConnectionResetError):  # closing with unread input is a reset, and tells the stranger nothing
+            assert b"GGG" not in await exchange(server, b"G" * 100_000)
     assert not caplog.records, "a stranger must not be able to fill the log"
 
 

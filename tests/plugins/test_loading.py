@@ -123,11 +123,24 @@ def test_a_hook_without_its_marker_is_found(site: Any) -> None:
         site.load().check_pending()
 
 
-def test_an_entry_point_that_cannot_be_read_is_broken_and_has_no_distribution(context: Any) -> None:
-    plugins = load_plugins(entry_points=[EntryPoint("odd", "not a module!", "raftkit")], environ={})
+def test_an_entry_point_without_a_distribution_can_be_broken(context: Any) -> None:
+    plugins = load_plugins(entry_points=[EntryPoint("odd", "no_such_module", "raftkit")], environ={})
     with pytest.raises(BrokenPlugin, match=r"odd \(unknown\) is broken"):
         plugins.log_storage("odd:", context)
     plugins.log_storage("memory:", context)
+
+
+@pytest.mark.parametrize("line", ["odd = not a module!", "odd"])
+def test_entry_points_that_cannot_be_read_break_only_their_own_plugin(site: Any, context: Any, line: str) -> None:
+    site.install_storage("alpha", "alpha")
+    for name, group in (("odd", "raftkit"), ("unrelated", "console_scripts")):
+        site.install(name, "")
+        (site.folder / f"raftkit_{name}-1.2.dist-info/entry_points.txt").write_text(f"[{group}]\n{line}\n")
+    plugins = load_plugins(environ={})
+    with pytest.raises(BrokenPlugin, match=r"odd \(raftkit-odd 1.2\) is broken"):
+        plugins.log_storage("odd:", context)
+    plugins.log_storage("alpha:", context)
+    assert [info.name for info in plugins.plugins() if info.state == "broken"] == ["odd"]
 
 
 def test_an_unknown_scheme_mentions_broken_plugins_that_may_have_it(site: Any, context: Any) -> None:

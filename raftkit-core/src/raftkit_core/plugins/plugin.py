@@ -18,13 +18,16 @@ from raftkit_core.plugins.install_hints import reinstall_hint
 from raftkit_core.plugins.registry import APPLICATION, PUBLISHED, Kind, Registration
 
 if TYPE_CHECKING:
-    from importlib.metadata import EntryPoint
+    from importlib.metadata import Distribution, EntryPoint
 
 log = logging.getLogger("raftkit.plugins")
 
 CORE = "core"
 CORE_DISTRIBUTION = "raftkit-core"
 CORE_MODULE = "raftkit_core.plugins.builtin"
+
+_UNPARSABLE = (TypeError, ValueError)
+"""What importlib raises for a line without ``=``, and from Python 3.15 for a value that names no object."""
 
 DISABLE_VARIABLE = "RAFTKIT_DISABLE_PLUGINS"
 
@@ -130,14 +133,38 @@ class Plugin:
 
 def installed_plugins(entry_points: Iterable[EntryPoint] | None = None) -> list[Plugin]:
     """The plugin of raftkit-core, then the others by name. ``entry_points`` replaces the installed ones."""
-    if entry_points is None:
-        from importlib import metadata
-
-        entry_points = metadata.entry_points(group=PROJECT)
-    plugins = [from_entry_point(entry_point) for entry_point in entry_points]
+    plugins = _discover() if entry_points is None else [from_entry_point(each) for each in entry_points]
     if not any(plugin.module == CORE_MODULE for plugin in plugins):  # run from a bundle without metadata
         plugins.append(from_module(CORE_MODULE, name=CORE, distribution=CORE_DISTRIBUTION))
     return sorted(plugins, key=lambda plugin: (plugin.module != CORE_MODULE, plugin.name, plugin.distribution))
+
+
+def _discover() -> list[Plugin]:
+    """The plugins of all distributions. One whose entry points cannot be parsed does not hide the others."""
+    from importlib import metadata
+
+    with suppress(*_UNPARSABLE):
+        return [from_entry_point(each) for each in metadata.entry_points(group=PROJECT)]
+    found: dict[str, list[Plugin]] = {}  # slower, because it reads the name of each; the first on the path counts
+    for distribution in metadata.distributions():
+        with suppress(Exception):  # damaged metadata
+            found.setdefault(distribution.name, _plugins_of(distribution))
+    return [plugin for plugins in found.values() for plugin in plugins]
+
+
+def _plugins_of(distribution: Distribution) -> list[Plugin]:
+    try:
+        return [from_entry_point(each) for each in distribution.entry_points.select(group=PROJECT)]
+    except _UNPARSABLE as error:
+        if f"[{PROJECT}]" not in (distribution.read_text("entry_points.txt") or ""):
+            return []
+        problem = PluginError(f"its entry points cannot be read: {error}")
+
+    def load() -> Any:
+        raise problem
+
+    name = distribution.name.removeprefix(f"{PROJECT}-")
+    return [Plugin(name, distribution.name, distribution.version, "entry_points.txt", load)]
 
 
 def from_module(module: str, *, name: str | None = None, distribution: str = APPLICATION) -> Plugin:
