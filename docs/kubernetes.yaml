@@ -44,7 +44,9 @@ spec:
             - --key=/secrets/$(POD).key
             - --tokens=/secrets/tokens
           ports: [{containerPort: 7401}]
-          livenessProbe: {httpGet: {path: /livez, port: 7401, scheme: HTTPS}, initialDelaySeconds: 30}
+          # /v1 answers 503 until the node has read its data, and needs no leader. The start may take 30 minutes.
+          startupProbe: {httpGet: {path: /v1, port: 7401, scheme: HTTPS}, periodSeconds: 2, failureThreshold: 900}
+          livenessProbe: {httpGet: {path: /livez, port: 7401, scheme: HTTPS}, timeoutSeconds: 5}
           readinessProbe: {httpGet: {path: /readyz, port: 7401, scheme: HTTPS}, periodSeconds: 2}
           securityContext:
             {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}

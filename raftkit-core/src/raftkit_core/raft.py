@@ -142,22 +142,23 @@ class Raft(RaftAdmin, LockClient):
         adapters = Adapters(storage, snapshots, state_machine, network, owns_network)
         handle: list[Raft] = []
         async with AsyncExitStack() as closers:
-            identity = await adapters.open(context, config, entropy, closers)
-            parts = await assemble(
-                identity=identity,
-                storage=storage,
-                snapshots=snapshots,
-                machine=state_machine,
-                network=network,
-                config=config,
-                clock=clock,
-                entropy=entropy,
-                instruments=Instruments() if instruments is None else instruments,
-                read_index=lambda request: handle[0]._reads.serve_read_index(request),
-                forward=lambda request: handle[0]._forwarder.serve(request),
-                ended=lambda: handle[0]._ended(),
-                data_dir=data_dir,
-            )
+            async with adapters.answer_probes(node_id):
+                identity = await adapters.open(context, config, entropy, closers)
+                parts = await assemble(
+                    identity=identity,
+                    storage=storage,
+                    snapshots=snapshots,
+                    machine=state_machine,
+                    network=network,
+                    config=config,
+                    clock=clock,
+                    entropy=entropy,
+                    instruments=Instruments() if instruments is None else instruments,
+                    read_index=lambda request: handle[0]._reads.serve_read_index(request),
+                    forward=lambda request: handle[0]._forwarder.serve(request),
+                    ended=lambda: handle[0]._ended(),
+                    data_dir=data_dir,
+                )
             raft = cls(parts, adapters, data_dir, lock_ttl)
             handle.append(raft)
             raft._core.prepare()

@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from raftkit_core.types.ids import NodeId
+from raftkit_http.expiry import date_of
 
 NODE_URI = "raftkit:node:"
 
@@ -63,7 +64,7 @@ class OwnCertificate(msgspec.Struct, frozen=True):
         left = self.valid_until - time.time()
         if not self.valid_until or left > min((self.valid_until - self.valid_from) / 10, EXPIRY_IS_NEAR):
             return None
-        date = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(self.valid_until))
+        date = date_of(self.valid_until)
         return f"expires on {date}" if left > 0 else f"has expired on {date}"
 
 

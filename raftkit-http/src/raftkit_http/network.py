@@ -8,6 +8,7 @@ import logging
 import socket
 import ssl
 from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
@@ -24,13 +25,14 @@ from raftkit_core.types.ids import DEFAULT_GROUP, NodeId
 from raftkit_core.types.membership import Node
 from raftkit_core.types.messages import InstallSnapshotRequest, InstallSnapshotResponse
 from raftkit_core.types.snapshot import SnapshotSource
-from raftkit_http.access import Access
+from raftkit_http.access import Access, audit_log
 from raftkit_http.exchange import no_redirects
 from raftkit_http.peers import LANES, PeerEndpoint
 from raftkit_http.server import HttpServer
 from raftkit_http.settings import Address, HttpSettings, IpNetwork, parse_peer_address, why_refused, with_port
 from raftkit_http.snapshots import Pace, send_snapshot
 from raftkit_http.sockets import dial_frames
+from raftkit_http.starting import StartingServer
 from raftkit_http.tls import TlsContexts
 
 if TYPE_CHECKING:
@@ -120,6 +122,7 @@ class HttpNetworkFactory(RaftNetworkFactory):
             shown = self._clients_tls or self._tls
             tls = _served(shown, ssl.CERT_NONE) if settings.clients.scheme == "https" else None
             self.clients = HttpServer(settings.clients, tls, listeners=listeners)
+        self._starting_server = StartingServer(lambda: HttpServer(self.clients.listen, tls, listeners=listeners))
         self.encoder = AppendEncoder()
         self.pace = Pace(settings.snapshot_rate)
         self._endpoint = PeerEndpoint(certified=peers_tls)
@@ -152,6 +155,12 @@ class HttpNetworkFactory(RaftNetworkFactory):
             self._session = _peer_session(self.settings.peer_networks)
         return self._session
 
+    def answer_probes(self, node_id: NodeId) -> AbstractAsyncContextManager[None]:
+        """Answer ``/livez``, unless another group does so already or the port is not chosen yet."""
+        if self.clients.started or self.clients.port == 0:
+            return nullcontext()
+        return self._starting_server.during_start(node_id)
+
     def attach(self, raft: Any) -> None:
         """Serve the client API for the node's group."""
         group = getattr(raft, "group", DEFAULT_GROUP)
@@ -162,29 +171,40 @@ class HttpNetworkFactory(RaftNetworkFactory):
 
         if self._apis is None:
             self._apis = attach_groups(self.clients)
-        self._apis.add(group, ClientApi(raft, access=self.access))
+        api = ClientApi(raft, access=self.access)
+        api.metrics.watch_certificates(self._certificate_expiry)
+        self._apis.add(group, api)
+
+    def _certificate_expiry(self) -> dict[str, float]:
+        """Unix times at which the certificates in use expire: ``node``, ``ca`` and ``clients``."""
+        found: dict[str, float | None] = {}
+        if self._tls is not None:
+            found |= {"node": self._tls.expiry.certificate, "ca": self._tls.expiry.ca}
+        if self._clients_tls is not None:
+            found["clients"] = self._clients_tls.expiry.certificate
+        return {name: time for name, time in found.items() if time is not None}
 
     def reload(self) -> None:
         """Read certificates and tokens again if their files have changed. If a new file is invalid, an error is logged,
         and the old content stays in use."""
-        self._complaints.clear()
-        self._read_changed_files()
+        self._read_changed_files(repeat_errors=True)
 
-    def _read_changed_files(self) -> None:
-        for what, refresh in (
-            ("certificates", None if self._tls is None else self._tls.refresh),
-            ("certificates for clients", None if self._clients_tls is None else self._clients_tls.refresh),
-            ("tokens", self.access.refresh),
+    def _read_changed_files(self, *, repeat_errors: bool = False) -> None:
+        for what, files in (
+            ("certificates", self._tls),
+            ("certificates for clients", self._clients_tls),
+            ("tokens", self.access),
         ):
-            if refresh is None:
+            if files is None:
                 continue
             complaint = None
             try:
-                if refresh():
-                    logger.info("read new %s", what)
+                if files.refresh() or self._complaints.get(what) is not None:
+                    details = f": {files.describe()}" if isinstance(files, TlsContexts) else ""
+                    audit_log.info("the %s were read again and are in use%s", what, details)
             except ConfigError as error:
                 complaint = error.message
-                if complaint != self._complaints.get(what):
+                if repeat_errors or complaint != self._complaints.get(what):
                     logger.error("the former %s stay in use: %s", what, complaint)
             self._complaints[what] = complaint
 
@@ -201,6 +221,7 @@ class HttpNetworkFactory(RaftNetworkFactory):
                     f"group {group!r} is served at {self.server.url} by this program already",
                     hint="shut that node down first, or give this one another group",
                 )
+            await self._starting_server.stop()
             await self.server.start()
             if self.clients is not self.server:
                 await self.clients.start()

@@ -18,6 +18,7 @@ from raftkit_core.pem import load_own, read_certificates
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.security import Security
 from raftkit_http.certificates import OwnCertificate, examine
+from raftkit_http.expiry import Expiry, date_of, read_expiry
 
 logger = logging.getLogger(__name__)
 
@@ -40,6 +41,8 @@ class TlsContexts:
         self._stamp: Stamp = ()
         self._served: dict[ssl.VerifyMode, ssl.SSLContext] = {}
         self._client: ssl.SSLContext
+        self.expiry = Expiry()
+        """Of the certificate in use, and of its CA."""
         self._read()
 
     @property
@@ -62,6 +65,12 @@ class TlsContexts:
         listening = _server_context(self._security, verify)
         listening.sni_callback = hand_over  # also called without a host name
         return listening
+
+    def describe(self) -> str:
+        """The certificate in use and its expiry, for the log."""
+        own, ca = self.expiry
+        text = str(self._security.cert) if own is None else f"{self._security.cert} is valid until {date_of(own)}"
+        return text if ca is None else f"{text}, its CA until {date_of(ca)}"
 
     def check_own(self, node_id: NodeId) -> None:
         """Warn if peers will refuse this node's certificate. An unknown CA is only a warning: peers may know it.
@@ -107,6 +116,7 @@ class TlsContexts:
             self._own = own
         self._client, self._stamp = client, stamp
         self._served.update(served)
+        self.expiry = read_expiry(self._security.cert, self._security.ca)
 
     def _check_renewed(self, stamp: Stamp, own: OwnCertificate) -> None:
         """Raises: ConfigError if peers accept the old certificate but not the new one."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import re
 import ssl
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
@@ -10,6 +12,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
+import aiohttp
 import msgspec
 import pytest
 from cryptography import x509
@@ -17,9 +20,12 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID as Usage
 
+from raftkit_core import open_raft
 from raftkit_core.errors import ConfigError, Unreachable
+from raftkit_core.testing.ports import free_ports
 from raftkit_core.types.security import Security
 from raftkit_http import Client
+from raftkit_http.expiry import date_of, read_expiry
 from raftkit_http.network import HttpNetworkFactory
 from raftkit_http.settings import HttpSettings
 from raftkit_http.tls import TlsContexts
@@ -103,6 +109,62 @@ def test_a_renewed_certificate_that_peers_refuse_is_not_used(issue: Issue, how: 
     issue()
     assert tls.refresh()
     assert tls.client is not former
+
+
+def expiry_of(path: Path | None) -> float:
+    assert path is not None
+    return x509.load_pem_x509_certificate(path.read_bytes()).not_valid_after_utc.timestamp()
+
+
+async def test_log_and_metrics_follow_the_certificate_in_use(issue: Issue, caplog: pytest.LogCaptureFixture) -> None:
+    security = issue(ends_in_days=100)
+    caplog.set_level(logging.INFO, "raftkit.audit")
+    url = f"https://127.0.0.1:{free_ports(1)[0]}"
+    tls = ssl.create_default_context(cafile=security.ca)
+
+    async def exported() -> dict[str, float]:
+        async with aiohttp.ClientSession() as session, session.get(f"{url}/metrics", ssl=tls) as response:
+            found = re.findall(r'certificate_expiry_timestamp_seconds{certificate="(.*)"} (.*)', await response.text())
+        return {name: float(value) for name, value in found}
+
+    async with open_raft("n1", storage="memory:", network=url, security=security) as raft:
+        first = {"node": expiry_of(security.cert), "ca": expiry_of(security.ca)}
+        assert await exported() == first
+        issue(host="10.9.8.7")
+        raft.reload()
+        assert "the former certificates stay in use" in caplog.messages[-1]
+        assert await exported() == first
+        issue(ends_in_days=250)
+        raft.reload()
+        renewed = expiry_of(security.cert)
+        assert f"are in use: {security.cert} is valid until {date_of(renewed)}" in caplog.messages[-1]
+        assert await exported() == first | {"node": renewed}
+
+
+def test_of_two_cas_with_one_name_the_issuer_counts(tmp_path: Path) -> None:
+    """As while the CA is replaced. The years need both of the formats for times."""
+
+    def certificate(name: str, key: Any, signer: Any, year: int) -> bytes:
+        return (
+            x509.CertificateBuilder()
+            .subject_name(x509.Name.from_rfc4514_string(f"CN={name}"))
+            .issuer_name(x509.Name.from_rfc4514_string("CN=ca"))
+            .public_key(key.public_key())
+            .serial_number(year)
+            .not_valid_before(datetime(2020, 1, 1, tzinfo=UTC))
+            .not_valid_after(datetime(year, 1, 1, tzinfo=UTC))
+            .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False)
+            .sign(signer, hashes.SHA256())
+            .public_bytes(serialization.Encoding.PEM)
+        )
+
+    old, new, own = (ec.generate_private_key(ec.SECP256R1()) for _ in range(3))
+    (tmp_path / "ca.pem").write_bytes(certificate("ca", old, old, 2031) + certificate("ca", new, new, 2061))
+    for signer, year in ((old, 2031), (new, 2061)):
+        (tmp_path / "n1.pem").write_bytes(certificate("n1", own, signer, 2040))
+        expected = tuple(datetime(each, 1, 1, tzinfo=UTC).timestamp() for each in (2040, year))
+        assert read_expiry(tmp_path / "n1.pem", tmp_path / "ca.pem") == expected
 
 
 def test_an_expired_certificate_gives_way_to_any_other(issue: Issue) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Iterator
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Protocol
 
 from raftkit_core.types.identity import PeerIdentity
@@ -163,6 +164,11 @@ class RaftNetwork(ABC):
 
 class RaftNetworkFactory(ABC):
     """A node's transport: serves its groups and creates clients for peers. Several groups may share one."""
+
+    def answer_probes(self, node_id: NodeId) -> AbstractAsyncContextManager[None]:
+        """Entered while a node opens its adapters and replays its log, and left before ``attach``. Meanwhile a
+        transport may tell health probes that the node is alive. It must not serve peers yet."""
+        return nullcontext()
 
     def attach(self, raft: object) -> None:
         """Called with the node's handle before ``serve``, for transports that also serve clients."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
@@ -60,6 +60,10 @@ class Adapters:
     machine: RaftStateMachine
     network: RaftNetworkFactory
     owns_network: bool
+
+    def answer_probes(self, node_id: NodeId) -> AbstractAsyncContextManager[None]:
+        """See ``RaftNetworkFactory.answer_probes``. A transport that is no subclass may lack the method."""
+        return self.network.answer_probes(node_id) if hasattr(self.network, "answer_probes") else nullcontext()
 
     async def open(
         self, context: AdapterContext, config: Config, entropy: Random, closers: AsyncExitStack

@@ -16,8 +16,8 @@ durable machine reports it, a volatile one starts from the snapshot, if there is
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
 
 from raftkit_core.engine.log_id_list import LogIdList
 from raftkit_core.engine.log_sizes import LogSizes
@@ -25,7 +25,7 @@ from raftkit_core.engine.membership_state import MembershipState
 from raftkit_core.engine.raft_state import RaftState
 from raftkit_core.errors import StoreLostWrites, rejoin_hint
 from raftkit_core.runtime.log_writer import read_stored
-from raftkit_core.runtime.state_machine_worker import StateMachineWorker
+from raftkit_core.runtime.state_machine_worker import APPLY_ENTRIES, StateMachineWorker
 from raftkit_core.storage.interface import LogBatch, LogState, RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.types.entry import MEMBERSHIP, Entry, decode_membership, payload_bytes
 from raftkit_core.types.identity import StoreIdentity
@@ -35,6 +35,9 @@ from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.types.vote import ZERO_VOTE, Vote
 
 SCAN_BYTES = 1024 * 1024
+FIRST_STEP_ENTRIES = 32
+STEP_SECONDS = 0.02
+"""Target duration of one step of the replay."""
 
 
 async def write_log(storage: RaftLogStorage, batch: LogBatch) -> None:
@@ -140,11 +143,25 @@ async def scan_memberships(
     return found, time_ms
 
 
-async def _replay(worker: StateMachineWorker, committed_index: int, entries: Sequence[Entry]) -> None:
-    """Apply the committed ones of ``entries``. The worker may take only some at a time."""
-    first, last = entries[0].index, min(entries[-1].index, committed_index)
-    while worker.applied_index < last:
-        await worker.replay(entries[worker.applied_index + 1 - first : last + 1 - first])
+class _Replay:
+    """Applies committed entries in short steps, so that the event loop can handle probes and signals in between."""
+
+    def __init__(self, worker: StateMachineWorker, committed_index: int) -> None:
+        self._worker = worker
+        self._committed_index = committed_index
+        self._step_entries = FIRST_STEP_ENTRIES
+
+    async def __call__(self, entries: Sequence[Entry]) -> None:
+        worker, now = self._worker, asyncio.get_running_loop().time
+        first, last = entries[0].index, min(entries[-1].index, self._committed_index)
+        while worker.applied_index < last:
+            began, start = now(), worker.applied_index + 1 - first
+            await worker.replay(entries[start : min(start + self._step_entries, last + 1 - first)])
+            await asyncio.sleep(0)  # also updates the time of uvloop
+            if now() - began < STEP_SECONDS:
+                self._step_entries = min(2 * self._step_entries, APPLY_ENTRIES)
+            elif not worker.machine.durable:  # a durable machine syncs each batch, however small it is
+                self._step_entries = max(self._step_entries // 2, 1)
 
 
 async def count_applied(storage: RaftLogStorage, worker: StateMachineWorker, log: LogState) -> LogSizes:
@@ -196,7 +213,7 @@ async def recover(
             raise _contradiction(f"{what} {position}", f"the log has {held}")
     base = worker.membership
     log_sizes = await count_applied(storage, worker, log)
-    replay = partial(_replay, worker, index_of(committed))
+    replay = _Replay(worker, index_of(committed))
     found, scanned_ms = await scan_memberships(storage, next_index(applied), log.last_log_id, log_sizes, replay)
     memberships = [base, *found][-2:]
     if identity.addresses:

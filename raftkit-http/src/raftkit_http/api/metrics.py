@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache
 from itertools import accumulate
 from typing import NamedTuple
@@ -37,6 +37,8 @@ class ApiMetrics:
         self.registry = CollectorRegistry(auto_describe=False)
         self._node = NodeCollector()
         self.registry.register(self._node)
+        self._certificates = CertificateCollector()
+        self.registry.register(self._certificates)
         requests = Counter(
             "raftkit_http_requests", "Answered client requests.", ["route", "status"], registry=self.registry
         )
@@ -50,6 +52,10 @@ class ApiMetrics:
         self._failed = Counter(
             "raftkit_proposals_failed", "Writes that failed, by error code.", ["reason"], registry=self.registry
         )
+
+    def watch_certificates(self, expiry: Callable[[], Mapping[str, float]]) -> None:
+        """``expiry`` returns the Unix time at which each certificate in use expires, by its label."""
+        self._certificates.expiry = expiry
 
     def request(self, route: str, status: int) -> None:
         self._requests_of(route, status).inc()
@@ -65,6 +71,23 @@ class ApiMetrics:
         self._node.status = status
         self._node.measured = measured
         return generate_latest(self.registry)
+
+
+class CertificateCollector(Collector):
+    """The expiry of the certificates in use. A node without TLS has no samples."""
+
+    def __init__(self) -> None:
+        self.expiry: Callable[[], Mapping[str, float]] = dict
+
+    def collect(self) -> Iterator[Metric]:
+        family = GaugeMetricFamily(
+            "raftkit_certificate_expiry_timestamp_seconds",
+            "Unix time at which a certificate in use expires: node, ca or clients.",
+            labels=["certificate"],
+        )
+        for name, unix_time in self.expiry().items():
+            family.add_metric([name], unix_time)
+        yield family
 
 
 class NodeCollector(Collector):
