@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import copy
+import dataclasses
 import datetime
+import io
+import json
 import logging
 import os
 import random
@@ -146,6 +150,14 @@ def test_it_names_the_method(call: Any, message: str) -> None:
         call.__get__(careless, Careless)().result()
 
 
+def test_the_order_of_a_set_is_noticed_whatever_the_hashes_are() -> None:
+    for number in range(40):
+        careless = rehearse(Careless)
+        careless.tag(names=[f"a{number}", f"b{number}"]).result()
+        with pytest.raises(AssertionError, match="on one node"):
+            careless.by_order().result()
+
+
 def test_it_names_methods_with_arguments() -> None:
     careless = rehearse(Careless)
     with pytest.raises(AssertionError, match="depends on a hash"):
@@ -197,6 +209,41 @@ def test_what_is_alike_everywhere_is_not_reported() -> None:
         fine.tag(name).result()
     assert fine.tag("d").result() == ["a", "b", "c", "d"]
     assert 1 <= fine.draw().result() <= 6
+
+
+@dataclasses.dataclass(frozen=True)
+class Point:
+    x: int
+
+
+@dataclasses.dataclass
+class Job:
+    tags: set[str]
+
+
+class Ordinary(Replicated):
+    job: Job = Job({"a"})
+
+    @command
+    def run(self, name: str) -> str:
+        return str(ORDINARY[name](self.job))
+
+
+ORDINARY: dict[str, Any] = {
+    "deepcopy": lambda job: copy.deepcopy(job).tags,
+    "asdict": dataclasses.asdict,
+    "repr": repr,
+    "keys": lambda job: len({Point(1): 1, uuid.UUID(int=1): 2, uuid.SafeUUID.safe: 3}),
+    "json": lambda job: json.dumps({"a": [1]}, indent=2),
+    "buffer": lambda job: io.StringIO("text").read(),
+    "path": lambda job: os.path.normpath(os.path.join("a", "..", "b")),
+    "date": lambda job: datetime.datetime.strptime("2030-01-02 +0000", "%Y-%m-%d %z"),
+}
+
+
+@pytest.mark.parametrize("name", ORDINARY)
+def test_the_standard_library_is_not_reported_for_work_that_is_alike_everywhere(name: str) -> None:
+    assert rehearse(Ordinary).run(name).result() == str(ORDINARY[name](Job({"a"})))
 
 
 async def test_in_an_event_loop_it_can_be_awaited_too() -> None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import io
 import random
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 import msgspec
 
@@ -15,11 +16,12 @@ from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import CommandRejected
 from raftkit_core.replicated.base import Replicated
 from raftkit_core.replicated.containers import StateSet
+from raftkit_core.replicated.losses import ENCODING_ERRORS
 from raftkit_core.replicated.machine import ReplicatedMachine, machine_type
 from raftkit_core.replicated.schema import MethodCall
 from raftkit_core.replicated.shapes import Shape
 from raftkit_core.replicated.state import State
-from raftkit_core.replicated.values import attributes_of, record_type, set_attribute
+from raftkit_core.replicated.values import attributes_of, canonical, encode, record_type, set_attribute
 from raftkit_core.state_machine.levels import Levels
 
 R = TypeVar("R", bound=Replicated)
@@ -57,10 +59,10 @@ class Rehearsal:
         body = self.machine.codec.encode_command(command)
         self.commands.append(command)
         function = self.machine.schema.methods[type(command).__name__].function
-        with _watched(function) as seen:
+        with _sets_as(_Forwards, function), _watched(function) as seen:
             result = self._apply(self.machine, body)
         assert not seen, f"{name} {seen[0]}: nodes would differ"
-        with _other_order(function):
+        with _sets_as(_Backwards, function):
             expected = self._apply(self._other, body)
         assert repr(result) == repr(expected), f"{name} gives {result!r} on one node and {expected!r} on another"
         other, self._other = self._other, self._copy()
@@ -88,7 +90,7 @@ class Rehearsal:
 
     def _copy(self) -> ReplicatedMachine:
         """The machine of a node that has restored a snapshot. Its sets have another order."""
-        other = type(self.machine)(_Reordered)
+        other = type(self.machine)(_Reversed)
         other.cluster_level = self.machine.cluster_level
         other.set_state(self.machine.get_state())
         return other
@@ -103,17 +105,6 @@ class _QueryChanged(Exception):
     """A node discards what a query changes; but the method was probably meant as a command."""
 
 
-class _Watched(State):
-    def roll_back(self) -> None:
-        try:
-            has_changed = self.is_open and not self.is_command and self.prepare([]) != 0
-        except TypeError:
-            has_changed = False  # such as a cache beside the fields
-        super().roll_back()
-        if has_changed:
-            raise _QueryChanged
-
-
 # --- What nodes would not have alike ----------------------------------------------------------------------------------
 
 _CLOCK = "reads the clock"
@@ -122,9 +113,11 @@ _IO = "does I/O"
 _MODULES = dict.fromkeys(("posix", "nt", "_io", "io", "_socket", "socket", "_sqlite3", "sqlite3"), _IO)
 _BUILTINS = {"open": _IO, "input": _IO, "id": "depends on an address in memory", "hash": "depends on a hash"}
 _TIMELESS = frozenset(("strftime", "strptime", "gmtime"))
+_ON_TEXT = frozenset(("fspath", "_path_normpath", "_path_splitroot", "_path_splitroot_ex"))
+"""Functions of the operating system's module that ``os.path`` uses to work on text."""
 
 
-def _verdict(function: Any) -> str | None:
+def _verdict(function: Any, caller: FrameType) -> str | None:
     """Why a function of the interpreter has no place in a command; None if it has."""
     owner = getattr(function, "__self__", None)
     module, name = getattr(function, "__module__", None) or type(owner).__module__, function.__name__
@@ -134,7 +127,20 @@ def _verdict(function: Any) -> str | None:
         return _CLOCK
     if owner is random._inst or name == "urandom":
         return _CHANCE
+    if isinstance(owner, io.StringIO | io.BytesIO) or name in _ON_TEXT:
+        return None
+    if name in ("id", "hash") and _is_bookkeeping(caller):
+        return None
     return _BUILTINS.get(name) if module == "builtins" else _MODULES.get(module)
+
+
+def _is_bookkeeping(caller: FrameType) -> bool:
+    """Whether ``id`` and ``hash`` only serve to find objects here, as in ``copy.deepcopy`` or for the key of a dict."""
+    return caller.f_code.co_name in ("__hash__", "__repr__") or _package_of(caller) in sys.stdlib_module_names
+
+
+def _package_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__", "")).partition(".")[0]
 
 
 @contextmanager
@@ -143,7 +149,7 @@ def _watched(method: Any) -> Iterator[list[str]]:
     seen: list[str] = []
 
     def look(frame: FrameType, event: str, called: Any) -> None:
-        if event == "c_call" and (verdict := _verdict(called)) is not None:
+        if event == "c_call" and (verdict := _verdict(called, frame)) is not None:
             line = _line_of(method, frame)
             if line is not None:
                 seen.append(f"{verdict} ({called.__name__}, line {line})")
@@ -164,10 +170,13 @@ def _line_of(method: Any, frame: FrameType | None) -> int | None:
     while frame is not None:
         if frame.f_globals is method.__globals__:
             return frame.f_lineno
-        if frame.f_globals.get("__name__", "").partition(".")[0] in _HARMLESS:
+        if _package_of(frame) in _HARMLESS:
             return None
         frame = frame.f_back
     return None
+
+
+# --- Two orders of sets -----------------------------------------------------------------------------------------------
 
 
 class _AnySet(type):
@@ -175,13 +184,18 @@ class _AnySet(type):
         return isinstance(value, set)
 
 
-class _Backwards(set[Any]):
-    """A set as another process may have it; so are the sets that are computed from it."""
+class _Ordered(set[Any]):
+    """A set with a fixed order; so are the sets that are computed from it. The two copies of the state have opposite
+    orders. Python's own order would not do for one of them: by chance it can equal the other."""
 
     __slots__ = ()
+    is_reversed: ClassVar[bool] = False
 
     def __iter__(self) -> Iterator[Any]:
-        yield from reversed(list(super().__iter__()))
+        yield from sorted(super().__iter__(), key=_sort_key, reverse=self.is_reversed)
+
+    def __repr__(self) -> str:
+        return f"{{{', '.join(map(repr, self))}}}" if self else "set()"
 
     def pop(self) -> Any:
         for value in self:
@@ -190,61 +204,92 @@ class _Backwards(set[Any]):
         raise KeyError("pop from an empty set")
 
 
-def _giving_reversed(operation: Any) -> Any:
+def _sort_key(item: Any) -> bytes:
+    try:
+        return encode(canonical(item, {}))
+    except ENCODING_ERRORS:
+        return ascii(item).encode()
+
+
+def _giving_ordered(operation: Any) -> Any:
     def method(self: Any, *others: Any) -> Any:
         result = operation(self, *others)
-        return result if result is NotImplemented else _Reversed(result)
+        return result if result is NotImplemented else (_Backwards if self.is_reversed else _Forwards)(result)
 
     return method
 
 
 for _name in ("__sub__", "__and__", "__or__", "__xor__", "difference", "intersection", "union", "copy"):
-    setattr(_Backwards, _name, _giving_reversed(getattr(set, _name)))
+    setattr(_Ordered, _name, _giving_ordered(getattr(set, _name)))
 
 
-class _Reversed(_Backwards, metaclass=_AnySet):
+class _Forwards(_Ordered, metaclass=_AnySet):
     """Stands in for the name ``set``."""
 
 
-class _ReversedStateSet(_Backwards, StateSet):
+class _Backwards(_Forwards):
+    is_reversed = True
+
+
+class _ForwardsStateSet(_Ordered, StateSet):
     __slots__ = ()
 
 
-class _Reordered(State):
-    """A state with another order in all of its sets."""
+class _BackwardsStateSet(_ForwardsStateSet):
+    __slots__ = ()
+    is_reversed = True
 
-    set_type = _ReversedStateSet
+
+class _OrderedState(State):
+    """A state with a fixed order in all of its sets."""
+
+    set_type = _ForwardsStateSet
+    lent_set_type = _Forwards
 
     def lend(self, shape: Shape, value: Any) -> Any:
         lent = super().lend(shape, value)
-        return lent if lent is value else _reordered(lent)
+        return lent if lent is value else self._with_order(lent)
+
+    def _with_order(self, value: Any) -> Any:
+        kind: Any = type(value)
+        if kind is set:
+            return self.lent_set_type(value)
+        if kind is list:
+            return list(map(self._with_order, value))
+        if kind is dict:
+            return {key: self._with_order(each) for key, each in value.items()}
+        record = record_type(kind)
+        if record is not None and not isinstance(value, tuple):
+            for name, each in attributes_of(value, record).items():
+                set_attribute(value, name, self._with_order(each))
+        return value
+
+
+class _Reversed(_OrderedState):
+    set_type = _BackwardsStateSet
+    lent_set_type = _Backwards
+
+
+class _Watched(_OrderedState):
+    def roll_back(self) -> None:
+        try:
+            has_changed = self.is_open and not self.is_command and self.prepare([]) != 0
+        except TypeError:
+            has_changed = False  # such as a cache beside the fields
+        super().roll_back()
+        if has_changed:
+            raise _QueryChanged
 
 
 @contextmanager
-def _other_order(method: Any) -> Iterator[None]:
-    """Let ``set(…)`` in the module of ``method`` give sets with another order."""
+def _sets_as(kind: type, method: Any) -> Iterator[None]:
+    """Let ``set(…)`` in the module of ``method`` give sets of the type ``kind``."""
     names = method.__globals__
     if "set" in names:
         yield
         return
-    names["set"] = _Reversed
+    names["set"] = kind
     try:
         yield
     finally:
         del names["set"]
-
-
-def _reordered(value: Any) -> Any:
-    """``value`` with another order in all of its sets."""
-    kind: Any = type(value)
-    if kind is set:
-        return _Reversed(value)
-    if kind is list:
-        return list(map(_reordered, value))
-    if kind is dict:
-        return {key: _reordered(each) for key, each in value.items()}
-    record = record_type(kind)
-    if record is not None and not isinstance(value, tuple):
-        for name, each in attributes_of(value, record).items():
-            set_attribute(value, name, _reordered(each))
-    return value
