@@ -44,6 +44,9 @@ async def test_a_node_in_the_minority_is_named_and_stops_answering(odd):
             await Account(cluster.raft(odd), policy="stale").left()
         await cluster.eventually(lambda: cluster.raft("n2").current_leader() not in (odd, None), "another leader", 1)
         assert await Account(cluster.raft(odd)).pay(1) == 96, "it forwards writes"
+        await asyncio.sleep(3)  # the digests differ too
+        with pytest.raises(Diverged, match="in entries 4 to 5"):
+            await Account(cluster.raft(odd), policy="stale").left()
 
         await cluster.kill(next(name for name in ("n1", "n3") if name != odd))
         await asyncio.sleep(5)

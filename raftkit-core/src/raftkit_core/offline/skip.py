@@ -26,7 +26,7 @@ async def entry_to_skip(store: OfflineStore, machine: RaftStateMachine, context:
     if index > index_of(log.last_log_id):
         raise NotAllowed(
             f"the log of {identity.node_id} ends before entry {index}",
-            hint="skip it on the nodes that have it; this one learns that from them",
+            hint="skip it on the nodes that have it; this one learns that from them" if unfinished is None else hint,
         )
     (entry,) = await store.log.read(index, index + 1, 0)
     if not _is_command(entry, identity.machine):

@@ -74,7 +74,8 @@ class ReplayCheck:
                 self._matched = receipt.log_index
             else:
                 self._differs(receipt)
-        if index > self._receipted and not self._is_outvoted:
+        # During an alarm there are no new receipts: a replay with the cause mended would differ from them.
+        if index > self._receipted and not self._is_outvoted and self.alarm is None:
             self._file.add(index, outcome_hash, self._code_hash)
 
     def _differs(self, receipt: Receipt) -> None:

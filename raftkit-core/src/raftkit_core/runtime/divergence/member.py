@@ -93,7 +93,7 @@ class Member:
     def _take(self, alarms: list[Divergence]) -> None:
         core, worker = self._core, self._core.worker
         self._told = alarms
-        own = [each for each in alarms if each.node == self._id]
+        own = one_for_each_node(each for each in alarms if each.node == self._id)
         outvoted = [each for each in own if each.is_minority]
         is_trusted = worker.machine.name == KV_MACHINE or isinstance(worker.machine, HashingMachine)
         reasons = {"auto": outvoted * is_trusted, "alarm": [], "isolate": own}[core.config.on_divergence]
