@@ -328,18 +328,23 @@ def round_trip(value, annotation):
 
 
 def first_value(random, type_):
-    while True:
+    """Raises: msgspec.ValidationError if no value fits the type."""
+    for _ in range(1000):
         value = type_.make(random)
         with suppress(msgspec.ValidationError):
             round_trip(value, type_.annotation)
             return value
+    return round_trip(value, type_.annotation)
 
 
 def random_class(random):
     """A class that runs programs, the type of its state, and its first values."""
     known = []
     root = Type(None, None, "record", {name: any_type(random, known, random.randint(1, 3)) for name in "abcd"})
-    firsts = {name: first_value(random, each) for name, each in root.parts.items()}
+    try:
+        firsts = {name: first_value(random, each) for name, each in root.parts.items()}
+    except msgspec.ValidationError:  # msgspec cannot read Raw in a TypedDict, so no such class is accepted
+        return random_class(random)
 
     def inner(self, seed, held):
         return self.run(seed, held).result()

@@ -107,6 +107,12 @@ async def test_random_programs_agree_with_plain_python(first, monkeypatch):
         await check(seed, monkeypatch)
 
 
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("seed", [7000666, 7000941, 7000992])
+async def test_programs_that_once_differed_agree(seed, monkeypatch):
+    await check(seed, monkeypatch)
+
+
 BUGS = {
     "methods get committed values": (shapes.Shape, "copy", lambda self, value, is_for_query: value),
     "values are kept as they are": (shapes.Shape, "restored", lambda self, value, before, losses: (value, 0)),

@@ -1,6 +1,7 @@
 """What ordinary Python does in a class either works on every node, or fails that one call."""
 
 import asyncio
+import copy
 import json
 import logging
 import signal
@@ -95,7 +96,9 @@ class Unprintable(Exception):
         (lambda app: throw(Unprintable()), "Unprintable: .its text cannot be shown"),
         (lambda app: throw(ValueError("\ud800")), r"ValueError: \\ud800"),
         (lambda app: throw(CommandRejected(404, hint=object())), "404"),
-        (lambda app: object(), "TypeError"),
+        (lambda app: object(), "TypeError: the result cannot hold a value of type object"),
+        (lambda app: app.anything.values(), "TypeError: the result cannot be an iterator or a view"),
+        (lambda app: delattr(app, "counts"), "Counts.counts cannot be deleted"),
     ],
 )
 def test_any_exception_fails_only_its_command(fail, message, caplog):
@@ -107,15 +110,23 @@ def test_any_exception_fails_only_its_command(fail, message, caplog):
     assert replica.run(lambda app: app.counts.setdefault(0, 2)) == 2
 
 
+@pytest.mark.parametrize("error", [SystemExit(2), asyncio.CancelledError(), CommandRejected("\ud800")])
+def test_any_exception_fails_only_its_query(error):
+    with pytest.raises(CommandRejected) as refused:
+        Replica(Counts).look(lambda app: throw(error))
+    assert msgspec.json.encode(to_info(refused.value))
+
+
 def test_a_memory_error_stops_the_node():
     with pytest.raises(MemoryError):
         Replica(Counts).run(lambda app: throw(MemoryError()))
 
 
-def test_ctrl_c_during_a_command_is_no_refusal():
+@pytest.mark.parametrize("call", [Replica.run, Replica.look])
+def test_ctrl_c_during_a_call_is_no_refusal(call):
     signals = [signal.SIGINT]
     with pytest.raises(KeyboardInterrupt):
-        Replica(Counts).run(lambda app: signals and signal.raise_signal(signals.pop()))
+        call(Replica(Counts), lambda app: signals and signal.raise_signal(signals.pop()))
 
 
 def test_the_recursion_limit_does_not_depend_on_the_stack_of_the_caller():
@@ -202,6 +213,7 @@ def changed(record, **fields):
         (lambda app: app.entries.append({"amount": 1, "note": "x"}), "Entry has no field note"),
         (lambda app: changed(app.orders["a"], left=6), "Order.left: 6 would be restored as 10"),
         (lambda app: app.orders.update(b=changed(Order(10), left=6)), "Order.left: 6 would be restored as 10"),
+        (lambda app: app.orders.update(b=changed(copy.copy(changed(Order(1), left=6)), size=2)), "Order.left: 6"),
         (lambda app: app.prices.append(Cents(1)), "Cents.price: 100 would be restored as 10000"),
         (lambda app: setattr(app.private, "_count", 1), "Private._count: 1 would be restored as 0"),
         (lambda app: app.rows.append({"name": "a", "age": 3}), "of 2 keys, 1 would be restored"),
@@ -218,6 +230,13 @@ def test_derived_fields_and_cached_properties_of_records_follow_their_source():
     assert replica.look(lambda app: [each.left for each in app.orders.values()]) == [3, 4]
     replica.run(lambda app: changed(app.entries[0], amount=app.entries[0].doubled))
     assert replica.look(lambda app: app.entries[0].doubled) == 4
+
+
+@pytest.mark.parametrize("copied", [copy.copy, copy.deepcopy, lambda order: copy.deepcopy([order])[0]])
+def test_a_derived_field_follows_its_source_in_a_copy(copied):
+    replica = Replica(Books)
+    replica.run(lambda app: app.orders.update(b=changed(copied(app.orders["a"]), size=3)))
+    assert replica.look(lambda app: [each.left for each in app.orders.values()]) == [10, 3]
 
 
 def test_an_argument_that_would_lose_a_field_is_refused():

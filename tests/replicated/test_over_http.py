@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
+from dataclasses import dataclass
 from datetime import datetime
 
 import msgspec
@@ -212,3 +213,31 @@ async def test_a_parameter_that_the_node_does_not_know_is_refused() -> None:
             with pytest.raises((BadCommand, BadRequest), match="does not know 'cents'"):
                 await Newer(connection).left(cents=True)
             assert await Newer(connection).left() == 97
+
+
+@dataclass
+class Checked:
+    count: int
+
+    def __post_init__(self) -> None:
+        assert self.count > 0
+
+
+class Checking(Replicated):
+    total: int
+
+    @command
+    def add(self, checked: Checked) -> None:
+        self.total += checked.count
+
+    @query
+    def has(self, checked: Checked) -> bool:
+        return self.total >= checked.count
+
+
+async def test_an_argument_that_fails_its_own_assertion_is_refused() -> None:
+    async with node("import:test_over_http:Checking") as (_, url), Client([url]) as client:
+        with pytest.raises(BadCommand, match="AssertionError"):
+            await client.write({"type": "add", "checked": {"count": 0}})
+        with pytest.raises(BadRequest, match="AssertionError"):
+            await client.read({"type": "has", "checked": {"count": 0}})

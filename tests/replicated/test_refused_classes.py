@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import re
 import threading
 from collections.abc import Callable
@@ -111,6 +112,11 @@ def a_property() -> None:
         def pay(self) -> int: ...  # type: ignore[empty-body]
 
 
+def a_field_as_first_value() -> None:
+    class Bank(Replicated):
+        names: list[str] = dataclasses.field(default_factory=list)
+
+
 def no_command_at_all() -> None:
     class Bank(Replicated):
         total: int
@@ -136,6 +142,7 @@ def no_command_at_all() -> None:
         (a_constructor, "Bank defines __init__"),
         (a_type_only_for_type_checkers, "a type of Bank.pay is not known: name 'Decimal' is not defined"),
         (an_addition_that_does_not_exist, "new_in of Bank names 'pay.note', which is no command, parameter or"),
+        (a_field_as_first_value, "Bank: names cannot be a field(…)"),
         (a_property, "is no method"),
         (no_command_at_all, "Bank has no command"),
     ],

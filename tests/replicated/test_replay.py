@@ -3,6 +3,7 @@
 import asyncio
 import re
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
 from decimal import Decimal
 
 import msgspec
@@ -101,6 +102,44 @@ async def test_a_replay_that_differs_with_the_same_code_is_an_alarm(tmp_path, mo
     monkeypatch.setattr(Account, "limit", 80)
     alarm = "the replay of n1 differs from what it had acknowledged, in entry 3"
     assert await balance(tmp_path, Account) == await balance(tmp_path, Account) == (19, [alarm])
+
+
+async def test_the_alarm_of_a_replay_ends_when_its_cause_is_undone(tmp_path, monkeypatch):
+    await pay(tmp_path)
+    with monkeypatch.context() as changed:
+        changed.setattr(Account, "fee", 1)
+        async with running(tmp_path) as raft:
+            assert await Account(raft).pay(2) == 84
+            assert (await raft.status()).diverged
+    assert await balance(tmp_path, Account) == (87, [])
+    with pytest.raises(ReplayDiffers):
+        await balance(tmp_path, variant(fee=1))
+
+
+async def test_a_new_assertion_about_an_old_argument_is_a_replay_that_differs(tmp_path):
+    @dataclass
+    class Amount:
+        cents: int
+
+    @dataclass
+    class CheckedAmount(Amount):
+        def __post_init__(self):
+            assert self.cents > 0
+
+    class Old(Account):
+        @command
+        def book(self, amount: Amount) -> None:
+            self.balance += amount.cents
+
+    class New(Account):
+        @command
+        def book(self, amount: CheckedAmount) -> None:
+            self.balance += amount.cents
+
+    async with running(tmp_path, Old) as raft:
+        await Old(raft).book(Amount(-5))
+    with pytest.raises(ReplayDiffers, match="in entry 2"):
+        await balance(tmp_path, New)
 
 
 async def test_old_and_damaged_receipts_are_covered_by_later_ones(tmp_path, monkeypatch):

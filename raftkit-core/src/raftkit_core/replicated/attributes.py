@@ -30,6 +30,9 @@ class Attribute:
     def __set__(self, instance: Any, value: Any) -> None:
         instance._raftkit.set(self.name, value)
 
+    def __delete__(self, instance: Any) -> None:
+        raise AttributeError(f"{type(instance).__name__}.{self.name} cannot be deleted: assign an empty value or None")
+
 
 class Constant:
     """A mutable attribute without an annotation. It is no part of the state, so no command may change it."""

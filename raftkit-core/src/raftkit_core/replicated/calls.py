@@ -86,7 +86,7 @@ class Reach(Unguarded):
         except msgspec.ValidationError as error:
             raise RaftError(
                 f"{method.name}() took effect, but its result cannot be read: {error}",
-                hint="run the same release of the class here and on the nodes",
+                hint="return what the method declares, and run the same release of the class here and on the nodes",
                 outcome="applied",
             ) from error
 

@@ -9,6 +9,7 @@ import msgspec
 
 from raftkit_core.errors import BadCommand
 from raftkit_core.replicated.losses import ENCODING_ERRORS, unknown_field
+from raftkit_core.replicated.refusals import may_be_local, refusal_of
 from raftkit_core.replicated.schema import MethodCall, Schema, encode_call
 from raftkit_core.replicated.values import encode
 from raftkit_core.state_machine.interface import MsgspecCodec
@@ -42,6 +43,15 @@ class CallCodec(MsgspecCodec):
     def encode_command(self, command: Any) -> bytes:
         return self.encode_checked(command)[0]
 
+    def decode_command(self, body: bytes) -> Any:
+        """Raises: BadCommand, also if the ``__post_init__`` of an argument fails in a way that all nodes share."""
+        try:
+            return super().decode_command(body)
+        except Exception as error:
+            if isinstance(error, BadCommand) or may_be_local(error):
+                raise
+            raise BadCommand(f"the command cannot be decoded: {refusal_of(error)}") from error
+
     def decode_request(self, body: bytes) -> Any:
         """Decode a command that is not in the log yet. Raises: BadCommand, also for an unknown parameter."""
         return self._whole(body, self.decode_command(body))
@@ -57,6 +67,10 @@ class CallCodec(MsgspecCodec):
             return self._whole(body, with_room(self._query.decode, body))
         except ENCODING_ERRORS as error:
             raise BadCommand(f"this is no query of {self._schema.name}: {error}") from error
+        except (BadCommand, MemoryError):
+            raise
+        except Exception as error:  # from the __post_init__ of an argument
+            raise BadCommand(f"the query cannot be decoded: {refusal_of(error)}") from error
 
     def _whole(self, body: bytes, call: Any) -> Any:
         """Return ``call``, which was decoded from ``body``. Raises: BadCommand if it lacks a field of that."""

@@ -43,6 +43,11 @@ class Losses:
             if record is not None and record.has_post_init and id(each) not in self._made:
                 self._made[id(each)] = each, {name: _mark(held) for name, held in attributes_of(each, record).items()}
 
+    def remember_copy(self, original: Any, copied: Any) -> None:
+        """The module ``copy`` has made ``copied``, without ``__post_init__``. It counts as made like ``original``."""
+        if id(original) in self._made:
+            self._made.setdefault(id(copied), (copied, self._made[id(original)][1]))
+
     def find(self, given: Any, restored: Any) -> str | None:
         """Describe the first thing that ``given`` has and ``restored`` has not; None if there is none."""
         if type(given) in PLAIN and given == restored:

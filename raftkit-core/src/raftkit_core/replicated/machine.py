@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import copy
 import logging
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, MappingView, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
 from functools import cache
 from types import FrameType
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, ClassVar, NoReturn, TypeAlias, TypeVar
 
 import msgspec
 
@@ -20,7 +21,7 @@ from raftkit_core.replicated.codec import CallCodec
 from raftkit_core.replicated.frames import chunks_of, read_frames
 from raftkit_core.replicated.legacy import LegacyState
 from raftkit_core.replicated.losses import ENCODING_ERRORS
-from raftkit_core.replicated.refusals import escape_traceback, may_be_local, refusal_of
+from raftkit_core.replicated.refusals import escape_traceback, escaped, may_be_local, refusal_of
 from raftkit_core.replicated.schema import Method, Schema
 from raftkit_core.replicated.state import State
 from raftkit_core.replicated.values import PLAIN, POST_INIT, encode
@@ -37,7 +38,10 @@ from raftkit_core.types.snapshot import SnapshotMeta
 log = logging.getLogger("raftkit")
 log.addFilter(escape_traceback)
 
+T = TypeVar("T")
+
 _MISTAKES = (AttributeError, NameError, TypeError, AssertionError, LookupError, ArithmeticError, RecursionError)
+_COPYING = (copy.copy.__code__, copy.deepcopy.__code__)
 
 
 class ReplicatedMachine(SimpleStateMachine, HashingMachine):
@@ -90,8 +94,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
             state.roll_back()
             error = raised
         if isinstance(error, RecursionError) or not isinstance(error, Exception) or state.losses.is_unsure:
-            with ThreadPoolExecutor(1) as thread:
-                again = thread.submit(copy_context().run, self._run_again, state, body or encode(command)).result()
+            again = _in_new_thread(self._run_again, state, body or encode(command))
             if not isinstance(error, Exception) and type(again) is not type(error):
                 raise error  # it came from a signal handler
             if not isinstance(again, BaseException):
@@ -114,8 +117,11 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         """
 
         def remember_records(frame: FrameType, event: str, result: Any) -> None:
-            if event == "return" and frame.f_code.co_name in POST_INIT:
-                state.losses.remember(frame.f_locals[frame.f_code.co_varnames[0]], is_anew=True)
+            code = frame.f_code
+            if event == "return" and code.co_name in POST_INIT:
+                state.losses.remember(frame.f_locals[code.co_varnames[0]], is_anew=True)
+            elif event == "return" and code in _COPYING:
+                state.losses.remember_copy(frame.f_locals[code.co_varnames[0]], result)
 
         sys.setprofile(remember_records if state.losses.is_unsure else None)
         try:
@@ -133,15 +139,26 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
     def query(self, query: Any) -> Any:
         """Run a query. Raises: BadCommand if it is none; CommandRejected if it raises."""
         query = self.codec.decode_query(query)
-        method, state = self._methods[type(query)], self._state
+        method = self._methods[type(query)]
+        result = self._answer(method, query)
+        if not isinstance(result, BaseException):
+            return result
+        if isinstance(result, RaftError):
+            result.message = escaped(str(result.message))
+            raise result
+        if not isinstance(result, Exception) and type(_in_new_thread(self._answer, method, query)) is not type(result):
+            raise result  # it came from a signal handler
+        self._log(method, result)
+        raise refusal_of(result) from None
+
+    def _answer(self, method: Method, query: Any) -> Any:
+        """The result of a query, or the exception that it has raised."""
+        state = self._state
         try:
             state.begin(False)
             return self._plain(method, method.run(state.instance, query))
-        except RaftError:
-            raise
-        except Exception as error:
-            self._log(method, error)
-            raise refusal_of(error) from None
+        except BaseException as error:
+            return error
         finally:
             state.roll_back()
 
@@ -165,7 +182,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         if method.returns_sets:
             with suppress(TypeError):
                 return msgspec.to_builtins(result, builtin_types=(bytes,), order="deterministic")
-        return msgspec.to_builtins(result, builtin_types=(bytes,))
+        return msgspec.to_builtins(result, builtin_types=(bytes,), enc_hook=_refuse_result)
 
     # --- state ------------------------------------------------------------------------------------------------------
 
@@ -234,6 +251,17 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
 
     def _digested(self) -> Iterator[bytes]:
         return self._state.digested()
+
+
+def _in_new_thread(function: Callable[..., T], *args: Any) -> T:
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(copy_context().run, function, *args).result()
+
+
+def _refuse_result(value: Any) -> NoReturn:
+    if isinstance(value, MappingView | Iterator):
+        raise TypeError("the result cannot be an iterator or a view of a dict: put list(…) around it")
+    raise TypeError(f"the result cannot hold a value of type {type(value).__name__}: return data, such as a dataclass")
 
 
 @cache

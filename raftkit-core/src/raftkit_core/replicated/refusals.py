@@ -27,14 +27,14 @@ def _text(thing: object) -> str:
     try:
         arguments = thing.args if isinstance(thing, BaseException) else ()
         text = arguments[0] if len(arguments) == 1 and isinstance(arguments[0], str) else str(thing)
-        return _escaped(text[:TEXT_CHARACTERS])
+        return escaped(text[:TEXT_CHARACTERS])
     except MemoryError:
         raise
     except Exception as failure:
         return f"(its text cannot be shown: {type(failure).__name__})"
 
 
-def _escaped(text: str) -> str:
+def escaped(text: str) -> str:
     """Replace lone surrogates, which UTF-8 cannot encode, by their escape sequences."""
     return text.encode(errors="backslashreplace").decode()
 
@@ -44,8 +44,8 @@ def escape_traceback(record: logging.LogRecord) -> bool:
     if record.exc_info:
         with suppress(Exception):  # the handler then fails likewise, and reports it
             text = logging.Formatter().formatException(record.exc_info)
-            if _escaped(text) != text:
-                record.exc_text = _escaped(text)
+            if escaped(text) != text:
+                record.exc_text = escaped(text)
     return True
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import builtins
 import copy
+import dataclasses
 import inspect
 import sys
 import typing
@@ -351,6 +352,8 @@ _EMPTY: dict[str, Callable[[], Any]] = {
 def _field(name: str, type_: Any, default: Any, where: str) -> tuple[Any, ...]:
     if default is inspect.Parameter.empty:
         return name, type_
+    if isinstance(default, dataclasses.Field | type(msgspec.field())):
+        raise _refused(f"{where}: {name} cannot be a field(…)", "write the value itself, such as []: it is copied")
     try:
         msgspec.msgpack.decode(msgspec.msgpack.encode(default), type=type_)
     except ENCODING_ERRORS as error:

@@ -79,6 +79,8 @@ class State:
         self.losses = Losses()
         self._touched: list[Container] = []
         self._guarded: dict[str, Backup] = {}
+        self._rekeyed: dict[int, Container] = {}
+        """By id, the containers put back under an equal key of another form, such as Decimal 1.00 for 1.0."""
 
     # --- for the methods of the class -------------------------------------------------------------------------------
 
@@ -200,10 +202,16 @@ class State:
                 " declare it with its type, or as ClassVar if each process has its own"
             )
         change = 0
+        if self._rekeyed:
+            self._rekeyed.clear()
+        if len(self._touched) > 1:
+            self._touched.sort(key=lambda each: len(each.path))  # a dict before the containers in it
         for container in self._touched:
             found: Any = self._root
             for key in container.path:
                 found = _get(found, key) if isinstance(found, StateDict) else None
+                if self._rekeyed and id(found) in self._rekeyed:
+                    found = None
             if found is not container:
                 continue  # it was removed, or moved to a key that is checked as a whole
             if isinstance(container, StateDict):
@@ -229,6 +237,8 @@ class State:
                 if type(new) in shape.plain_types and type(new_key) in exact:
                     change += crc32(encode((new_key, new)), seed) ** 2
                 elif new is not ABSENT:
+                    if new is old and isinstance(old, Container):
+                        self._rekeyed[id(old)] = old
                     new = self._restored(container, new_key, new, old)
                     writes.append(partial(dict.__setitem__, container, key, new))
                     change += entry_hash(seed, new_key, new, self._newer)
