@@ -201,7 +201,7 @@ class HttpNetworkFactory(RaftNetworkFactory):
             try:
                 if files.refresh() or self._complaints.get(what) is not None:
                     details = f": {files.describe()}" if isinstance(files, TlsContexts) else ""
-                    audit_log.info("the %s were read again and are in use%s", what, details)
+                    audit_log.info("read new %s%s", what, details)
             except ConfigError as error:
                 complaint = error.message
                 if repeat_errors or complaint != self._complaints.get(what):

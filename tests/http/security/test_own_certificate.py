@@ -137,7 +137,7 @@ async def test_log_and_metrics_follow_the_certificate_in_use(issue: Issue, caplo
         issue(ends_in_days=250)
         raft.reload()
         renewed = expiry_of(security.cert)
-        assert f"are in use: {security.cert} is valid until {date_of(renewed)}" in caplog.messages[-1]
+        assert f"read new certificates: {security.cert} is valid until {date_of(renewed)}" in caplog.messages[-1]
         assert await exported() == first | {"node": renewed}
 
 
