@@ -188,14 +188,9 @@ def is_terminal(stream: TextIO) -> bool:
 
 def human_bytes(count: int) -> str:
     """``96 KiB``; ``-`` for nothing."""
-    if count <= 0:
-        return "-"
-    size = float(count)
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if size < 1024:
-            return f"{size:.0f} {unit}" if unit == "B" or size >= 10 else f"{size:.1f} {unit}"
-        size /= 1024
-    return f"{size:.1f} TiB"
+    from raftkit_core.types import units
+
+    return units.human_bytes(count) if count > 0 else "-"
 
 
 def human_ms(milliseconds: int | float | None) -> str:

@@ -110,9 +110,16 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     snapshot_chunk_bytes: int = MIB
     """Size of the pieces in which a snapshot is read and sent to a peer; more than 1 MiB has no effect."""
     max_in_snapshot_log_to_keep: int = 1000
-    """Entries kept behind a snapshot, for nodes that are a little behind."""
+    """Entries that are kept although a snapshot covers them, for nodes that lag a little."""
+    max_in_snapshot_log_bytes_to_keep: int = 16 * MIB
+    """Limit of those entries in bytes."""
     purge_batch_size: int = 256
-    """Entries behind a snapshot are deleted when this many can go."""
+    """Entries that a snapshot covers are deleted when this many can go, or when they exceed that limit in bytes."""
+    disk_reserve_bytes: int = 64 * MIB
+    """Disk space that stays free beside room for the next snapshot, at most a quarter of the disk. Writes are refused
+    if a majority lacks it; 0 never refuses."""
+    max_state_bytes: int = 0
+    """Quota for the size of ``kv``: above it, writes other than deletes are refused. 0 is no quota."""
     replication_lag_threshold: int = 5000
     """A new member has caught up when it is at most this many entries behind."""
     install_snapshot_timeout_ms: int = 10000
@@ -137,7 +144,13 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     def __post_init__(self) -> None:
         for name in _POSITIVE:
             self._require_int(name, minimum=1)
-        for name in ("max_in_snapshot_log_to_keep", "replication_lag_threshold"):
+        for name in (
+            "max_in_snapshot_log_to_keep",
+            "max_in_snapshot_log_bytes_to_keep",
+            "disk_reserve_bytes",
+            "max_state_bytes",
+            "replication_lag_threshold",
+        ):
             self._require_int(name, minimum=0)
         for name in (
             "single_term_leader",

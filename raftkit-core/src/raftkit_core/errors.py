@@ -168,6 +168,12 @@ class Overloaded(RaftError):
     default_retryable = True
 
 
+class NoSpace(RaftError):
+    """The disks of a majority are nearly full, or the state has reached its quota; nothing entered the log."""
+
+    code = "NO_SPACE"
+
+
 class ConditionFailed(RaftError):
     """A precondition of the write does not hold; nothing entered the log."""
 

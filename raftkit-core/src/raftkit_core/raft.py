@@ -89,6 +89,7 @@ class Raft(RaftAdmin, LockClient):
             self.report,
             lambda order: raising.prepare(order),
             self._member,
+            self._space,
         )
         self._forwarder = Forwarder(core, self._operations.run)
         raising = self._raising = LevelRaising(core, levels, identity, self._forwarder, self._events)
@@ -170,6 +171,7 @@ class Raft(RaftAdmin, LockClient):
         raft._core.start()
         raft._raising.start()
         raft._comparison.start()
+        raft._space.start(raft._forwarder)
         raft._client_address.announce(client_address)
         return raft
 
@@ -214,8 +216,8 @@ class Raft(RaftAdmin, LockClient):
     ) -> ClientWriteResponse:
         """Propose ``command`` here and wait until it is applied. ``condition`` must hold when it enters the log.
 
-        Raises: ForwardToLeader, QuorumNotEnough, Overloaded, BadCommand, ConditionFailed (nothing entered the log);
-        CommandRejected (the machine refused it); NotApplied; OutcomeUnknown (deadline, shutdown).
+        Raises: ForwardToLeader, QuorumNotEnough, Overloaded, NoSpace, BadCommand, ConditionFailed (nothing entered the
+        log); CommandRejected (the machine refused it); NotApplied; OutcomeUnknown (deadline, shutdown).
         """
         if type(command) is Transaction:
             timeout = await self._writes.reach_transactions(timeout)
@@ -502,6 +504,7 @@ class Raft(RaftAdmin, LockClient):
             await asyncio.wait(self._beside)
         self._raising.stop()
         await self._comparison.close()
+        await self._space.close()
         await self._member.close()
         self._client_address.stop()
         await self._places.close(lambda caller: caller is not closer)

@@ -131,6 +131,11 @@ class RedisKvStateMachine(KvMachineBase):
         applied = codec.decode_log_id("applied", state[2])
         return AppliedState(applied, membership, found) if membership else AppliedState(applied, records=found)
 
+    async def measure_state_bytes(self) -> int:
+        """The server's estimate of the memory that keys and values take."""
+        answer = await self._ask(kv_scripts.SIZE, self._opened().names.cells(self._generation), [])
+        return int(answer[2])
+
     # --- Applying ---------------------------------------------------------------------------------------------------
 
     def apply(self, batch: ApplyBatch) -> Awaitable[Sequence[Any]]:

@@ -78,6 +78,17 @@ return {'OK', held[4], values[1], values[2], values[3], values[4], redis.call('H
 )
 """KEYS: meta, records. Records come as a flat list, or as a map with protocol RESP3."""
 
+SIZE = Script(
+    "kv-size",
+    OWNED
+    + """
+local size = 0
+for i = 2, #KEYS do size = size + (redis.call('MEMORY', 'USAGE', KEYS[i], 'SAMPLES', 1000) or 0) end
+return {'OK', held[4], size}
+""",
+)
+"""KEYS: meta, data, keys. Redis estimates their memory from a sample."""
+
 CELLS = Script(
     "kv-cells",
     OWNED

@@ -166,6 +166,21 @@ class SqliteKvStateMachine(KvMachineBase):
     def digest(self) -> Awaitable[str]:
         return digest_of(self.snapshot())
 
+    # --- Space ------------------------------------------------------------------------------------------------------
+
+    def local_folder(self) -> Path:
+        return self._path.parent
+
+    async def measure_state_bytes(self) -> int:
+        """The pages of the file that are in use."""
+        session, database = self._opened()
+        return await asyncio.shield(database.run(session.used_bytes))
+
+    async def release_disk_space(self) -> None:
+        while self._session is not None and self._database is not None:
+            if not await self._database.run(self._session.tidy):
+                return
+
     # --- Restoring --------------------------------------------------------------------------------------------------
 
     async def restore(self, meta: SnapshotMeta, chunks: AsyncIterator[bytes]) -> None:

@@ -173,6 +173,13 @@ class KvSession(FileSession):
             records[key] = value
         return AppliedState(self.position.applied, self.position.membership, records)
 
+    def used_bytes(self, connection: sqlite3.Connection) -> int:
+        """Raises: sqlite3.Error."""
+        pages, free, page_bytes = (
+            connection.execute(f"PRAGMA {name}").fetchone()[0] for name in ("page_count", "freelist_count", "page_size")
+        )
+        return int((pages - free) * page_bytes)
+
     def _cell(self, connection: sqlite3.Connection, key: str, whole: bool) -> Cell | None:
         table = table_of(self.position.generation)
         encoded = key.encode()

@@ -155,6 +155,14 @@ class SqliteLogStorage(RaftLogStorage):
             raise StorageError(f"{self._path} is not open", verb="open")
         return self._session, self._database
 
+    def local_folder(self) -> Path:
+        return self._path.parent
+
+    async def release_disk_space(self) -> None:
+        while self._session is not None and self._database is not None:
+            if not await self._database.run(self._session.tidy):
+                return
+
     # --- Idle moments -----------------------------------------------------------------------------------------------
 
     def _note_write(self) -> None:

@@ -27,6 +27,7 @@ class EngineConfig:
         "pre_vote",
         "purge_batch_size",
         "single_term_leader",
+        "snapshot_log_bytes_to_keep",
         "snapshot_logs_to_keep",
         "snapshot_policy",
         "storage_stall_timeout",
@@ -54,6 +55,7 @@ class EngineConfig:
         self.max_unflushed_bytes = config.max_unflushed_bytes
         self.snapshot_policy: AnySnapshotPolicy = config.snapshot_policy
         self.snapshot_logs_to_keep = config.max_in_snapshot_log_to_keep
+        self.snapshot_log_bytes_to_keep = config.max_in_snapshot_log_bytes_to_keep
         self.purge_batch_size = config.purge_batch_size
         self.enable_heartbeat = config.enable_heartbeat
         self.enable_elect = config.enable_elect

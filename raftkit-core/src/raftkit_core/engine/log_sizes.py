@@ -39,6 +39,13 @@ class LogSizes:
         position = bisect_right(self._indexes, index) - 1
         return self.total - self._totals[max(position, 0)]
 
+    def start_of_last(self, size_bytes: int, until: int) -> int:
+        """The first index of the entries up to ``until`` that take about ``size_bytes``; 0 if all take less."""
+        least = self.total - self.after(until) - size_bytes
+        if least <= self._totals[0]:
+            return 0
+        return min(self._indexes[bisect_left(self._totals, least)], until) + 1
+
     def truncate(self, since: int) -> None:
         """Remove entries from ``since`` on. Their bytes count until the entries before them are purged."""
         keep = max(bisect_left(self._indexes, since), 1)

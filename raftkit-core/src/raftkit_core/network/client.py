@@ -15,6 +15,7 @@ from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.kv import KeyList, KeyValue, KvCommand, KvEvent, WriteResult
 from raftkit_core.types.membership import Node
 from raftkit_core.types.metrics import NodeEvent
+from raftkit_core.types.space import Space
 
 Consistency = Literal["linearizable", "lease", "stale"]
 
@@ -86,6 +87,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     levels: dict[str, LevelStatus] = {}
     digest: str | None = None
     diverged: list[Divergence] = []
+    space: Space = Space()
+    refuses_writes: str | None = None
     fatal: str | None = None
     needs_rejoin: str | None = None
     pending_writes: int = 0

@@ -176,6 +176,10 @@ def _troubles(survey: Survey) -> list[str]:
             troubles.append(f"{member.id} needs to rejoin: {answer.needs_rejoin}")
         elif member.id in survey.strangers:
             troubles.append(f"{member.id} lost its store and needs to rejoin: raftkit member rejoin {member.id}")
+        elif (warning := answer.space.warning()) is not None:
+            troubles.append(f"{member.id} {warning}")
+    if survey.leader_status is not None and survey.leader_status.refuses_writes:
+        troubles.append("writes are refused for lack of space")
     if survey.is_joint:
         troubles.append("a membership change is under way")
     return troubles
@@ -225,7 +229,13 @@ def next_step(survey: Survey) -> str | None:
     rejoin = [status.id for status in survey.reachable if status.needs_rejoin or status.id in survey.strangers]
     if rejoin:
         return f"raftkit member rejoin {rejoin[0]}"
-    return f"start {_listed(gone, 'and')}" if gone else None
+    if gone:
+        return f"start {_listed(gone, 'and')}"
+    if any(status.space.is_disk_low for status in survey.reachable):
+        return "delete data or enlarge the disk"
+    if any(status.space.is_quota_low for status in survey.reachable):
+        return "delete data or raise max_state_bytes"
+    return None
 
 
 def _step_after_divergence(alarms: list[Divergence]) -> str:

@@ -68,6 +68,9 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         """Run a command. Raises: CommandRejected if it raises, and the state is as before; MemoryError."""
         return self._apply(command)[0]
 
+    def frees_space(self, command: Any) -> bool:
+        return self._methods[type(command)].frees_space
+
     def _apply_batch(self, batch: ApplyBatch) -> Sequence[Any]:
         results: list[Any] = []
         outcomes = self.outcomes = []

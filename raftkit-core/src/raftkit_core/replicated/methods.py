@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable
 from functools import wraps
 from types import MethodType
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
 
 from raftkit_core.errors import ConfigError
 from raftkit_core.replicated.calls import Call, Query
@@ -16,14 +16,25 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
-def command(method: Callable[Concatenate[S, P], R]) -> Callable[Concatenate[S, P], Call[R]]:
+class _CommandDecorator(Protocol):
+    def __call__(self, method: Callable[Concatenate[S, P], R], /) -> Callable[Concatenate[S, P], Call[R]]: ...
+
+
+@overload
+def command(method: Callable[Concatenate[S, P], R]) -> Callable[Concatenate[S, P], Call[R]]: ...
+@overload
+def command(*, frees_space: bool) -> _CommandDecorator: ...
+def command(method: Any = None, *, frees_space: bool = False) -> Any:
     """Mark a method that changes the state. Every node runs it, with the same arguments and in the same order.
 
     So it must give the same everywhere: no clock, no randomness, no files, no order of a set. If it raises an
     exception, the state stays as it was, and the caller gets the exception.
+
+    ``@command(frees_space=True)`` marks one that removes data. It is accepted while others get ``NoSpace``.
     """
-    marked: Callable[Concatenate[S, P], Call[R]] = _marked(method, is_query=False)
-    return marked
+    if method is None:
+        return lambda method: _marked(method, is_query=False, frees_space=frees_space)
+    return _marked(method, is_query=False, frees_space=frees_space)
 
 
 def query(method: Callable[Concatenate[S, P], R]) -> Callable[Concatenate[S, P], Query[R]]:
@@ -35,9 +46,10 @@ def query(method: Callable[Concatenate[S, P], R]) -> Callable[Concatenate[S, P],
 class MarkedMethod:
     """A method with ``@command`` or ``@query``. On an object it is a function that begins a call."""
 
-    def __init__(self, function: Any, *, is_query: bool) -> None:
+    def __init__(self, function: Any, *, is_query: bool, frees_space: bool = False) -> None:
         self.function = function
         self.is_query = is_query
+        self.frees_space = frees_space
         self.__doc__ = function.__doc__
 
         @wraps(function)
@@ -56,10 +68,10 @@ class MarkedMethod:
         )
 
 
-def _marked(method: Any, *, is_query: bool) -> Any:
+def _marked(method: Any, *, is_query: bool, frees_space: bool = False) -> Any:
     """Raises: ConfigError if it is no method, or if the class that is being defined has one of this name already."""
     if not hasattr(method, "__code__"):
         raise ConfigError(f"{method!r} is no method", hint="write @command or @query directly above its def")
     if isinstance(sys._getframe(2).f_locals.get(method.__name__), MarkedMethod):
         raise ConfigError(f"{method.__qualname__} is defined twice", hint="give one of them another name")
-    return MarkedMethod(method, is_query=is_query)
+    return MarkedMethod(method, is_query=is_query, frees_space=frees_space)

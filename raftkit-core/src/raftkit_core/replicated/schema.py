@@ -81,6 +81,7 @@ class Method:
     def __init__(self, owner: str, name: str, marked: Marked, names: Mapping[str, Any]) -> None:
         self.name = name
         function = self.function = marked.function
+        self.frees_space = marked.frees_space
         where = f"{owner}.{name}"
         kinds = (inspect.iscoroutinefunction, inspect.isasyncgenfunction, inspect.isgeneratorfunction)
         if any(is_kind(function) for is_kind in kinds):
@@ -154,6 +155,7 @@ class Marked(Protocol):
 
     function: Any
     is_query: bool
+    frees_space: bool
 
 
 class Schema:

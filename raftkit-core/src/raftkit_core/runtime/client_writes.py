@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import chain, compress
+from collections.abc import Callable, Sequence
+from itertools import chain, compress, islice
 from operator import not_
 from typing import Any
 
@@ -12,6 +12,7 @@ from raftkit_core.errors import OutcomeUnknown, Overloaded, RaftError
 from raftkit_core.runtime.batches import Batch, Duplicate
 from raftkit_core.runtime.inbox import ClientWrite, Inbox, refuse
 from raftkit_core.runtime.waiting_clients import WaitingClients
+from raftkit_core.runtime.write_limit import WriteLimit
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.response import ClientWriteResponse
 
@@ -24,10 +25,11 @@ AFTER_ONE_AT_ONCE = -1000
 class ClientWrites:
     """The loop's part for client writes."""
 
-    def __init__(self, engine: Engine, inbox: Inbox, waiting: WaitingClients) -> None:
+    def __init__(self, engine: Engine, inbox: Inbox, waiting: WaitingClients, limit: WriteLimit) -> None:
         self._engine = engine
         self._inbox = inbox
         self._waiting = waiting
+        self._limit = limit
         self._alone = 0
         """Number of consecutive single writes that arrived while no other write was waiting."""
 
@@ -48,6 +50,9 @@ class ClientWrites:
         payloads = writes[0].payloads
         if len(writes) > 1:
             payloads = list(chain.from_iterable([write.payloads for write in writes]))
+        if (refused := self._limit.refused(payloads)) is not None:
+            self._append_without(writes, refused, now)
+            return
         self._alone = self._alone + 1 if len(payloads) == 1 and not self._waiting.writers else 0
         first = self._engine.handle_client_write(payloads, now, writes[0].condition)
         if isinstance(first, LogId):
@@ -63,6 +68,13 @@ class ClientWrites:
         for part in parts:
             self._inbox.take()
             self.append([part], now)
+
+    def _append_without(self, writes: Sequence[ClientWrite], refused: list[bool], now: float) -> None:
+        """Refuse the commands for which there is no space, and append the others."""
+        marks = iter(refused)
+        rests = [_without(write, list(islice(marks, len(write.payloads))), self._limit.error) for write in writes]
+        if rest := [write for write in rests if write is not None]:
+            self.append(rest, now)
 
     def withhold(self, batch: Batch, reason: str) -> None:
         """Answer the callers of ``batch`` without the machine's results, which cannot be trusted."""
@@ -111,16 +123,20 @@ def _in_time(write: ClientWrite, now: float) -> ClientWrite | None:
         return write
     if not write.is_joined and not all(late):
         return write  # one request, accepted or refused as a whole
-    expired = list(compress(write.futures, late))
-    refuse(expired, lambda: Overloaded("its turn did not come within its deadline; nothing was written"))
-    timely = list(map(not_, late))
-    if not any(timely):
+    return _without(write, late, lambda: Overloaded("its turn did not come within its deadline; nothing was written"))
+
+
+def _without(write: ClientWrite, refused: list[bool], make_error: Callable[[], RaftError]) -> ClientWrite | None:
+    """Refuse the marked commands of ``write``; return the rest."""
+    refuse(compress(write.futures, refused), make_error)
+    kept = list(map(not_, refused))
+    if not any(kept):
         return None
     return ClientWrite(
-        list(compress(write.payloads, timely)),
-        list(compress(write.commands, timely)),
-        list(compress(write.futures, timely)),
-        list(compress(write.timeouts, timely)),
+        list(compress(write.payloads, kept)),
+        list(compress(write.commands, kept)),
+        list(compress(write.futures, kept)),
+        list(compress(write.timeouts, kept)),
         write.since,
         write.condition,
         write.is_joined,

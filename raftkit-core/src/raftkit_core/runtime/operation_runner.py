@@ -12,6 +12,7 @@ from raftkit_core.runtime.membership_changes import MembershipChanges
 from raftkit_core.runtime.place_service import PlaceService
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.runtime.session_service import SessionService
+from raftkit_core.runtime.space_monitor import SpaceMonitor
 from raftkit_core.runtime.writes import Envelopes
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.types.operations import (
@@ -27,6 +28,7 @@ from raftkit_core.types.operations import (
     LevelReached,
     LevelsPrepared,
     LookAt,
+    MeasureSpace,
     MembershipDone,
     OpenSession,
     Operation,
@@ -56,6 +58,7 @@ class OperationRunner:
         report: Callable[[int], Awaitable[NodeReport]],
         prepare_levels: Callable[[PrepareLevels], Awaitable[LevelsPrepared]],
         member: Member,
+        space: SpaceMonitor,
     ) -> None:
         self._core = core
         self._machine = machine
@@ -66,6 +69,7 @@ class OperationRunner:
         self._report = report
         self._prepare_levels = prepare_levels
         self._member = member
+        self._space = space
 
     async def run(self, operation: Operation, timeout: float) -> Any:
         match operation:
@@ -87,6 +91,8 @@ class OperationRunner:
                 return _membership_done(changed)
             case CompareState():
                 return await self._member.report(operation, timeout)
+            case MeasureSpace():
+                return await self._space.measure()
             case LookAt():
                 return await self._report(operation.events_after)
             case TransferLeader():

@@ -45,6 +45,7 @@ from raftkit_core.types.operations import (
     LevelReached,
     LevelsPrepared,
     LookAt,
+    MeasureSpace,
     MembershipDone,
     OpenSession,
     Operation,
@@ -55,6 +56,7 @@ from raftkit_core.types.operations import (
     SessionKept,
     SessionOpened,
     SetClientAddress,
+    SpaceReport,
     StateReport,
     TransferDone,
     TransferLeader,
@@ -71,6 +73,7 @@ RESULTS: dict[type[Any], type[Any]] = {
     TransferLeader: TransferDone,
     LookAt: NodeReport,
     CompareState: StateReport,
+    MeasureSpace: SpaceReport,
     OpenSession: SessionOpened,
     KeepSession: SessionKept,
     CloseSession: SessionClosed,
@@ -91,6 +94,7 @@ NAMES: dict[str, type[Any]] = {
     "close_session": CloseSession,
     "look_at": LookAt,
     "compare_state": CompareState,
+    "measure_space": MeasureSpace,
     "prepare_levels": PrepareLevels,
     "request_level": RequestLevel,
     "set_client_address": SetClientAddress,
@@ -375,7 +379,7 @@ class Forwarder:
     async def serve(self, request: ForwardRequest) -> ForwardResponse:
         """Run an operation that another node forwarded; it is never forwarded again."""
         operation_type = NAMES.get(request.operation)
-        if operation_type is not CompareState:
+        if operation_type not in (CompareState, MeasureSpace):
             self._served_at = asyncio.get_running_loop().time()
         if operation_type is None:
             raise BadRequest(f"unknown operation {request.operation!r}", hint="upgrade the older node")

@@ -34,10 +34,11 @@ from raftkit_core.runtime.stalls import StallDetector
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
 from raftkit_core.runtime.ticker import SessionKeeper, Ticker
 from raftkit_core.runtime.waiting_clients import WaitingClients
+from raftkit_core.runtime.write_limit import WriteLimit
 from raftkit_core.storage.interface import RaftSnapshotStorage
 from raftkit_core.types.condition import WriteCondition
 from raftkit_core.types.divergence import Divergence
-from raftkit_core.types.ids import IoId, RequestId
+from raftkit_core.types.ids import IoId, NodeId, RequestId
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.response import ClientWriteResponse
 from raftkit_core.types.snapshot import SnapshotMeta
@@ -98,7 +99,8 @@ class RaftCore:
         """Why the node has stopped; :class:`Stopped` after a shutdown."""
         self.isolated: Divergence | None = None
         """Why the node must not answer from its state. It still votes and stores entries."""
-        self._writes = ClientWrites(engine, self.inbox, waiting)
+        self.write_limit = WriteLimit(engine, worker.machine, worker.system)
+        self._writes = ClientWrites(engine, self.inbox, waiting, self.write_limit)
         self._max_write_bytes = min(TURN_BYTES, config.max_uncommitted_bytes)
         """Size limit of one append; a burst of joined writes is split at it."""
         self._effects: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
@@ -234,6 +236,13 @@ class RaftCore:
         self.check_running()
         if self.isolated is not None:
             raise Diverged(f"{self.isolated}; it does not answer from that state")
+
+    def in_contact(self) -> list[NodeId]:
+        """This node and, if it leads, the members that have answered it within an election timeout."""
+        engine, own = self.engine, self.engine.config.id
+        since = self._now() - engine.config.election_timeout_max
+        acked = {node: engine.acked_at(node) for node in engine.effective.nodes if node != own}
+        return [own, *(node for node, at in acked.items() if at is not None and at >= since)]
 
     def check_loop(self) -> None:
         """Raises: RuntimeError if called from outside the node's event loop: such a call could be lost, or hang."""

@@ -24,6 +24,7 @@ from raftkit_core.runtime.figures import NodeFigures
 from raftkit_core.runtime.holders import places_status, sessions_status
 from raftkit_core.runtime.metrics import Wait, Watch
 from raftkit_core.runtime.node_parts import Adapters, NodeParts
+from raftkit_core.runtime.space_monitor import SpaceMonitor
 from raftkit_core.runtime.status import NodeView, node_status
 from raftkit_core.types.divergence import one_for_each_node
 from raftkit_core.types.ids import NodeId
@@ -53,6 +54,7 @@ class RaftObserver:
         self._data_metrics: Watch[RaftDataMetrics] = Watch(self._view.data_metrics, core.watchers)
         self._server_metrics: Watch[RaftServerMetrics] = Watch(self._view.server_metrics, core.watchers)
         self._member = Member(core, self._events)
+        self._space = SpaceMonitor(core, (adapters.storage, adapters.snapshots, adapters.machine), self._events)
         self._has_stopped = asyncio.Event()
 
     def _ended(self) -> None:
@@ -162,6 +164,7 @@ class RaftObserver:
             digest=digest,
             digesting=self._member.digesting,
             diverged=one_for_each_node(self._member.alarms),
+            space=self._space.latest,
         )
 
     def events(self, after: int = 0, limit: int = EVENTS_KEPT) -> list[NodeEvent]:

@@ -117,6 +117,7 @@ class StateMachineWorker:
             built=self._built,
             failed=self._fail,
         )
+        self.has_snapshot_space: Callable[[], bool] = lambda: True
         self._jobs: deque[Callable[[], Coroutine[Any, Any, None] | None]] = deque()
         self._received: dict[RequestId, SnapshotSink] = {}
         """Received snapshots whose installation has not begun."""
@@ -406,7 +407,10 @@ class StateMachineWorker:
     # --- snapshots --------------------------------------------------------------------------------------------------
 
     def _begin_build(self) -> None:
-        self._builder.begin(self.applied, self.membership)
+        if self.has_snapshot_space():
+            self._builder.begin(self.applied, self.membership)
+        else:
+            self._built(None)
 
     def _built(self, meta: SnapshotMeta | None) -> None:
         if not self._dead and self._listener is not None:

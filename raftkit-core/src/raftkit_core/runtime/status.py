@@ -31,6 +31,7 @@ from raftkit_core.types.metrics import (
 )
 from raftkit_core.types.operations import LookAt
 from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.types.space import Space
 
 
 def _millis(since: float | None, now: float) -> int | None:
@@ -207,6 +208,7 @@ async def node_status(
     digest: bool,
     digesting: asyncio.Lock,
     diverged: list[Divergence],
+    space: Space,
 ) -> NodeStatus:
     """The node's status. All positions are read at one moment; a requested digest is that of ``applied``. Digests are
     taken one after the other, under ``digesting``."""
@@ -267,6 +269,8 @@ async def node_status(
         },
         digest=found,
         diverged=diverged,
+        space=space,
+        refuses_writes=core.write_limit.refusal if core.engine.is_leader else None,
         fatal=m.fatal,
         needs_rejoin=m.needs_rejoin,
         pending_writes=m.pending_writes,

@@ -17,6 +17,7 @@ from raftkit_core.types.entry import Entries
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.types.space import UsesDisk
 
 T = TypeVar("T", covariant=True)
 
@@ -207,7 +208,7 @@ else:
     BatchT, ResultsT = TypeVar("BatchT"), TypeVar("ResultsT")
 
 
-class RaftStateMachine(ABC, Generic[BatchT, ResultsT]):
+class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
     """The state machine that a cluster replicates.
 
     The two type parameters have defaults that fit every machine; only a base class with another ``apply``, such as
@@ -282,6 +283,15 @@ class RaftStateMachine(ABC, Generic[BatchT, ResultsT]):
         is not older than the one at the call.
         """
         raise CommandRejected(f"the machine {self.name} answers no queries")
+
+    def frees_space(self, command: Any) -> bool:
+        """Whether ``command`` only removes data. Such commands are accepted while others get ``NoSpace``."""
+        return False
+
+    async def measure_state_bytes(self) -> int | None:
+        """About how many bytes the state takes; None if unknown. Called every second under writes, so it must be
+        cheap. The quota ``max_state_bytes`` applies to this number."""
+        return None
 
     def digest_in_steps(self) -> str | Awaitable[str | None] | None:
         """As :meth:`digest`; this is what a node calls. Override it if ``digest`` answers at once however long it

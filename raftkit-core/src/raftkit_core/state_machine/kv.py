@@ -12,6 +12,7 @@ from raftkit_core.state_machine.interface import AppliedEntries, AppliedEntry, A
 from raftkit_core.state_machine.kv_base import KvMachineBase
 from raftkit_core.state_machine.kv_codec import KvCodec
 from raftkit_core.state_machine.kv_rules import (
+    Cell,
     KvResult,
     TransactionResult,
     check_query,
@@ -23,7 +24,7 @@ from raftkit_core.state_machine.kv_rules import (
     digest_of,
     wanted,
 )
-from raftkit_core.state_machine.kv_stream import RowDecoder, encode_rows
+from raftkit_core.state_machine.kv_stream import ROW_BYTES, RowDecoder, encode_rows
 from raftkit_core.state_machine.kv_view import Cells, KvView
 from raftkit_core.state_machine.ordered_keys import OrderedKeys
 from raftkit_core.turns import in_turns, take_turn
@@ -90,6 +91,7 @@ class KvStateMachine(KvMachineBase):
         self.codec = KvCodec()
         self._cells: Cells = {}
         self._keys = OrderedKeys()
+        self._size_bytes = 0
         self._views: list[ref[KvView]] = []
         """Views of snapshots that are being written."""
 
@@ -126,26 +128,28 @@ class KvStateMachine(KvMachineBase):
             result, after = decide(command, index, before)
             give(result)
             if after is not before:
-                if after is None:
-                    del cells[key]
-                    self._keys.remove(key)
-                else:
-                    cells[key] = after
-                    if before is None:
-                        self._keys.add(key)
+                self._store(key, before, after)
         return results
+
+    def _store(self, key: str, before: Cell | None, after: Cell | None) -> None:
+        if before is None:
+            self._keys.add(key)
+            self._size_bytes += len(key.encode()) + ROW_BYTES
+        else:
+            self._size_bytes -= len(before[0])
+        if after is None:
+            del self._cells[key]
+            self._keys.remove(key)
+            self._size_bytes -= len(key.encode()) + ROW_BYTES
+        else:
+            self._cells[key] = after
+            self._size_bytes += len(after[0])
 
     def _transact(self, transaction: Transaction, index: int) -> TransactionResult:
         cells = self._cells
         result, changed = decide_all(transaction, index, cells)
         for key, cell in changed.items():
-            if cell is None:
-                del cells[key]
-                self._keys.remove(key)
-            else:
-                if key not in cells:
-                    self._keys.add(key)
-                cells[key] = cell
+            self._store(key, cells.get(key), cell)
         return result
 
     def _overwrite(self, commands: Sequence[KvCommand], first: int) -> Sequence[int]:
@@ -155,6 +159,7 @@ class KvStateMachine(KvMachineBase):
         held = cells.get
         revisions: list[int] = []
         note = revisions.append
+        grown_bytes = 0
         for index, command in enumerate(commands, first):
             if type(command) is not Put or command.if_revision is not None:
                 break
@@ -162,9 +167,16 @@ class KvStateMachine(KvMachineBase):
             before = held(key)
             if before is None:
                 break
-            cells[key] = (command.value, index)
+            value = command.value
+            cells[key] = (value, index)
+            grown_bytes += len(value) - len(before[0])
             note(before[1])
+        self._size_bytes += grown_bytes
         return revisions
+
+    async def measure_state_bytes(self) -> int:
+        """The size of the snapshot."""
+        return self._size_bytes
 
     def query(self, query: Any) -> Any:
         """Answer :class:`Get` with a :class:`KeyValue` or None, :class:`ListKeys` with a list. Raises:
@@ -214,13 +226,16 @@ class KvStateMachine(KvMachineBase):
         decoder = RowDecoder()
         cells: Cells = {}
         last_index = index_of(meta.last_log_id)
+        size_bytes = 0
         async for chunk in chunks:
             await take_turn()
+            size_bytes += len(chunk)
             for key, value, revision in decoder.feed(chunk):
                 check_revision(revision, last_index)
                 cells[key] = (value, revision)
         decoder.finish()
         self._cells, self._keys = cells, OrderedKeys(cells)  # the stream was in ascending order
+        self._size_bytes = size_bytes
 
     def digest(self) -> str:
         """sha256 over the snapshot stream."""

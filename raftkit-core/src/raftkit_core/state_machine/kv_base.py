@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from raftkit_core.state_machine.interface import RaftStateMachine
-from raftkit_core.types.kv import KV_MACHINE
+from raftkit_core.state_machine.kv_rules import commands_in
+from raftkit_core.types.kv import KV_MACHINE, Delete
 
 
 class KvMachineBase(RaftStateMachine):
@@ -19,3 +20,6 @@ class KvMachineBase(RaftStateMachine):
         nearest = next(vars(base) for base in cls.__mro__ if vars(base).keys() & {"apply", "new_in"})
         if "new_in" not in nearest:
             cls.new_in = {}
+
+    def frees_space(self, command: Any) -> bool:
+        return all(isinstance(each, Delete) for each in commands_in(command))

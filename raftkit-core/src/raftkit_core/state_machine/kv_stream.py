@@ -21,6 +21,8 @@ Row = tuple[str, bytes, int]
 """Key, value, revision."""
 
 _HEAD = struct.Struct(">IIQ")
+ROW_BYTES = _HEAD.size
+"""Size of a row beside its key and value."""
 
 
 def encode_rows(rows: Iterable[Row]) -> Iterator[bytes]:

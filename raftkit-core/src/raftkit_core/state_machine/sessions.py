@@ -158,6 +158,10 @@ class Sessions:
     def details(self, session_id: int) -> Details:
         return self._sessions[session_id].details if session_id in self._sessions else _NO_DETAILS
 
+    def remembers(self, session_id: int, serial: int) -> bool:
+        """Whether that write has been applied, and its client has not acknowledged the result."""
+        return session_id in self._sessions and serial in self._sessions[session_id].results
+
     def newer_than(self, session_id: int) -> list[int]:
         """Sessions opened after ``session_id``; ids follow the log."""
         found: list[int] = []

@@ -161,6 +161,9 @@ class FileSnapshotStorage(RaftSnapshotStorage):
                 size += path.lstat().st_size
         return size
 
+    def local_folder(self) -> Path:
+        return self.folder
+
     async def free_bytes(self) -> int | None:
         return await in_thread(self._free_bytes)
 

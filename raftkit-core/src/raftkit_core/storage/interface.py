@@ -13,6 +13,7 @@ from raftkit_core.types.entry import Entry, payload_bytes
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.snapshot import SnapshotMeta, SnapshotSource
+from raftkit_core.types.space import UsesDisk
 from raftkit_core.types.vote import Vote
 
 
@@ -58,7 +59,7 @@ class StorageInfo(msgspec.Struct, frozen=True):
     details: dict[str, str] = {}
 
 
-class RaftLogStorage(ABC):
+class RaftLogStorage(UsesDisk, ABC):
     """The log, the vote and the identity of one node.
 
     The runtime calls one method at a time, except ``read`` and ``info``, which may overlap anything.
@@ -185,7 +186,7 @@ class SnapshotSink(ABC):
         """Stop writing; ``keep`` saves the bytes, to resume the same snapshot id later."""
 
 
-class RaftSnapshotStorage(ABC):
+class RaftSnapshotStorage(UsesDisk, ABC):
     """Published snapshots of one node.
 
     - **N1** Publishing is atomic: after a crash the old or the new snapshot is current, never none or half of one.

@@ -95,7 +95,8 @@ class RaftServerMetrics(msgspec.Struct, frozen=True):
 class NodeEvent(msgspec.Struct, frozen=True):
     """An event on a node. ``number`` grows with every event, also across restarts.
 
-    ``kind``: role, leader, election, membership, snapshot, stall or fatal. ``at_ms`` is the node's own wall clock.
+    ``kind``: role, leader, election, membership, snapshot, stall, divergence, space or fatal. ``at_ms`` is the node's
+    own wall clock.
     """
 
     number: int

@@ -10,6 +10,7 @@ from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import ChangeMembers, Membership, Node
 from raftkit_core.types.places import Enter
 from raftkit_core.types.session import DEFAULT_TTL_MS, Owner, SessionRef, SessionSerial
+from raftkit_core.types.space import Space
 
 
 class Write(msgspec.Struct, frozen=True, array_like=True, tag="write"):
@@ -150,6 +151,17 @@ class StateReport(msgspec.Struct, frozen=True, array_like=True):
     alarms: list[Divergence]
 
 
+class MeasureSpace(msgspec.Struct, frozen=True, array_like=True, tag="measure_space"):
+    """Ask any member for its space. Result: :class:`SpaceReport`."""
+
+
+class SpaceReport(msgspec.Struct, frozen=True, array_like=True):
+    """The space of a node that had applied the log up to ``applied``."""
+
+    space: Space
+    applied: int
+
+
 class PrepareLevels(msgspec.Struct, frozen=True, array_like=True, tag="prepare_levels"):
     """Prepare the store for a raise of these machines' levels: mark it so that older releases, which would ignore the
     levels, refuse to open it. Result: :class:`LevelsPrepared`."""
@@ -198,6 +210,7 @@ Operation = (
     | CloseSession
     | LookAt
     | CompareState
+    | MeasureSpace
     | PrepareLevels
     | RequestLevel
     | SetClientAddress

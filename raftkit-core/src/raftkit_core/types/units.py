@@ -54,6 +54,16 @@ def size_text(size: int) -> str:
     return str(size) if unit is None else f"{size // BYTES[unit.lower()]}{unit}"
 
 
+def human_bytes(count: int) -> str:
+    """A rounded size for people: ``96 KiB``."""
+    size = float(count)
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if size < 1024:
+            return f"{size:.0f} {unit}" if unit == "B" or size >= 10 else f"{size:.1f} {unit}"
+        size /= 1024
+    return f"{size:.1f} TiB"
+
+
 def _whole(text: str | int, units: dict[str, int], default_unit: str, expected: str) -> int:
     amount, scale = _quantity(text, units, default_unit, expected)
     if amount % scale:

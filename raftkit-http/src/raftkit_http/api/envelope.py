@@ -31,6 +31,7 @@ _STATUS: dict[type[RaftError], int] = {
     errors.Diverged: 503,
     errors.NotApplied: 503,
     errors.Overloaded: 503,
+    errors.NoSpace: 507,
     errors.TransferFailed: 503,
     errors.Unreachable: 503,
     errors.PeerBusy: 503,

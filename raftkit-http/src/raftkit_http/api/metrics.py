@@ -125,6 +125,13 @@ class NodeCollector(Collector):
         yield gauge("purged_index", "Last index removed from the log.", status.purged)
         yield gauge("proposals_pending", "Writes waiting for their result.", status.pending_writes)
         yield gauge("storage_bytes", "Size of the log store.", status.storage.size_bytes)
+        space = status.space
+        yield gauge("state_bytes", "Size of the state machine's data, if it knows that.", space.state_bytes)
+        yield gauge("state_quota_bytes", "The setting max_state_bytes, if there is a quota.", space.quota_bytes)
+        yield gauge("disk_free_bytes", "Free space of this node's fullest disk.", space.free_bytes)
+        yield gauge("disk_total_bytes", "Size of that disk.", space.total_bytes)
+        yield gauge("disk_spare_bytes", "Free space beyond the reserve and the next snapshot.", space.spare_disk_bytes)
+        yield gauge("refuses_writes", "Leader: 1 while it has no space for writes.", status.refuses_writes is not None)
         yield gauge("snapshot_bytes", "Size of the current snapshot.", status.snapshot_size_bytes)
         yield gauge(
             "quorum_ack_age_seconds", "Leader: age of the last quorum.", seconds(status.millis_since_quorum_ack)

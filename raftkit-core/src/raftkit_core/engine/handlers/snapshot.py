@@ -112,9 +112,20 @@ class SnapshotHandler:
         if parts.building_snapshot or parts.installing is not None:
             return
         planned = max(index_of(state.log.purged), index_of(self._purge_upto))
-        if self._has_grown(planned + parts.config.snapshot_logs_to_keep, index_of(state.applied)):
+        kept = parts.config.snapshot_logs_to_keep
+        is_due = self._has_grown(planned + kept, index_of(state.applied))
+        if is_due or self._exceeds_kept_bytes(planned):
             self._plan_purge_behind(state.applied)
             self.try_purge(now)
+
+    def _exceeds_kept_bytes(self, planned: int) -> bool:
+        """Whether the log after ``planned`` has the policy's limit in bytes, beside the bytes that are kept."""
+        config = self._parts.config
+        policy, sizes = config.snapshot_policy, self._parts.state.log_sizes
+        if not isinstance(policy, LogBytesSinceLast) or sizes.held < policy.minimum_bytes:
+            return False
+        due_bytes = max(policy.minimum_bytes, self._snapshot_bytes()) + config.snapshot_log_bytes_to_keep
+        return sizes.after(planned) >= due_bytes
 
     def trigger(self) -> None:
         """Build a snapshot now, or after the build or installation in progress."""
@@ -171,10 +182,13 @@ class SnapshotHandler:
 
     def _plan_purge_behind(self, position: LogId | None) -> None:
         parts = self._parts
-        end = index_of(position) + 1 - parts.config.snapshot_logs_to_keep
-        if end <= 0 or parts.state.log.first_index + parts.config.purge_batch_size > end:
-            return
-        self._raise_purge(parts.state.log.get(end - 1))
+        config, last = parts.config, index_of(position)
+        end = last + 1 - config.snapshot_logs_to_keep
+        if parts.state.log.first_index + config.purge_batch_size > end:
+            end = 0
+        end = max(end, parts.state.log_sizes.start_of_last(config.snapshot_log_bytes_to_keep, last))
+        if end > 0:
+            self._raise_purge(parts.state.log.get(end - 1))
 
     def request_purge(self, index: int) -> None:
         """Purge up to ``index`` on request and keep no extra entries; never beyond the snapshot, or what a durable

@@ -80,14 +80,8 @@ class Comparison:
         except Exception as error:
             core.fail(error)
 
-    def _in_contact(self) -> list[NodeId]:
-        engine = self._core.engine
-        since = self._core.clock.monotonic() - engine.config.election_timeout_max
-        acked = {node: engine.acked_at(node) for node in engine.effective.nodes if node != self._id}
-        return [self._id, *(node for node, at in acked.items() if at is not None and at >= since)]
-
     async def _compare(self) -> None:
-        engine, nodes = self._core.engine, self._in_contact()
+        engine, nodes = self._core.engine, self._core.in_contact()
         if len(nodes) == 1 and not self._member.alarms:
             return
         # No node has applied more than the leader's log, so all can stop at its end for the digest.
@@ -150,7 +144,7 @@ class Comparison:
     async def _give_up_the_lead(self) -> None:
         """An isolated node still campaigns, because it may have the longest log. So this may happen again."""
         engine, named = self._core.engine, {each.node for each in self._member.alarms}
-        for node in self._in_contact():
+        for node in self._core.in_contact():
             if engine.is_leader and engine.effective.is_voter(node) and node not in named:
                 with suppress(RaftError):
                     await self._members.transfer_leader(node, timeout=2 * engine.config.election_timeout_max)

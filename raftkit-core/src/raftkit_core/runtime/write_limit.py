@@ -1,0 +1,104 @@
+"""Refuses writes before they enter the log, if the cluster has no space for them.
+
+A node that cannot write stops, and equal disks fill together. So the leader appends only as many bytes as a quorum has
+reported space for. Commands that free space pass, and so do those of the system machine, such as locks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from math import inf
+from typing import NamedTuple
+
+from raftkit_core.engine.engine import Engine
+from raftkit_core.errors import NoSpace
+from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.state_machine.system import SYSTEM_MACHINE, SystemMachine
+from raftkit_core.types.entry import decode_envelope
+from raftkit_core.types.ids import NodeId
+from raftkit_core.types.operations import SpaceReport
+
+DISK_BYTES_PER_BYTE = 4
+"""A written byte may be stored in the log, in a durable machine, in a write-ahead log and in the next snapshot."""
+
+
+class Limit(NamedTuple):
+    """The log may grow until ``LogSizes.total`` reaches ``total_bytes``. ``reason`` says what is full then."""
+
+    total_bytes: float
+    reason: str = ""
+    hint: str = ""
+
+
+NO_LIMIT = Limit(inf)
+
+
+class WriteLimit:
+    """The limit of one node. It has no effect until :meth:`set` is called."""
+
+    def __init__(self, engine: Engine, machine: RaftStateMachine, system: SystemMachine) -> None:
+        self._engine = engine
+        self._machine = machine
+        self._system = system
+        self._limit = NO_LIMIT
+        self._half_way = inf
+        self.on_half_way: Callable[[], None] = lambda: None
+        """Called when half of the reported space is used up, so that it is measured again."""
+
+    def limit_of(self, node: NodeId, report: SpaceReport) -> Limit:
+        """The limit that a report of ``node`` gives. Entries that it had not applied count as already written."""
+        state, space = self._engine.state, report.space
+        unapplied_bytes = 0 if report.applied >= state.log.last_index else state.log_sizes.after(report.applied)
+        start = state.log_sizes.total - unapplied_bytes
+        limits = [NO_LIMIT]
+        if (spare := space.spare_disk_bytes) is not None and space.needed_bytes:
+            hint = "delete data or enlarge the disks; writes resume by themselves"
+            limits.append(Limit(start + spare / DISK_BYTES_PER_BYTE, f"{node} {space.describe_disk()}", hint))
+        if (spare := space.spare_quota_bytes) is not None:
+            hint = "delete data or raise max_state_bytes; writes resume by themselves"
+            limits.append(Limit(start + spare, f"{node} {space.describe_quota()}", hint))
+        return min(limits)
+
+    def set(self, limits: Mapping[NodeId, Limit], in_contact: Collection[NodeId]) -> None:
+        """Take the highest limit that a quorum of the nodes ``in_contact`` allows. A node without a limit allows
+        everything. If they are no quorum, the lowest limit counts."""
+        allowing = sorted(((limits.get(node, NO_LIMIT), node) for node in in_contact), reverse=True)
+        quorum: set[NodeId] = set()
+        for limit, node in allowing:
+            self._limit = limit
+            quorum.add(node)
+            if self._engine.effective.is_quorum(quorum):
+                break
+        self._half_way = (self._engine.state.log_sizes.total + self._limit.total_bytes) / 2
+
+    @property
+    def refusal(self) -> str | None:
+        """Why every write that takes space is refused; None if there is space."""
+        return self._limit.reason if self._engine.state.log_sizes.total >= self._limit.total_bytes else None
+
+    def refused(self, payloads: Sequence[bytes]) -> list[bool] | None:
+        """For each of ``payloads`` whether it must be refused; None if all may be appended."""
+        total = self._engine.state.log_sizes.total
+        if total + self._engine.config.max_uncommitted_bytes < self._half_way:
+            return None
+        if total + sum(map(len, payloads)) < self._half_way or not self._engine.is_leader:
+            return None
+        self.on_half_way()
+        refused = []
+        for payload in payloads:
+            refused.append(total + len(payload) > self._limit.total_bytes and not self._always_passes(payload))
+            total += 0 if refused[-1] else len(payload)
+        return refused if any(refused) else None
+
+    def error(self) -> NoSpace:
+        return NoSpace(f"there is no space for this write: {self._limit.reason}", hint=self._limit.hint)
+
+    def _always_passes(self, payload: bytes) -> bool:
+        """A retry of an applied write passes too, so that its caller learns the outcome."""
+        envelope = decode_envelope(payload)
+        if envelope.machine == SYSTEM_MACHINE or self._system.sessions.remembers(envelope.session, envelope.serial):
+            return True
+        try:
+            return self._machine.frees_space(self._machine.codec.decode_command(envelope.body))
+        except Exception:  # a fault of the machine must not stop the leader
+            return False
