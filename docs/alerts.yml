@@ -38,6 +38,48 @@ groups:
         annotations:
           summary: "One log write in a hundred takes {{ $value | humanizeDuration }} on {{ $labels.instance }}"
 
+      - alert: RaftkitDiskLow
+        expr: raftkit_disk_spare_bytes < 0.15 * raftkit_disk_total_bytes or predict_linear(raftkit_disk_spare_bytes[6h], 86400) < 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is nearly full, or will be within a day"
+          description: Delete data or enlarge the disk. Writes are refused when a majority has no spare space.
+
+      - alert: RaftkitQuotaLow
+        expr: raftkit_state_bytes > 0.8 * raftkit_state_quota_bytes
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The state on {{ $labels.instance }} has reached 80 % of its quota"
+
+      - alert: RaftkitWritesRefused
+        expr: raftkit_refuses_writes == 1 or increase(raftkit_proposals_failed_total{reason="NO_SPACE"}[5m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: Writes are refused for lack of space
+          description: Reads, deletes and locks go on. raftkit status says what is full.
+
+      - alert: RaftkitMemoryHigh
+        expr: process_resident_memory_bytes{job="raftkit"} > 2 * 1024 ^ 3 # set this to 70 % of the node's memory
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanize1024 }}B of memory"
+          description: Compare raftkit_state_bytes. The state machine sqlite-kv keeps the keys on disk instead.
+
+      - alert: RaftkitCertificateExpires
+        expr: raftkit_certificate_expiry_timestamp_seconds - time() < 21 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+
+      - alert: RaftkitBackupOld
+        expr: time() - raftkit_backup_last_success_timestamp_seconds > 26 * 3600 # from snapshot save --metrics-file
+        labels: {severity: warning}
+        annotations:
+          summary: "The last backup of {{ $labels.cluster }} is {{ $value | humanizeDuration }} old"
+
       - alert: RaftkitPeerBehind
         expr: raftkit_peer_lag_entries > 5000
         for: 5m

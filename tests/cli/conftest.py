@@ -26,6 +26,7 @@ from raftkit_core.network.client import (
     SessionsStatus,
     StorageStatus,
 )
+from raftkit_core.offline.seed import inspect as inspect_snapshot
 from raftkit_core.types.kv import KeyValue, KvEvent, Put, WriteResult
 from raftkit_core.types.membership import Node
 from raftkit_core.types.metrics import NodeEvent
@@ -38,6 +39,7 @@ class FakeCluster:
         self.held = FakeHeld()
         self.members = {f"n{number}": (Node(f"fake://n{number}"), True) for number in (1, 2, 3)}
         self.leader: str | None = "n2"
+        self.cluster_id = "c" * 32
         self.term = 7
         self.index = 20
         self.keys: dict[str, KeyValue] = {}
@@ -75,13 +77,19 @@ class FakeCluster:
             for name, (node, voter) in self.members.items()
         }
 
+    def serve_snapshot(self, file: Path) -> None:
+        """Become the cluster that the snapshot was taken of, with a leader that reaches its quorum."""
+        saved = inspect_snapshot(file)
+        self.snapshot_bytes, self.cluster_id = file.read_bytes(), saved.header.cluster_id
+        self.index, self.quorum_ack_ms = saved.meta.last_log_id.index, 0
+
     def status(self, node_id: str) -> NodeStatus:
         is_leader = node_id == self.leader
         behind = 0 if node_id != "n3" else 2
         return NodeStatus(
             id=node_id,
             cluster="demo",
-            cluster_id="c" * 32,
+            cluster_id=self.cluster_id,
             store_id=self.store_ids.get(node_id, "5" * 32),
             snapshot=self.snapshot,
             version="0.1.0",

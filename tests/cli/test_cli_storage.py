@@ -274,7 +274,7 @@ def test_of_several_stores_the_newest_survives_and_the_others_are_retired(raftki
 
 def test_a_snapshot_is_saved_looked_into_and_restored(raftkit: Any, keeper: Any) -> None:
     keeper.make("n1", snapshot=Path("state.snapshot"))
-    raftkit.cluster.snapshot_bytes = Path("state.snapshot").read_bytes()
+    raftkit.cluster.serve_snapshot(Path("state.snapshot"))
     saved = raftkit.json("snapshot", "save", "mine.snapshot")["data"]
     assert Path("mine.snapshot").read_bytes() == raftkit.cluster.snapshot_bytes
     seen = raftkit.json("snapshot", "inspect", "mine.snapshot")["data"]
@@ -290,7 +290,8 @@ def test_a_snapshot_is_saved_looked_into_and_restored(raftkit: Any, keeper: Any)
 
 def test_what_does_not_arrive_whole_is_not_saved(raftkit: Any, keeper: Any) -> None:
     keeper.make("n1", snapshot=Path("state.snapshot"))
-    raftkit.cluster.snapshot_bytes = Path("state.snapshot").read_bytes()[:-3]
+    raftkit.cluster.serve_snapshot(Path("state.snapshot"))
+    raftkit.cluster.snapshot_bytes = raftkit.cluster.snapshot_bytes[:-3]
     assert raftkit.json("snapshot", "save", "mine.snapshot", code=10)["error"]["code"] == "STORAGE_CORRUPT"
     assert not Path("mine.snapshot").exists()
 

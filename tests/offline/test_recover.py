@@ -12,10 +12,11 @@ import msgspec
 import pytest
 
 from raftkit_core.config import Config
-from raftkit_core.errors import IdentityError, NeedsRejoin, StorageError
+from raftkit_core.errors import Compacted, IdentityError, NeedsRejoin, StorageError, WaitTimeout
 from raftkit_core.offline.machine import Standing, standing_of
 from raftkit_core.offline.recover import Candidate, apply_recovery, choose_survivor, look, plan_recovery, retire_for
 from raftkit_core.offline.store import open_store, write_log
+from raftkit_core.runtime.index_jump import index_after_jump
 from raftkit_core.runtime.node_parts import open_identity
 from raftkit_core.state_machine.kv import KvStateMachine
 from raftkit_core.state_machine.system import TOKENS_APART
@@ -276,3 +277,73 @@ async def test_fencing_tokens_go_on_above_those_of_the_old_cluster() -> None:
             assert term.token >= former + TOKENS_APART
         async with leader.lock("report") as held:
             assert held.token >= former + TOKENS_APART
+
+
+async def recovered_without_its_last_writes(cluster: MemoryCluster, before_the_end: Callable[[Any], Any]) -> Any:
+    """Recover from a follower that missed what ``before_the_end`` did at the leader; returns the new leader."""
+    leader = await cluster.leader()
+    await cluster.applied((await leader.write(Put("balance", b"0"))).log_id.index)
+    survivor = next(node_id for node_id in cluster.rafts if node_id != leader.id)
+    await cluster.kill(survivor)
+    await before_the_end(leader)
+    for node_id in list(cluster.rafts):
+        await cluster.kill(node_id)
+    await recover_disk(cluster, survivor)
+    await cluster.start(survivor)
+    return await cluster.leader(survivor)
+
+
+@pytest.mark.virtual_time
+async def test_no_revision_of_the_old_cluster_is_used_again_and_old_watches_end() -> None:
+    lost = []
+
+    async def write(leader: Any) -> None:
+        lost.extend([(await leader.write(Put("balance", b"lost"))).data.revision for _ in range(20)])
+
+    async with memory_cluster(3) as cluster:
+        leader = await recovered_without_its_last_writes(cluster, write)
+        assert (await leader.read(Get("balance"))).value == b"0"
+        revisions = [(await leader.write(Put("balance", b"new"))).data.revision for _ in range(30)]
+        assert max(lost) < min(revisions) < 2**52
+        with pytest.raises(Compacted):
+            await leader.resume_watch("", lost[-1] + 1)
+        await cluster.restart(leader.id)
+        leader = await cluster.leader(leader.id)
+        assert (await leader.write(Put("balance", b"x"))).data.revision < revisions[-1] + 10, "it jumps once"
+
+
+@pytest.mark.virtual_time
+async def test_a_lock_that_the_survivor_never_saw_is_granted_again_only_after_a_lifetime() -> None:
+    async with memory_cluster(3) as cluster:
+        leader = await recovered_without_its_last_writes(cluster, lambda leader: leader.lock("report").acquire())
+        began = cluster.clock.monotonic()
+        with pytest.raises(WaitTimeout):
+            await leader.lock("report", wait=0).acquire()
+        async with leader.lock("report") as held:
+            assert 13 < cluster.clock.monotonic() - began < 17
+            assert held.token < 2**53
+
+
+@pytest.mark.parametrize(
+    ("last", "wall", "expected"),
+    [
+        (70, 1.8e9, int(1.8e9) << 20),
+        (70, 0.0, 70 + 2**40),
+        (2**51, 1.8e9, 2**51 + 2**40),
+        (70, 1e12, 3 * 2**50),
+    ],
+    ids=["correct clock", "clock at zero", "clock behind an earlier jump", "clock far ahead"],
+)
+def test_the_index_always_jumps_ahead(last: int, wall: float, expected: int) -> None:
+    assert index_after_jump(last, wall) == expected
+
+
+@pytest.mark.virtual_time
+async def test_a_store_that_is_marked_for_the_jump_does_not_jump_among_other_voters() -> None:
+    async with memory_cluster(3) as cluster:
+        await cluster.stop("n3")
+        disk = cluster.disk("n3")
+        disk.identity = msgspec.structs.replace(disk.identity, needs_index_jump=True)
+        raft = await cluster.start("n3")
+        assert raft.metrics().value.last_log_id.index < 10
+        assert not disk.identity.needs_index_jump

@@ -64,7 +64,7 @@ async def test_a_node_started_on_it_leads_a_new_cluster_with_the_old_state(
         assert (await raft.read(Get("k"))).value == b"v"
         assert raft.cluster_id == identity.cluster_id
         assert raft.metrics().value.membership.membership.voter_ids == ("n1",)
-        await raft.write(Put("k", b"w"))
+        assert (await raft.write(Put("k", b"w"))).data.revision > 2**50
 
 
 async def test_a_file_says_what_it_is_of_and_any_damage_is_found(tmp_path: Path) -> None:

@@ -132,7 +132,7 @@ def check_format(path: Path, found: int, form: FileForm = LOG) -> None:
     if found > form.format:
         raise IdentityError(
             f"{path} has format {found}, this raftkit-sqlite knows up to {form.format}: a newer version wrote it",
-            hint="pip install --upgrade raftkit-sqlite",
+            hint="install the version of raftkit that wrote it, or a newer one",
         )
     if found < 1:
         raise corrupt(path, subject="store", verb="open", what=f"format {found} does not exist")

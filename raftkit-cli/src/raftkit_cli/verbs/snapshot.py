@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 import shlex
 from pathlib import Path
@@ -12,7 +11,6 @@ import click
 
 from raftkit_cli.client import with_client
 from raftkit_cli.completion import members
-from raftkit_cli.failures import CliError
 from raftkit_cli.offline import (
     Meter,
     check_free,
@@ -32,8 +30,6 @@ if TYPE_CHECKING:
     from raftkit_core.network.client import ClusterClient, NodeStatus
     from raftkit_core.offline.seed import SavedSnapshot
 
-LOOK_EVERY_S = 0.1
-
 _node = click.option(
     "--node", metavar="ID", shell_complete=members, help="Of which member. [default: the one that answers]"
 )
@@ -50,9 +46,12 @@ def snapshot() -> None:
 @pass_invocation
 def create(invocation: Invocation, node: str | None, wait: float) -> None:
     """Let a node write a snapshot of what it has applied."""
+    from raftkit_cli.backups import Source
 
     async def work(client: ClusterClient) -> NodeStatus:
-        return await _fresh_snapshot(client, node, wait)
+        source = await Source.named(client, await client.status(), node)
+        await source.build_snapshot(wait)
+        return source.status
 
     status = with_client(invocation, work, limit_s=wait + 2 * invocation.timeout_s)
     data = {"node": status.id, "snapshot": status.snapshot, "size_bytes": status.snapshot_size_bytes}
@@ -65,67 +64,67 @@ def create(invocation: Invocation, node: str | None, wait: float) -> None:
     )
 
 
-async def _fresh_snapshot(client: ClusterClient, node: str | None, wait_s: float) -> NodeStatus:
-    """Wait for a snapshot that contains everything the node has applied up to now."""
-    status = await client.status()
-    if node is not None and node != status.id:
-        member = next((item for item in status.members if item.id == node), None)
-        if member is None:
-            raise CliError("UNKNOWN_NODE", f"{node} is not a member", hint="raftkit member list")
-        status = await client.status_of(member.node.client_address)
-    address = _address_of(status)
-    goal = status.applied
-    if goal is None:
-        raise CliError("NOT_FOUND", f"{status.id} has applied nothing yet", hint="raftkit status")
-    deadline = asyncio.get_running_loop().time() + wait_s
-    asked_at: int | None = None
-    while status.snapshot is None or status.snapshot < goal:
-        if asked_at is None:
-            await client.trigger_snapshot(address)
-            asked_at = status.snapshot
-        if asyncio.get_running_loop().time() >= deadline:
-            raise CliError("TIMEOUT", f"{status.id} wrote no snapshot within {wait_s:g} s", hint="raftkit status")
-        await asyncio.sleep(LOOK_EVERY_S)
-        status = await client.status() if address is None else await client.status_of(address)
-    return status
-
-
-def _address_of(status: NodeStatus) -> str | None:
-    member = next((item for item in status.members if item.id == status.id), None)
-    return None if member is None else member.node.client_address
-
-
 @snapshot.command("save")
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+@click.argument("file", metavar="FILE|FOLDER", type=click.Path(path_type=Path))
+@click.option("--keep", type=click.IntRange(min=1), metavar="N", help="Keep only this many backups in FOLDER.")
+@click.option("--stale", is_flag=True, help="Save what one node has, also without a quorum. It may lack writes.")
+@click.option(
+    "--metrics-file",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Record the time of the last success there, for Prometheus.",
+)
 @_node
 @click.option("--wait", type=Duration(), default="10m", show_default=True, help="How long it may take.")
 @pass_invocation
-def save(invocation: Invocation, file: Path, node: str | None, wait: float) -> None:
-    """Save a fresh snapshot of the running cluster to a new FILE, checked byte by byte."""
-    from raftkit_core.offline.archive import NewFile
-    from raftkit_core.offline.seed import inspect
-    from raftkit_core.offline.store import Progress
+def save(
+    invocation: Invocation,
+    file: Path,
+    keep: int | None,
+    stale: bool,
+    metrics_file: Path | None,
+    node: str | None,
+    wait: float,
+) -> None:
+    """Save the running cluster to a new FILE, or to a new file in FOLDER.
 
-    check_free(file)
-    meter = Meter(invocation.out)
+    The backup has every write that was acknowledged before the command began, or the command fails. It gets its name
+    only after every byte was checked. Older backups of the same cluster are deleted last.
 
-    async def work(client: ClusterClient) -> NodeStatus:
-        status = await _fresh_snapshot(client, node, wait)
-        with NewFile(file) as new:
-            async for chunk in client.read_snapshot(_address_of(status)):
-                new.write(chunk)
-                meter(Progress("snapshot bytes", new.size_bytes, status.snapshot_size_bytes))
-            new.finish()
-        return status
+    \b
+    raftkit snapshot save state.snapshot
+    raftkit snapshot save /backup --keep 24
+    """
+    from raftkit_cli.backups import BackupFolder, Source, record_success, up_to_date_source
 
-    status = with_client(invocation, work, limit_s=wait + 2 * invocation.timeout_s)
-    try:
-        saved = inspect(file)
-    except Exception:
-        file.unlink()
-        raise
-    data = {"file": str(file), "node": status.id, **_saved_fields(saved)}
-    invocation.out.result("snapshot.save", data, lambda: _show(invocation, file, saved))
+    is_folder = file.is_dir()
+    if not is_folder:
+        if keep is not None:
+            raise click.UsageError(f"--keep needs a folder that exists, and {file} is none")
+        check_free(file)
+
+    async def work(client: ClusterClient) -> tuple[NodeStatus, Path, SavedSnapshot]:
+        if stale:
+            source = await Source.named(client, await client.status(), node)
+        else:
+            source = await up_to_date_source(client, node, invocation.timeout_s)
+        await source.build_snapshot(wait)
+        new = BackupFolder(file, source.status.cluster_id or "").new_file() if is_folder else file
+        return source.status, new, await source.download(new, Meter(invocation.out))
+
+    status, new, saved = with_client(invocation, work, limit_s=wait + 3 * invocation.timeout_s)
+    deleted = [] if keep is None else BackupFolder(file, status.cluster_id or "").prune(keep)
+    if metrics_file is not None:
+        record_success(metrics_file, status.cluster, saved)
+
+    def human() -> None:
+        _show(invocation, new, saved)
+        for path in deleted:
+            invocation.out.line(f"deleted {path}")
+        if stale:
+            invocation.out.note(f"this is the state of {status.id} alone; it may lack acknowledged writes")
+
+    data = {"file": str(new), "node": status.id, "stale": stale, "deleted": [str(path) for path in deleted]}
+    invocation.out.result("snapshot.save", data | _saved_fields(saved), human)
 
 
 @snapshot.command("inspect")

@@ -99,6 +99,13 @@ class NewFile:
     def running_digest(self) -> bytes:
         return self._digest.digest()
 
+    def written(self) -> Path:
+        """The temporary file with all bytes so far, for checking it before :meth:`finish`."""
+        assert self._handle is not None, "only inside the with block"
+        with translated(self.path, "write"):
+            self._handle.flush()
+        return self._scratch
+
     def finish(self) -> None:
         """Make the file durable, then give it its name."""
         assert self._handle is not None, "finish only inside the with block"
@@ -125,7 +132,8 @@ class NewFile:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._handle is not None and not self._handle.closed:
-            self._handle.close()
+            with contextlib.suppress(OSError):  # on a full disk closing fails too, and the file must still go
+                self._handle.close()
         with contextlib.suppress(FileNotFoundError):
             self._scratch.unlink()
 

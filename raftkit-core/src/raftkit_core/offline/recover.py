@@ -178,7 +178,7 @@ async def apply_recovery(store: OfflineStore, plan: RecoveryPlan) -> None:
     assert index_of(state.last_log_id) + 1 == plan.entry.index, "the plan is for this log"
     batch = LogBatch(vote=plan.vote, entries=[plan.entry], committed=plan.entry.log_id)
     await write_log(store.log, batch)
-    await store.save_identity(msgspec.structs.replace(marked, retired=""))
+    await store.save_identity(msgspec.structs.replace(marked, retired="", needs_index_jump=True))
 
 
 async def _check_still(store: OfflineStore, plan: RecoveryPlan) -> None:

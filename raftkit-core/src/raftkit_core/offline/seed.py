@@ -115,7 +115,9 @@ async def seed_cluster(
         membership = Membership.of([(context.node_id,)], {context.node_id: bound})
         canonical = ["snapshot", context.cluster, saved.meta.sha256, random_hex, membership]
         cluster_id = hashlib.sha256(msgspec.msgpack.encode(canonical, order="deterministic")).hexdigest()[:32]
-        await target.save_identity(msgspec.structs.replace(target.identity, cluster_id=cluster_id))
+        await target.save_identity(
+            msgspec.structs.replace(target.identity, cluster_id=cluster_id, needs_index_jump=True)
+        )
         meta = SnapshotMeta(last, StoredMembership(last, membership), random_hex[:32], saved.meta.time_ms)
         header = SnapshotHeader.of(meta, cluster_id=cluster_id, machine=machine)
         sink = await target.snapshots.sink(meta.snapshot_id)

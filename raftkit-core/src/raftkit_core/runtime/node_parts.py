@@ -20,6 +20,7 @@ from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.network.shared import shared_networks
 from raftkit_core.runtime.cluster_levels import ClusterLevels, check_stored_levels
 from raftkit_core.runtime.events import EventLog
+from raftkit_core.runtime.index_jump import may_jump, publish_ahead
 from raftkit_core.runtime.limits import CLOSE_SECONDS, bounded, within
 from raftkit_core.runtime.log_writer import LogWriter
 from raftkit_core.runtime.membership_changes import MembershipChanges
@@ -267,6 +268,11 @@ async def assemble(
     )
     try:
         state = await recover(storage, snapshots, worker, identity)
+        if identity.needs_index_jump:
+            if may_jump(identity, state):
+                await publish_ahead(worker, snapshots, identity, clock.wall())
+                state = await recover(storage, snapshots, worker, identity)
+            await held.index_has_jumped()
     finally:
         if replay_check is not None:
             replay_check.close()  # the start may still fail

@@ -6,8 +6,10 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from raftkit_core.config import ReadPolicy
-from raftkit_core.errors import BadRequest, NotFound, SessionExpired
+from raftkit_core.errors import BadRequest, NotFound, Overloaded, SessionExpired
+from raftkit_core.network.places import SESSION_SECONDS
 from raftkit_core.runtime.cluster_levels import ClusterLevels
+from raftkit_core.runtime.index_jump import jumped_at
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.runtime.reads import LinearizableReads
 from raftkit_core.runtime.session_service import SessionService
@@ -44,14 +46,31 @@ class PlaceService:
         self._levels = levels
         self._reach_places = reach_places
         self._cluster_id = cluster_id
+        self._first_request_at: float | None = None
 
     async def enter(self, operation: EnterPlace, timeout: float) -> Entered:
         """Raises: LevelTooLow, TooManyPlaces, SessionExpired, and what a write raises."""
         deadline = asyncio.get_running_loop().time() + timeout
         await self._prepare(deadline)
         self._sessions.heard(operation.once)
+        if operation.enter.capacity and (seconds := self._former_holders_seconds()) > 0:
+            if operation.enter.now_or_never:
+                return Entered(None)
+            await asyncio.sleep(min(seconds, self._left(deadline) / 2))
+            if (seconds := self._former_holders_seconds()) > 0:
+                raise Overloaded(f"the cluster was restored or recovered; it grants locks again in {seconds:.0f} s")
         done = await self._core.propose(system_payload(operation.enter, operation.once), self._left(deadline))
         return Entered(None) if done.data is None else Entered(*done.data)
+
+    def _former_holders_seconds(self) -> float:
+        """For how long clients of the cluster that this one was restored or recovered from may still hold locks that
+        its data lacks. If the wall clock is wrong, this is one lifetime from the first request at this node."""
+        clock, began = self._core.clock, jumped_at(self._core.worker.applied_index)
+        if began is None:
+            return 0.0
+        if self._first_request_at is None:
+            self._first_request_at = clock.monotonic()
+        return SESSION_SECONDS - max(clock.wall() - began, clock.monotonic() - self._first_request_at)
 
     async def _prepare(self, deadline: float) -> None:
         """Reach the level that has places, and raise tokens above those of earlier clusters with this data."""

@@ -66,7 +66,7 @@ class SnapshotBuilder:
         chunks = timed_chunks(chunks, self._stalls, self._machine, self._chunk_begins, self._chunks_ended)
         self._chunk_begins()
         self._began = self._stalls.now()
-        self.task = asyncio.ensure_future(self._write_snapshot(meta, header, self._system.encode(), chunks))
+        self.task = asyncio.ensure_future(write_snapshot(self._snapshots, meta, header, self._system.encode(), chunks))
         self.task.add_done_callback(self._build_done)
 
     def _chunk_begins(self) -> None:
@@ -74,18 +74,6 @@ class SnapshotBuilder:
 
     def _chunks_ended(self) -> None:
         self.busy = None
-
-    async def _write_snapshot(
-        self, meta: SnapshotMeta, header: SnapshotHeader, system: bytes, chunks: AsyncIterator[bytes]
-    ) -> SnapshotMeta:
-        sink = await self._snapshots.sink(meta.snapshot_id)
-        try:
-            async for piece in encode_snapshot(header, system, chunks):
-                await sink.write(piece)
-            return await sink.publish(meta)
-        except BaseException:
-            await sink.abort()
-            raise
 
     def _build_done(self, task: asyncio.Task[SnapshotMeta]) -> None:
         """Report the end last, since the engine may order the next build at once."""
@@ -97,6 +85,24 @@ class SnapshotBuilder:
             self.published = task.result().last_log_id
             self._stalls.figures.snapshot.observe(self._stalls.now() - self._began)
             self._built(task.result())
+
+
+async def write_snapshot(
+    snapshots: RaftSnapshotStorage,
+    meta: SnapshotMeta,
+    header: SnapshotHeader,
+    system: bytes,
+    chunks: AsyncIterator[bytes],
+) -> SnapshotMeta:
+    """Write and publish a snapshot, or leave nothing of it."""
+    sink = await snapshots.sink(meta.snapshot_id)
+    try:
+        async for piece in encode_snapshot(header, system, chunks):
+            await sink.write(piece)
+        return await sink.publish(meta)
+    except BaseException:
+        await sink.abort()
+        raise
 
 
 async def restore(

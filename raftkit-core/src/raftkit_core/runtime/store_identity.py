@@ -87,6 +87,9 @@ class Identity:
         """Save entries that another member skips."""
         await self._change(lambda current: current.skipping(log_ids))
 
+    async def index_has_jumped(self) -> None:
+        await self._change(lambda current: msgspec.structs.replace(current, needs_index_jump=msgspec.UNSET))
+
     async def retire(self, reason: str) -> None:
         """Mark the store so that no node opens it again."""
         await self._change(lambda current: msgspec.structs.replace(current, retired=reason))

@@ -44,6 +44,8 @@ class StoreIdentity(msgspec.Struct, frozen=True):
     """For each machine, the level and description of the code that last worked with a quorum."""
     skipped: tuple[LogId, ...] | UnsetType = UNSET
     """Entries that are refused instead of applied, because they crash the state machine."""
+    needs_index_jump: bool | UnsetType = UNSET
+    """Set by a restore or a recovery: at its next start the node moves its log index beyond the former cluster's."""
 
     def skipping(self, log_ids: Iterable[LogId]) -> StoreIdentity:
         """This identity with more skipped entries."""

@@ -7,7 +7,7 @@ from functools import cache
 from itertools import accumulate
 from typing import NamedTuple
 
-from prometheus_client import CollectorRegistry, Counter, Histogram, generate_latest
+from prometheus_client import CollectorRegistry, Counter, Histogram, ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
@@ -39,6 +39,7 @@ class ApiMetrics:
         self.registry.register(self._node)
         self._certificates = CertificateCollector()
         self.registry.register(self._certificates)
+        ProcessCollector(registry=self.registry)
         requests = Counter(
             "raftkit_http_requests", "Answered client requests.", ["route", "status"], registry=self.registry
         )

@@ -1,0 +1,73 @@
+"""``raftkit snapshot save``: a backup is current or fails, and a folder keeps the newest ones."""
+
+from pathlib import Path
+
+import pytest
+
+from raftkit_cli import backups
+
+
+@pytest.fixture
+def served(raftkit, keeper):
+    keeper.make("n1", snapshot=Path("state.snapshot"))
+    raftkit.cluster.serve_snapshot(Path("state.snapshot"))
+    Path("backups").mkdir()
+    return raftkit.cluster
+
+
+def names():
+    return sorted(path.name for path in Path("backups").iterdir())
+
+
+def test_a_node_that_is_cut_off_is_not_the_source(raftkit, served):
+    assert raftkit.json("snapshot", "save", "a")["data"]["node"] == "n1"
+    served.cut_off.add("n1")
+    assert raftkit.json("snapshot", "save", "b")["data"]["node"] == "n2"
+
+
+@pytest.mark.parametrize("fault", ["no leader", "a leader without quorum", "a named node that lags"])
+def test_nothing_is_saved_that_may_lack_writes_unless_stale_is_given(raftkit, served, fault, monkeypatch):
+    monkeypatch.setattr(backups, "CATCH_UP_SECONDS", 0.1)
+    words = ["--timeout", "300ms", "snapshot", "save", "backups"]
+    if fault == "no leader":
+        served.leader = None
+    elif fault == "a leader without quorum":
+        served.quorum_ack_ms = 900
+    else:
+        words += ["--node", "n3"]
+    error = raftkit.json(*words, code=4)["error"]
+    assert "--stale" in error["hint"]
+    assert names() == []
+    assert raftkit.json(*words, "--stale")["data"]["stale"] is True
+    assert len(names()) == 1
+
+
+def test_a_folder_keeps_the_newest_backups_of_this_cluster_and_all_other_files(raftkit, served):
+    others = [f"raftkit-{'0' * 32}-20200101T000000Z.snapshot", "notes.txt"]
+    future = f"raftkit-{served.cluster_id}-20990101T000000Z.snapshot"
+    for name in [*others, future]:
+        Path("backups", name).touch()
+    saved = [Path(raftkit.json("snapshot", "save", "backups", "--keep", "2")["data"]["file"]).name for _ in range(3)]
+    assert names() == sorted([*others, *saved[1:]])
+
+
+def test_a_failed_backup_deletes_nothing_and_records_no_success(raftkit, served):
+    words = ["snapshot", "save", "backups", "--keep", "1", "--metrics-file", "backup.prom"]
+    raftkit.json(*words)
+    before, recorded = names(), Path("backup.prom")
+    assert 'raftkit_backup_last_success_timestamp_seconds{cluster="demo"} ' in recorded.read_text()
+    recorded.unlink()
+    served.snapshot_bytes = served.snapshot_bytes[:-3]
+    raftkit.json(*words, code=10)
+    assert names() == before
+    assert not recorded.exists()
+
+
+def test_an_older_snapshot_than_the_one_that_was_asked_for_is_not_saved(raftkit, served):
+    served.index += 5
+    assert raftkit.json("snapshot", "save", "backups", code=5)["error"]["code"] == "CHECK_FAILED"
+    assert names() == []
+
+
+def test_keep_needs_a_folder(raftkit, served):
+    assert "needs a folder" in raftkit.json("snapshot", "save", "typo", "--keep", "2", code=2)["error"]["message"]

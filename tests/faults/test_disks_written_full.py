@@ -1,0 +1,80 @@
+"""Three nodes on small file systems are written full. They refuse, are freed by deletes, and go on."""
+
+import asyncio
+import contextlib
+import os
+import subprocess
+import sys
+
+import pytest
+from nodes import RealCluster
+
+from raftkit_core.errors import NoSpace
+from raftkit_http import Client
+
+pytestmark = [pytest.mark.faults, pytest.mark.timeout(600)]
+
+DISK_MIB = 200
+
+
+@pytest.fixture
+def disks(tmp_path):
+    if sys.platform != "linux" or os.geteuid() != 0:
+        pytest.skip("a disk that can be full is a tmpfs, mounted as root on Linux: run this suite as root")
+    with contextlib.ExitStack() as stack:
+        for name in ("n1", "n2", "n3"):
+            (tmp_path / name).mkdir()
+            subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK_MIB}m", "tmpfs", tmp_path / name], check=True)
+            stack.callback(subprocess.run, ["umount", "--lazy", tmp_path / name], check=True)
+        yield {name: tmp_path / name / "data" for name in ("n1", "n2", "n3")}
+
+
+async def write_full(client, prefix, value_bytes):
+    """Write with 16 callers until each was refused for five seconds; returns what was acknowledged."""
+    written, now = {}, asyncio.get_running_loop().time
+
+    async def write(caller):
+        accepted_at = now()
+        while now() < accepted_at + 5:
+            key, value = f"{prefix}/{caller}/{len(written)}", os.urandom(value_bytes)
+            try:
+                await client.kv_put(key, value)
+            except NoSpace:
+                await asyncio.sleep(0.05)
+            else:
+                written[key], accepted_at = value, now()
+
+    await asyncio.gather(*map(write, range(16)))
+    return written
+
+
+@pytest.mark.parametrize("value_bytes", [3000, 400_000])
+@pytest.mark.parametrize("machine", ["kv", "sqlite-kv"])
+async def test_no_node_stops_and_nothing_is_lost(machine, value_bytes, disks, tmp_path):
+    with RealCluster(tmp_path, machine=machine, folders=disks, settings="") as cluster:
+        cluster.start()
+        await cluster.serving()
+        async with Client(cluster.addresses, timeout=30) as client:
+            first = await write_full(client, "first", value_bytes)
+            cluster.check_alive()
+            assert len(first) * value_bytes > DISK_MIB * 2**20 / 8
+            health = await asyncio.create_subprocess_exec(
+                sys.executable, "-m", "raftkit_cli", "-e", cluster.addresses[0], "health"
+            )
+            assert await health.wait() == 5
+            async with client.lock("report"):
+                await cluster.nodes["n3"].stop()
+                cluster.start("n3")
+                await cluster.agreed()
+
+            doomed = list(first)[len(first) // 10 :]
+            for start in range(0, len(doomed), 100):
+                await asyncio.gather(*map(client.kv_delete, doomed[start : start + 100]))
+            kept = {key: first[key] for key in first.keys() - set(doomed)}
+            second = await write_full(client, "second", value_bytes)
+            print(f"{len(first)} writes, {len(doomed)} deleted, {len(second)} more")
+            assert len(second) > len(doomed) / 2
+
+            await cluster.agreed()
+            cluster.check_alive()
+            assert {each.key: each.value for each in await client.kv_list(limit=10**6)} == kept | second
