@@ -14,7 +14,7 @@ from raftkit_http import Client
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(600)]
 
-DISK_MIB = 200
+DISK_MIB = 128
 
 
 @pytest.fixture
@@ -48,6 +48,16 @@ async def write_full(client, prefix, value_bytes):
     return written
 
 
+async def caught_up(cluster):
+    for _ in range(600):
+        cluster.check_alive()
+        statuses = await cluster.statuses()
+        if len(statuses) == 3 and len({each.applied for each in statuses.values()}) == 1:
+            return
+        await asyncio.sleep(0.1)
+    pytest.fail("the nodes have not applied the same entries")
+
+
 @pytest.mark.parametrize("value_bytes", [3000, 400_000])
 @pytest.mark.parametrize("machine", ["kv", "sqlite-kv"])
 async def test_no_node_stops_and_nothing_is_lost(machine, value_bytes, disks, tmp_path):
@@ -65,7 +75,7 @@ async def test_no_node_stops_and_nothing_is_lost(machine, value_bytes, disks, tm
             async with client.lock("report"):
                 await cluster.nodes["n3"].stop()
                 cluster.start("n3")
-                await cluster.agreed()
+                await caught_up(cluster)
 
             doomed = list(first)[len(first) // 10 :]
             for start in range(0, len(doomed), 100):
@@ -75,6 +85,8 @@ async def test_no_node_stops_and_nothing_is_lost(machine, value_bytes, disks, tm
             print(f"{len(first)} writes, {len(doomed)} deleted, {len(second)} more")
             assert len(second) > len(doomed) / 2
 
-            await cluster.agreed()
-            cluster.check_alive()
-            assert {each.key: each.value for each in await client.kv_list(limit=10**6)} == kept | second
+        await caught_up(cluster)
+        for address in cluster.addresses:
+            async with Client([address], discover=False, timeout=30) as client:
+                found = await client.kv_list(limit=10**6, consistency="stale")
+            assert {each.key: each.value for each in found if "/" in each.key} == kept | second

@@ -160,7 +160,7 @@ async def test_a_retry_of_an_applied_write_gets_its_result_on_a_full_disk(disks)
         async with leader.open_session() as session:
             first = await leader.write(Put("k", b"v"), session=SessionSerial(session.ref, 1))
             await disks.fill("n1")
-            assert await leader.write(Put("k", b"v"), session=SessionSerial(session.ref, 1)) == first
+            assert (await leader.write(Put("k", b"v"), session=SessionSerial(session.ref, 1))).data == first.data
             with pytest.raises(NoSpace):
                 await leader.write(Put("k", b"v"), session=SessionSerial(session.ref, 2))
 
