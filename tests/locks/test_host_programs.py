@@ -15,9 +15,11 @@ from contextlib import ExitStack, aclosing, suppress
 import pytest
 
 from raftkit_core import Node, Replicated, command, open_raft, query
-from raftkit_core.errors import LockHeld, WaitTimeout
+from raftkit_core.errors import LockHeld, QuorumNotEnough, WaitTimeout
+from raftkit_core.state_machine.kv_watch import KvWatch
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.ports import free_urls
+from raftkit_core.types.kv import Put
 from raftkit_http import Client
 
 process = pytest.mark.process
@@ -328,6 +330,21 @@ def test_a_daemon_thread_that_watches_ends_quietly(python, way):
     """,
     )
     assert program.communicate()[0] == ""
+
+
+def test_a_blocking_watch_that_has_raised_continues_where_it_was(raft, monkeypatch):
+    async def cut_off(_):
+        raise QuorumNotEnough("no leader")
+
+    raft.write(Put("a", b""))
+    changes = raft.watch(from_revision=1)
+    assert next(changes).key == "a"
+    with monkeypatch.context() as patch:
+        patch.setattr(KvWatch, "take", cut_off)
+        with pytest.raises(QuorumNotEnough):
+            next(changes)
+    raft.write(Put("b", b""))
+    assert next(changes).key == "b"
 
 
 def test_release_does_not_end_a_block(raft):

@@ -1,12 +1,12 @@
 """Clients over HTTP when their node is removed or restarted, and how long a node lets them wait."""
 
 import asyncio
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 
 import pytest
 from library_nodes import cluster, proxy
 
-from raftkit_core.errors import Compacted
+from raftkit_core.errors import Compacted, Unreachable
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.kv import Put
@@ -41,8 +41,31 @@ async def test_a_watch_resumes_after_a_restart_unless_it_missed_a_change(tmp_pat
         await client.kv_put("quiet/b", b"")
         async with aclosing(client.watch("quiet/", from_revision=keys.revision + 1)) as changes:
             assert (await anext(changes)).key == "quiet/b"
-        with pytest.raises(Compacted):
-            await anext(client.watch("busy/", from_revision=keys.revision + 1))
+        missed = client.watch("busy/", from_revision=keys.revision + 1)
+        for _ in range(2):
+            with pytest.raises(Compacted):
+                await anext(missed)
+
+
+async def test_a_watch_that_has_raised_continues_where_it_was(tmp_path):
+    async def next_key():
+        while True:
+            with suppress(Unreachable):
+                return (await anext(changes)).key
+
+    async with (
+        cluster(tmp_path, machine="sqlite-kv") as nodes,
+        Client([nodes.urls["n1"]], timeout=0.2) as client,
+        aclosing(client.watch(from_revision=1)) as changes,
+    ):
+        await nodes.rafts["n1"].write(Put("a", b""))
+        assert await next_key() == "a"
+        await nodes.stop("n1")
+        with pytest.raises(Unreachable):
+            await anext(changes)
+        await nodes.start("n1")
+        await nodes.rafts["n1"].write(Put("b", b""), timeout=60)
+        assert await next_key() == "b"
 
 
 async def test_reads_and_watches_leave_a_node_whose_state_differs(tmp_path, monkeypatch):

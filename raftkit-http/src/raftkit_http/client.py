@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import aclosing, contextmanager, suppress
+from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar, overload
 from urllib.parse import quote
@@ -152,10 +153,10 @@ class HttpClusterClient(ClusterClient):
             endpoints.discover_at = loop.time() + 1.0  # if this attempt fails
             self._discovering = loop.create_task(ask())
 
-    def _follow(self, params: Mapping[str, str], from_revision: int | None) -> AsyncGenerator[list[Any], None]:
+    def _follow(self, params: Mapping[str, str], from_revision: int | None) -> Follower:
         follower = Follower(self._http(), self._endpoints, params, from_revision, self._timeout)
         self._endpoints.discover = self._discover
-        return follower.batches()
+        return follower
 
     # --- Status and membership --------------------------------------------------------------------------------------
 
@@ -347,9 +348,10 @@ class HttpClusterClient(ClusterClient):
         return found
 
     def watch(self, prefix: str = "", *, from_revision: int | None = None) -> AsyncGenerator[KvEvent, None]:
-        """Continues at another node if one fails. Ends with an error if no node answers for ``timeout`` seconds."""
+        """Continues at another node if one fails. Raises if no node answers for ``timeout`` seconds; iterate again to
+        continue."""
         params = {"prefix": prefix} if prefix else {}
-        return LastingWatch(self._follow(params, from_revision))
+        return LastingWatch(self._follow(params, from_revision).batches)
 
     @overload
     async def read(
@@ -381,21 +383,15 @@ class HttpClusterClient(ClusterClient):
 
     def watch_query(self, query: Any, consistency: AnyReadPolicy = ReadPolicy.READ_INDEX) -> AsyncGenerator[Any, None]:
         """The answer to a query of your own machine, and again each time it has changed. See :meth:`watch`."""
-        return LastingWatch(self._answers(query, consistency))
 
-    async def _answers(self, query: Any, consistency: AnyReadPolicy) -> AsyncGenerator[list[Any], None]:
-        from raftkit_core.replicated.schema import query_as_json
+        @cache
+        def follower() -> Follower:
+            from raftkit_core.replicated.schema import query_as_json
 
-        params = {
-            "query": _encoder.encode(query_as_json(query)).decode(),
-            "consistency": read_policy(consistency).value,
-        }
-        last: Any = msgspec.UNSET
-        async with aclosing(LastingWatch(self._follow(params, None))) as answers:
-            async for answer in answers:
-                if answer.result != last:  # another node answers first with what was seen already
-                    last = answer.result
-                    yield [last]
+            text = _encoder.encode(query_as_json(query)).decode()
+            return self._follow({"query": text, "consistency": read_policy(consistency).value}, None)
+
+        return LastingWatch(lambda: follower().results())
 
     # --- Sending ----------------------------------------------------------------------------------------------------
 

@@ -126,9 +126,20 @@ class Follower:
         self._now = asyncio.get_running_loop().time
         self._answered_at = self._now()
         self._reasons: dict[str, str] = {}
+        self._result: Any = msgspec.UNSET
+
+    async def results(self) -> AsyncGenerator[list[Any], None]:
+        """As :meth:`batches`, for a query: each result that differs from the last."""
+        async with aclosing(self.batches()) as batches:
+            async for batch in batches:
+                for answer in batch:
+                    if answer.result != self._result:  # another node answers first with what was seen already
+                        self._result = answer.result
+                        yield [answer.result]
 
     async def batches(self) -> AsyncGenerator[list[Any], None]:
-        """Events that arrived together. Each is a KvEvent, or a QueryAnswer if ``params`` has a query.
+        """Events that arrived together. Each is a KvEvent, or a QueryAnswer if ``params`` has a query. After an
+        error, another call continues after the last event.
 
         Raises: Compacted; Unreachable after ``timeout`` seconds without an answer; errors that a retry cannot help.
         """

@@ -16,6 +16,7 @@ from raftkit_core.network.sync_locks import SyncLockClient, close_locks
 from raftkit_core.raft import Raft
 from raftkit_core.runtime.controls import LeadershipTerm
 from raftkit_core.runtime.writes import Session
+from raftkit_core.state_machine.kv_watch import KvWatch
 from raftkit_core.types.kv import KeyList, KvEvent
 from raftkit_core.types.session import DEFAULT_TTL_MS
 
@@ -98,14 +99,17 @@ class SyncRaft(SyncLockClient):
 
     def watch(self, prefix: str = "", from_revision: int | None = None) -> Iterator[KvEvent]:
         """See :meth:`Raft.watch`."""
+        raft = self._raft
+        watch: KvWatch | None = None
 
         async def changes() -> AsyncGenerator[list[KvEvent], None]:
-            raft = self._raft
-            watch = raft.watch(prefix) if from_revision is None else await raft.resume_watch(prefix, from_revision)
+            nonlocal watch
+            if watch is None:
+                watch = raft.watch(prefix) if from_revision is None else await raft.resume_watch(prefix, from_revision)
             while True:
                 yield await watch.take()
 
-        return self._thread.iterated(lambda: LastingWatch(changes()))
+        return self._thread.iterated(lambda: LastingWatch(changes))
 
     def list_and_watch(self, prefix: str = "") -> tuple[KeyList, Iterator[KvEvent]]:
         """See :meth:`Raft.list_and_watch`."""

@@ -1,10 +1,10 @@
-"""A watch that goes on after a timeout. A plain generator ends silently once a wait for its next item is cancelled."""
+"""A watch that never ends silently. A plain generator does, after an error or a cancelled wait for its next item."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -12,22 +12,32 @@ T = TypeVar("T")
 
 
 class LastingWatch(AsyncGenerator[T, None]):
-    """The items of ``batches``. A task reads the next batch; it ends when this object is closed or dropped."""
+    """The items of the endless ``batches()``. That is called again after an error, and must continue where it was.
 
-    def __init__(self, batches: AsyncGenerator[Sequence[T], None]) -> None:
-        self._batches = batches
+    A task reads the next batch; it ends when this object is closed or dropped.
+    """
+
+    def __init__(self, batches: Callable[[], AsyncGenerator[Sequence[T], None]]) -> None:
+        self._resume = batches
+        self._batches: AsyncGenerator[Sequence[T], None] | None = None
+        self._is_closed = False
         self._ready: deque[T] = deque()
         self._reading: asyncio.Future[Sequence[T]] | None = None
 
     async def asend(self, value: None) -> T:
         while not self._ready:
+            if self._is_closed:
+                raise StopAsyncIteration
             if self._reading is None:
+                self._batches = self._batches or self._resume()
                 self._reading = asyncio.ensure_future(anext(self._batches))
                 self._reading.add_done_callback(lambda done: done.cancelled() or done.exception())  # mark it as seen
             reading = self._reading
             await asyncio.wait([reading])
             if self._reading is reading:
                 self._reading = None
+                if reading.cancelled() or reading.exception() is not None:
+                    self._batches = None
                 self._ready.extend(reading.result())
         return self._ready.popleft()
 
@@ -36,12 +46,13 @@ class LastingWatch(AsyncGenerator[T, None]):
         raise error[0]
 
     async def aclose(self) -> None:
-        reading, self._reading = self._reading, None
+        reading, self._reading, self._is_closed = self._reading, None, True
         self._ready.clear()
         if reading is not None:
             reading.cancel()
             await asyncio.wait([reading])
-        await self._batches.aclose()
+        if self._batches is not None:
+            await self._batches.aclose()
 
     def __del__(self) -> None:
         if self._reading is not None:

@@ -223,7 +223,7 @@ class LockClient:
         """The list of :meth:`members`, now and after each change; never an older one after a newer. Fast changes may be
         skipped. After the first list it outlasts times in which no node answers. It never ends by itself: leave it by
         ``break`` in an ``aclosing`` block."""
-        return LastingWatch(self._member_lists(name))
+        return LastingWatch(partial(self._member_lists, name))
 
     async def _member_lists(self, name: str) -> AsyncGenerator[list[list[Holder]], None]:
         keeper = self._place_keeper()
