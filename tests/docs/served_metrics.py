@@ -19,6 +19,7 @@ def served() -> list[tuple[str, str, str, str]]:
     metrics.request("/v1/kv", 200)
     metrics.proposal(0.01)
     metrics.proposal_failed("NO_QUORUM")
+    metrics.watch_certificates(lambda: {"node": 1.0})
     status = NodeStatus(
         id="n1",
         cluster="demo",

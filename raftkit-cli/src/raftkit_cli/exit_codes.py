@@ -102,6 +102,7 @@ EXIT_CODES: Final[dict[str, int]] = {
     # the command line's own: raftkit_cli.failures
     "UNEXPECTED": UNEXPECTED,
     "USAGE": USAGE,
+    "SYSTEM": CONFIG,
     "CONFIRMATION_REQUIRED": USAGE,
     "DECLINED": UNEXPECTED,
     "INTERRUPTED": INTERRUPTED,
