@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from raftkit_cli.failures import Terminated
 from raftkit_core import errors
 from raftkit_core.testing.linearizability import History, Operation
 from raftkit_core.types.kv import KeyValue
@@ -140,6 +141,20 @@ def test_progress_is_told_on_stderr(raftkit: Any, monkeypatch: pytest.MonkeyPatc
     result = raftkit("check", "linearizable", "--duration", "100ms", "--json")
     assert "operations (" in result.stderr
     assert json.loads(result.stdout)["ok"] is True
+
+
+@pytest.mark.parametrize("save", [(), ("--save", "kept.jsonl")])
+@pytest.mark.parametrize(("interruption", "code"), [(KeyboardInterrupt, 130), (Terminated, 143)])
+def test_a_check_that_is_interrupted_while_it_judges_keeps_its_history(
+    raftkit: Any, monkeypatch: pytest.MonkeyPatch, save: tuple[str, ...], interruption: type[BaseException], code: int
+) -> None:
+    def judge(*_: Any, **__: Any) -> None:
+        assert Path("kept.jsonl").exists() == bool(save), "--save must not wait for the verdict"
+        raise interruption
+
+    monkeypatch.setattr("raftkit_core.testing.linearizability.judge", judge)
+    data = raftkit.json(*CHECK, *save, code=code)["data"]
+    assert len(History.load(Path(data["history"]))) == data["operations"] >= 60
 
 
 def test_an_interrupted_check_keeps_what_it_recorded(

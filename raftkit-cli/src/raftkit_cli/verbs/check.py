@@ -13,7 +13,7 @@ import click
 
 from raftkit_cli.client import make_client, run, told_where
 from raftkit_cli.endpoints import Target, resolve
-from raftkit_cli.failures import CliError
+from raftkit_cli.failures import CliError, Terminated
 from raftkit_cli.options import Duration, Invocation, VerbGroup, pass_invocation
 
 if TYPE_CHECKING:
@@ -102,6 +102,9 @@ def linearizable(
     )
     recording = _Recording(invocation, resolve(invocation), workload, save)
     history = recording.run()
+    if save is not None:
+        history.save(save)  # before judging, which may take minutes and much memory
+    invocation.out.note(f"Judging {len(history)} operations" + ("" if save is None else f", which are in {save}"))
     _conclude(invocation, "check.linearizable", history, budget, save, recording.as_data())
 
 
@@ -196,14 +199,8 @@ class _Recording:
         except KeyboardInterrupt:
             if not len(self.history):
                 raise
-            file = self._save or _default_file(self.history)
-            self.history.save(file)
-            raise CliError(
-                "INTERRUPTED",
-                f"interrupted after {len(self.history)} operations, which are in {file}",
-                hint=f"judge them: raftkit check history {file}",
-                data={**self.as_data(), "operations": len(self.history), "history": str(file)},
-            ) from None
+            file = _saved(self.history, self._save)
+            raise _interrupted("INTERRUPTED", self.history, file, self.as_data()) from None
         except BaseException:
             if self._save is not None and len(self.history):
                 self.history.save(self._save)
@@ -270,8 +267,20 @@ class _Recording:
                     await client.kv_delete(key)
 
 
-def _default_file(history: History) -> Path:
-    return Path(f"raftkit-history-{history.header.seed}.jsonl").absolute()
+def _saved(history: History, file: Path | None = None) -> Path:
+    """Save the history, by default in the current folder, and return its file."""
+    file = file or Path(f"raftkit-history-{history.header.seed}.jsonl").absolute()
+    history.save(file)
+    return file
+
+
+def _interrupted(code: str, history: History, file: Path, facts: dict[str, Any]) -> CliError:
+    return CliError(
+        code,
+        f"interrupted after {len(history)} operations, which are in {file}",
+        hint=f"judge them: raftkit check history {file}",
+        data={**facts, "operations": len(history), "history": str(file)},
+    )
 
 
 def _outcomes(history: History) -> dict[str, int]:
@@ -291,12 +300,13 @@ def _conclude(
     """Check the history, save it if needed, and print the result."""
     from raftkit_core.testing.linearizability import judge
 
-    report = judge(history, budget=budget, search_all=True)
+    try:
+        report = judge(history, budget=budget, search_all=True)
+    except (KeyboardInterrupt, Terminated) as error:
+        code = "TERMINATED" if isinstance(error, Terminated) else "INTERRUPTED"
+        raise _interrupted(code, history, file or _saved(history), facts) from None
     if file is None and not report.is_pass:
-        file = _default_file(history)
-        history.save(file)
-    elif verb == "check.linearizable" and file is not None:
-        history.save(file)
+        file = _saved(history)
     data = _data(report, facts, file)
     if not report.is_pass:
         raise _failure(report, file, data)
