@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import mmap
 import sys
 import time
 from collections.abc import Awaitable, Callable
@@ -18,6 +19,10 @@ QUIET_CPU_SECONDS = 0.5
 """A process is quiet if it has used less CPU time in an interval."""
 WORK_CPU_SECONDS = 5.0
 """Minimum CPU time between two releases."""
+GROWTH_BYTES = 32 * 1024 * 1024
+"""Growth that is worth a release without much work, as by large answers that nobody reads."""
+TRIES_MAX = 9
+"""Releases after which grown memory counts as needed. They must outlast the deadline for unread answers."""
 COLLECTED_BLOCKS_MAX = 1_000_000
 """With more objects a full collection could delay heartbeats."""
 
@@ -37,13 +42,33 @@ def _trim() -> None:
         ctypes.CDLL(None).malloc_trim(ctypes.c_size_t(0))
 
 
-async def when_quiet(do: Callable[[], Awaitable[None]], cpu_seconds: Callable[[], float] = time.process_time) -> None:
-    """Call ``do`` whenever the process is quiet after some work. Runs until it is cancelled."""
-    done_at = cpu_seconds()
+def resident_bytes() -> int:
+    """The memory that this process occupies; 0 if it is unknown."""
+    try:
+        with open("/proc/self/statm", "rb") as file:
+            return int(file.readline().split()[1]) * mmap.PAGESIZE
+    except (OSError, ValueError, IndexError):
+        return 0
+
+
+async def when_quiet(
+    do: Callable[[], Awaitable[None]],
+    cpu_seconds: Callable[[], float] = time.process_time,
+    memory_bytes: Callable[[], int] = resident_bytes,
+) -> None:
+    """Call ``do`` whenever the process is quiet after some work, or after its memory has grown. Runs until it is
+    cancelled."""
+    done_at, settled_bytes, tries = cpu_seconds(), memory_bytes(), 0
     while True:
         before = cpu_seconds()
         await asyncio.sleep(INTERVAL_SECONDS)
         now = cpu_seconds()
-        if now - before < QUIET_CPU_SECONDS and now - done_at >= WORK_CPU_SECONDS:
+        if now - before >= QUIET_CPU_SECONDS:
+            continue
+        if now - done_at >= WORK_CPU_SECONDS or memory_bytes() - settled_bytes >= GROWTH_BYTES:
             done_at = now
             await do()
+        tries += 1
+        if tries >= TRIES_MAX or memory_bytes() - settled_bytes < GROWTH_BYTES:
+            tries = 0
+            settled_bytes = memory_bytes()
