@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import json
+import ssl
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+from raftkit_core import text_files
 from raftkit_core.config_file import load_node_file
 from raftkit_core.errors import ConfigError
 from raftkit_core.network.tokens import new_token, read_tokens, revoke_token
+from raftkit_core.pem import load_own
 from raftkit_core.testing.linearizability.history import History
-from raftkit_core.text_files import decode_text, read_text
+from raftkit_core.text_files import FILE_BYTES_MAX, TooLarge, decode_text, read_lines, read_text
 
 EDITORS: dict[str, Callable[[str], bytes]] = {
     "Notepad": lambda text: text.replace("\n", "\r\n").encode("utf-8-sig"),
@@ -80,3 +83,27 @@ def test_a_line_pasted_from_a_web_page_is_named(tmp_path: Path) -> None:
         with pytest.raises(ConfigError) as caught:
             load_node_file(tmp_path / "raftkit.toml")
         assert cause in str(caught.value.hint)
+
+
+def test_a_file_is_read_up_to_its_limit_and_refused_above_it(tmp_path: Path) -> None:
+    path = tmp_path / "file"
+    path.write_bytes(b"x" * FILE_BYTES_MAX)
+    assert len(read_text(path)) == FILE_BYTES_MAX
+    path.write_bytes(b"x" * (FILE_BYTES_MAX + 1))
+    with pytest.raises(TooLarge, match="limit of 4MiB"):
+        read_text(path)
+    with pytest.raises(ValueError, match="limit of 4MiB"):
+        load_own(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), path, None)
+
+
+@pytest.mark.parametrize(("bad", "told"), [(b"x" * 11, "line 3 is larger"), (b"\xff", "line 3 is not UTF-8")])
+def test_a_bad_line_is_named_by_its_number(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bad: bytes, told: str
+) -> None:
+    monkeypatch.setattr(text_files, "LINE_BYTES_MAX", 10)
+    path = tmp_path / "file"
+    path.write_bytes(b"\r\ngood\r\n" + bad)
+    lines = read_lines(path)
+    assert next(lines) == (2, "good\n")
+    with pytest.raises(ValueError, match=told):
+        next(lines)

@@ -102,9 +102,11 @@ def remember_members(name: str, endpoints: list[str], members: list[str]) -> Non
 
 
 def _load_members() -> dict[str, Any]:
+    from raftkit_core.text_files import read_text
+
     path = _file("members.json")
     try:
-        seen = {} if path is None else json.loads(path.read_bytes())
+        seen = {} if path is None else json.loads(read_text(path))
     except (OSError, ValueError):
         return {}
     return seen if isinstance(seen, dict) else {}

@@ -5,6 +5,7 @@ Does not import the core: if nothing else has imported it, the exception is none
 
 from __future__ import annotations
 
+import errno
 import os
 import shlex
 import sys
@@ -97,13 +98,31 @@ def failure_of(error: BaseException) -> Failure:
         return _raft_failure(error)
     if isinstance(error, TimeoutError):
         return Failure("TIMEOUT", str(error) or "no answer within the deadline", retryable=True, outcome="unknown")
-    if isinstance(error, OSError) and error.filename is not None:
-        return Failure(
-            "CONFIG",
-            f"cannot use {os.fsdecode(error.filename)}: {error.strerror or error}",
-            hint="check that its folder exists and that this user may write there, or name another path",
-        )
+    if isinstance(error, OSError) and (error.errno is not None or error.filename is not None):
+        return _system_failure(error)
+    if isinstance(error, MemoryError):
+        return Failure("SYSTEM", "out of memory", hint=_SYSTEM_HINTS[errno.ENOMEM], outcome="unknown")
     return Failure("UNEXPECTED", f"{type(error).__name__}: {error}", outcome="unknown")
+
+
+_FREE_SPACE: Final = "free space on that disk, or write to another one"
+_SYSTEM_HINTS: Final[dict[int | None, str]] = {
+    errno.ENOSPC: _FREE_SPACE,
+    errno.EDQUOT: _FREE_SPACE,
+    errno.EFBIG: "raise the limit on file sizes (ulimit -f), or write to another file system",
+    errno.EMFILE: "raise the limit on open files: ulimit -n",
+    errno.ENOMEM: "give this command more memory, or less data",
+    errno.EIO: "check the disk; the kernel's log may say more",
+}
+
+
+def _system_failure(error: OSError) -> Failure:
+    reason, hint = error.strerror or str(error), _SYSTEM_HINTS.get(error.errno)
+    if not isinstance(error.filename, str | bytes | os.PathLike):
+        # The command may have done its work, and failed to print the result.
+        return Failure("SYSTEM", f"the operating system reports: {reason}", hint=hint, outcome="unknown")
+    hint = hint or "check that its folder exists and that this user may write there, or name another path"
+    return Failure("CONFIG", f"cannot use {os.fsdecode(error.filename)}: {reason}", hint=hint)
 
 
 def _raft_failure(error: Any) -> Failure:
@@ -226,5 +245,6 @@ HINTS: Final[dict[str, str]] = {
     "DEGRADED": "raftkit status shows what is wrong",
     "TIMEOUT": "try again, or give it longer: --timeout 30s",
     "INTERRUPTED": "what had been sent may still happen: raftkit status",
+    "SYSTEM": "check where the input and the output go, and the limits of this process: ulimit -a",
     "UNEXPECTED": "this should not happen: run it again with -v for the traceback, and report it",
 }

@@ -13,6 +13,7 @@ from raftkit_cli.node_settings import SHUTDOWN_LIMIT_S
 from raftkit_core.config_file import load_node_file
 from raftkit_core.errors import ConfigError
 from raftkit_core.network.tokens import new_token, read_tokens, write_private
+from raftkit_core.text_files import read_text
 
 HOME = "/var/lib/raftkit"
 """The folder on each machine. systemd makes the user of the service its owner."""
@@ -150,10 +151,10 @@ def write_machines(
                 network=json.dumps(machine.network),
             )
             + (_BOOTSTRAP.format(members=members) if members else ""),
-            "ca.pem": (out / "certs/ca.pem").read_text(),
-            "node.pem": cert.read_text(),
-            "node.key": key.read_text(),
-            "tokens": tokens.read_text(),
+            "ca.pem": read_text(out / "certs/ca.pem"),
+            "node.pem": read_text(cert),
+            "node.key": read_text(key),
+            "tokens": read_text(tokens),
         }
         folder = written[node_id] = out / node_id
         folder.mkdir(mode=0o700)

@@ -10,14 +10,15 @@ import gc
 import os
 import sys
 from collections.abc import Sequence
-from typing import Any, ClassVar, NoReturn
+from contextlib import suppress
+from typing import Any, ClassVar, NoReturn, TextIO
 
 import click
 
 from raftkit_cli.exit_codes import OK, UNEXPECTED
 from raftkit_cli.failures import Terminated, failure_of
 from raftkit_cli.options import Invocation, LazyGroup, VerbGroup, global_options, verb_name
-from raftkit_cli.output import never_fail_to_encode
+from raftkit_cli.output import Output, never_fail_to_encode
 
 _COMPLETE = "_RAFTKIT_COMPLETE"
 """Set by a shell that asks for completions."""
@@ -89,6 +90,7 @@ class Root(LazyGroup):
             rejoin_urls(os.environ)
         try:
             code = super().main(args=arguments, prog_name="raftkit", obj=invocation, **extra)
+            _flush(sys.stdout)
         except (Exception, KeyboardInterrupt, Terminated) as error:
             if _COMPLETE in os.environ:  # during completion nothing may be printed
                 sys.exit(UNEXPECTED)
@@ -122,9 +124,29 @@ def _tell(invocation: Invocation, error: BaseException) -> int:
         return failure.exit_code
     try:
         invocation.out.failure(verb or "error", failure)
-    except OSError:  # the output is closed
+    except OSError:  # the output is closed or full
+        if invocation.out.as_json:
+            with suppress(OSError):
+                Output().failure(verb or "error", failure)
         return failure.exit_code or UNEXPECTED
     return failure.exit_code
+
+
+def _flush(stream: TextIO | None) -> None:
+    """Raises: OSError, unless the reader of a pipe has left."""
+    if stream is not None:
+        with suppress(BrokenPipeError):
+            stream.flush()
+
+
+def _drop_unwritten_output() -> None:
+    """Python flushes again at exit. If that failed, it would print an exception and change the exit status to 120."""
+    for stream in (sys.stdout, sys.stderr):
+        try:
+            if stream is not None:
+                stream.flush()
+        except OSError:
+            os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
 
 def _show_version(ctx: click.Context, _param: click.Parameter, value: bool) -> None:
@@ -161,7 +183,10 @@ def main() -> NoReturn:
     never_fail_to_encode(sys.stdout)
     if os.name == "posix":
         _turn_sigterm_into_an_exception()
-    cli.main()
+    try:
+        cli.main()
+    finally:
+        _drop_unwritten_output()
 
 
 def _spare_garbage_collections() -> None:

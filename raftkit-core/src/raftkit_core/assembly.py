@@ -35,6 +35,7 @@ from raftkit_core.types.security import Security
 log = logging.getLogger("raftkit")
 
 BOOTSTRAP_MARKER = "bootstrap-store-id"
+MARKER_CHARACTERS_MAX = 256
 BOOTSTRAP_RETRY_SECONDS = 0.1
 
 
@@ -186,7 +187,10 @@ def check_bootstrap_marker(raft: Raft, folder: Path | None) -> None:
     if folder is None:
         return
     marker = folder / BOOTSTRAP_MARKER
-    known = marker.read_text(errors="replace").strip() if marker.exists() else None
+    known = None
+    if marker.exists():
+        with marker.open(errors="replace") as file:
+            known = file.read(MARKER_CHARACTERS_MAX).strip()
     if known == raft.store_id:
         return
     if known is not None and raft.is_pristine:

@@ -31,7 +31,7 @@ import msgspec
 
 from raftkit_core.config import AnySnapshotPolicy, Config, LogBytesSinceLast, LogsSinceLast, Never
 from raftkit_core.errors import ConfigError
-from raftkit_core.text_files import read_text
+from raftkit_core.text_files import TooLarge, read_text
 from raftkit_core.types.ids import is_node_id
 from raftkit_core.types.membership import Node
 from raftkit_core.types.security import Security
@@ -155,6 +155,8 @@ def load_node_file(path: Path | str) -> NodeFile:
         raise ConfigError(
             f"there is no configuration file {path}", hint="name another with -c, or give flags"
         ) from error
+    except TooLarge as error:
+        raise ConfigError(f"{path} cannot be read: {error}", hint="name a raftkit.toml") from error
     except ValueError as error:
         raise ConfigError(f"{path} cannot be read: {error}", hint="save it as UTF-8") from error
     except OSError as error:

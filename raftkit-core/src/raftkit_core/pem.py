@@ -6,7 +6,7 @@ import re
 import ssl
 from pathlib import Path
 
-from raftkit_core.text_files import decode_text
+from raftkit_core.text_files import TooLarge, decode_text, read_bytes
 
 _BEGIN = re.compile(r"-----BEGIN (?:X509 |TRUSTED )?CERTIFICATE-----")
 _CERTIFICATE = re.compile(r"-----BEGIN ((?:X509 |TRUSTED )?CERTIFICATE)-----[^-]+-----END \1-----")
@@ -19,7 +19,7 @@ def read_certificates(path: Path) -> str:
 
     Raises: OSError; ValueError with the problem.
     """
-    data = path.read_bytes()
+    data = read_bytes(path)
     if _is_binary(data):
         raise ValueError(f"it {_BINARY}")
     text = decode_text(data)
@@ -36,10 +36,19 @@ def load_own(context: ssl.SSLContext, cert: Path, key: Path | None) -> None:
 
     Raises: ValueError with the file and its problem.
     """
+    files = [(cert, _content_of(cert)), (key or cert, _content_of(key or cert))]  # OpenSSL has no limit of its own
     try:
         context.load_cert_chain(cert, key, password=_no_password)
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError; its text contains no secrets
-        raise ValueError(_why_unusable(cert, key or cert) or _reason(error)) from None
+        raise ValueError(_why_unusable(*files) or _reason(error)) from None
+
+
+def _content_of(path: Path) -> bytes:
+    """Raises: ValueError."""
+    try:
+        return read_bytes(path)
+    except (OSError, TooLarge) as error:
+        raise ValueError(f"{path} cannot be read: {getattr(error, 'strerror', None) or error}") from None
 
 
 def _no_password() -> str:
@@ -55,13 +64,9 @@ def _reason(error: OSError | ValueError) -> str:
     return known.get(reason, str(reason))
 
 
-def _why_unusable(cert: Path, key: Path) -> str | None:
+def _why_unusable(cert: tuple[Path, bytes], key: tuple[Path, bytes]) -> str | None:
     """The problem with a pair of files that OpenSSL refused; None if it is not obvious."""
-    for path, what, mark in ((cert, "certificate", "CERTIFICATE-----"), (key, "key", "PRIVATE KEY-----")):
-        try:
-            data = path.read_bytes()
-        except OSError as error:
-            return f"{path} cannot be read: {error.strerror or error}"
+    for (path, data), what, mark in ((cert, "certificate", "CERTIFICATE-----"), (key, "key", "PRIVATE KEY-----")):
         if _is_binary(data):
             return f"{path} {_BINARY}"
         if data.startswith((b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")):

@@ -1,4 +1,4 @@
-"""Reads text files in the encodings that common editors write.
+"""Reads files up to a limit, and text in the encodings that common editors write.
 
 Notepad writes a byte order mark, PowerShell's ``>`` writes UTF-16, both write ``\\r\\n``.
 """
@@ -6,14 +6,77 @@ Notepad writes a byte order mark, PowerShell's ``>`` writes UTF-16, both write `
 from __future__ import annotations
 
 import codecs
+import io
+import os
+from collections.abc import Iterator
+from itertools import count
 from pathlib import Path
+from typing import BinaryIO
+
+from raftkit_core.types.units import size_text
+
+FILE_BYTES_MAX = 4 * 1024 * 1024
+"""Limit for a file that is read whole, such as a configuration or a certificate."""
+LINES_BYTES_MAX = 1024 * 1024 * 1024
+"""Limit for a file that is read line by line, such as a history."""
+LINE_BYTES_MAX = 16 * 1024 * 1024
 
 _MARKS = ((codecs.BOM_UTF8, "utf-8"), (codecs.BOM_UTF16_LE, "utf-16-le"), (codecs.BOM_UTF16_BE, "utf-16-be"))
 
 
+class TooLarge(ValueError):
+    """An input exceeds its limit."""
+
+    def __init__(self, limit_bytes: int, what: str = "it") -> None:
+        super().__init__(f"{what} is larger than the limit of {size_text(limit_bytes)}")
+
+
+def read_stream(stream: BinaryIO, limit_bytes: int) -> bytes:
+    """Read a buffered stream to its end. Raises: OSError; TooLarge as soon as it exceeds the limit."""
+    data = stream.read(limit_bytes + 1)
+    if len(data) > limit_bytes:
+        raise TooLarge(limit_bytes)
+    return data
+
+
+def read_bytes(path: Path, limit_bytes: int = FILE_BYTES_MAX) -> bytes:
+    """Raises: OSError, TooLarge."""
+    with path.open("rb") as file:
+        return read_stream(file, limit_bytes)
+
+
 def read_text(path: Path) -> str:
-    """Raises: OSError; ValueError as :func:`decode_text`."""
-    return decode_text(path.read_bytes())
+    """Raises: OSError, TooLarge; ValueError as :func:`decode_text`."""
+    return decode_text(read_bytes(path))
+
+
+def read_lines(path: Path) -> Iterator[tuple[int, str]]:
+    """Number and text of each line that is not blank, decoded as by :func:`decode_text`.
+
+    Raises: OSError, TooLarge, ValueError.
+    """
+    with path.open("rb") as file:
+        if os.fstat(file.fileno()).st_size > LINES_BYTES_MAX:
+            raise TooLarge(LINES_BYTES_MAX)
+        mark, encoding = _encoding_of(file.peek(len(codecs.BOM_UTF8)))
+        size = len(file.read(len(mark)))
+        with io.TextIOWrapper(file, encoding, errors="surrogateescape") as text:
+            for number in count(1):
+                try:
+                    line = text.readline(LINE_BYTES_MAX + 1)
+                    line_bytes = len(line.encode())  # fails for bytes that were not decoded
+                except UnicodeError:
+                    raise _no_text(number, encoding) from None
+                if not line:
+                    return
+                _refuse_nulls(line)
+                size += line_bytes
+                if line_bytes > LINE_BYTES_MAX:
+                    raise TooLarge(LINE_BYTES_MAX, f"line {number}")
+                if size > LINES_BYTES_MAX:  # a pipe has no size
+                    raise TooLarge(LINES_BYTES_MAX)
+                if line.strip():
+                    yield number, line
 
 
 def decode_text(data: bytes) -> str:
@@ -21,13 +84,24 @@ def decode_text(data: bytes) -> str:
 
     Raises: ValueError with the line number, but not its text.
     """
-    mark, encoding = next((known for known in _MARKS if data.startswith(known[0])), (b"", "utf-8"))
+    mark, encoding = _encoding_of(data)
     data = data[len(mark) :]
     try:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        raise ValueError(f"line {line} is not {'UTF-16' if 'utf-16' in encoding else 'UTF-8'} text") from None
+        raise _no_text(data.count(b"\n", 0, error.start) + 1, encoding) from None
+    _refuse_nulls(text)
+    return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def _encoding_of(start: bytes) -> tuple[bytes, str]:
+    return next((known for known in _MARKS if start.startswith(known[0])), (b"", "utf-8"))
+
+
+def _no_text(line: int, encoding: str) -> ValueError:
+    return ValueError(f"line {line} is not {'UTF-16' if 'utf-16' in encoding else 'UTF-8'} text")
+
+
+def _refuse_nulls(text: str) -> None:
     if "\0" in text:
         raise ValueError("it has null characters, as UTF-16 without a byte order mark: not UTF-8 text")
-    return text.replace("\r\n", "\n").replace("\r", "\n")

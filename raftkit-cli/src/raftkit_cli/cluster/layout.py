@@ -123,12 +123,14 @@ class ClusterFolder:
     @classmethod
     def load(cls, path: Path) -> ClusterFolder | None:
         """The cluster in ``path``, or None. Raises: CliError if the state file cannot be read."""
+        from raftkit_core.text_files import TooLarge, read_bytes
+
         state_file = path / STATE_FILE
         try:
-            raw = state_file.read_bytes()
+            raw = read_bytes(state_file)
         except FileNotFoundError:
             return None
-        except OSError as error:
+        except (OSError, TooLarge) as error:
             raise CliError("CONFIG", f"{state_file} cannot be read: {error}", hint="choose another --dir") from error
         try:
             return cls(path, msgspec.json.decode(raw, type=LocalCluster))
@@ -299,14 +301,17 @@ class ClusterFolder:
 _NOT_INHERITED = ("RAFTKIT_ENDPOINTS", "RAFTKIT_CONTEXT", "RAFTKIT_TOKEN_FILE", "RAFTKIT_COLOR", "FORCE_COLOR")
 """Settings for commands, not for nodes."""
 
+LOG_READ_BYTES = 1024 * 1024
+"""The most that is read of a node's log at once."""
+
 
 def tail(path: Path, lines: int) -> list[str]:
     """The last ``lines`` of a text file; reads its last MiB at most."""
     try:
         with path.open("rb") as handle:
             handle.seek(0, os.SEEK_END)
-            handle.seek(max(0, handle.tell() - 1024 * 1024))
-            text = handle.read().decode("utf-8", "replace")
+            handle.seek(max(0, handle.tell() - LOG_READ_BYTES))
+            text = handle.read(LOG_READ_BYTES).decode("utf-8", "replace")
     except OSError:
         return []
     return text.splitlines()[-lines:] if lines > 0 else []

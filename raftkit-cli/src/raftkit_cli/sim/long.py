@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import datetime
 import json
+import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -49,7 +50,7 @@ class LongRun:
 
         from raftkit_core.testing.simulation.worker import Done
 
-        for line in self.state.read_text(encoding="utf-8").splitlines():
+        for line in _lines_of(self.state):
             try:
                 entry = json.loads(line)
             except ValueError:
@@ -113,7 +114,7 @@ class LongRun:
         progress = Progress(self.invocation, None)
         self.state.parent.mkdir(parents=True, exist_ok=True)
         with self.state.open("a", encoding="utf-8") as file, WorkerPool(self.jobs) as pool:
-            if file.tell() and not self.state.read_bytes().endswith(b"\n"):
+            if file.tell() and not _ends_with_newline(self.state):
                 file.write("\n")  # end an incomplete line
             before = time.monotonic()
             for done in pool.run(jobs()):
@@ -238,3 +239,20 @@ def run_long(
 def _share(total: int, share: int) -> range:
     """The indexes of the ``share``-th hundredth."""
     return range(total * share // 100, total * (share + 1) // 100)
+
+
+def _lines_of(state: Path) -> Iterator[str]:
+    """Raises: CliError."""
+    from raftkit_core.text_files import read_lines
+
+    try:
+        for _, line in read_lines(state):
+            yield line
+    except ValueError as error:
+        raise CliError("CONFIG", f"{state} cannot be read: {error}", hint="name another --state") from error
+
+
+def _ends_with_newline(path: Path) -> bool:
+    with path.open("rb") as file:
+        file.seek(-1, os.SEEK_END)
+        return file.read(1) == b"\n"

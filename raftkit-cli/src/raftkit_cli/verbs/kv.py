@@ -9,9 +9,13 @@ import click
 
 from raftkit_cli.client import with_client
 from raftkit_cli.completion import keys
+from raftkit_cli.failures import CliError
 from raftkit_cli.options import Invocation, VerbGroup, pass_invocation
 from raftkit_cli.output import bytes_fields, is_terminal, printable
-from raftkit_core.types.kv import KeyList, KvEvent
+from raftkit_cli.words import split_words
+from raftkit_core.text_files import TooLarge, read_stream
+from raftkit_core.types.ids import MAX_ENTRY_BYTES
+from raftkit_core.types.kv import MAX_TRANSACTION_COMMANDS, KeyList, KvEvent
 
 if TYPE_CHECKING:
     from raftkit_core.network.client import ClusterClient, Consistency
@@ -141,6 +145,10 @@ def transaction(invocation: Invocation, lines: tuple[str, ...]) -> None:
     """
     if lines == ("-",):
         lines = tuple(line for line in _read_value("-").decode("utf-8", "surrogateescape").split("\n") if line.strip())
+    if len(lines) > MAX_TRANSACTION_COMMANDS:
+        raise CliError(
+            "BAD_COMMAND", f"the transaction has {len(lines)} commands, 1 to {MAX_TRANSACTION_COMMANDS} are allowed"
+        )
     commands = []
     for number, line in enumerate(lines, start=1):
         try:
@@ -157,11 +165,9 @@ def transaction(invocation: Invocation, lines: tuple[str, ...]) -> None:
 
 def _command_of(line: str) -> KvCommand:
     """Parse a command of a transaction with the parameters of its verb. Raises: UsageError, ValueError."""
-    import shlex
-
     from raftkit_core.types.kv import CompareAndSet, Delete, Put
 
-    name, *words = shlex.split(line) or [""]
+    name, *words = split_words(line) or [""]
     verb = {"put": put, "delete": delete, "cas": cas}.get(name)
     if verb is None:
         raise click.UsageError("it must begin with put, delete or cas")
@@ -292,7 +298,15 @@ def _expected(values: tuple[str, ...], absent: bool) -> bytes | None:
 
 
 def _read_value(argument: str) -> bytes:
-    return sys.stdin.buffer.read() if argument == "-" else _bytes_of(argument)
+    """The argument, or standard input for ``-``. Raises: CliError, UsageError."""
+    if argument != "-":
+        return _bytes_of(argument)
+    if sys.stdin is None:
+        raise click.UsageError("- stands for standard input, which is closed")
+    try:
+        return read_stream(sys.stdin.buffer, MAX_ENTRY_BYTES)
+    except TooLarge as error:
+        raise CliError("REQUEST_TOO_LARGE", f"standard input cannot be used: {error}") from error
 
 
 def _bytes_of(argument: str) -> bytes:

@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from raftkit_cli.cluster.layout import (
+    LOG_READ_BYTES,
     STATE_FILE,
     ClusterFolder,
     LocalCluster,
@@ -335,8 +336,8 @@ def _follow(invocation: Invocation, folder: ClusterFolder, nodes: list[LocalNode
                 continue
             with path.open("rb") as handle:
                 handle.seek(offsets[item.id])
-                added = handle.read()
-            complete = added[: added.rfind(b"\n") + 1]
+                added = handle.read(LOG_READ_BYTES)
+            complete = added[: added.rfind(b"\n") + 1] or (added if len(added) == LOG_READ_BYTES else b"")
             offsets[item.id] += len(complete)
             for line in complete.decode("utf-8", "replace").splitlines():
                 invocation.out.line(line)

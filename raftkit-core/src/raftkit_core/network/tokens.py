@@ -23,7 +23,7 @@ import msgspec
 
 from raftkit_core.durable_files import write_durably
 from raftkit_core.errors import ConfigError
-from raftkit_core.text_files import decode_text
+from raftkit_core.text_files import TooLarge, decode_text, read_bytes
 
 try:
     import fcntl
@@ -126,14 +126,13 @@ def read_changed_tokens(path: Path) -> TokenTable:
 
 def _read(path: Path) -> str:
     try:
-        with path.open("rb") as file:
-            data = file.read(FILE_BYTES_MAX + 1)
+        data = read_bytes(path, FILE_BYTES_MAX)
     except OSError as error:
         raise ConfigError(
             f"the tokens file {path} cannot be read: {error.strerror or error}", hint="raftkit token new makes one"
         ) from None
-    if len(data) > FILE_BYTES_MAX:
-        raise ConfigError(f"the tokens file {path} is larger than {FILE_BYTES_MAX} bytes")
+    except TooLarge as error:
+        raise ConfigError(f"the tokens file {path} cannot be read: {error}") from None
     try:
         return decode_text(data)
     except ValueError as error:

@@ -14,7 +14,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from raftkit_core.errors import CommandRejected, RaftError
-from raftkit_core.text_files import read_text
+from raftkit_core.text_files import read_lines
 from raftkit_core.types.kv import KeyValue, WriteResult
 
 FORMAT = "raftkit-history/1"
@@ -207,19 +207,15 @@ class History:
         """Raises: ValueError for what is no history, with the line."""
         decoder: msgspec.json.Decoder[_Line] = msgspec.json.Decoder(_Line)
         history = cls()
-        try:
-            text = read_text(path).strip()
-        except ValueError as error:
-            raise ValueError(f"{path} cannot be read: {error}") from None
-        if not text:
-            raise ValueError(f"{path} is empty")
-        for number, raw in enumerate(text.split("\n"), 1):
+        is_first = True
+        for number, raw in _lines_of(path):
             try:
                 line = decoder.decode(raw)
             except msgspec.MsgspecError as error:
                 raise ValueError(f"{path} line {number} is not of {FORMAT}: {error}") from error
-            if (number == 1) is not isinstance(line, Header):
+            if is_first is not isinstance(line, Header):
                 raise ValueError(f"{path} line {number}: the header is the first line, and only that")
+            is_first = False
             if isinstance(line, Header):
                 if line.format != FORMAT:
                     raise ValueError(f"{path} is {line.format}, this reads {FORMAT}")
@@ -229,7 +225,16 @@ class History:
                 history._ended.append(line)
             elif history.durable is not None:
                 history.durable.append(line)
+        if is_first:
+            raise ValueError(f"{path} is empty")
         return history
+
+
+def _lines_of(path: Path) -> Iterator[tuple[int, str]]:
+    try:
+        yield from read_lines(path)
+    except ValueError as error:
+        raise ValueError(f"{path} cannot be read: {error}") from None
 
 
 def text_of(value: bytes | str) -> str:

@@ -1,0 +1,97 @@
+"""An input that is too large is refused with its limit, and an error of the operating system is no bug."""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import os
+import shlex
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkit_cli.cluster.layout import STATE_FILE
+from raftkit_cli.failures import failure_of
+from raftkit_cli.words import split_words
+from raftkit_core.types.ids import MAX_ENTRY_BYTES
+
+
+@pytest.mark.parametrize(
+    ("file", "command", "told"),
+    [
+        ("big", "config check big", "limit of 4MiB"),
+        ("big", "-c big node run", "limit of 4MiB"),
+        ("big", "-e fake://n1 --token-file big status", "limit of 4MiB"),
+        ("big", "-e https://127.0.0.1:1 --cacert big status", "limit of 4MiB"),
+        ("big", "token list --tokens big", "limit of 1MiB"),
+        ("big", "token new app --role read --tokens big", "limit of 1MiB"),
+        ("big", "certs show big", "big cannot be read"),
+        ("big", "check history big", "limit of 1GiB"),
+        ("big", "sim --long --state big", "limit of 1GiB"),
+        ("big", "snapshot inspect big", "big"),
+        ("big", "storage restore big --id n1 --yes", "not a raftkit backup"),
+        (f"here/{STATE_FILE}", "local ps --dir here", "limit of 4MiB"),
+    ],
+)
+def test_a_huge_file_is_refused(raftkit: Any, file: str, command: str, told: str) -> None:
+    Path(file).parent.mkdir(exist_ok=True)
+    with Path(file).open("wb") as big:
+        big.truncate(2**31)
+    result = raftkit(*command.split(), endpoint=None)
+    assert result.exit_code > 1
+    assert told in result.stderr
+
+
+@pytest.mark.parametrize("command", ["kv put k -", "kv cas k old -", "kv transaction -"])
+def test_standard_input_larger_than_any_entry_is_refused(raftkit: Any, command: str) -> None:
+    error = raftkit.json(*command.split(), stdin=bytes(MAX_ENTRY_BYTES + 1), code=2)["error"]
+    assert (error["code"], error["outcome"]) == ("REQUEST_TOO_LARGE", "not_applied")
+    assert "limit of 16MiB" in error["message"]
+    assert not raftkit.cluster.keys
+
+
+def test_too_many_commands_are_refused_before_they_are_parsed(raftkit: Any) -> None:
+    error = raftkit.json("kv", "transaction", "-", stdin="nonsense\n" * 129, code=2)["error"]
+    assert "129 commands, 1 to 128 are allowed" in error["message"]
+
+
+def test_words_are_split_as_by_shlex() -> None:
+    def outcome(split: Callable[[str], list[str]], line: str) -> list[str] | None:
+        try:
+            return split(line)
+        except ValueError:
+            return None
+
+    for length in range(6):
+        for line in map("".join, itertools.product("a '\"\\\n", repeat=length)):
+            assert outcome(split_words, line) == outcome(shlex.split, line), line
+
+
+@pytest.mark.parametrize(
+    ("error", "code", "hint"),
+    [
+        (OSError(errno.ENOSPC, "No space left on device"), "SYSTEM", "free space"),
+        (OSError(errno.ENOSPC, "No space left on device", "backup"), "CONFIG", "free space"),
+        (OSError(errno.EMFILE, "Too many open files"), "SYSTEM", "ulimit -n"),
+        (OSError(errno.EBADF, "Bad file descriptor", 1), "SYSTEM", "the output"),
+        (MemoryError(), "SYSTEM", "more memory"),
+    ],
+)
+def test_an_error_of_the_system_has_a_remedy(error: Exception, code: str, hint: str) -> None:
+    failure = failure_of(error)
+    assert failure.code == code
+    assert hint in str(failure.hint)
+
+
+@pytest.mark.skipif(not os.path.exists("/dev/full"), reason="needs /dev/full")
+def test_output_to_a_full_disk_is_reported_once_on_standard_error() -> None:
+    with Path("/dev/full").open("wb") as full:
+        command = [sys.executable, "-m", "raftkit_cli", "version", "--json"]
+        done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, timeout=120, check=False)
+    assert done.returncode == failure_of(OSError(errno.ENOSPC, "")).exit_code
+    assert done.stderr.count("No space left on device") == 1
+    assert "[SYSTEM]" in done.stderr
