@@ -63,7 +63,9 @@ def environment() -> dict[str, str]:
     with suppress(OSError), open("/proc/self/environ", "rb") as file:
         entries = file.read().split(b"\0")
         found.pop("LC_CTYPE", None)
-        found.update(os.fsdecode(entry).split("=", 1) for entry in entries if entry.startswith(b"LC_CTYPE="))
+        for name, _, value in (os.fsdecode(entry).partition("=") for entry in entries):
+            if name == "LC_CTYPE":
+                found[name] = value
     return found
 
 
