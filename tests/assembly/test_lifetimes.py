@@ -219,14 +219,23 @@ def test_a_node_that_cannot_start_leaves_no_thread() -> None:
 # --- the end of the program -------------------------------------------------------------------------------------------
 
 MEMBERS = """
-import asyncio
+import asyncio, contextlib, logging
 from raftkit_core import Node, Replicated, command, open_raft, query
+from raftkit_core.errors import RaftError
 from raftkit_core.types.kv import Get, Put
 
+logging.disable(logging.WARNING)  # a slow machine causes warnings
 members = {name: Node(f"memory:end/{name}") for name in ("n1", "n2", "n3")}
 
 def opening(name):
     return open_raft(name, storage="memory:", snapshots="memory:", network="memory:end", initial_cluster=members)
+
+async def lead(raft):
+    await raft.wait(60).any_leader()
+    while raft.current_leader() != "n1":
+        await asyncio.sleep(0.1)
+        with contextlib.suppress(RaftError):
+            await raft.transfer_leader("n1")
 
 async def tell(raft):
     await raft.wait(5).metrics(lambda m: m.current_leader != "n1", "another leader")
@@ -237,7 +246,7 @@ async def main():
     async with opening("n2") as second, opening("n3"):
         try:
             async with opening("n1") as raft:
-                await raft.wait(20).current_leader("n1")
+                await lead(raft)
                 print("ready", flush=True)
                 try:
                     await asyncio.sleep(600)
@@ -251,7 +260,7 @@ asyncio.run(main())
 AWAITED = """
 async def main():
     second, third, first = [await opening(name) for name in ("n2", "n3", "n1")]
-    await first.wait(20).current_leader("n1")
+    await lead(first)
     print("ready", flush=True)
     print(type(await first.stopped()).__name__, flush=True)
     await asyncio.sleep(600)
@@ -285,9 +294,11 @@ def test_a_program_hands_over_at_sigterm_and_ends_as_by_the_signal(program: str,
 
 
 SCRIPT = """
-import os, signal, time
+import logging, os, signal, time
 from raftkit_core import Node, Replicated, command, open_raft, query
 from raftkit_core.types.kv import Get, Put
+
+logging.disable(logging.WARNING)  # a slow machine causes warnings
 
 def tell_of_close(raft):
     stop = raft._thread.stop

@@ -29,10 +29,11 @@ OPEN = {
     " initial_cluster={'n1': Node('memory:own/n1')}).result()",
 }
 HEAD = """
-import multiprocessing, os, sys, threading, time
+import logging, multiprocessing, os, sys, threading, time
 from raftkit_core import Node, open_raft
 from raftkit_core.types.kv import Put
 from raftkit_http import SyncClient
+logging.disable(logging.WARNING)  # a slow machine causes warnings
 """
 
 

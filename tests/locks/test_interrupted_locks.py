@@ -168,8 +168,15 @@ def in_lock_code(frame):
 
 
 @CASES
-@pytest.mark.parametrize("how", ["raise", "cancel"])
-@pytest.mark.parametrize("way", ["Client", pytest.param("Raft", marks=pytest.mark.virtual_time)])
+@pytest.mark.parametrize(
+    ("way", "how"),
+    [
+        pytest.param("Client", "raise", marks=SLOW),  # the same code as that of Raft
+        ("Client", "cancel"),
+        pytest.param("Raft", "raise", marks=pytest.mark.virtual_time),
+        pytest.param("Raft", "cancel", marks=pytest.mark.virtual_time),
+    ],
+)
 async def test_an_exception_at_every_step_of_a_task(node, way, how, form, is_taken):
     async with Client([node[1]]) if way == "Client" else memory_cluster(1) as opened:
         client = opened if way == "Client" else await opened.leader()
