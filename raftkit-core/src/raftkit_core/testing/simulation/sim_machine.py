@@ -200,15 +200,15 @@ class OnDisk(RaftStateMachine):
             self.take(self._state.data)
             raise
         membership = before.membership if batch.membership is None else batch.membership
-        return self._store(AppliedState(batch.last_log_id, membership, records), results)
+        return self._write_to_disk(AppliedState(batch.last_log_id, membership, records), results)
 
     async def restore_all(
         self, meta: SnapshotMeta, chunks: AsyncIterator[bytes], records: Mapping[bytes, bytes]
     ) -> None:
         await self.restore(meta, chunks)
-        await self._store(AppliedState(meta.last_log_id, meta.membership, dict(records)), ())
+        await self._write_to_disk(AppliedState(meta.last_log_id, meta.membership, dict(records)), ())
 
-    async def _store(self, state: AppliedState, results: Sequence[Any]) -> Sequence[Any]:
+    async def _write_to_disk(self, state: AppliedState, results: Sequence[Any]) -> Sequence[Any]:
         made = DurableState(self._state.owner, self.data(), state)
         try:
             pending = self._disk.begin([("machine", made)], self._life)
