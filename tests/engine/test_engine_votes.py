@@ -220,3 +220,18 @@ def test_a_leader_without_a_quorum_that_grants_a_vote_quits() -> None:
         QuitLeader(1, "T4-n3- is greater"),
         granted(asked, log_id(3, "n1", 4), when=io_id),
     ]
+
+
+# --- a voter that missed a rejoin -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("pre_vote", [False, True])
+@pytest.mark.parametrize(
+    ("last", "is_granted"),
+    [(log_id(2, "n2", 4), True), (log_id(3, "n2", 3), True), (LAST, False), (log_id(1, "n1", 9), False), (None, False)],
+)
+def test_a_candidate_on_another_store_needs_a_strictly_newer_log(
+    last: LogId | None, is_granted: bool, pre_vote: bool
+) -> None:
+    answer = ask(voter(), vote(4, "n3"), last, store_id="f" * 32, pre_vote=pre_vote)[-1]
+    assert answer.response.granted is is_granted

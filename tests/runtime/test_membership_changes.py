@@ -160,14 +160,14 @@ async def test_a_leader_that_removes_itself_becomes_a_learner_and_the_new_voters
         await leader.wait(5).state(ServerState.LEARNER)
 
 
-async def test_a_leader_turned_into_a_learner_keeps_leading() -> None:
+async def test_a_leader_turned_into_a_learner_hands_over() -> None:
     async with memory_cluster(2, ["n3"]) as cluster:
         leader = await cluster.leader()
         other = "n2" if leader.id == "n1" else "n1"
         await leader.change_membership([other, "n3"], retain=True)
         await asyncio.sleep(1)
-        assert leader.metrics().value.state is ServerState.LEADER
-        assert leader.current_leader() == leader.id
+        assert leader.metrics().value.state is ServerState.LEARNER
+        assert leader.current_leader() in (other, "n3")
         await cluster.raft(other).write(Put("a", b"1"))
 
 

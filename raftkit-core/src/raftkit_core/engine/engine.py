@@ -158,6 +158,10 @@ class Engine:
         """Whether the membership binds ``node_id`` to another store than ``store_id``."""
         return self._parts.is_foreign_store(node_id, store_id)
 
+    def refuses_store(self, node_id: NodeId, store_id: str, its_log_id: LogId | None) -> bool:
+        """Whether ``node_id`` has a foreign store, and no newer log that could explain it."""
+        return self._parts.refuses_store(node_id, store_id, its_log_id)
+
     def log_id_at(self, index: int) -> LogId | None:
         return self._parts.state.log.get(index)
 
@@ -223,6 +227,9 @@ class Engine:
             self._hand_over.on_removal(leader, now)
             self._server_state.step_down("this node was removed from the membership", now)
             return
+        if self._is_demoted() and not self._hand_over.on_demotion(leader, now):
+            self._server_state.step_down("this node is a learner now, and no voter took over", now)
+            return
         if config.enable_heartbeat and now >= leader.next_heartbeat:
             leader.next_heartbeat += config.heartbeat_interval
             if leader.next_heartbeat <= now:
@@ -237,13 +244,15 @@ class Engine:
 
     def _is_removed(self) -> bool:
         """Whether this node's removal is committed and applied here; until then it stays leader."""
+        return self._parts.config.id not in self._parts.effective.nodes and self._is_membership_applied()
+
+    def _is_demoted(self) -> bool:
+        """Whether the loss of this node's vote is committed and applied here."""
+        return not self._parts.is_voter and self._is_membership_applied()
+
+    def _is_membership_applied(self) -> bool:
         state = self._parts.state
-        effective = state.membership.effective
-        return (
-            self._parts.config.id not in effective.membership.nodes
-            and state.membership.is_settled
-            and index_of(state.applied) >= index_of(effective.log_id)
-        )
+        return state.membership.is_settled and index_of(state.applied) >= index_of(state.membership.effective.log_id)
 
     def _tick_reads(self, now: float) -> None:
         """Refuse reads that no quorum has confirmed in time; repeat a round whose answers are late."""

@@ -48,6 +48,7 @@ class Leader:
         "epoch",
         "established_at",
         "greatest_acked",
+        "is_demoted",
         "membership_since",
         "next_heartbeat",
         "noop_log_id",
@@ -100,6 +101,8 @@ class Leader:
         self.reads_by_lease = True
         """False once a transfer was started, until this leadership ends, even if the transfer failed."""
         self.transfer: Transfer | None = None
+        self.is_demoted = False
+        """Whether the transfer that follows this leader's demotion has begun."""
         self.owes_notice = False
         """Whether a notice of the commits up to ``noticed_commit`` is ordered for idle peers."""
         self.noticed_commit = -1

@@ -9,6 +9,7 @@ from raftkit_core.engine.output import EngineOutput
 from raftkit_core.engine.raft_state import RaftState
 from raftkit_core.types.entropy import Entropy
 from raftkit_core.types.ids import NodeId
+from raftkit_core.types.log_id import LogId, log_id_lt
 from raftkit_core.types.membership import Membership, StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.types.vote import Vote, vote_ge
@@ -105,6 +106,14 @@ class EngineParts:
         if view.stored is not self.state.membership.effective:
             view = self.view
         return view.bound.get(node_id, store_id) != store_id
+
+    def refuses_store(self, node_id: NodeId, store_id: str, its_log_id: LogId | None) -> bool:
+        """Whether to refuse a candidate because of its store. Its log ends at ``its_log_id``.
+
+        A node with a strictly newer log is accepted on any store, because this node may have missed its rejoin. That is
+        safe: a node campaigns only on the store that its own log names, and counts only the stores named there.
+        """
+        return self.is_foreign_store(node_id, store_id) and not log_id_lt(self.state.log.last, its_log_id)
 
     @property
     def needs_rejoin(self) -> bool:

@@ -40,7 +40,7 @@ class EstablishHandler:
         holds (Raft dissertation, section 4.2.2).
         """
         parts = self._parts
-        is_voter = parts.is_voter or parts.state.membership.committed.membership.is_voter(parts.config.id)
+        is_voter = parts.is_voter or self._was_voter()
         if parts.leader is not None or not is_voter or parts.needs_rejoin or parts.installing is not None:
             return False
         if now >= parts.state.hold_until:
@@ -49,6 +49,11 @@ class EstablishHandler:
         # it may have acknowledged the lease of the leader that made it the only voter, and that leader may still serve
         # reads.
         return parts.effective.voter_ids == (parts.config.id,) and parts.state.vote.node_id == parts.config.id
+
+    def _was_voter(self) -> bool:
+        """Whether the committed membership names this node, with this store, as a voter."""
+        config, committed = self._parts.config, self._parts.state.membership.committed.membership
+        return committed.is_voter(config.id) and committed.nodes[config.id].store_id in (None, config.store_id)
 
     def campaign(self, now: float) -> None:
         """Start a campaign, with a pre-vote first if that is enabled and there are other voters."""

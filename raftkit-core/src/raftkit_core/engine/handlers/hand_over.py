@@ -33,9 +33,7 @@ class HandOverHandler:
             refusal = TransferFailed(message, hint="look at: raftkit member list", retryable=False)
             parts.output.push(Respond(0, request_id, refusal))
             return
-        leader.reads_by_lease = False
-        leader.transfer = Transfer(target, request_id, now + parts.config.election_timeout_max, chosen=to is None)
-        self.ask_if_ready(leader)
+        self._start(leader, target, request_id, now, chosen=to is None)
 
     def on_removal(self, leader: Leader, now: float) -> None:
         """Let the best voter campaign at once when this leader is removed, unless a requested transfer is in
@@ -44,6 +42,20 @@ class HandOverHandler:
         if target is not None and leader.transfer is None:
             leader.transfer = Transfer(target, None, float("inf"))
             self.ask_if_ready(leader)
+
+    def on_demotion(self, leader: Leader, now: float) -> bool:
+        """Transfer leadership because this leader has become a learner. Returns False when every voter was tried."""
+        if leader.transfer is None and not leader.is_demoted:
+            leader.is_demoted = True
+            target = self._best_voter(leader, now)
+            if target is not None:
+                self._start(leader, target, None, now, chosen=True)
+        return leader.transfer is not None
+
+    def _start(self, leader: Leader, target: NodeId, request_id: RequestId | None, now: float, *, chosen: bool) -> None:
+        leader.reads_by_lease = False
+        leader.transfer = Transfer(target, request_id, now + self._parts.config.election_timeout_max, chosen=chosen)
+        self.ask_if_ready(leader)
 
     def ask_if_ready(self, leader: Leader) -> None:
         """Ask the target to campaign, once it holds the whole log."""

@@ -108,7 +108,7 @@ class VoteHandler:
         candidate = request.vote.node_id
         return (
             parts.needs_rejoin
-            or parts.is_foreign_store(candidate, store_id)
+            or parts.refuses_store(candidate, store_id, request.last_log_id)
             or candidate == parts.config.id
             or request.vote.committed
         )
