@@ -184,8 +184,8 @@ class FakeClient(ClusterClient):
     async def _holding(self, name: str, argument: Any) -> AsyncIterator[FakeHeld]:
         yield self._called(name, argument).held
 
-    async def list_sessions(self, *, after=0, limit=1000):
-        self._called("list_sessions")
+    async def list_sessions(self, *, after=0, limit=1000, address=None):
+        self._called("list_sessions", address)
         return SessionsStatus(node="n1", total=0, sessions=[])
 
     async def evict_session(self, session):

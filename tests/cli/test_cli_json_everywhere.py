@@ -41,6 +41,7 @@ SUCCESS = {
     "member list": [],
     "member add": ["n4", "fake://n4"],
     "member promote": ["n3"],
+    "member demote": ["n3"],
     "member remove": ["n3", "--yes"],
     "member rejoin": ["n3", "--yes"],
     "leader show": [],
@@ -254,4 +255,5 @@ def test_notes_and_progress_never_touch_stdout(raftkit: Any) -> None:
 
 
 def test_quiet_silences_progress(raftkit: Any) -> None:
-    assert raftkit("member", "add", "n4", "fake://n4", "-q").stderr == ""
+    [warning] = raftkit("member", "add", "n4", "fake://n4", "-q").stderr.splitlines()
+    assert warning.startswith("Warning: an older node or client plugin")

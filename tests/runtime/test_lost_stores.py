@@ -8,6 +8,7 @@ import pytest
 from cluster_steps import ALL
 
 from raftkit_core.errors import IdentityError, NeedsRejoin, NotAllowed, QuorumNotEnough, Unreachable
+from raftkit_core.network.client import OtherCluster
 from raftkit_core.testing.cluster import MemoryCluster, memory_cluster, outcome
 from raftkit_core.testing.inside import Inside
 from raftkit_core.types.kv import Get, Put
@@ -166,3 +167,53 @@ async def test_a_node_that_missed_the_replacement_of_a_store_follows_its_new_lea
         await cluster.raft(replaced).write(Put("k", b"v"))
         late = await cluster.start("n4")
         await late.wait(20).applied_index_at_least(cluster.raft(replaced).metrics().value.last_log_id.index)
+
+
+@pytest.mark.parametrize("knows_commit", [True, False])
+async def test_three_of_five_elect_a_leader_although_one_missed_the_rejoin_of_the_others(knows_commit: bool) -> None:
+    async with memory_cluster(5) as cluster:
+        await (await cluster.leader()).transfer_leader("n1")
+        leader, everybody = cluster.raft("n1"), set(cluster.rafts)
+        await cluster.kill("n5")
+        for node_id in ("n3", "n4"):
+            await lose(cluster, node_id)
+            await leader.change_membership(everybody - {node_id})
+            await leader.add_learner(node_id, cluster.address(node_id))
+            await leader.change_membership(everybody)
+        await cluster.applied((await leader.write(Put("k", b"v"))).log_id.index, "n3", "n4")
+        for node_id in ("n1", "n2"):
+            await cluster.kill(node_id)
+        for node_id in () if knows_commit else ("n3", "n4"):
+            await cluster.kill(node_id)
+            cluster.disk(node_id).committed = None
+            await cluster.start(node_id)
+        late = await cluster.start("n5")
+        assert (await late.read(Get("k"), timeout=20)).value == b"v"
+
+
+async def test_both_sides_raise_an_alarm_while_a_wiped_founder_has_a_second_cluster(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async with memory_cluster(3) as cluster:
+        first = (await cluster.leader()).cluster_id
+        for node_id in ALL:
+            await cluster.kill(node_id)
+        cluster.wipe("n1")
+        founder = await cluster.start("n1")
+        await founder.initialize(cluster.members("n1"))
+        for node_id in ("n2", "n3"):
+            await cluster.start(node_id)
+        leader = await cluster.leader("n2", "n3")
+        await asyncio.sleep(30)
+        assert (await leader.status()).other_clusters == [OtherCluster(node="n1", cluster_id=founder.cluster_id)]
+        assert OtherCluster(node=leader.id, cluster_id=first) in (await founder.status()).other_clusters
+        assert [event.kind for event in leader.events()].count("split") == 1
+        alarms = [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
+        for raft, other in ((leader, founder), (founder, leader)):
+            words = f"it belongs to {raft.cluster_id}, {other.id} to {other.cluster_id}"
+            assert (
+                sum(alarm.startswith(f"node {raft.id} sees two clusters") and words in alarm for alarm in alarms) == 1
+            )
+        await lose(cluster, "n1")
+        await asyncio.sleep(11)
+        assert (await leader.status()).other_clusters == []

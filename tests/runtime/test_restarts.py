@@ -9,7 +9,7 @@ from cluster_steps import ALL, EAGER, ON_REQUEST, both_modes, mode, others, snap
 
 from raftkit_core.errors import ForwardToLeader, StoreLostWrites, WaitTimeout
 from raftkit_core.raft import Raft
-from raftkit_core.testing.cluster import memory_cluster
+from raftkit_core.testing.cluster import memory_cluster, outcome
 from raftkit_core.types.kv import Get, Put
 from raftkit_core.types.metrics import ServerState
 from raftkit_core.types.vote import LeaderId, Vote
@@ -184,3 +184,28 @@ async def test_recovery_ends_when_the_log_found_at_the_start_is_committed() -> N
         committed = await alone.wait_for_recovery(20)
         assert committed is not None
         assert committed.index >= written.log_id.index
+
+
+async def test_after_recovery_a_local_read_sees_every_acknowledged_write() -> None:
+    async with memory_cluster(1) as cluster:
+        await (await cluster.leader()).client_write_many([Put(f"k{number}", b"v") for number in range(500)])
+        await cluster.kill("n1")
+        cluster.disk("n1").committed = None  # it is saved lazily
+        raft = await cluster.start("n1")
+        await raft.wait_for_recovery(20)
+        assert raft.machine.query(Get("k499")) is not None
+
+
+async def test_recovery_ends_when_a_shorter_log_has_replaced_the_tail() -> None:
+    async with memory_cluster(3) as cluster:
+        old = await cluster.leader()
+        others = [node_id for node_id in cluster.rafts if node_id != old.id]
+        for node_id in others:
+            await cluster.kill(node_id)
+        await outcome(old.client_write_many([Put("lost", b"v")] * 20, timeout=0.2))
+        await cluster.kill(old.id)
+        tail = cluster.log(old.id)[-1].index
+        for node_id in others:
+            await cluster.start(node_id)
+        await cluster.leader(*others)
+        assert (await (await cluster.start(old.id)).wait_for_recovery(20)).index < tail

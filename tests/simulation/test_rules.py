@@ -37,7 +37,7 @@ def test_oracle_checks_its_rules() -> None:
 
 
 def test_recovery_checks_its_rules() -> None:
-    assert claimed("ending") - UNDER_ANOTHER_NAME == raised(("runtime_run.py",))
+    assert claimed("ending") - UNDER_ANOTHER_NAME == raised(("runtime_run.py", "missed_rejoin.py"))
 
 
 def test_a_violation_says_what_its_rule_means() -> None:

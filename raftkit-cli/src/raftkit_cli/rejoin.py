@@ -7,11 +7,12 @@ already is lost, and must be given by ``--url``.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from raftkit_cli.failures import CliError
-from raftkit_cli.survey import leader_view
+from raftkit_cli.member_changes import MemberChanges
+from raftkit_cli.survey import leader_view, warn_about
 
 if TYPE_CHECKING:
     from raftkit_core.network.client import ClusterClient, MemberStatus, NodeStatus
@@ -33,6 +34,7 @@ class Rejoin:
         goal: str,
         steps: list[str],
         member: MemberStatus | None,
+        changes: MemberChanges,
         leads: bool = False,
     ) -> None:
         self.node_id = node_id
@@ -40,16 +42,29 @@ class Rejoin:
         self.goal = goal
         self.steps = steps
         self._member = member
+        self._changes = changes
         self._leads = leads
 
     @classmethod
     async def plan(
-        cls, client: ClusterClient, node_id: str, *, url: str | None, client_url: str | None, as_learner: bool
+        cls,
+        client: ClusterClient,
+        node_id: str,
+        *,
+        url: str | None,
+        client_url: str | None,
+        as_learner: bool,
+        endpoints: Sequence[str],
+        warn: Callable[[str], None],
     ) -> Rejoin:
         """Raises: CliError if the address is unknown, or the node does not answer, or another node answers there."""
         from raftkit_core.types.membership import Node
 
-        status = await _leader_view(client, url if client_url is None else client_url)
+        async def look(client: ClusterClient) -> NodeStatus:
+            return await _leader_view(client, endpoints, url if client_url is None else client_url)
+
+        status = await look(client)
+        warn_about(status, warn)
         member = next((item for item in status.members if item.id == node_id), None)
         if url is not None:
             node = Node(url, client_url, None, {} if member is None else member.node.tags)
@@ -75,7 +90,8 @@ class Rejoin:
         if not as_learner and (member is None or not member.voter or "add" in steps):
             steps.append("promote")
         _check_can_join(answer, status, steps)
-        return cls(node_id, node, goal=goal, steps=steps, member=member, leads=answer.role == "leader")
+        changes = MemberChanges(status, look, warn)
+        return cls(node_id, node, goal=goal, steps=steps, member=member, changes=changes, leads=answer.role == "leader")
 
     @property
     def removes_voter(self) -> bool:
@@ -103,47 +119,38 @@ class Rejoin:
                 await self._move(client, catch_up)
             elif step == "add":
                 tell(f"adding {self.node_id} as a learner")
-                await client.add_learner(self.node_id, self.node, blocking=False)
+                await self._changes.add(client, self.node_id, self.node)
                 await catch_up()
             else:
                 tell(f"making {self.node_id} a voter")
                 await catch_up()
-                voters = await self._voters(client)
-                await client.change_membership(sorted({*voters, self.node_id}), retain=True)
+                await self._changes.promote(client, [self.node_id])
 
     async def _move(self, client: ClusterClient, catch_up: Callable[[], Awaitable[None]]) -> None:
         from raftkit_core.errors import BadRequest, ConfigError, NotFound
 
         address = self.node.client_address if self._leads else None
         try:
-            await client.move_member(self.node_id, self.node, address=address)
+            await self._changes.move(client, self.node_id, self.node, address=address)
         except (BadRequest, ConfigError, NotFound):  # an older node, or a client of another transport
             was_voter = self._member is not None and self._member.voter
             await self._remove(client)
-            await client.add_learner(self.node_id, self.node, blocking=False)
+            await self._changes.add(client, self.node_id, self.node)
             await catch_up()
             if was_voter:
-                await client.change_membership(sorted({*await self._voters(client), self.node_id}), retain=True)
+                await self._changes.promote(client, [self.node_id])
 
     async def _remove(self, client: ClusterClient) -> None:
-        assert self._member is not None, "only a member is removed"
-        if self._member.voter:
-            others = [voter for voter in await self._voters(client) if voter != self.node_id]
-            if not others:
-                raise CliError(
-                    "EMPTY_MEMBERSHIP",
-                    f"{self.node_id} is the only voter: without its store there is no cluster to come back to",
-                    hint="restore a backup: raftkit storage restore, then raftkit recover",
-                )
-            await client.change_membership(others, retain=False)
-        else:
-            await client.remove_nodes([self.node_id])
-
-    async def _voters(self, client: ClusterClient) -> list[str]:
-        return sorted(item.id for item in (await leader_view(client)).members if item.voter)
+        if self._changes.voters == [self.node_id]:
+            raise CliError(
+                "EMPTY_MEMBERSHIP",
+                f"{self.node_id} is the only voter: without its store there is no cluster to come back to",
+                hint="restore a backup: raftkit storage restore, then raftkit recover",
+            )
+        await self._changes.remove(client, self.node_id)
 
 
-async def _leader_view(client: ClusterClient, moved_to: str | None) -> NodeStatus:
+async def _leader_view(client: ClusterClient, endpoints: Sequence[str], moved_to: str | None) -> NodeStatus:
     """The leader's own status. The moved node may itself be the leader, at an address that no other member knows.
 
     Raises: CliError if there is no leader.
@@ -151,7 +158,7 @@ async def _leader_view(client: ClusterClient, moved_to: str | None) -> NodeStatu
     from raftkit_core.errors import RPCError
 
     try:
-        return await leader_view(client)
+        return await leader_view(client, endpoints)
     except CliError as error:
         if moved_to is None:
             raise

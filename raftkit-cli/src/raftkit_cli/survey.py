@@ -6,19 +6,34 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 from raftkit_cli.failures import CliError
 from raftkit_core.errors import AccessDenied, RaftError
 from raftkit_core.network.client import ClusterClient, MemberStatus, NodeStatus
-from raftkit_core.network.survey import Survey, contact_ms, first_step, lag_entries, lag_ms, next_step, verdict
+from raftkit_core.network.survey import (
+    Survey,
+    contact_ms,
+    doubt_about,
+    first_step,
+    lag_entries,
+    lag_ms,
+    next_step,
+    split_sentence,
+    verdict,
+)
 
 PER_NODE_S = 2.0
 """Default time to wait for the answer of a member."""
 
 
-async def take_survey(client: ClusterClient, *, per_node_s: float, digest: bool = False) -> Survey:
-    """Ask one endpoint, then every member that it or the leader names.
+async def take_survey(
+    client: ClusterClient, *, per_node_s: float, digest: bool = False, endpoints: Sequence[str] = ()
+) -> Survey:
+    """Ask one endpoint, then every member that it or the leader names, and the other ``endpoints``: the first node may
+    have been removed long ago, or belong to a second cluster.
 
     Raises: Unreachable when no endpoint answers.
     """
@@ -27,46 +42,93 @@ async def take_survey(client: ClusterClient, *, per_node_s: float, digest: bool 
     errors: dict[str, str] = {}
     refusing: set[str] = set()
     survey = Survey(asked, answers, errors, refusing)
-    for _ in range(2):  # the second round for members that only the leader names
+
+    async def ask_members() -> None:
         missing = [member for member in survey.members if member.id not in answers]
-        if not missing:
-            break
         await asyncio.gather(
             *(_ask(client, member, survey, refusing, per_node_s=per_node_s, digest=digest) for member in missing)
         )
+
+    known = {member.node.client_address for member in asked.members}
+    further = [each for each in endpoints if each not in known] if len(endpoints) > 1 else []
+    found, _ = await asyncio.gather(
+        asyncio.gather(*(_status_at(client, each, per_node_s, digest) for each in further)), ask_members()
+    )
+    for answer in filter(None, found):
+        if _is_outsider(answer, asked):
+            survey.outsiders.append(answer)
+        elif answer.cluster_id == asked.cluster_id is not None and answers.get(answer.id) is None:
+            answers[answer.id] = answer
+            errors.pop(answer.id, None)
+    await ask_members()  # those that only the leader names
     order = {member.id: position for position, member in enumerate(survey.members)}
     survey.answers = dict(sorted(answers.items(), key=lambda item: (order.get(item[0], len(order)), item[0])))
     return survey
 
 
-async def find_leader(client: ClusterClient) -> tuple[NodeStatus, NodeStatus | None]:
+async def _status_at(client: ClusterClient, address: str, seconds: float, digest: bool) -> NodeStatus | None:
+    with suppress(RaftError, TimeoutError):
+        async with asyncio.timeout(seconds):
+            return await client.status_of(address, digest=digest)
+    return None
+
+
+def _is_outsider(answer: NodeStatus, asked: NodeStatus) -> bool:
+    """Whether the two belong to different clusters with one name."""
+    ids = (answer.cluster_id, asked.cluster_id)
+    return answer.cluster == asked.cluster and None not in ids and ids[0] != ids[1]
+
+
+async def find_leader(client: ClusterClient, endpoints: Sequence[str] = ()) -> tuple[NodeStatus, NodeStatus | None]:
     """Return the status of the first node that answers, and that of the leader, or None if there is none.
 
-    The first node may be partitioned or removed. If it knows no leader, all members that it knows are asked.
+    The first node may be partitioned or removed. Unless it leads a quorum or names a node that does, all members that
+    it knows and all ``endpoints`` are asked.
     """
     status = await client.status()
-    if status.role == "leader":
+    if _leads_a_quorum(status):
         return status, status
-    named = next((member for member in status.members if member.id == status.leader), None)
+    named = next((member for member in status.members if member.id == status.leader != status.id), None)
     if named is not None:
-        try:
-            answer = await client.status_of(named.node.client_address)
-        except RaftError:
-            pass  # it has just stopped
-        else:
-            if answer.role == "leader":
-                return status, answer
+        answer = await _status_at(client, named.node.client_address, PER_NODE_S, False)
+        if answer is not None and _leads_a_quorum(answer) and not _is_outsider(answer, status):
+            return status, answer
     if not status.members:
         return status, None
-    return status, (await take_survey(client, per_node_s=PER_NODE_S)).leader_status
+    return status, (await take_survey(client, per_node_s=PER_NODE_S, endpoints=endpoints)).leader_status
 
 
-async def leader_view(client: ClusterClient) -> NodeStatus:
+def _leads_a_quorum(status: NodeStatus) -> bool:
+    return status.role == "leader" and doubt_about(status) is None
+
+
+def warn_about(status: NodeStatus, warn: Callable[[str], None]) -> None:
+    """Warn if what this node reports may not hold for the cluster."""
+    if (doubt := doubt_about(status)) is not None:
+        warn(f"{doubt}, so what it reports may be outdated")
+    if status.other_clusters:
+        warn(f"{split_sentence(status, status.other_clusters)}; look at: raftkit status")
+
+
+async def freshest_address(client: ClusterClient, endpoints: Sequence[str], warn: Callable[[str], None]) -> str | None:
+    """Where to ask for a list that a node answers from its own state: at the leader, or with None at the first node.
+    Warns if that node is out of contact."""
+    asked, leader = await find_leader(client, endpoints)
+    if leader is not None and leader.id != asked.id:
+        for address in (member.node.client_address for member in leader.members if member.id == leader.id):
+            if await _status_at(client, address, PER_NODE_S, False):  # else it is known here by another address
+                warn_about(leader, warn)
+                return address
+    warn_about(asked, warn)
+    return None
+
+
+async def leader_view(client: ClusterClient, endpoints: Sequence[str] = ()) -> NodeStatus:
     """The leader's own status: the newest membership and the replication of every peer.
 
     Raises: CliError if there is no leader.
     """
-    status, leader = await find_leader(client)
+    status, leader = await find_leader(client, endpoints)
     if leader is not None:
         return leader
     if not status.members:
@@ -100,7 +162,10 @@ async def _ask(
     except TimeoutError:
         errors[member.id] = f"no answer within {per_node_s:g} s"
     else:
-        if answer.id == member.id:
+        if _is_outsider(answer, survey.asked):
+            survey.outsiders.append(answer)
+            errors[member.id] = f"{member.node.client_address} belongs to cluster {answer.cluster_id}"
+        elif answer.id == member.id:
             answers[member.id] = answer
         else:
             errors[member.id] = f"{member.node.client_address} answers as {answer.id}"
@@ -119,6 +184,7 @@ def as_data(survey: Survey) -> dict[str, Any]:
         "verdict": sentence,
         "asked": survey.asked.id,
         "joint": survey.is_joint,
+        "other_clusters": [{"node": each.node, "cluster_id": each.cluster_id} for each in survey.other_clusters],
         "quorum": {"working": working, "needed": needed, "voters": voters},
         "nodes": [_node_data(survey, node_id) for node_id in survey.answers],
     }

@@ -283,6 +283,13 @@ class InProgress(ChangeMembershipError):
     default_retryable = True
 
 
+class MembershipChanged(ChangeMembershipError):
+    """The membership is no longer the one that ``if_membership`` names."""
+
+    code = "MEMBERSHIP_CHANGED"
+    default_hint = "look at the members again, then repeat the change: raftkit member list"
+
+
 class EmptyMembership(ChangeMembershipError):
     """The change would leave no voter."""
 

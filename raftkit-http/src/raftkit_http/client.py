@@ -97,6 +97,8 @@ class HttpClusterClient(ClusterClient):
         ConfigError: an endpoint is no ``http://host:port``, the timeout is not positive, or the token is malformed.
     """
 
+    supports_if_membership = True
+
     def __init__(
         self,
         endpoints: Sequence[str],
@@ -212,10 +214,12 @@ class HttpClusterClient(ClusterClient):
         path = f"/v1/places?prefix={quote(prefix, safe='', errors='surrogatepass')}&limit={limit}"
         return await self._call(Outgoing(method="GET", path=path), PlacesStatus, only=address)
 
-    async def list_sessions(self, *, after: int = 0, limit: int = SESSIONS_SHOWN) -> SessionsStatus:
+    async def list_sessions(
+        self, *, after: int = 0, limit: int = SESSIONS_SHOWN, address: str | None = None
+    ) -> SessionsStatus:
         with _older_nodes_named("list sessions"):
             return await self._call(
-                Outgoing(method="GET", path=f"/v1/sessions?after={after}&limit={limit}"), SessionsStatus
+                Outgoing(method="GET", path=f"/v1/sessions?after={after}&limit={limit}"), SessionsStatus, only=address
             )
 
     async def evict_session(self, session: int) -> float:
@@ -226,24 +230,35 @@ class HttpClusterClient(ClusterClient):
     async def initialize(self, members: dict[str, Node]) -> None:
         await self._call(json_post("/v1/initialize", {"members": members}), dict, changes=True)
 
-    async def add_learner(self, node_id: str, node: Node, *, blocking: bool = True) -> MembershipResult:
+    async def add_learner(
+        self, node_id: str, node: Node, *, blocking: bool = True, if_membership: str | None = None
+    ) -> MembershipResult:
         body = {"id": node_id, "node": node, "blocking": blocking}
-        return await self._membership(json_post("/v1/members", body))
+        return await self._membership("/v1/members", body, if_membership)
 
     async def change_membership(
-        self, voters: list[str], *, retain: bool = False, force: bool = False
+        self, voters: list[str], *, retain: bool = False, force: bool = False, if_membership: str | None = None
     ) -> MembershipResult:
         body = {"voters": voters, "retain": retain, "force": force}
-        return await self._membership(json_post("/v1/members/change", body))
+        return await self._membership("/v1/members/change", body, if_membership)
 
-    async def remove_nodes(self, node_ids: list[str]) -> MembershipResult:
-        return await self._membership(json_post("/v1/members/remove", {"ids": node_ids}))
+    async def remove_nodes(self, node_ids: list[str], *, if_membership: str | None = None) -> MembershipResult:
+        return await self._membership("/v1/members/remove", {"ids": node_ids}, if_membership)
 
-    async def move_member(self, node_id: str, node: Node, *, address: str | None = None) -> MembershipResult:
-        return await self._membership(json_post("/v1/members/move", {"id": node_id, "node": node}), only=address)
+    async def move_member(
+        self, node_id: str, node: Node, *, address: str | None = None, if_membership: str | None = None
+    ) -> MembershipResult:
+        return await self._membership("/v1/members/move", {"id": node_id, "node": node}, if_membership, only=address)
 
-    async def _membership(self, outgoing: Outgoing, *, only: str | None = None) -> MembershipResult:
-        result = await self._call(outgoing, MembershipResult, changes=True, only=only)
+    async def _membership(
+        self, path: str, body: Mapping[str, Any], if_membership: str | None, *, only: str | None = None
+    ) -> MembershipResult:
+        if if_membership is None:
+            result = await self._call(json_post(path, body), MembershipResult, changes=True, only=only)
+        else:
+            outgoing = json_post(path, {**body, "if_membership": if_membership})
+            with _older_nodes_named("check if_membership"):
+                result = await self._call(outgoing, MembershipResult, changes=True, only=only)
         self._endpoints.learn(result.members)
         return result
 
@@ -434,13 +449,14 @@ def make_client(
 
 @contextmanager
 def _older_nodes_named(what: str) -> Iterator[None]:
-    """Raises: LevelTooLow if a node of 0.1.13 or before does not know the route."""
+    """Raises: LevelTooLow if a node of 0.1.13 or before does not know the route, the operation or the field."""
     try:
         yield
     except (NotFound, BadRequest) as error:
         if not (
             error.message.startswith(("there is no ", "unknown operation"))
             or error.message.endswith("is not offered here")
+            or "unknown field `if_membership`" in error.message
         ):
             raise
         raise LevelTooLow(

@@ -42,6 +42,7 @@ from raftkit_core.types.operations import (
     EnterPlace,
     Evict,
     Evicted,
+    IfMembership,
     KeepSession,
     LeavePlace,
     MembershipDone,
@@ -299,6 +300,8 @@ class FakeRaft:
     def _changed(self, operation: Operation) -> Membership:
         old = self.membership
         match operation:
+            case IfMembership(_, conditional):
+                return self._changed(conditional)
             case AddLearner(node_id, node):
                 return Membership.of(old.configs, {**old.nodes, node_id: node})
             case ChangeMembership(AddVoterIds(ids)):

@@ -20,6 +20,7 @@ Key = tuple[str, str]
 ROUTES = {(route.method, route.path): route for route in routes()}
 KEYS = sorted(ROUTES)
 VALUES = {
+    "if_membership": "T0-.0",
     "prefix": "a",
     "limit": "2",
     "after": "0",

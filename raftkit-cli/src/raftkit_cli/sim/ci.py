@@ -32,8 +32,8 @@ RUNTIME_SECONDS = 60.0
 WANTED = {"engine": 300, "runtime": 60}
 LEAST = {"engine": 150, "runtime": 20}
 OPERATIONS_WANTED = 50_000
-OTHERS = {3: "stores", 7: "upgrades"}
-"""Two of every eight runtime seeds have these profiles, the others ``mixed``."""
+OTHERS = {3: "stores", 5: "rejoins", 7: "upgrades"}
+"""Three of every eight runtime seeds have these profiles, the others ``mixed``."""
 MOVED_SEEDS = 30
 FIRST_DAY = datetime.date(2026, 1, 1)
 

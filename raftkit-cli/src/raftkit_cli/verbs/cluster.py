@@ -88,11 +88,15 @@ def events(invocation: Invocation, follow: bool, only: str | None, limit: int, i
     from raftkit_core.network.client import ClusterClient
 
     seen: dict[str, int] = {}
+    silent: set[str] = set()
 
     async def ask(client: ClusterClient) -> list[tuple[str, NodeEvent]]:
         found = []
         for report in await client.survey(seen):
-            if report.error is not None and not follow:
+            if report.error is None:
+                silent.discard(report.id)
+            elif report.id not in silent:
+                silent.add(report.id)
                 invocation.out.note(f"{report.id}: {report.error}")
             for event in report.events:
                 seen[report.id] = max(seen.get(report.id, 0), event.number)

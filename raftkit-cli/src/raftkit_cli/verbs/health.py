@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 _CODES = {
     "degraded": "DEGRADED",
     "diverged": "DIVERGED",
+    "split": "SPLIT",
     "no quorum": "NO_QUORUM",
     "no leader": "NO_LEADER",
     "not initialized": "NO_LEADER",
@@ -36,7 +37,7 @@ def health(invocation: Invocation, only_node: bool) -> None:
     \b
     0  healthy; with --node: it serves
     4  no leader, no quorum, or no answer
-    5  it works, but something is wrong: a node is missing, or its state differs
+    5  it works, but something is wrong: a node is missing or cut off, its state differs, or two clusters have one name
 
     What is wrong goes to standard error, so that cron sends mail only then: raftkit health >/dev/null
     """
@@ -48,7 +49,7 @@ def health(invocation: Invocation, only_node: bool) -> None:
     per_node_s = min(2.0, invocation.timeout_s)
 
     async def look(client: ClusterClient) -> Survey:
-        return await take_survey(client, per_node_s=per_node_s)
+        return await take_survey(client, per_node_s=per_node_s, endpoints=resolve(invocation).endpoints)
 
     survey = with_client(invocation, look, limit_s=invocation.timeout_s + 2 * per_node_s)
     data = {key: value for key, value in as_data(survey).items() if key != "nodes"}

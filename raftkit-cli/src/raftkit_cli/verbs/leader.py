@@ -6,6 +6,7 @@ import click
 
 from raftkit_cli.client import with_client
 from raftkit_cli.completion import members
+from raftkit_cli.endpoints import resolve
 from raftkit_cli.failures import CliError
 from raftkit_cli.options import Invocation, VerbGroup, pass_invocation
 
@@ -19,21 +20,26 @@ def leader() -> None:
 @pass_invocation
 def show(invocation: Invocation) -> None:
     """Say who leads, and in which term."""
-    from raftkit_cli.survey import PER_NODE_S, find_leader
+    from raftkit_cli.survey import PER_NODE_S, find_leader, warn_about
     from raftkit_core.network.client import ClusterClient, NodeStatus
+    from raftkit_core.network.survey import doubt_about
 
     async def work(client: ClusterClient) -> tuple[NodeStatus, NodeStatus | None]:
-        return await find_leader(client)
+        return await find_leader(client, resolve(invocation).endpoints)
 
-    asked, found = with_client(invocation, work, limit_s=2 * invocation.timeout_s + 2 * PER_NODE_S)
+    asked, found = with_client(invocation, work, limit_s=2 * invocation.timeout_s + 3 * PER_NODE_S)
     seen = found or asked  # the leader may not be reachable from here
-    if seen.leader is None:
+    doubt = doubt_about(asked) if found is None else None
+    if seen.leader is None or doubt is not None:
         raise CliError(
             "NO_LEADER",
-            f"{asked.id} knows no leader in term {asked.term}",
+            f"{asked.id} knows no leader in term {asked.term}"
+            if seen.leader is None
+            else f"{doubt}; its last leader was {asked.leader}, in term {asked.term}",
             hint="an election may be under way: try again, or see who is missing: raftkit status",
             data={"leader": None, "term": asked.term, "asked": asked.id},
         )
+    warn_about(seen, invocation.out.warn)
     address = next((member.node.client_address for member in seen.members if member.id == seen.leader), None)
     data = {"leader": seen.leader, "term": seen.term, "address": address, "asked": asked.id}
     invocation.out.result(
@@ -48,15 +54,17 @@ def show(invocation: Invocation) -> None:
 @pass_invocation
 def transfer(invocation: Invocation, node: str | None) -> None:
     """Hand leadership to NODE, or to the voter that is furthest along."""
+    from raftkit_cli.survey import PER_NODE_S, find_leader
     from raftkit_core.network.client import ClusterClient
 
     async def look(client: ClusterClient) -> str | None:
-        return (await client.status()).leader
+        asked, found = await find_leader(client, resolve(invocation).endpoints)
+        return (found or asked).leader
 
     async def work(client: ClusterClient) -> str:
         return await client.transfer_leader(node)
 
-    before = with_client(invocation, look)
+    before = with_client(invocation, look, limit_s=2 * invocation.timeout_s + 3 * PER_NODE_S)
     after = with_client(invocation, work, changes="the transfer", hint="see who leads: raftkit leader show")
     invocation.out.result(
         "leader.transfer",

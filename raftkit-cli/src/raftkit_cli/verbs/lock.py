@@ -28,7 +28,7 @@ from raftkit_core.errors import LockHeld, LockLost
 from raftkit_core.network.places import SESSION_SECONDS
 
 if TYPE_CHECKING:
-    from raftkit_core.network.client import ClusterClient
+    from raftkit_core.network.client import ClusterClient, PlacesStatus
     from raftkit_core.network.locks import Lock
     from raftkit_core.network.places import Held
 
@@ -115,7 +115,7 @@ def lock(
     if not command:
         if name != "list" or wait is not None or ttl is not None or leave_children:
             raise click.UsageError("COMMAND is missing: raftkit lock NAME -- COMMAND, or raftkit lock list")
-        places = with_client(invocation, lambda client: client.list_places(limit=NAMES_LISTED))
+        places = _list_places(invocation)
         out = invocation.out
         out.result("lock.list", msgspec.to_builtins(places), lambda: show_holders(out, places))
         return 0
@@ -220,6 +220,17 @@ def _die_of(number: int) -> None:
         sys.stdout.flush()
         signal.signal(number, signal.SIG_DFL)
         signal.raise_signal(number)
+
+
+def _list_places(invocation: Invocation) -> PlacesStatus:
+    from raftkit_cli.endpoints import resolve
+    from raftkit_cli.survey import PER_NODE_S, freshest_address
+
+    async def work(client: ClusterClient) -> PlacesStatus:
+        address = await freshest_address(client, resolve(invocation).endpoints, invocation.out.warn)
+        return await client.list_places(limit=NAMES_LISTED, address=address)
+
+    return with_client(invocation, work, limit_s=3 * invocation.timeout_s + 3 * PER_NODE_S)
 
 
 async def _refuse_reentry(client: ClusterClient, name: str, outer: list[str]) -> None:

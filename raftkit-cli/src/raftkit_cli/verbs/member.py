@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from raftkit_cli.client import with_client
 from raftkit_cli.completion import members
+from raftkit_cli.endpoints import resolve
 from raftkit_cli.failures import CliError
+from raftkit_cli.member_changes import MemberChanges
 from raftkit_cli.options import Duration, Invocation, VerbGroup, check_node_id, pass_invocation
-from raftkit_cli.survey import leader_view
-from raftkit_core.errors import RPCError
+from raftkit_cli.survey import PER_NODE_S, leader_view, warn_about
+from raftkit_core.errors import MembershipChanged, RPCError
 
 if TYPE_CHECKING:
     from raftkit_core.network.client import ClusterClient, MembershipResult, MemberStatus, NodeStatus
@@ -24,7 +27,7 @@ CAUGHT_UP_ENTRIES = 10
 SEE = "see whether it did: raftkit member list"
 
 _dry_run = click.option("--dry-run", is_flag=True, help="Only say what it would do.")
-_force = click.option("--force", is_flag=True, help="Also when the reachable voters could not survive it.")
+_force = click.option("--force", is_flag=True, help="Also if the running nodes would no longer be a majority.")
 
 
 @click.group(cls=VerbGroup, name="member", no_args_is_help=True)
@@ -36,12 +39,13 @@ def member() -> None:
 @pass_invocation
 def list_members(invocation: Invocation) -> None:
     """Every member, voter or learner, with its address."""
-
-    async def work(client: ClusterClient) -> NodeStatus:
-        return await leader_view(client)
-
-    status = with_client(invocation, work)
-    data = {"members": [_fields(item) for item in status.members], "joint": status.joint, "leader": status.leader}
+    status = _look(invocation)
+    data = {
+        "members": [_fields(item) for item in status.members],
+        "joint": status.joint,
+        "leader": status.leader,
+        "membership_id": status.membership_id,
+    }
 
     def human() -> None:
         rows = [
@@ -96,17 +100,15 @@ def add(
         _report(invocation, "member.add", change, None, "")
         return
 
-    async def add_learner(client: ClusterClient) -> MembershipResult:
-        return await client.add_learner(node, Node(url, client_url), blocking=False)
-
     async def catch_up(client: ClusterClient) -> None:
         await _catch_up(invocation, client, node, wait)
 
-    result = with_client(invocation, add_learner, changes="the addition", hint=SEE)
+    changes = _changes(invocation, status)
+    result = _make(invocation, "the addition", partial(changes.add, node_id=node, node=Node(url, client_url)))
     if not no_wait:
         with_client(invocation, catch_up, limit_s=wait + 2 * invocation.timeout_s)
     if voter:
-        result = _make_voters(invocation, _voters(_look(invocation)), (node,))
+        result = _promote_added(invocation, changes, node)
     done = "is a learner" if no_wait else "is a learner and has caught up"
     text = f"{node} {done}. Make it a voter: raftkit member promote {node}"
     if voter:
@@ -114,18 +116,30 @@ def add(
     _report(invocation, "member.add", change, result, text)
 
 
+def _promote_added(invocation: Invocation, changes: MemberChanges, node: str) -> MembershipResult:
+    try:
+        return _make(invocation, "the promotion", partial(changes.promote, node_ids=[node]))
+    except MembershipChanged as error:
+        hint = f"{node} was added as a learner; look at raftkit member list, then: raftkit member promote {node}"
+        raise MembershipChanged(error.message, hint=hint) from error
+
+
 def _look(invocation: Invocation) -> NodeStatus:
-    """The leader's status before a change. Raises: CliError if there is no leader."""
-    return with_client(invocation, leader_view, limit_s=3 * invocation.timeout_s)
+    """The leader's status. Raises: CliError if there is no leader."""
+    look = partial(leader_view, endpoints=resolve(invocation).endpoints)
+    status = with_client(invocation, look, limit_s=2 * invocation.timeout_s + 3 * PER_NODE_S)
+    warn_about(status, invocation.out.warn)
+    return status
 
 
-def _make_voters(
-    invocation: Invocation, voters: list[str], nodes: Sequence[str], *, force: bool = False
+def _changes(invocation: Invocation, seen: NodeStatus) -> MemberChanges:
+    return MemberChanges(seen, partial(leader_view, endpoints=resolve(invocation).endpoints), invocation.out.warn)
+
+
+def _make(
+    invocation: Invocation, what: str, work: Callable[[ClusterClient], Awaitable[MembershipResult]]
 ) -> MembershipResult:
-    async def work(client: ClusterClient) -> MembershipResult:
-        return await client.change_membership(sorted({*voters, *nodes}), retain=True, force=force)
-
-    return with_client(invocation, work, changes="the promotion", hint=SEE, limit_s=3 * invocation.timeout_s)
+    return with_client(invocation, work, changes=what, hint=SEE, limit_s=3 * invocation.timeout_s)
 
 
 async def _catch_up(invocation: Invocation, client: ClusterClient, node: str, wait_s: float) -> None:
@@ -136,7 +150,7 @@ async def _catch_up(invocation: Invocation, client: ClusterClient, node: str, wa
     deadline = loop.time() + wait_s
     while True:
         try:
-            status = await leader_view(client)
+            status = await leader_view(client, resolve(invocation).endpoints)
             peer = (status.replication or {}).get(node)
             lost = None if peer is None else peer.last_error
         except (CliError, RPCError) as error:  # there may be an election; the node is a member already
@@ -185,8 +199,43 @@ def promote(invocation: Invocation, nodes: tuple[str, ...], force: bool, dry_run
         if after == before and not status.joint:
             invocation.out.note("voters already: nothing to do")
         else:
-            result = _make_voters(invocation, before, nodes, force=force)
+            result = _make(
+                invocation, "the promotion", partial(_changes(invocation, status).promote, node_ids=nodes, force=force)
+            )
     _report(invocation, "member.promote", change, result, f"voters now: {', '.join(after)}")
+
+
+@member.command("demote")
+@click.argument("nodes", nargs=-1, required=True, metavar="NODE…", shell_complete=members)
+@_force
+@_dry_run
+@pass_invocation
+def demote(invocation: Invocation, nodes: tuple[str, ...], force: bool, dry_run: bool) -> None:
+    """Make voters learners: they keep getting the log, but no longer vote.
+
+    A demoted leader transfers its leadership to a voter.
+    """
+    status = _look(invocation)
+    for node in nodes:
+        if all(item.id != node for item in status.members):
+            raise CliError("UNKNOWN_NODE", f"{node} is not a member", hint="raftkit member list")
+    before = _voters(status)
+    after = [voter for voter in before if voter not in nodes]
+    if not after:
+        raise CliError("EMPTY_MEMBERSHIP", "no voter would be left", hint="promote another member first")
+    change = _plan("demote", ", ".join(nodes), before, after)
+    _tell(invocation, change)
+    result = None
+    if not dry_run:
+        if after == before and not status.joint:
+            invocation.out.note("learners already: nothing to do")
+        else:
+            work = partial(_changes(invocation, status).demote, node_ids=nodes, force=force)
+            result = _make(invocation, "the demotion", work)
+            if status.id in nodes and status.membership_id is None:  # a leader before 0.1.14 would go on leading
+                hint = "see who leads: raftkit leader show"
+                with_client(invocation, lambda client: client.transfer_leader(), changes="the transfer", hint=hint)
+    _report(invocation, "member.demote", change, result, f"voters now: {', '.join(after)}")
 
 
 @member.command("remove")
@@ -214,13 +263,7 @@ def remove(invocation: Invocation, node: str, force: bool, dry_run: bool) -> Non
         _report(invocation, "member.remove", change, None, "")
         return
     invocation.confirm(f"Remove {node} from the cluster?")
-
-    async def work(client: ClusterClient) -> MembershipResult:
-        if node in before:
-            return await client.change_membership(after, retain=False, force=force)
-        return await client.remove_nodes([node])
-
-    result = with_client(invocation, work, changes="the removal", hint=SEE, limit_s=3 * invocation.timeout_s)
+    result = _make(invocation, "the removal", partial(_changes(invocation, status).remove, node_id=node, force=force))
     _report(
         invocation,
         "member.remove",
@@ -257,7 +300,15 @@ def rejoin(
     check_node_id(node)
 
     async def look(client: ClusterClient) -> Rejoin:
-        return await Rejoin.plan(client, node, url=url, client_url=client_url, as_learner=learner)
+        return await Rejoin.plan(
+            client,
+            node,
+            url=url,
+            client_url=client_url,
+            as_learner=learner,
+            endpoints=resolve(invocation).endpoints,
+            warn=invocation.out.warn,
+        )
 
     plan = with_client(invocation, look, limit_s=3 * invocation.timeout_s)
     invocation.out.note(plan.words)

@@ -6,9 +6,11 @@ import click
 import msgspec
 
 from raftkit_cli.client import with_client
+from raftkit_cli.endpoints import resolve
 from raftkit_cli.holders import process_cells
 from raftkit_cli.options import Invocation, VerbGroup, pass_invocation
 from raftkit_cli.output import human_ms, printable
+from raftkit_cli.survey import freshest_address
 from raftkit_core.network.client import SESSIONS_SHOWN, ClusterClient, SessionsStatus
 from raftkit_core.types.session import MAX_SERIAL
 
@@ -24,9 +26,10 @@ def list_sessions(invocation: Invocation) -> None:
     """Show each open session with its process and its locks."""
 
     async def work(client: ClusterClient) -> SessionsStatus:
-        found = page = await client.list_sessions()
+        address = await freshest_address(client, resolve(invocation).endpoints, invocation.out.warn)
+        found = page = await client.list_sessions(address=address)
         while len(page.sessions) == SESSIONS_SHOWN:
-            page = await client.list_sessions(after=page.sessions[-1].id)
+            page = await client.list_sessions(after=page.sessions[-1].id, address=address)
             found.sessions.extend(page.sessions)
         return found
 

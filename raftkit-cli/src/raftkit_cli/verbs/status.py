@@ -38,21 +38,22 @@ _COLOURS = {"healthy": "green", "degraded": "yellow"}
 def status(invocation: Invocation, watch: bool, interval: float, digest: bool) -> None:
     """Who leads, who follows, who is missing, and what that means.
 
-    One endpoint is asked, then every member of its cluster. A node that does not answer stays in the list.
+    The endpoints are asked, and every member of their cluster. A node that does not answer stays in the list.
     Locks, elections and registrations follow: the ten with the most waiters.
-    The exit status is 5 if the state of a node differs from that of the others.
+    The exit status is 5 if the state of a node differs from that of the others, or if two clusters have one name.
     """
     from raftkit_cli.survey import take_survey
 
     per_node_s = min(2.0, invocation.timeout_s)
+    endpoints = resolve(invocation).endpoints
 
     async def once(client: ClusterClient) -> Seen:
-        survey = await take_survey(client, per_node_s=per_node_s, digest=digest)
+        survey = await take_survey(client, per_node_s=per_node_s, digest=digest, endpoints=endpoints)
         return survey, await ask_places(client, survey, per_node_s)
 
     if not watch:
         survey, places = with_client(invocation, once, limit_s=invocation.timeout_s + 3 * per_node_s)
-        if survey.diverged:
+        if survey.diverged or survey.other_clusters:
             _fail(invocation, survey, places)
         show(invocation, survey, places)
         return
@@ -95,9 +96,14 @@ def show(invocation: Invocation, survey: Survey, places: PlacesStatus | None) ->
 
 def _fail(invocation: Invocation, survey: Survey, places: PlacesStatus | None) -> NoReturn:
     from raftkit_cli.survey import next_step
+    from raftkit_core.network.survey import split_sentence
 
     if not invocation.out.as_json:
         _show_human(invocation.out, survey, places)
+    if others := survey.other_clusters:
+        raise CliError(
+            "SPLIT", split_sentence(survey.asked, others), hint=next_step(survey), data=_data(survey, places)
+        )
     raise CliError("DIVERGED", "; ".join(map(str, survey.diverged)), hint=next_step(survey), data=_data(survey, places))
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Sequence
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
 import msgspec
 
@@ -59,8 +59,19 @@ class LevelStatus(msgspec.Struct, frozen=True, kw_only=True):
     fingerprint: str = ""
 
 
+class OtherCluster(msgspec.Struct, frozen=True, kw_only=True):
+    """``node`` belongs to a cluster with the same name but another id."""
+
+    node: str
+    cluster_id: str
+
+
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """Status of one node. Indexes are None if there is no such entry; times are in milliseconds."""
+    """Status of one node. Indexes are None if there is no such entry; times are in milliseconds.
+
+    ``membership_id`` identifies ``members``, for ``if_membership``; nodes before 0.1.14 report none.
+    ``other_clusters`` are those that this node has met in the last 10 seconds.
+    """
 
     id: str
     cluster: str
@@ -93,6 +104,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     needs_rejoin: str | None = None
     pending_writes: int = 0
     uptime_ms: int = 0
+    membership_id: str | None = None
+    other_clusters: list[OtherCluster] = []
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -166,10 +179,11 @@ class PlacesStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MembershipResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The membership after a change."""
+    """The membership after a change. ``membership_id`` identifies it, for ``if_membership``."""
 
     members: list[MemberStatus]
     log_index: int
+    membership_id: str | None = None
 
 
 class ClusterClient(LockClient, ABC):
@@ -177,7 +191,14 @@ class ClusterClient(LockClient, ABC):
 
     Raises (every method): a typed ``RaftError``; ``Unreachable`` if no endpoint answers; ``OutcomeUnknown`` if a change
     may have happened; ``AccessDenied``. Every call ends within its timeout.
+
+    The methods that change members take ``if_membership``, the ``membership_id`` of a status or of an earlier change.
+    They then raise ``MembershipChanged`` if the membership is another one by now, and ``LevelTooLow`` if a node is too
+    old to check that. In both cases nothing is changed.
     """
+
+    supports_if_membership: ClassVar[bool] = False
+    """Whether the methods of this class take ``if_membership``; those of older plugins do not."""
 
     @abstractmethod
     async def __aenter__(self) -> ClusterClient: ...
@@ -203,25 +224,31 @@ class ClusterClient(LockClient, ABC):
             raise NeedsRejoin(f"{status.id} must rejoin: {status.needs_rejoin}")
         if status.leader is None:
             raise QuorumNotEnough(f"{status.id} knows no leader")
+        if status.leader != status.id and status.millis_since_leader_contact is None:
+            raise QuorumNotEnough(f"{status.id} has not heard the leader {status.leader} since it started")
         return status.id
 
     @abstractmethod
     async def initialize(self, members: dict[str, Node]) -> None: ...
 
     @abstractmethod
-    async def add_learner(self, node_id: str, node: Node, *, blocking: bool = True) -> MembershipResult: ...
+    async def add_learner(
+        self, node_id: str, node: Node, *, blocking: bool = True, if_membership: str | None = None
+    ) -> MembershipResult: ...
 
     @abstractmethod
     async def change_membership(
-        self, voters: list[str], *, retain: bool = False, force: bool = False
+        self, voters: list[str], *, retain: bool = False, force: bool = False, if_membership: str | None = None
     ) -> MembershipResult:
         """Make exactly ``voters`` the voters, through a joint configuration if needed."""
 
     @abstractmethod
-    async def remove_nodes(self, node_ids: list[str]) -> MembershipResult:
+    async def remove_nodes(self, node_ids: list[str], *, if_membership: str | None = None) -> MembershipResult:
         """Remove learners."""
 
-    async def move_member(self, node_id: str, node: Node, *, address: str | None = None) -> MembershipResult:
+    async def move_member(
+        self, node_id: str, node: Node, *, address: str | None = None, if_membership: str | None = None
+    ) -> MembershipResult:
         """Change a member's address; its store and vote stay the same. ``address``: ask only this node, for a leader
         that the other members cannot reach yet.
 
@@ -301,9 +328,11 @@ class ClusterClient(LockClient, ABC):
         display only: the node at ``address`` (None: the first that answers) may lag."""
         raise ConfigError(f"{type(self).__name__} cannot list locks", hint="talk to the cluster over http")
 
-    async def list_sessions(self, *, after: int = 0, limit: int = SESSIONS_SHOWN) -> SessionsStatus:
-        """At most ``limit`` (1 to 1,000) open sessions with an id above ``after``. For display only: the node that
-        answers may lag."""
+    async def list_sessions(
+        self, *, after: int = 0, limit: int = SESSIONS_SHOWN, address: str | None = None
+    ) -> SessionsStatus:
+        """At most ``limit`` (1 to 1,000) open sessions with an id above ``after``. For display only: the node at
+        ``address`` (None: the first that answers) may lag."""
         raise ConfigError(f"{type(self).__name__} cannot list sessions", hint="talk to the cluster over http")
 
     async def evict_session(self, session: int) -> float:

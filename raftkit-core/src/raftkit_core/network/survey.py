@@ -8,11 +8,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection
 
-from raftkit_core.network.client import MemberStatus, NodeStatus
+from raftkit_core.network.client import MemberStatus, NodeStatus, OtherCluster
 from raftkit_core.types.divergence import DIGEST, REPLAY, Divergence, one_for_each_node
 
 CONTACT_MS = 1000
 """A node counts as running if another one had contact within this time."""
+OTHER_CLUSTER_MS = 10_000
+"""A node reports another cluster for this long after it has last met it."""
 
 
 class Survey:
@@ -32,6 +34,8 @@ class Survey:
         self.answers = answers
         self.errors = errors
         self.refusing = refusing
+        self.outsiders: list[NodeStatus] = []
+        """Nodes that answered for another cluster with the same name. They are not in ``answers``."""
 
     @property
     def reachable(self) -> list[NodeStatus]:
@@ -117,6 +121,34 @@ class Survey:
         return one_for_each_node(alarms)
 
     @property
+    def other_clusters(self) -> list[OtherCluster]:
+        """Nodes of other clusters with this name: those that answered here, and those that members have met. A node
+        that has been emptied or has rejoined since is left out."""
+        found = [OtherCluster(node=each.id, cluster_id=each.cluster_id or "") for each in self.outsiders]
+        for answer in self.reachable:
+            found += [other for other in answer.other_clusters if not self._has_come_back(other.node, answer)]
+        return sorted(set(found), key=lambda other: (other.cluster_id, other.node))
+
+    def _has_come_back(self, node_id: str, witness: NodeStatus) -> bool:
+        """Whether ``node_id`` has just started, for this cluster or none. If it has run for longer, ``witness`` has met
+        a second node with that id."""
+        answer = self.answers.get(node_id)
+        return answer is not None and answer is not witness and answer.uptime_ms < OTHER_CLUSTER_MS
+
+    @property
+    def cut_off(self) -> list[str]:
+        """Members that work and answer here, but that the leader cannot reach."""
+        leader = self.leader_status
+        peers = {} if leader is None else leader.replication or {}
+        return [
+            node_id
+            for node_id, peer in peers.items()
+            if self.counts(node_id)
+            and peer.last_error is not None
+            and (peer.last_contact_ms is None or peer.last_contact_ms > CONTACT_MS)
+        ]
+
+    @property
     def strangers(self) -> list[str]:
         """Members that have another store than the membership names, because they lost their data."""
         found = []
@@ -132,12 +164,41 @@ def is_working(answer: NodeStatus | None) -> bool:
     return answer is not None and not answer.fatal and not answer.needs_rejoin
 
 
+def doubt_about(status: NodeStatus) -> str | None:
+    """Why the view of this node may not be that of its cluster; None if it is in contact with a leader or a quorum."""
+    if not status.members:
+        return f"{status.id} belongs to no cluster"
+    if not is_working(status):
+        return f"{status.id} has stopped" if status.fatal else f"{status.id} must rejoin"
+    if status.role == "leader":
+        acked_ms = status.millis_since_quorum_ack or 0
+        return f"{status.id} has heard no quorum for {acked_ms / 1000:.1f} s" if acked_ms > CONTACT_MS else None
+    if all(member.id != status.id for member in status.members):
+        return f"{status.id} is no member"
+    heard_ms = status.millis_since_leader_contact
+    if status.leader is None or heard_ms is None:
+        return f"{status.id} hears no leader"
+    return f"{status.id} has heard no leader for {heard_ms / 1000:.1f} s" if heard_ms > CONTACT_MS else None
+
+
+def split_sentence(status: NodeStatus, others: list[OtherCluster]) -> str:
+    """The alarm about ``others``, as seen from the cluster of ``status``."""
+    nodes: dict[str, list[str]] = {}
+    for other in others:
+        nodes.setdefault(other.cluster_id, []).append(other.node)
+    theirs = ", ".join(f"{cluster_id} at {_listed(ids, 'and')}" for cluster_id, ids in nodes.items())
+    return f"more than one cluster is named {status.cluster}: {status.cluster_id} at {status.id}, {theirs}"
+
+
 def verdict(survey: Survey) -> tuple[str, str]:
-    """State (``healthy``, ``degraded``, ``diverged``, ``no leader``, ``no quorum`` or ``not initialized``) and a
-    sentence about it."""
+    """State (``healthy``, ``degraded``, ``diverged``, ``split``, ``no leader``, ``no quorum`` or ``not initialized``)
+    and a sentence about it."""
     state, sentence = _availability(survey)
     if alarms := survey.diverged:
-        return "diverged" if state in ("healthy", "degraded") else state, "; ".join([*map(str, alarms), sentence])
+        state = "diverged" if state in ("healthy", "degraded") else state
+        sentence = "; ".join([*map(str, alarms), sentence])
+    if others := survey.other_clusters:
+        return "split", f"{split_sentence(survey.asked, others)}; in that of {survey.asked.id}, {sentence}"
     return state, sentence
 
 
@@ -152,14 +213,21 @@ def _availability(survey: Survey) -> tuple[str, str]:
         if survey.leads_a_quorum:
             return "degraded", f"{survey.leader} leads a quorum, but from here there is no answer from {gone}"
         strange = "".join(f"; {node_id} lost its store" for node_id in survey.strangers)
+        if _is_outdated(survey):
+            strange += f"; {survey.asked.id} is no member, so its list of members may be outdated"
         return "no quorum", f"{working} of {voters} voters answer, {needed} needed; missing: {gone}{strange}"
     if survey.leader is None:
         return "no leader", f"{working} of {voters} voters answer, an election is under way"
     troubles = _troubles(survey)
-    spare = working - needed
+    spare = max(0, working - needed - sum(m.voter and m.id in survey.cut_off for m in survey.members))
     tolerates = f"{working} of {voters} voters answer, tolerates {spare} more {'failure' if spare == 1 else 'failures'}"
     unseen = [f"{m.id} works, but refuses to say more" for m in survey.members if survey.works_unseen(m.id)]
     return "degraded" if troubles else "healthy", "; ".join([tolerates, *troubles, *unseen])
+
+
+def _is_outdated(survey: Survey) -> bool:
+    """Whether only removed nodes have answered."""
+    return all(member.id != answer.id for member in survey.members for answer in survey.reachable)
 
 
 def _troubles(survey: Survey) -> list[str]:
@@ -176,6 +244,8 @@ def _troubles(survey: Survey) -> list[str]:
             troubles.append(f"{member.id} needs to rejoin: {answer.needs_rejoin}")
         elif member.id in survey.strangers:
             troubles.append(f"{member.id} lost its store and needs to rejoin: raftkit member rejoin {member.id}")
+        elif member.id in survey.cut_off:
+            troubles.append(f"{member.id} answers here, but the leader cannot reach it")
         elif (warning := answer.space.warning()) is not None:
             troubles.append(f"{member.id} {warning}")
     if survey.leader_status is not None and survey.leader_status.refuses_writes:
@@ -206,6 +276,13 @@ def next_step(survey: Survey) -> str | None:
     state, _ = verdict(survey)
     if state == "not initialized":
         return first_step(survey.asked)
+    if state == "split":
+        return (
+            "stop the nodes of the cluster that should not exist, save what was written to it, start them with empty"
+            ' folders, then: raftkit member rejoin NODE; see "Two clusters" in the manual'
+        )
+    if state == "no quorum" and _is_outdated(survey):
+        return "ask a current member: raftkit -e URL status"
     if state == "diverged":
         return _step_after_divergence(survey.diverged)
     if state == "no leader":
@@ -231,6 +308,8 @@ def next_step(survey: Survey) -> str | None:
         return f"raftkit member rejoin {rejoin[0]}"
     if gone:
         return f"start {_listed(gone, 'and')}"
+    if survey.cut_off:
+        return f"check the network and the certificates between {survey.leader} and {_listed(survey.cut_off, 'and')}"
     if any(status.space.is_disk_low for status in survey.reachable):
         return "delete data or enlarge the disk"
     if any(status.space.is_quota_low for status in survey.reachable):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 
 import msgspec
 from msgspec.structs import replace
@@ -17,6 +18,7 @@ from raftkit_core.errors import (
     IdentityError,
     NotAllowed,
     OutcomeUnknown,
+    QuorumNotEnough,
     RPCError,
     RPCTimeout,
     StorageError,
@@ -180,6 +182,7 @@ class MembershipChanges:
         *,
         blocking: bool = True,
         bind: bool = True,
+        if_membership: LogId | None = None,
         timeout: float,
     ) -> ClientWriteResponse:
         """Leader only: add ``node_id`` as a learner; ``blocking`` waits until it lags at most
@@ -187,6 +190,7 @@ class MembershipChanges:
 
         Raises: as change_membership; Unreachable if the node does not say which store it has.
         """
+        _check_condition(if_membership)
         self._check_leader()
         node = self._network.canonical(node)
         self._network.validate_address(node.peer)
@@ -199,9 +203,12 @@ class MembershipChanges:
             store_ids[node_id] = (await self._ask_hello(node_id, node, timeout)).store_id
             if known is not None:
                 change = SetNodes({node_id: node})  # it may have moved meanwhile
-        done = await self._change(change, retain=True, force=False, timeout=timeout, store_ids=store_ids)
+        done = await self._change(
+            change, retain=True, force=False, timeout=timeout, store_ids=store_ids, after=if_membership
+        )
         if blocking and node_id != self._id:
-            await self._wait_caught_up(node_id, timeout)
+            with _after_first_step(if_membership):
+                await self._wait_caught_up(node_id, timeout)
         return done
 
     def _check_leader(self) -> None:
@@ -240,15 +247,17 @@ class MembershipChanges:
         *,
         retain: bool = False,
         force: bool = False,
+        if_membership: LogId | None = None,
         timeout: float,
     ) -> ClientWriteResponse:
         """Leader only: change voters or nodes, through a joint configuration where needed. A plain collection of ids
         replaces all voters. ``retain`` keeps removed voters as learners; ``force`` allows a change that the reachable
-        voters could not survive.
+        voters could not survive. ``if_membership`` is the log id of the membership that the change is meant for.
 
-        Raises: ForwardToLeader, InProgress, EmptyMembership, LearnerNotFound, QuorumWouldBeLost, StoreIdChange,
-        OutcomeUnknown.
+        Raises: ForwardToLeader, InProgress, MembershipChanged, EmptyMembership, LearnerNotFound, QuorumWouldBeLost,
+        StoreIdChange, OutcomeUnknown.
         """
+        _check_condition(if_membership)
         if not isinstance(change, ChangeMembers):
             change = ReplaceAllVoters(tuple(sorted(set(change))))
         self._check_leader()
@@ -257,8 +266,9 @@ class MembershipChanges:
             for node in nodes.values():
                 self._network.validate_address(node.peer)
             change = replace(change, nodes=nodes)
-        done = await self._change(change, retain=retain, force=force, timeout=timeout)
-        return await self._leave_joint(done, change, retain=retain, force=force, timeout=timeout)
+        done = await self._change(change, retain=retain, force=force, timeout=timeout, after=if_membership)
+        with _after_first_step(if_membership):
+            return await self._leave_joint(done, change, retain=retain, force=force, timeout=timeout)
 
     async def _leave_joint(
         self, done: ClientWriteResponse, change: ChangeMembers, *, retain: bool, force: bool, timeout: float
@@ -339,6 +349,7 @@ class MembershipChanges:
         self,
         goal: Mapping[NodeId, Node] | Iterable[NodeId],
         *,
+        if_membership: LogId | None = None,
         timeout: float,
         on_step: Callable[[str], None] | None = None,
     ) -> ClientWriteResponse:
@@ -348,6 +359,7 @@ class MembershipChanges:
         Can be repeated after a failure at any step. ``on_step`` gets a description of each step. ``timeout`` is for
         each step. Raises: ChangeMembershipError if ``goal`` has another address for a member; this call changes none.
         """
+        _check_condition(if_membership)
         tell = (lambda _: None) if on_step is None else on_step
         named = goal.items() if isinstance(goal, Mapping) else ()
         nodes = {node_id: self._network.canonical(node) for node_id, node in named}
@@ -361,13 +373,21 @@ class MembershipChanges:
             held = self._core.engine.effective.nodes.get(node_id)
             if held is None or held.store_id is None:
                 tell(f"add {node_id} as a learner and let it catch up")
-                await self.add_learner(node_id, node, timeout=timeout)
+                added = await self.add_learner(node_id, node, if_membership=if_membership, timeout=timeout)
+                if if_membership is not None and added.membership is not None:
+                    effective = self._core.engine.state.membership.effective
+                    if_membership = effective.condition_after(added.log_id, added.membership)
         self._check_leader()
         tell(f"change the voters to {', '.join(voters)}")
-        done = await self._change(ReplaceAllVoters(voters), retain=False, force=False, timeout=timeout)
+        done = await self._change(
+            ReplaceAllVoters(voters), retain=False, force=False, timeout=timeout, after=if_membership
+        )
         if done.membership is not None and done.membership.is_joint:
             tell("leave the joint configuration")
-            done = await self._leave_joint(done, ReplaceAllVoters(voters), retain=False, force=False, timeout=timeout)
+            with _after_first_step(if_membership):
+                done = await self._leave_joint(
+                    done, ReplaceAllVoters(voters), retain=False, force=False, timeout=timeout
+                )
         tell("done")
         return done
 
@@ -405,6 +425,29 @@ class MembershipChanges:
             ) from error
         assert latest.current_leader is not None, "the condition above holds"
         return latest.current_leader
+
+
+def _check_condition(if_membership: object) -> None:
+    if if_membership is not None and not isinstance(if_membership, LogId):
+        raise ConfigError(
+            f"if_membership must be a LogId, not {type(if_membership).__name__}",
+            hint="pass raft.metrics().value.membership.log_id",
+        )
+
+
+@contextmanager
+def _after_first_step(if_membership: LogId | None) -> Iterator[None]:
+    """Keep a conditional change from being retried once its first entry is committed. The retry would fail because of
+    that entry, and claim that nothing was changed."""
+    try:
+        yield
+    except (ForwardToLeader, QuorumNotEnough, Unreachable) as error:
+        if if_membership is None:
+            raise
+        raise OutcomeUnknown(
+            f"the change has begun, but this leader could not finish it: {error.message}",
+            hint="see how far it got: raftkit member list",
+        ) from error
 
 
 def _check_addresses(node_id: NodeId, given: Node, known: Node) -> None:

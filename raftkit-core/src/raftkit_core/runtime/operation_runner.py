@@ -15,6 +15,7 @@ from raftkit_core.runtime.session_service import SessionService
 from raftkit_core.runtime.space_monitor import SpaceMonitor
 from raftkit_core.runtime.writes import Envelopes
 from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.types.log_id import LogId
 from raftkit_core.types.operations import (
     AddLearner,
     ChangeMembership,
@@ -23,6 +24,7 @@ from raftkit_core.types.operations import (
     CompareState,
     EnterPlace,
     Evict,
+    IfMembership,
     KeepSession,
     LeavePlace,
     LevelReached,
@@ -40,7 +42,6 @@ from raftkit_core.types.operations import (
     Write,
     WriteDone,
 )
-from raftkit_core.types.response import ClientWriteResponse
 
 
 class OperationRunner:
@@ -75,20 +76,10 @@ class OperationRunner:
         match operation:
             case Write():
                 return await self._write(operation, timeout)
-            case AddLearner():
-                added = await self._members.add_learner(
-                    operation.node_id,
-                    operation.node,
-                    blocking=operation.blocking,
-                    bind=operation.bind,
-                    timeout=timeout,
-                )
-                return _membership_done(added)
-            case ChangeMembership():
-                changed = await self._members.change_membership(
-                    operation.change, retain=operation.retain, force=operation.force, timeout=timeout
-                )
-                return _membership_done(changed)
+            case AddLearner() | ChangeMembership():
+                return await self._change_members(operation, None, timeout)
+            case IfMembership():
+                return await self._change_members(operation.operation, operation.log_id, timeout)
             case CompareState():
                 return await self._member.report(operation, timeout)
             case MeasureSpace():
@@ -117,6 +108,29 @@ class OperationRunner:
                 await self._members.set_client_address(operation.node_id, operation.address, timeout=timeout)
                 return ClientAddressSet()
 
+    async def _change_members(
+        self, operation: AddLearner | ChangeMembership, if_membership: LogId | None, timeout: float
+    ) -> MembershipDone:
+        if isinstance(operation, AddLearner):
+            done = await self._members.add_learner(
+                operation.node_id,
+                operation.node,
+                blocking=operation.blocking,
+                bind=operation.bind,
+                if_membership=if_membership,
+                timeout=timeout,
+            )
+        else:
+            done = await self._members.change_membership(
+                operation.change,
+                retain=operation.retain,
+                force=operation.force,
+                if_membership=if_membership,
+                timeout=timeout,
+            )
+        assert done.membership is not None, "a membership entry answers with its membership"
+        return MembershipDone(done.log_id, done.membership)
+
     def _request_level(self, operation: RequestLevel) -> LevelReached:
         engine = self._core.engine
         if not engine.is_leader:
@@ -130,8 +144,3 @@ class OperationRunner:
         payload = self._envelopes.around(body, operation.once)
         done = await self._core.propose(payload, timeout, command=command if operation.once is None else None)
         return WriteDone(done.log_id, self._machine.codec.encode_result(done.data))
-
-
-def _membership_done(response: ClientWriteResponse) -> MembershipDone:
-    assert response.membership is not None, "a membership entry answers with its membership"
-    return MembershipDone(response.log_id, response.membership)

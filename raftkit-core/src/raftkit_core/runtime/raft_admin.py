@@ -12,6 +12,7 @@ from raftkit_core.runtime.node_parts import Adapters, NodeParts
 from raftkit_core.runtime.raft_observer import RaftObserver
 from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.ids import NodeId
+from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import ChangeMembers, Node
 from raftkit_core.types.messages import (
     AppendEntriesRequest,
@@ -64,14 +65,18 @@ class RaftAdmin(RaftObserver):
         *,
         blocking: bool = True,
         bind: bool = True,
+        if_membership: LogId | None = None,
         timeout: float = MEMBERSHIP_TIMEOUT,
     ) -> ClientWriteResponse:
         """Leader only: add ``node_id`` as a learner; ``blocking`` waits until it lags at most
         ``Config.replication_lag_threshold`` entries. ``bind=False`` accepts any store at that address.
+        ``if_membership`` is as in :meth:`change_membership`.
 
         Raises: as change_membership; Unreachable if the node does not answer with its store id.
         """
-        return await self._members.add_learner(node_id, node, blocking=blocking, bind=bind, timeout=timeout)
+        return await self._members.add_learner(
+            node_id, node, blocking=blocking, bind=bind, if_membership=if_membership, timeout=timeout
+        )
 
     async def change_membership(
         self,
@@ -79,21 +84,28 @@ class RaftAdmin(RaftObserver):
         *,
         retain: bool = False,
         force: bool = False,
+        if_membership: LogId | None = None,
         timeout: float = MEMBERSHIP_TIMEOUT,
     ) -> ClientWriteResponse:
         """Leader only: change voters or nodes, through a joint configuration if needed. A plain collection of ids
         replaces all voters. ``retain`` keeps removed voters as learners; ``force`` allows a change whose voters mostly
-        do not answer now.
+        do not answer now. A leader that loses its vote transfers its leadership.
 
-        Raises: ForwardToLeader, InProgress, EmptyMembership, LearnerNotFound, QuorumWouldBeLost, StoreIdChange,
-        OutcomeUnknown.
+        With ``if_membership``, the change is made only if that is the log id of the current membership:
+        ``metrics().value.membership.log_id``, or ``log_id`` in the result of the previous change.
+
+        Raises: ForwardToLeader, InProgress, MembershipChanged, EmptyMembership, LearnerNotFound, QuorumWouldBeLost,
+        StoreIdChange, OutcomeUnknown.
         """
-        return await self._members.change_membership(change, retain=retain, force=force, timeout=timeout)
+        return await self._members.change_membership(
+            change, retain=retain, force=force, if_membership=if_membership, timeout=timeout
+        )
 
     async def set_members(
         self,
         goal: Mapping[NodeId, Node] | Iterable[NodeId],
         *,
+        if_membership: LogId | None = None,
         timeout: float = MEMBERSHIP_TIMEOUT,
         on_step: Callable[[str], None] | None = None,
     ) -> ClientWriteResponse:
@@ -101,9 +113,12 @@ class RaftAdmin(RaftObserver):
         remove the rest.
 
         Can be repeated after a failure at any step. ``on_step`` gets a description of each step. ``timeout`` is for
-        each step. Raises: ChangeMembershipError if ``goal`` has another address for a member; as change_membership.
+        each step. With ``if_membership``, the first step needs that membership, and each later step the result of the
+        one before.
+
+        Raises: ChangeMembershipError if ``goal`` has another address for a member; as change_membership.
         """
-        return await self._members.set_members(goal, timeout=timeout, on_step=on_step)
+        return await self._members.set_members(goal, if_membership=if_membership, timeout=timeout, on_step=on_step)
 
     async def transfer_leader(self, to: NodeId | None = None, *, timeout: float = WRITE_TIMEOUT) -> NodeId:
         """Leader only: transfer leadership to ``to``; None: to the most up-to-date voter that answers, then to the next

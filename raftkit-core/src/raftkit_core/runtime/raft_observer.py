@@ -48,13 +48,14 @@ class RaftObserver:
         self.machine = adapters.machine
         """The state machine; use :meth:`read` to query it."""
         self._started_at = core.clock.monotonic()
-        self._recovered_tail = core.engine.state.log.last_index
+        self._recovered_tail = core.engine.state.log.last
         self._view = NodeView(core, identity)
         self._metrics: Watch[RaftMetrics] = Watch(self._view.metrics, core.watchers)
         self._data_metrics: Watch[RaftDataMetrics] = Watch(self._view.data_metrics, core.watchers)
         self._server_metrics: Watch[RaftServerMetrics] = Watch(self._view.server_metrics, core.watchers)
         self._member = Member(core, self._events)
         self._space = SpaceMonitor(core, (adapters.storage, adapters.snapshots, adapters.machine), self._events)
+        service.other_clusters.on_alarm = lambda message: self._events.add("split", message)
         self._has_stopped = asyncio.Event()
 
     def _ended(self) -> None:
@@ -129,16 +130,18 @@ class RaftObserver:
         return Wait(self._metrics, timeout)
 
     async def wait_for_recovery(self, timeout: float) -> LogId | None:
-        """Wait until everything that was in this node's log at its start is committed, or replaced by committed
-        entries.
+        """Wait until everything that was in this node's log at its start is applied, or replaced by applied entries.
 
         Before that, a local read may miss writes that this node acknowledged before its restart. Returns the committed
         position. Raises: WaitTimeout, Stopped.
         """
         tail = self._recovered_tail
-        done = await self.wait(timeout).metrics(
-            lambda m: index_of(m.committed) >= tail, f"everything up to {tail} to be committed"
-        )
+
+        def is_recovered(m: RaftMetrics) -> bool:
+            # An entry of a later leader replaces the tail even if it has a lower index.
+            return index_of(m.last_applied) >= index_of(tail) or log_id_le(tail, m.last_applied)
+
+        done = await self.wait(timeout).metrics(is_recovered, f"everything up to {index_of(tail)} to be applied")
         return done.committed
 
     def current_leader(self) -> NodeId | None:
@@ -165,6 +168,7 @@ class RaftObserver:
             digesting=self._member.digesting,
             diverged=one_for_each_node(self._member.alarms),
             space=self._space.latest,
+            other_clusters=self._service.other_clusters.current(),
         )
 
     def events(self, after: int = 0, limit: int = EVENTS_KEPT) -> list[NodeEvent]:

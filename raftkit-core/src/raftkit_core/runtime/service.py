@@ -18,6 +18,7 @@ from raftkit_core.errors import (
 from raftkit_core.network.interruption import Interruption
 from raftkit_core.runtime.cluster_levels import ClusterLevels
 from raftkit_core.runtime.limits import seconds_for_bytes
+from raftkit_core.runtime.other_clusters import OtherClusters, refusal
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.runtime.store_identity import Identity, MemberProcesses
 from raftkit_core.storage.interface import RaftSnapshotStorage
@@ -102,6 +103,8 @@ class PeerService:
         self._core: RaftCore | None = None
         self.processes: MemberProcesses
         """Set by :meth:`attach`."""
+        self.other_clusters: OtherClusters
+        """Set by :meth:`attach`."""
         self._receiving: _Reception | None = None
         self._looking = False
         """Whether the resume offset of an announced snapshot is being looked up."""
@@ -111,6 +114,8 @@ class PeerService:
         """Set the node that answers from now on."""
         self._core = core
         self.processes = MemberProcesses(core)
+        self.other_clusters = OtherClusters(lambda: self._identity.current, core.clock.monotonic)
+        core.peers.on_failure = self.other_clusters.call_failed
         self._identity.failed = core.fail
 
     @property
@@ -285,10 +290,9 @@ class PeerService:
                 f"{peer} belongs to {cluster}/{group}, {me.node_id} to {me.cluster}/{me.group}", hint=hint
             )
         if cluster_id is not None and me.cluster_id is not None and cluster_id != me.cluster_id:
-            raise IdentityError(
-                f"{peer} belongs to cluster {cluster_id}, this node to {me.cluster_id}",
-                hint="check the addresses, and that no data folder was copied",
-            )
+            if self._core is not None:
+                self.other_clusters.met(peer, cluster_id)
+            raise refusal(peer, cluster_id, me.cluster_id)
         if single_term_leader != me.single_term_leader:
             raise IdentityError(
                 f"{peer} runs with single_term_leader={str(single_term_leader).lower()}, this node with the opposite",
@@ -300,11 +304,13 @@ class PeerService:
                 hint="upgrade the older node",
             )
 
-    def _check_sender(self, claimed: LeaderId, peer: PeerIdentity, commit: LogId | None = None) -> RaftCore:
+    def _check_sender(
+        self, claimed: LeaderId, peer: PeerIdentity, commit: LogId | None = None, last_log_id: LogId | None = None
+    ) -> RaftCore:
         """Check that the sender has the store named in the membership. A node without a cluster accepts no messages.
 
-        ``commit`` is what a leader has committed. If that is more than this node has, this node may have missed that
-        the leader's store was replaced, so it accepts the leader: else it could not catch up.
+        This node may have missed that the sender's store was replaced. So it accepts another store from a candidate
+        whose ``last_log_id`` is newer than its own, and from a leader that is ahead.
         """
         core = self._core
         if core is None or core.fatal is not None:
@@ -321,12 +327,18 @@ class PeerService:
             raise IdentityError(f"{peer.node_id} names term {term}, which no election can have led to")
         if self._identity.current.cluster_id is None:
             raise PeerBusy("this node belongs to no cluster yet")
-        if engine.is_foreign_store(peer.node_id, peer.store_id) and index_of(commit) <= index_of(engine.committed):
+        if engine.refuses_store(peer.node_id, peer.store_id, last_log_id) and not self._is_ahead(claimed, commit):
             raise NeedsRejoin(
                 f"{peer.node_id} has store {peer.store_id}, which is not the one the membership names",
                 hint=f"let it rejoin: raftkit member rejoin {peer.node_id}",
             )
         return core
+
+    def _is_ahead(self, leader: LeaderId, commit: LogId | None) -> bool:
+        """Whether ``leader`` has committed more than this node, or has this node's vote. A new leader may need this
+        node for its first commit."""
+        engine = self.core.engine
+        return index_of(commit) > index_of(engine.committed) or leader == engine.vote.leader_id
 
     # --- messages ---------------------------------------------------------------------------------------------------
 
@@ -354,7 +366,7 @@ class PeerService:
         return self._vote(request, peer, is_pre_vote=True)
 
     def _vote(self, request: VoteRequest, peer: PeerIdentity, *, is_pre_vote: bool) -> Awaitable[VoteResponse]:
-        core = self._check_sender(request.vote.leader_id, peer)
+        core = self._check_sender(request.vote.leader_id, peer, last_log_id=request.last_log_id)
         if peer.start and request.transfer_of is None:
             return self._vote_if_confirmed(request, peer, is_pre_vote)
         return core.ask(PEER_DEADLINE, _vote_handler(core, is_pre_vote), request, peer.store_id)
@@ -362,7 +374,7 @@ class PeerService:
     async def _vote_if_confirmed(self, request: VoteRequest, peer: PeerIdentity, is_pre_vote: bool) -> VoteResponse:
         """Vote only if the candidate is the process at its member's address, not one on a copied store."""
         await self.processes.confirm(peer)
-        core = self._check_sender(request.vote.leader_id, peer)
+        core = self._check_sender(request.vote.leader_id, peer, last_log_id=request.last_log_id)
         answer: VoteResponse = await core.ask(PEER_DEADLINE, _vote_handler(core, is_pre_vote), request, peer.store_id)
         return answer
 

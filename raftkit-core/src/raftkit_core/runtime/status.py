@@ -10,7 +10,15 @@ from collections.abc import Awaitable, Callable
 from importlib.metadata import PackageNotFoundError, version
 
 from raftkit_core.errors import RaftError, Stopped
-from raftkit_core.network.client import LevelStatus, MemberStatus, NodeReport, NodeStatus, PeerStatus, StorageStatus
+from raftkit_core.network.client import (
+    LevelStatus,
+    MemberStatus,
+    NodeReport,
+    NodeStatus,
+    OtherCluster,
+    PeerStatus,
+    StorageStatus,
+)
 from raftkit_core.runtime.cluster_levels import ClusterLevels
 from raftkit_core.runtime.limits import within
 from raftkit_core.runtime.operations import Forwarder
@@ -209,6 +217,7 @@ async def node_status(
     digesting: asyncio.Lock,
     diverged: list[Divergence],
     space: Space,
+    other_clusters: list[OtherCluster],
 ) -> NodeStatus:
     """The node's status. All positions are read at one moment; a requested digest is that of ``applied``. Digests are
     taken one after the other, under ``digesting``."""
@@ -275,4 +284,6 @@ async def node_status(
         needs_rejoin=m.needs_rejoin,
         pending_writes=m.pending_writes,
         uptime_ms=int((core.clock.monotonic() - started_at) * 1000),
+        membership_id=None if m.membership.log_id is None else str(m.membership.log_id),
+        other_clusters=other_clusters,
     )

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import re
+
 import msgspec
 
 from raftkit_core.types.ids import Natural
 from raftkit_core.types.vote import LeaderId
+
+LOG_ID_PATTERN = r"^T([0-9]{1,18})-([A-Za-z0-9._-]{0,63})\.([0-9]{1,18})$"
+"""A log id as text: ``T3-n4.1104`` is entry 1104, proposed by n4 in term 3."""
 
 
 class LogId(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
@@ -20,6 +25,14 @@ class LogId(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
 
     def __str__(self) -> str:
         return f"{self.leader_id}.{self.index}"
+
+
+def parse_log_id(text: str) -> LogId:
+    """The inverse of ``str(log_id)``. Raises: ValueError."""
+    found = re.fullmatch(LOG_ID_PATTERN, text)
+    if found is None:
+        raise ValueError(f"{text[:100]!r} is no log id")
+    return LogId(LeaderId(int(found[1]), found[2]), int(found[3]))
 
 
 def log_id_lt(left: LogId | None, right: LogId | None) -> bool:

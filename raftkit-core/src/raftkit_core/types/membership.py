@@ -98,6 +98,13 @@ class Membership(msgspec.Struct, frozen=True):
     def is_voter(self, node_id: NodeId) -> bool:
         return any(node_id in config for config in self.configs)
 
+    def has_members_of(self, other: Membership) -> bool:
+        """Whether both are equal but for client addresses, which members add by themselves."""
+        return self.configs == other.configs and self._without_clients() == other._without_clients()
+
+    def _without_clients(self) -> dict[NodeId, Node]:
+        return {node_id: msgspec.structs.replace(node, client=None) for node_id, node in self.nodes.items()}
+
     def is_quorum(self, node_ids: Iterable[NodeId]) -> bool:
         """Whether ``node_ids`` is a strict majority in every configuration (False without any configuration)."""
         present = set(node_ids)
@@ -111,6 +118,11 @@ class StoredMembership(msgspec.Struct, frozen=True):
 
     log_id: LogId | None = None
     membership: Membership = Membership()
+
+    def condition_after(self, log_id: LogId, membership: Membership) -> LogId:
+        """``if_membership`` for the next step of a caller whose last step made ``membership`` at ``log_id``."""
+        is_same = log_id_le(log_id, self.log_id) and self.membership.has_members_of(membership)
+        return self.log_id if is_same and self.log_id is not None else log_id
 
     def with_addresses(self, given: StoredMembership) -> StoredMembership:
         """This membership with the addresses from ``given``, unless this one is newer."""

@@ -44,6 +44,17 @@ class ChangeMembership(msgspec.Struct, frozen=True, array_like=True, tag="change
     force: bool = False
 
 
+class IfMembership(msgspec.Struct, frozen=True, array_like=True, tag="if_membership"):
+    """Run ``operation`` only if the effective membership is the one at ``log_id``. Result: :class:`MembershipDone`, or
+    ``MembershipChanged``.
+
+    This is an operation of its own because an older leader refuses unknown operations, but ignores unknown fields.
+    """
+
+    log_id: LogId
+    operation: AddLearner | ChangeMembership
+
+
 class TransferLeader(msgspec.Struct, frozen=True, array_like=True, tag="transfer_leader"):
     """``to`` None: the most up-to-date voter. Result: :class:`TransferDone`."""
 
@@ -204,6 +215,7 @@ Operation = (
     Write
     | AddLearner
     | ChangeMembership
+    | IfMembership
     | TransferLeader
     | OpenSession
     | KeepSession

@@ -6,12 +6,13 @@ from aiohttp import web
 
 from raftkit_core.errors import BadRequest, NotFound
 from raftkit_core.network.client import MembershipResult
+from raftkit_core.types.log_id import LogId, parse_log_id
 from raftkit_core.types.membership import AddVoterIds, Node, RemoveNodes, ReplaceAllVoters, SetNodes
 from raftkit_core.types.operations import (
     AddLearner,
     ChangeMembership,
+    IfMembership,
     MembershipDone,
-    Operation,
     TransferDone,
     TransferLeader,
 )
@@ -54,6 +55,7 @@ async def get_members(call: Call) -> web.Response:
         id=call.raft.id,
         leader=metrics.current_leader,
         term=metrics.current_term,
+        membership_id=None if stored.log_id is None else str(stored.log_id),
     )
     return success(call.request, "members", answer)
 
@@ -79,18 +81,22 @@ async def post_initialize(call: Call) -> web.Response:
 async def post_member(call: Call) -> web.Response:
     body = await call.json(AddLearnerRequest)
     operation = AddLearner(body.id, body.node.to_node(), blocking=body.blocking, bind=body.bind)
-    return await _membership(call, operation)
+    return await _membership(call, operation, _condition(body.if_membership))
 
 
 async def post_change(call: Call) -> web.Response:
     body = await call.json(ChangeMembersRequest)
     voters = ReplaceAllVoters(tuple(sorted(set(body.voters))))
-    return await _membership(call, ChangeMembership(voters, retain=body.retain, force=body.force))
+    return await _membership(
+        call, ChangeMembership(voters, retain=body.retain, force=body.force), _condition(body.if_membership)
+    )
 
 
 async def post_promote(call: Call) -> web.Response:
     body = await call.json(PromoteRequest)
-    return await _membership(call, ChangeMembership(AddVoterIds(tuple(sorted(set(body.ids))))))
+    return await _membership(
+        call, ChangeMembership(AddVoterIds(tuple(sorted(set(body.ids))))), _condition(body.if_membership)
+    )
 
 
 async def post_set(call: Call) -> web.Response:
@@ -101,11 +107,14 @@ async def post_set(call: Call) -> web.Response:
     for node_id, node in members.items():
         if node_id in known:
             _check_address(node_id, node, known[node_id])
+    condition = _condition(body.if_membership)
     for node_id, node in members.items():
         if node_id not in known:
-            await call.change(call.raft.call(AddLearner(node_id, node), timeout=call.remaining))
+            added = await _change(call, AddLearner(node_id, node), condition)
+            if condition is not None:
+                condition = call.raft.metrics().value.membership.condition_after(added.log_id, added.membership)
     voters = ReplaceAllVoters(tuple(sorted(body.members)))
-    return await _membership(call, ChangeMembership(voters, retain=body.retain))
+    return await _membership(call, ChangeMembership(voters, retain=body.retain), condition)
 
 
 def _check_address(node_id: str, given: Node, known: Node) -> None:
@@ -125,21 +134,42 @@ async def post_move(call: Call) -> web.Response:
         raise NotFound(f"{body.id} is not a member", hint="look at them: GET /v1/members")
     moved = body.node.to_node()
     node = Node(moved.peer, moved.client, None, moved.tags or known.tags)
-    return await _membership(call, ChangeMembership(SetNodes({body.id: node}), retain=True))
+    return await _membership(
+        call, ChangeMembership(SetNodes({body.id: node}), retain=True), _condition(body.if_membership)
+    )
 
 
 async def post_remove(call: Call) -> web.Response:
     body = await call.json(RemoveMembersRequest)
-    return await _membership(call, ChangeMembership(RemoveNodes(tuple(sorted(set(body.ids))))))
+    return await _membership(
+        call, ChangeMembership(RemoveNodes(tuple(sorted(set(body.ids))))), _condition(body.if_membership)
+    )
 
 
 async def delete_member(call: Call) -> web.Response:
-    return await _membership(call, ChangeMembership(RemoveNodes((node_id_in_path(call.request),))))
+    operation = ChangeMembership(RemoveNodes((node_id_in_path(call.request),)))
+    return await _membership(call, operation, _condition(call.query.text("if_membership")))
 
 
-async def _membership(call: Call, operation: Operation) -> web.Response:
-    done: MembershipDone = await call.change(call.raft.call(operation, timeout=call.remaining))
-    result = MembershipResult(members=member_list(done.membership), log_index=done.log_id.index)
+def _condition(text: str | None) -> LogId | None:
+    """Parse ``if_membership``. Raises: BadRequest."""
+    try:
+        return None if text is None else parse_log_id(text)
+    except ValueError:
+        raise BadRequest("if_membership is no membership id", hint="take membership_id of GET /v1/members") from None
+
+
+async def _change(call: Call, operation: AddLearner | ChangeMembership, condition: LogId | None) -> MembershipDone:
+    sent = operation if condition is None else IfMembership(condition, operation)
+    done: MembershipDone = await call.change(call.raft.call(sent, timeout=call.remaining))
+    return done
+
+
+async def _membership(call: Call, operation: AddLearner | ChangeMembership, condition: LogId | None) -> web.Response:
+    done = await _change(call, operation, condition)
+    result = MembershipResult(
+        members=member_list(done.membership), log_index=done.log_id.index, membership_id=str(done.log_id)
+    )
     return success(call.request, "membership", result)
 
 

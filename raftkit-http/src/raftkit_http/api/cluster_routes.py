@@ -150,6 +150,7 @@ def cluster_routes() -> list[Route]:
             "Remove a learner",
             cluster.delete_member,
             path_example="/v1/members/n4",
+            query=("if_membership",),
             answers={"membership": MembershipResult},
         ),
         Route(

@@ -57,10 +57,9 @@ def readiness_problem(call: Call) -> RaftError | None:
             f"{call.raft.id} leads, but a quorum was last heard {acked_ms} ms ago", hint="see: raftkit status"
         )
     age_ms = metrics.millis_since_leader_contact
-    if metrics.current_leader != call.raft.id and age_ms is not None and age_ms > config.election_timeout_max_ms:
-        return QuorumNotEnough(
-            f"the leader {metrics.current_leader} was last heard {age_ms} ms ago", hint="see: raftkit status"
-        )
+    if metrics.current_leader != call.raft.id and (age_ms is None or age_ms > config.election_timeout_max_ms):
+        heard = "has not been heard since this node started" if age_ms is None else f"was last heard {age_ms} ms ago"
+        return QuorumNotEnough(f"the leader {metrics.current_leader} {heard}", hint="see: raftkit status")
     return None
 
 

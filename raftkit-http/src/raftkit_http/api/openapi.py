@@ -13,6 +13,7 @@ import msgspec
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.runtime.status import toolkit_version
+from raftkit_core.types.log_id import LOG_ID_PATTERN
 from raftkit_http.api.envelope import ERROR_SCHEMA, ErrorBody
 from raftkit_http.api.guard import Route
 from raftkit_http.api.place_schema import MAX_WAIT_MS
@@ -39,6 +40,10 @@ QUERY: dict[str, Json] = {
     "if_revision": {
         "schema": {"type": "integer", "minimum": 0, "maximum": MAX_SAFE_INT - 1},
         "description": "The key's revision must be this; 0: it must not exist.",
+    },
+    "if_membership": {
+        "schema": {"type": "string", "pattern": LOG_ID_PATTERN},
+        "description": "The membership_id of the current membership must be this.",
     },
     "from_revision": {
         "schema": {"type": "integer", "minimum": 1, "maximum": MAX_SAFE_INT - 1},

@@ -25,6 +25,7 @@ from raftkit_core.types.kv import (
     Transaction,
     WriteResult,
 )
+from raftkit_core.types.log_id import LOG_ID_PATTERN
 from raftkit_core.types.membership import Membership, Node
 from raftkit_core.types.metrics import NodeEvent
 from raftkit_core.types.session import DEFAULT_TTL_MS, MAX_TTL_MS, MIN_TTL_MS
@@ -331,7 +332,14 @@ class InitializeRequest(Request):
     members: Annotated[dict[NodeIdText, NodeBody], Meta(min_length=1, max_length=MAX_MEMBERS)]
 
 
-class AddLearnerRequest(Request):
+class MembershipRequest(Request, kw_only=True):
+    """Base of the requests that change the membership. With ``if_membership``, a ``membership_id`` from an earlier
+    response, nothing is changed unless that membership is still the current one."""
+
+    if_membership: Annotated[str, Meta(pattern=LOG_ID_PATTERN)] | None = None
+
+
+class AddLearnerRequest(MembershipRequest):
     """``blocking``: answer when the learner has caught up. ``bind``: to the store id it shows now."""
 
     id: NodeIdText
@@ -340,7 +348,7 @@ class AddLearnerRequest(Request):
     bind: bool = True
 
 
-class ChangeMembersRequest(Request):
+class ChangeMembersRequest(MembershipRequest):
     """``retain``: voters that leave stay as learners. ``force``: even if the reachable voters could not survive it."""
 
     voters: Annotated[list[NodeIdText], Meta(min_length=1, max_length=MAX_MEMBERS)]
@@ -348,27 +356,27 @@ class ChangeMembersRequest(Request):
     force: bool = False
 
 
-class PromoteRequest(Request):
+class PromoteRequest(MembershipRequest):
     """Learners that become voters."""
 
     ids: Annotated[list[NodeIdText], Meta(min_length=1, max_length=MAX_MEMBERS)]
 
 
-class SetMembersRequest(Request):
+class SetMembersRequest(MembershipRequest):
     """The voters there should be, with the address of each. ``retain``: voters that leave stay as learners."""
 
     members: Annotated[dict[NodeIdText, NodeBody], Meta(min_length=1, max_length=MAX_MEMBERS)]
     retain: bool = False
 
 
-class MoveMemberRequest(Request):
+class MoveMemberRequest(MembershipRequest):
     """The address a member has now. Its store and its vote stay as they are; so do its tags, if none are given."""
 
     id: NodeIdText
     node: NodeBody
 
 
-class RemoveMembersRequest(Request):
+class RemoveMembersRequest(MembershipRequest):
     ids: Annotated[list[NodeIdText], Meta(min_length=1, max_length=MAX_MEMBERS)]
 
 
@@ -389,6 +397,7 @@ class MembersAnswer(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     leader: str | None
     term: int
+    membership_id: str | None = None
 
 
 class LeaderAnswer(msgspec.Struct, frozen=True, kw_only=True):

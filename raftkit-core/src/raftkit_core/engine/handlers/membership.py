@@ -13,6 +13,7 @@ from raftkit_core.errors import (
     EmptyMembership,
     InProgress,
     LearnerNotFound,
+    MembershipChanged,
     NotAllowed,
     NotInMembers,
     QuorumWouldBeLost,
@@ -86,7 +87,7 @@ class MembershipHandler:
         if log_id_lt(parts.state.committed, leader.noop_log_id):
             return InProgress("the leader's own first entry is not committed yet", hint="wait a moment and try again")
         if after is not None and after != state.effective.log_id:
-            return ChangeMembershipError(f"the members have changed since {after}", hint="raftkit member list")
+            return MembershipChanged(f"the membership is {state.effective.log_id}, not {after}; nothing was changed")
         membership = next_membership(state, change, retain=retain, store_ids=store_ids)
         if isinstance(membership, RaftError):
             return membership
@@ -199,7 +200,7 @@ def _apply_to_nodes(current: Membership, change: ChangeMembers) -> dict[NodeId, 
             for node_id in ids:
                 if current.is_voter(node_id):
                     return LearnerNotFound(
-                        f"{node_id} is a voter", hint=f"make it a learner first: raftkit member remove {node_id}"
+                        f"{node_id} is a voter", hint=f"make it a learner first: raftkit member demote {node_id}"
                     )
                 nodes.pop(node_id, None)
         case ReplaceAllNodes(nodes=replacement):

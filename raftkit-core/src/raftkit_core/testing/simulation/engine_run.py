@@ -60,8 +60,8 @@ def play(ring: EngineRing) -> None:
     ring.settle(dead=dead)
     ring.run(1.0)  # a leadership transfer may still be running
     leader = ring.settle(dead=dead)
-    if leader.config.id not in leader.effective.nodes:
-        raise InvariantBroken(f"S20: {leader.config.id} leads a cluster it was removed from: {ring.describe()}")
+    if not leader.effective.is_voter(leader.config.id):
+        raise InvariantBroken(f"S20: {leader.config.id} leads a cluster in which it has no vote: {ring.describe()}")
     won = ring.seen["election won"]
     ring.run(CALM_SECONDS)
     if ring.seen["election won"] != won:

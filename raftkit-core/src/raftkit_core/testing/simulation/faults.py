@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from raftkit_core.errors import RaftError, WaitTimeout
+from raftkit_core.testing.simulation.missed_rejoin import MissedRejoin
 from raftkit_core.testing.simulation.script import LEADER, Disks, RuntimeAction, Weather
 from raftkit_core.testing.simulation.sim_checks import check_states
 from raftkit_core.testing.simulation.sim_cluster import SimCluster
@@ -35,6 +36,7 @@ class FaultPlayer(SimOperator):
     def __init__(self, sim: SimCluster, weather: Weather, disks: Disks) -> None:
         super().__init__(sim, weather, disks)
         self.copies = CopyScenes(self)
+        self.missed_rejoin = MissedRejoin(self)
         self._armed: list[tuple[RuntimeAction, float]] = []
         """Ambushes that still wait, and until when."""
         self._context = copy_context()
@@ -63,6 +65,7 @@ class FaultPlayer(SimOperator):
     async def repair(self) -> None:
         """End all faults, restart the nodes, and let nodes without a store rejoin."""
         await self.copies.finish()
+        await self.missed_rejoin.finish()
         await self.stop()
         self.sim.heal()
         self.weather, self.disks = Weather(), Disks()
@@ -166,6 +169,8 @@ class FaultPlayer(SimOperator):
                     self._later(action, lambda: self._start_damaged(node))
             case "copy":
                 self.copies.begin(node, action.for_s, random)
+            case "miss_rejoin":
+                self.missed_rejoin.begin(random)
             case "set_wall":
                 sim.clock_of(node).set_wall(random.choice(WALL_JUMPS))
             case "transfer" | "elect" | "snapshot" | "purge":

@@ -41,7 +41,7 @@ class Ring:
 
     def missing(self, coverage: dict[str, int], profiles: Set[str] = frozenset()) -> list[str]:
         """The important events that did not occur in seeds of ``profiles``."""
-        important = _IMPORTANT_WITH_LOCKS if profiles == {"locks"} else self.important
+        important = _IMPORTANT_IN_PROFILE.get(frozenset(profiles), self.important)
         return [name for name in important if not coverage.get(name)]
 
 
@@ -155,6 +155,19 @@ _IMPORTANT_WITH_LOCKS = (
     "healed",
 )
 """The profile ``locks`` has no faults of disks and no changes of members."""
+_IMPORTANT_WITH_REJOINS = (
+    "members.rejoined",
+    "missed_rejoin.none",
+    "missed_rejoin.old",
+    "missed_rejoin.copy",
+    "missed_rejoin.elected",
+    "snapshot.installed",
+    "healed",
+)
+_IMPORTANT_IN_PROFILE: dict[frozenset[str], tuple[str, ...]] = {
+    frozenset({"locks"}): _IMPORTANT_WITH_LOCKS,
+    frozenset({"rejoins"}): _IMPORTANT_WITH_REJOINS,
+}
 RINGS: dict[str, Ring] = {
     "engine": Ring(
         "engine",

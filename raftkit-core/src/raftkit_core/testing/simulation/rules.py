@@ -50,7 +50,7 @@ _ALL = (
     _rule("S19", "only voters campaign", "oracle", "ring"),
     _rule(
         "S20",
-        "a leader outside the membership is not counted (S5) and steps down when its removal is committed",
+        "a leader without a vote is not counted (S5), and gives way when its removal or demotion is committed",
         "ring",
     ),
     _rule("S21", "client histories are linearizable", "history", "ring"),
@@ -115,6 +115,7 @@ _ALL = (
     _rule("V14", "a leader without a quorum steps down in time", "ring"),
     _rule("V15", "the level rises when every member runs a newer release", "ending"),
     _rule("V16", "after the faults, with all nodes back, a client gets every lock", "ending"),
+    _rule("V17", "a majority elects a leader and commits, even if one of it missed the rejoin of the others", "ending"),
     _rule("V20", "every member names a node whose state differs within five seconds", "ending"),
 )
 RULES: dict[str, Rule] = {rule.id: rule for rule in _ALL}

@@ -190,6 +190,7 @@ class RuntimeRun:
         """End all faults and start all nodes."""
         player = self.player
         await player.copies.finish()
+        await player.missed_rejoin.finish()
         await player.stop()
         await self.sim.forget_late_copies()
         self.sim.heal()
@@ -209,7 +210,6 @@ class RuntimeRun:
         present = [node for node in core if node not in self.player.lost]
         config = sim.config
         limit = HEAL_TIMEOUTS * (config.leader_lease_ms + config.election_timeout_max_ms) / 1000
-        player.spawn(self._help_the_stranded(), "operator: help the stranded")
         writing = None if self.scenario.quiet else asyncio.ensure_future(self._keep_writing())
         began = sim.now
         try:
@@ -335,27 +335,6 @@ class RuntimeRun:
                 found[configs] = None
         configs = next(iter(found), ())
         return list(configs[0]) if len(found) == len(configs) == 1 else []
-
-    async def _help_the_stranded(self) -> None:
-        """Transfer the leadership if a member refuses the leader because it knows only the leader's replaced store."""
-        sim = self.sim
-        while True:
-            await asyncio.sleep(2.0)
-            leader = sim.leader_now()
-            if leader is None:
-                continue
-            stores = {node: sim.raft(node).store_id for node in sim.running}
-            for node in sim.running:
-                known = sim.inside(node).engine.effective.nodes
-                if node in self.player.lost or leader not in known or known[leader].store_id == stores[leader]:
-                    continue
-                sim.trace.seen("ending.stranded")
-                voters = sim.inside(leader).engine.effective.voter_ids
-                others = [each for each in voters if each in stores and each in known]
-                for other in others:
-                    if other not in (leader, node) and known[other].store_id == stores[other]:
-                        sim.raft(leader).trigger().transfer_leader(other)
-                        break
 
     async def _keep_writing(self) -> None:
         client = self.sim.client("writer")

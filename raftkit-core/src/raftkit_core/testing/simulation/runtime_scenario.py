@@ -49,11 +49,25 @@ class RuntimeScenario(Scenario, frozen=True, kw_only=True, omit_defaults=True):
         return Config(**{**settings, **keep})
 
 
-PROFILES = ("mixed", "swarm", "staged", "network", "disk", "members", "calm", "stores", "bursts", "upgrades", "locks")
+PROFILES = (
+    "mixed",
+    "swarm",
+    "staged",
+    "network",
+    "disk",
+    "members",
+    "calm",
+    "stores",
+    "bursts",
+    "upgrades",
+    "locks",
+    "rejoins",
+)
 """``swarm`` omits half of the kinds of faults and draws the rates of the rest. ``staged`` plays difficult scenes
 (runtime_scenes.py). ``mixed`` alternates; so does ``bursts``, where several frames arrive at a time. In ``stores``
 disks are copied and damaged. In ``upgrades`` nodes change the release of the state machine. In ``locks``
-clients count under locks, while holders are evicted and leadership is transferred."""
+clients count under locks, while holders are evicted and leadership is transferred. In ``rejoins`` a voter misses
+that two others get new stores, and then has to elect one of them (missed_rejoin.py)."""
 
 _TURNS = ("swarm", "staged", "network", "staged", "disk", "staged", "swarm", "staged", "members")
 _BURST_TURNS = ("swarm", "network", "staged", "swarm", "members", "disk")
@@ -76,6 +90,7 @@ _RATES: dict[str, dict[str, float]] = {
     "upgrades": {**_MEMBERS, "crash": 0.1, "pause": 0.05, "isolate": 0.1, "cut": 0.1, "snapshot": 0.2, "purge": 0.1},
     "locks": {**_NETWORK, **_PROCESS, "transfer": 0.5, "snapshot": 0.2, "purge": 0.1},
     "staged": {},
+    "rejoins": {"transfer": 0.2, "elect": 0.3, "snapshot": 0.3, "purge": 0.2},
 }
 _NEWER = {"put_counted": 2.0, "count": 1.0}
 """Rates per second of commands of newer programs, in ``upgrades``."""
@@ -88,7 +103,7 @@ def plan(seed: int, profile: str = "mixed", *, seconds: float = 10.0) -> Runtime
     draw = Random(f"runtime plan {profile} {seed}")
     turns = _BURST_TURNS if profile == "bursts" else _TURNS
     kind = turns[seed % len(turns)] if profile in ("mixed", "bursts") else profile
-    voters = draw.choice((3, 3, 4, 5)) if kind != "calm" else 5
+    voters = draw.choice((3, 3, 4, 5)) if kind not in ("calm", "rejoins") else 5
     spares = draw.randint(0, 2) if kind in ("swarm", "members", "upgrades") else 0
     ids = [f"n{number}" for number in range(1, voters + spares + 1)]
     actions, weather, disks = plan_faults(draw, kind, ids, seconds)
@@ -98,6 +113,10 @@ def plan(seed: int, profile: str = "mixed", *, seconds: float = 10.0) -> Runtime
         voters = draw.choice((3, 4, 5, 5, 5))
         ids = [f"n{number}" for number in range(1, voters + spares + 1)]
         actions += staged(draw, ids, seconds)
+    if kind == "rejoins":
+        actions.append(
+            RuntimeAction(round(draw.uniform(0.1, 1.0), 3), "miss_rejoin", "n1", pick=draw.randrange(1 << 30))
+        )
     rates = {"upgrades": _OPERATIONS | _NEWER, "locks": _LOCKS}.get(kind, _OPERATIONS)
     actions += _operations(draw, seconds, rates, busy=draw.choice((1.0, 2.0, 2.5)))
     if kind == "upgrades":
@@ -116,6 +135,9 @@ def plan(seed: int, profile: str = "mixed", *, seconds: float = 10.0) -> Runtime
         "max_payload_entries": draw.choice((1, 7, 4096)),
         "max_inflight": draw.choice((1, 4, 16)),
     }
+    if kind == "rejoins" and seed % 3 == 0:  # without a snapshot, a restarted node may know of no commit
+        config["snapshot_every"] = 10_000
+        actions = [action for action in actions if action.kind != "snapshot"]
     if kind == "upgrades":
         config["hold_levels"] = draw.random() < 0.15
     endings: list[Any] = ["all", "all", "all", "core_dead", "core_mute"]

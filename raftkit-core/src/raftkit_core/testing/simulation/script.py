@@ -89,7 +89,7 @@ RuntimeActionKind = Literal[
     "crash", "power_loss", "wipe", "pause", "partition", "isolate", "cut", "hold", "flap",
     "storm", "slow_disk", "hang_disk", "full_disk", "failing_disk", "rot",
     "transfer", "elect", "snapshot", "purge", "add", "remove", "swap",
-    "depose", "deafen", "ambush_winner", "ambush_install", "set_wall", "damage", "copy",
+    "depose", "deafen", "ambush_winner", "ambush_install", "set_wall", "damage", "copy", "miss_rejoin",
     "upgrade", "rollback", "put_counted", "count", "lock", "evict",
 ]  # fmt: skip
 

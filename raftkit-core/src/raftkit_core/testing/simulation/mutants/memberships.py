@@ -4,14 +4,18 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from raftkit_core.engine.engine import Engine
 from raftkit_core.engine.handlers import membership as membership_module
 from raftkit_core.engine.handlers.establish import EstablishHandler
 from raftkit_core.engine.handlers.replication import ReplicationHandler
+from raftkit_core.engine.handlers.vote import VoteHandler
 from raftkit_core.engine.membership_state import MembershipState
 from raftkit_core.engine.parts import EngineParts
+from raftkit_core.runtime.service import PeerService
 from raftkit_core.testing.simulation.mutants.mutant import Patch, mutant
-from raftkit_core.types.log_id import LogId, index_of
+from raftkit_core.types.log_id import LogId, index_of, max_log_id
 from raftkit_core.types.membership import Membership, StoredMembership
 
 
@@ -205,3 +209,65 @@ def _(patch: Patch) -> None:
                 del leader.progress[target]
 
     patch.set(ReplicationHandler, "rebuild", rebuild)
+
+
+@mutant(
+    "demoted-leader-stays",
+    "liveness",
+    "engine",
+    "A leader that has become a learner goes on leading.",
+    profile="members",
+)
+def _(patch: Patch) -> None:
+    patch.set(Engine, "_is_demoted", lambda self: False)
+
+
+@mutant(
+    "rejoined-candidate-refused",
+    "liveness",
+    "runtime",
+    "A voter that missed a rejoin refuses the new store as a candidate.",
+    profile="rejoins",
+)
+def _(patch: Patch) -> None:
+    original = VoteHandler._is_no_candidate
+
+    def is_no_candidate(self: VoteHandler, request: Any, store_id: str) -> bool:
+        return self._parts.is_foreign_store(request.vote.node_id, store_id) or original(self, request, store_id)
+
+    patch.set(VoteHandler, "_is_no_candidate", is_no_candidate)
+
+
+@mutant(
+    "rejoined-leader-refused",
+    "liveness",
+    "runtime",
+    "A voter that missed a rejoin elects the new store, but refuses its entries until it has committed more.",
+    profile="rejoins",
+)
+def _(patch: Patch) -> None:
+    def is_ahead(self: PeerService, leader: Any, commit: LogId | None) -> bool:
+        return index_of(commit) > index_of(self.core.engine.committed)
+
+    patch.set(PeerService, "_is_ahead", is_ahead)
+
+
+@mutant(
+    "any-other-store-gets-votes",
+    "safety",
+    "runtime",
+    "A candidate on another store than the membership names gets the vote even if its log is older.",
+    profile="rejoins",
+)
+def _(patch: Patch) -> None:
+    def credulous(original: Any) -> Any:
+        def handle(self: VoteHandler, request: Any, store_id: str, request_id: int, now: float) -> None:
+            if self._parts.is_foreign_store(request.vote.node_id, store_id):
+                request = replace(request, last_log_id=max_log_id(request.last_log_id, self.compared_log_id()))
+            original(self, request, store_id, request_id, now)
+
+        return handle
+
+    patch.set(EngineParts, "refuses_store", lambda *_: False)
+    for name in ("handle_vote_request", "handle_pre_vote_request"):
+        patch.set(VoteHandler, name, credulous(getattr(VoteHandler, name)))

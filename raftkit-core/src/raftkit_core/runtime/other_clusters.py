@@ -1,0 +1,65 @@
+"""The alarm about a second cluster with the same name, such as one that a wiped founder has begun."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Callable
+
+from raftkit_core.errors import IdentityError
+from raftkit_core.network.client import OtherCluster
+from raftkit_core.network.survey import OTHER_CLUSTER_MS
+from raftkit_core.types.identity import StoreIdentity
+from raftkit_core.types.ids import NodeId, is_node_id
+
+log = logging.getLogger("raftkit.runtime")
+
+ALARMS_KEPT = 16
+
+_CLUSTER_ID = r"[\w-]{1,64}"
+_REFUSAL = re.compile(rf"belongs to cluster ({_CLUSTER_ID}), this node to ({_CLUSTER_ID})", re.ASCII)
+
+
+def refusal(peer: NodeId, theirs: str, mine: str) -> IdentityError:
+    """The answer to a node of another cluster. Every release uses these words, and the refused node reads the ids from
+    them."""
+    return IdentityError(
+        f"{peer} belongs to cluster {theirs}, this node to {mine}",
+        hint="check the addresses, and that no data folder was copied",
+    )
+
+
+class OtherClusters:
+    """The nodes of other clusters that this node has met lately. Each is logged once, until its alarm has ended."""
+
+    def __init__(self, identity: Callable[[], StoreIdentity], now: Callable[[], float]) -> None:
+        self._identity = identity
+        self._now = now
+        self._met_at: dict[OtherCluster, float] = {}
+        self.on_alarm: Callable[[str], None] = lambda message: None
+
+    def current(self) -> list[OtherCluster]:
+        horizon = self._now() - OTHER_CLUSTER_MS / 1000
+        self._met_at = {other: at for other, at in self._met_at.items() if at > horizon}
+        return list(self._met_at)
+
+    def met(self, peer: NodeId, cluster_id: str) -> None:
+        """``peer`` has this cluster's name, and another id."""
+        other, known = OtherCluster(node=peer, cluster_id=cluster_id), self.current()
+        if other not in known:
+            if len(known) >= ALARMS_KEPT or not is_node_id(peer) or not re.fullmatch(_CLUSTER_ID, cluster_id, re.ASCII):
+                return
+            me = self._identity()
+            message = (
+                f"sees two clusters named {me.cluster}: it belongs to {me.cluster_id}, {peer} to {cluster_id};"
+                " each may accept writes of its own"
+            )
+            log.error("node %s %s. Look at: raftkit status", me.node_id, message)
+            self.on_alarm(message)
+        self._met_at[other] = self._now()
+
+    def call_failed(self, peer: NodeId, error: BaseException) -> None:
+        """Raise the alarm if ``peer`` has refused this node because of its cluster id."""
+        found = _REFUSAL.search(str(error))
+        if found is not None and found[1] == self._identity().cluster_id:
+            self.met(peer, found[2])

@@ -1,0 +1,124 @@
+"""The scene *miss_rejoin*: a voter is down while others get new stores, and then they need its vote."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from random import Random
+from typing import Any
+
+from raftkit_core.errors import RaftError, WaitTimeout
+from raftkit_core.testing.simulation.sim_disk import copy_of
+from raftkit_core.testing.simulation.sim_operator import SimOperator
+from raftkit_core.types.ids import NodeId
+from raftkit_core.types.log_id import index_of
+
+VOTERS = 5
+"""With fewer voters, no store can be replaced while another voter is down."""
+ELECTS_WITHIN = 20
+"""V17: the majority commits within this many times lease + largest election timeout."""
+
+
+class MissedRejoin:
+    """Of five voters, one is *late*: it is down while two others are *renewed*, one after the other. Then the last two
+    fail and the late one returns. Before the three must elect a leader, the old stores of the renewed nodes may run
+    again, or a copy of a new one."""
+
+    def __init__(self, operator: SimOperator) -> None:
+        self._operator = operator
+        self._sim = operator.sim
+        self._task: asyncio.Task[None] | None = None
+
+    def begin(self, random: Random) -> None:
+        if self._task is None and len(self._sim.ids) == len(self._sim.voters) == VOTERS:
+            self._task = self._operator.spawn(self._play(random), "missed rejoin")
+
+    async def finish(self) -> None:
+        """Wait until the scene has ended."""
+        if self._task is not None and not self._task.done():
+            await asyncio.wait([self._task])
+
+    async def _play(self, random: Random) -> None:
+        sim, operator = self._sim, self._operator
+        late, *others = random.sample(sim.ids, VOTERS)
+        renewed, failing = others[:2], others[2:]
+        sim.crash(late)
+        old_stores = {}
+        for node in renewed:
+            await asyncio.sleep(random.uniform(0.0, 0.5))
+            sim.crash(node)
+            old_stores[node] = sim.disk(node).image()
+            sim.wipe(node)
+            await operator.replace_store(node)
+            if operator.lost:
+                return
+        # Sometimes the last entry of the rejoin is not known to be committed yet.
+        await asyncio.sleep(random.choice((0.0, 0.05, 0.5)))
+        for node in failing:
+            sim.crash(node, reset=random.random() < 0.5)
+        if random.random() < 0.5:
+            for node in renewed:
+                sim.crash(node)
+                sim.disk(node).committed = None  # a storage need not save the commit index
+                await operator.start(node)
+        await operator.start(late)
+        intruders = random.choice(("none", "old", "old", "copy"))
+        sim.trace.seen(f"missed_rejoin.{intruders}")
+        if intruders == "old":
+            await self._run_old_stores(old_stores, random)
+        elif intruders == "copy" and not await self._run_copy(random.choice(renewed), failing):
+            return
+        await self._require_commit(late, [late, *renewed])
+        for node in failing:
+            await operator.start(node)
+
+    async def _run_old_stores(self, images: dict[NodeId, dict[str, Any]], random: Random) -> None:
+        """Run old stores beside the new ones or in their place. The late voter takes them for the right ones."""
+        sim = self._sim
+        nodes = random.sample(sorted(images), random.randint(1, len(images)))
+        for node in nodes:
+            takes_address = random.random() < 0.5
+            if takes_address:
+                sim.crash(node)
+            await sim.copy(node, images[node], takes_address=takes_address)
+        await asyncio.sleep(random.uniform(1.5, 4.0))
+        for node in nodes:
+            await sim.copies.keep(node)
+
+    async def _run_copy(self, node: NodeId, failing: list[NodeId]) -> bool:
+        """Run a copy of the new store until one of the two processes stops. Returns False if the store was retired;
+        then all nodes are started, so that it can rejoin."""
+        sim, operator = self._sim, self._operator
+        operator.copied = node
+        operator.calm_disks()
+        try:
+            with suppress(RaftError):
+                await sim.copy(node)
+            is_kept = copy_of(node) not in sim.processes or await sim.copies.settle(node)
+        finally:
+            operator.copied = None
+            operator.calm_disks()
+        if not is_kept:
+            for each in failing:
+                await operator.start(each)
+            await operator.replace_store(node)
+        return is_kept
+
+    async def _require_commit(self, late: NodeId, left: list[NodeId]) -> None:
+        """V17."""
+        sim = self._sim
+        limit = ELECTS_WITHIN * (sim.config.leader_lease_ms + sim.config.election_timeout_max_ms) / 1000
+
+        def has_committed() -> bool:
+            leader = sim.leader_now()
+            if leader is None:
+                return False
+            engine = sim.inside(leader).engine
+            return index_of(engine.committed) >= index_of(engine.noop_log_id)
+
+        try:
+            await sim.eventually(has_committed, f"a commit by {', '.join(left)}", limit)
+        except WaitTimeout as error:
+            sim.oracle.breach("V17", late, str(error))
+        else:
+            sim.trace.seen("missed_rejoin.elected")

@@ -1,0 +1,91 @@
+"""Subcommands neither undo another change of members, nor pass off one node's view as that of the cluster."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from raftkit_core.network.client import OtherCluster, PeerStatus
+from raftkit_core.types.membership import Node
+
+
+def reports(cluster: Any, node_id: str, **fields: Any) -> None:
+    """From now on ``node_id`` reports these fields."""
+    usual = cluster.status
+    cluster.status = lambda asked: replace(usual(asked), **fields) if asked == node_id else usual(asked)
+
+
+def test_a_member_that_joins_during_the_question_is_kept_also_by_an_older_cluster(
+    raftkit: Any, cluster: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def join(*_: object) -> None:
+        cluster.members["n4"] = (Node("fake://n4"), True)
+
+    monkeypatch.setattr("raftkit_cli.options.Invocation.confirm", join)
+    assert raftkit.json("member", "remove", "n3", code=8)["error"]["code"] == "MEMBERSHIP_CHANGED"
+    assert list(cluster.members) == ["n1", "n2", "n3", "n4"]
+    again = raftkit("member", "remove", "n3")
+    assert (again.exit_code, list(cluster.members)) == (0, ["n1", "n2", "n4"])
+    assert "cannot make this change conditional" in again.stderr
+
+
+def test_demote_keeps_the_member_and_moves_the_leadership_of_an_older_leader(raftkit: Any, cluster: Any) -> None:
+    assert raftkit.json("member", "demote", "n1", "n2", "n3", code=8)["error"]["code"] == "EMPTY_MEMBERSHIP"
+    assert raftkit.json("member", "demote", "n9", code=3)["error"]["code"] == "UNKNOWN_NODE"
+    assert not raftkit.json("member", "demote", "n2", "--dry-run")["data"]["changed"]
+    assert raftkit.json("member", "demote", "n2")["data"]["voters_after"] == ["n1", "n3"]
+    assert (cluster.members["n2"][1], cluster.leader) == (False, "n3")
+    assert not raftkit.json("member", "demote", "n2")["data"]["changed"]
+
+
+@pytest.mark.parametrize("verb", ["status", "health"])
+@pytest.mark.parametrize("found_by", ["member", "endpoint", "node"])
+def test_two_clusters_with_one_name_are_an_alarm(raftkit: Any, cluster: Any, verb: str, found_by: str) -> None:
+    node_id = "n3" if found_by == "member" else "n9"
+    if found_by == "node":
+        reports(cluster, "n2", other_clusters=[OtherCluster(node=node_id, cluster_id="d" * 32)])
+    else:
+        reports(cluster, node_id, cluster_id="d" * 32, role="leader", leader=node_id, term=99)
+    result = raftkit(verb, endpoint="fake://n1,fake://n9" if found_by == "endpoint" else "fake://n1")
+    assert result.exit_code == 5
+    assert f"more than one cluster is named demo: {'c' * 32} at n1, {'d' * 32} at {node_id}" in result.stderr
+    assert "healthy" not in result.stdout
+
+
+def test_the_alarm_ends_when_the_node_has_come_back_empty(raftkit: Any, cluster: Any) -> None:
+    reports(cluster, "n2", other_clusters=[OtherCluster(node="n3", cluster_id="d" * 32)])
+    reports(cluster, "n3", uptime_ms=3000)
+    assert raftkit("health").exit_code == 0
+
+
+def test_a_member_that_the_leader_cannot_reach_is_not_healthy(raftkit: Any, cluster: Any) -> None:
+    reports(cluster, "n2", replication={"n3": PeerStatus(last_contact_ms=9000, last_error="no route")})
+    result = raftkit("health")
+    assert result.exit_code == 5
+    assert "tolerates 0 more failures; n3 answers here, but the leader cannot reach it" in result.stderr
+
+
+def test_a_leader_without_a_quorum_is_not_believed(raftkit: Any, cluster: Any) -> None:
+    reports(cluster, "n1", role="leader", leader="n1", term=6, millis_since_quorum_ack=4000)
+    assert raftkit.json("leader", "show")["data"]["leader"] == "n2"
+    assert raftkit.json("member", "list")["data"]["leader"] == "n2"
+    cluster.down = {"n2", "n3"}
+    for words in (("leader", "show"), ("member", "list"), ("session", "list")):
+        assert "n1 has heard no quorum for 4.0 s, so what it reports may be outdated" in raftkit(*words).stderr
+
+
+def test_a_removed_node_is_not_believed(raftkit: Any, cluster: Any) -> None:
+    gone = [replace(member, id=f"x{member.id}", node=Node("fake://gone")) for member in cluster.status("n1").members]
+    reports(cluster, "n1", members=gone, leader="xn2", term=3, millis_since_leader_contact=90_000)
+    del cluster.members["n1"]
+    cluster.down = {"gone"}
+    assert "n1 is no member" in raftkit.json("leader", "show", code=4)["error"]["message"]
+    assert "n1 is no member, so its list of members may be outdated" in raftkit("status").stdout
+    assert "n1 is no member, so what it reports may be outdated" in raftkit("session", "list").stderr
+    both = "fake://n1,fake://n2"
+    assert raftkit.json("leader", "show", endpoint=both)["data"]["leader"] == "n2"
+    assert raftkit.json("status", endpoint=both)["data"]["state"] == "healthy"
+    assert raftkit("session", "list", endpoint=both).stderr == ""
+    assert cluster.calls[-1] == ("list_sessions", "fake://n2")
