@@ -95,3 +95,10 @@ def test_output_to_a_full_disk_is_reported_once_on_standard_error() -> None:
     assert done.returncode == failure_of(OSError(errno.ENOSPC, "")).exit_code
     assert done.stderr.count("No space left on device") == 1
     assert "[SYSTEM]" in done.stderr
+
+
+@pytest.mark.skipif(os.name != "posix", reason="needs a shell")
+def test_closed_standard_streams_are_no_error() -> None:
+    command = f"{shlex.quote(sys.executable)} -m raftkit_cli version <&- >&-"
+    done = subprocess.run(["sh", "-c", command], capture_output=True, text=True, timeout=120, check=False)
+    assert (done.returncode, done.stderr) == (0, "")

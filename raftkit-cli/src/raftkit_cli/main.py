@@ -143,8 +143,7 @@ def _drop_unwritten_output() -> None:
     """Python flushes again at exit. If that failed, it would print an exception and change the exit status to 120."""
     for stream in (sys.stdout, sys.stderr):
         try:
-            if stream is not None:
-                stream.flush()
+            stream.flush()
         except OSError:
             os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
@@ -180,6 +179,9 @@ cli.params[:0] = global_options(hidden=False)
 def main() -> NoReturn:
     """Entry point of the ``raftkit`` script."""
     _spare_garbage_collections()
+    for name in ("stdout", "stderr"):
+        if getattr(sys, name) is None:  # closed by the caller, as with >&-
+            setattr(sys, name, open(os.devnull, "w"))  # noqa: SIM115 (open until the process ends)
     never_fail_to_encode(sys.stdout)
     if os.name == "posix":
         _turn_sigterm_into_an_exception()
