@@ -16,7 +16,7 @@ async def replay(seed):
     random, seen = Random(seed), []
     try:
         machine = machine_type(random_class(random)[0])()
-    except (ConfigError, RecursionError):
+    except (ConfigError, RecursionError, TypeError):  # 0.1.13 cannot define some generic records
         return None
     if hasattr(machine, "system_level"):
         machine.system_level = 3

@@ -113,6 +113,14 @@ async def test_programs_that_once_differed_agree(seed, monkeypatch):
     await check(seed, monkeypatch)
 
 
+def test_every_class_has_a_first_state_under_the_rules_of_0_1_13():
+    """A node begins with those rules, until the first entries have raised the level."""
+    for seed in range(FIRST, FIRST + COUNT):
+        machine = machine_type.__wrapped__(random_class(Random(seed))[0])()
+        machine.system_level = 1
+        machine.reset()
+
+
 BUGS = {
     "methods get committed values": (shapes.Shape, "copy", lambda self, value, is_for_query: value),
     "values are kept as they are": (shapes.Shape, "restored", lambda self, value, before, losses: (value, 0)),

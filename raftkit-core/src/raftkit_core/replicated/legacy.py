@@ -197,7 +197,8 @@ class _Fields(NamedTuple):
 @cache
 def _fields(kind: Any) -> _Fields:
     """The fields of a struct or dataclass."""
-    fields: Iterable[Any] = getattr(inspect.type_info(kind), "fields", ()) if not issubclass(kind, Enum) else ()
+    is_enum = isinstance(kind, type) and issubclass(kind, Enum)  # Box[int] is no class; 0.1.13 cannot define it
+    fields: Iterable[Any] = () if is_enum else getattr(inspect.type_info(kind), "fields", ())
     settings = getattr(kind, "__struct_config__", None) or getattr(kind, "__dataclass_params__", None)
     names = tuple(field.name for field in fields)
     with_inside = tuple(field.name for field in fields if not isinstance(field.type, _UNCHANGING))
