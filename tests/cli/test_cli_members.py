@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from raftkit_cli.cluster.serving import until_served
 from raftkit_core.network.client import OtherCluster, PeerStatus
 from raftkit_core.types.membership import Node
 
@@ -72,7 +73,7 @@ def test_a_leader_without_a_quorum_is_not_believed(raftkit: Any, cluster: Any) -
     assert raftkit.json("leader", "show")["data"]["leader"] == "n2"
     assert raftkit.json("member", "list")["data"]["leader"] == "n2"
     cluster.down = {"n2", "n3"}
-    for words in (("leader", "show"), ("member", "list"), ("session", "list")):
+    for words in (("leader", "show"), ("member", "list"), ("session", "list"), ("ui",)):
         assert "n1 has heard no quorum for 4.0 s, so what it reports may be outdated" in raftkit(*words).stderr
 
 
@@ -89,3 +90,10 @@ def test_a_removed_node_is_not_believed(raftkit: Any, cluster: Any) -> None:
     assert raftkit.json("status", endpoint=both)["data"]["state"] == "healthy"
     assert raftkit("session", "list", endpoint=both).stderr == ""
     assert cluster.calls[-1] == ("list_sessions", "fake://n2")
+
+
+async def test_a_local_cluster_is_served_by_its_present_leader(fake_client: Any, cluster: Any) -> None:
+    reports(cluster, "n1", leader="n3", term=6, millis_since_leader_contact=None)  # as just after its restart
+    async with fake_client:
+        served = await until_served(fake_client, None, [], wait_s=30)
+    assert (served.leader, served.term) == ("n2", 7)

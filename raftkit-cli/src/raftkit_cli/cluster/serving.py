@@ -43,16 +43,18 @@ async def until_served(
     client: ClusterClient, folder: ClusterFolder, started: list[LocalNode], *, wait_s: float
 ) -> Served:
     """See :func:`wait_until_served`."""
+    from raftkit_cli.survey import find_leader
+
     loop = asyncio.get_running_loop()
     deadline = loop.time() + wait_s
     reason = "nobody was asked"
     while True:
         check_alive(folder, started)
         try:
-            status = await client.status()
-            if status.leader is not None:
+            status, leader = await find_leader(client)  # a restarted node names the leader of its saved vote
+            if leader is not None:
                 await client.kv_get(PROBE_KEY)
-                return Served(status.leader, status.term)
+                return Served(leader.id, leader.term)
             reason = f"{status.id} knows no leader in term {status.term}"
         except RaftError as error:
             reason = error.message

@@ -22,6 +22,7 @@ def ui(invocation: Invocation, opens: bool) -> None:
     Prints the address of the page of a node that answers. With tokens the page asks for one; the role read is enough.
     """
 
+    from raftkit_cli.survey import warn_about
     from raftkit_core.errors import NotFound
 
     async def work(client: ClusterClient) -> NodeStatus:
@@ -31,9 +32,11 @@ def ui(invocation: Invocation, opens: bool) -> None:
     own = next((member.node.client_address for member in status.members if member.id == status.id), None)
     if own is None:
         raise NotFound(
-            f"{status.id} belongs to no cluster yet, so it does not say its address",
+            f"{status.id} {'is no member' if status.members else 'belongs to no cluster yet'}, so it does not say its"
+            " address",
             hint="open /ui at the address it listens on; or see what to do next: raftkit status",
         )
+    warn_about(status, invocation.out.warn)
     address = f"{own.rstrip('/')}/ui"
     if opens:
         click.launch(address)
