@@ -137,6 +137,7 @@ async def test_a_new_assertion_about_an_old_argument_is_a_replay_that_differs(tm
             self.balance += amount.cents
 
     async with running(tmp_path, Old) as raft:
+        await Old(raft).left()  # so that entry 2 is applied in a batch of its own
         await Old(raft).book(Amount(-5))
     with pytest.raises(ReplayDiffers, match="in entry 2"):
         await balance(tmp_path, New)
