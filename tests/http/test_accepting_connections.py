@@ -65,7 +65,7 @@ async def test_without_descriptors_the_listener_waits_and_goes_on(monkeypatch: p
     ("soft", "listeners", "allowed"),
     [
         (20_000, 1, 4096),
-        (-1, 2, 4096),
+        (resource.RLIM_INFINITY, 2, 4096),
         (4096 + 256, 1, 4096),
         (1024, 1, 768),
         (1024, 2, 384),

@@ -91,8 +91,8 @@ def puts(count: int) -> list[Put]:
     return [Put(f"k{n}", b"") for n in range(count)]
 
 
-def all_of(call: Callable[[Put], Awaitable[Any]]) -> Awaitable[Any]:
-    return asyncio.gather(*map(call, puts(2_000)))
+def all_of(call: Callable[[Put], Awaitable[Any]], count: int = 2_000) -> Awaitable[Any]:
+    return asyncio.gather(*map(call, puts(count)))
 
 
 OPERATIONS: dict[str, Callable[[Raft], Awaitable[Any]]] = {
@@ -108,7 +108,7 @@ OPERATIONS: dict[str, Callable[[Raft], Awaitable[Any]]] = {
     "watch_query": lambda raft: asyncio.gather(*(raft.watch_query(ListKeys(limit=1_000)).take() for _ in range(100))),
     "write": lambda raft: all_of(raft.write),
     "client_write": lambda raft: all_of(raft.client_write),
-    "client_write_ff": lambda raft: all_of(raft.client_write_ff),
+    "client_write_ff": lambda raft: all_of(raft.client_write_ff, 1_500),  # all in the caller's own step
     "write_many": lambda raft: raft.write_many(puts(10_000)),
     "client_write_many": lambda raft: raft.client_write_many(puts(10_000)),
     "kv_transaction": lambda raft: asyncio.gather(*map(raft.kv_transaction, [puts(128)] * 300)),

@@ -161,6 +161,7 @@ async def test_a_thread_is_told_of_a_loss_and_its_block_ends_with_it(tmp_path: P
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork")
+@pytest.mark.filterwarnings("ignore:This process.*is multi-threaded:DeprecationWarning")
 async def test_a_forked_process_does_not_hold_its_parent_s_lock(tmp_path: Path) -> None:
     def program(url: str) -> int:
         with SyncClient([url]) as client, client.lock("import") as held:
