@@ -1,4 +1,5 @@
-"""What raftkit reaches, beside its peers and beside a replicator that does nothing else, measured in one run.
+"""What users get from raftkit through its public API, beside etcd and PySyncObj.
 
-``uv run python -m benchmarks`` in the folder ``tests``. No test: a number is never an assertion.
+``docs/performance.md`` says how to run it. These are no tests: a figure is never asserted. The files ``bench_*.py``
+are separate tools for work on single parts; their figures are not published.
 """

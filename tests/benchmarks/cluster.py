@@ -1,137 +1,143 @@
-"""Clusters of processes, ours and others', that a benchmark starts, asks and stops."""
+"""Clusters of three processes: of ``raftkit node run``, or of programs that embed a node."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-import os
-import shutil
-import signal
 import sys
 import tempfile
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from importlib.util import find_spec
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
-from raftkit_cli.cluster.layout import free_ports
+import aiohttp
 
-TESTS = Path(__file__).resolve().parent.parent
-HAS_UVLOOP = find_spec("uvloop") is not None
-"""Nodes use it where it is installed, as ``raftkit node run`` does."""
+from raftkit_core.testing.ports import free_ports
 
-
-class Worker:
-    """A child process that answers each line of JSON with one."""
-
-    def __init__(self, process: asyncio.subprocess.Process) -> None:
-        self.process = process
-
-    @classmethod
-    async def start(cls, *arguments: str, cwd: Path = TESTS, env: dict[str, str] | None = None) -> Worker:
-        process = await asyncio.create_subprocess_exec(
-            *arguments,
-            cwd=cwd,
-            env=None if env is None else {**os.environ, **env},
-            stdin=asyncio.subprocess.PIPE,
-            stdout=asyncio.subprocess.PIPE,
-            limit=2**22,
-        )
-        worker = cls(process)
-        await worker._answer(30)
-        return worker
-
-    async def ask(self, order: dict[str, Any], timeout: float = 60) -> dict[str, Any]:
-        assert self.process.stdin is not None
-        self.process.stdin.write(json.dumps(order).encode() + b"\n")
-        answer = await self._answer(timeout)
-        if "error" in answer:
-            raise RuntimeError(answer["error"])
-        return answer
-
-    async def _answer(self, timeout: float) -> dict[str, Any]:
-        assert self.process.stdout is not None
-        line = await asyncio.wait_for(self.process.stdout.readline(), timeout)
-        if not line:
-            raise RuntimeError("the process ended")
-        answer: dict[str, Any] = json.loads(line)
-        return answer
-
-    async def stop(self) -> None:
-        if self.process.returncode is None:
-            self.process.terminate()
-        await self.process.wait()
-
-    def kill(self) -> None:
-        os.kill(self.process.pid, signal.SIGKILL)
+TESTS = Path(__file__).resolve().parents[1]
+RAFTKIT = str(Path(sys.executable).with_name("raftkit"))
+LIMIT_SECONDS = 180
+T = TypeVar("T")
 
 
-class RaftkitCluster:
-    """Nodes of ours, one process each."""
-
-    def __init__(self, folder: Path, storage: str, machine: str, uvloop: bool, settings: dict[str, Any]) -> None:
-        self.settings = settings
-        self.folder = folder
-        self.storage = storage
-        self.machine = machine
-        self.uvloop = uvloop
-        self.addresses: dict[str, str] = {}
-        self.workers: dict[str, Worker] = {}
-
-    async def start(self, node_id: str) -> Worker:
-        folder = self.folder / node_id
-        folder.mkdir(exist_ok=True)
-        storage = "memory:" if self.storage == "memory" else f"sqlite:{folder / 'log.db'}"
-        arguments = [node_id, storage, self.addresses[node_id], self.machine, str(folder), json.dumps(self.settings)]
-        worker = await Worker.start(
-            sys.executable, "-m", "benchmarks.node_process", *arguments, *(["--uvloop"] if self.uvloop else [])
-        )
-        self.workers[node_id] = worker
-        return worker
-
-    async def add(self, node_id: str) -> Worker:
-        """A new node, that no membership knows."""
-        self.addresses[node_id] = f"http://127.0.0.1:{free_ports(1)[0]}"
-        return await self.start(node_id)
-
-    async def leader(self, timeout: float = 10) -> str:
-        """Who leads, once all agree that run."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout
-        while loop.time() < deadline:
-            seen = {(await worker.ask({"do": "status"}))["leader"] for worker in self.workers.values()}
-            if len(seen) == 1 and None not in seen:
-                return str(seen.pop())
+async def until(find: Callable[[], Awaitable[T | None]]) -> T:
+    """The first true result of ``find``, which may fail to connect meanwhile. Raises: TimeoutError."""
+    async with asyncio.timeout(LIMIT_SECONDS):
+        while True:
+            try:
+                if found := await find():
+                    return found
+            except aiohttp.ClientError:
+                pass
             await asyncio.sleep(0.05)
-        raise TimeoutError("no leader")
 
-    async def leader_url(self) -> str:
-        return self.addresses[await self.leader()]
 
-    async def stop(self) -> None:
-        for worker in self.workers.values():
-            await worker.stop()
+async def get(url: str) -> str:
+    async with aiohttp.ClientSession(raise_for_status=True) as http, http.get(url) as response:
+        return await response.text()
+
+
+async def kill(process: asyncio.subprocess.Process) -> None:
+    if process.returncode is None:
+        process.kill()
+    await process.wait()
+
+
+def addresses(count: int = 3) -> dict[str, str]:
+    return {f"n{number}": f"http://127.0.0.1:{port}" for number, port in enumerate(free_ports(count), 1)}
+
+
+class Servers:
+    """Nodes of ``raftkit node run`` with its defaults: a SQLite log, and ``kv``."""
+
+    def __init__(self, folder: Path, flags: tuple[str, ...]) -> None:
+        self.folder = folder
+        self.urls = addresses()
+        self.processes: dict[str, asyncio.subprocess.Process] = {}
+        self._flags = flags
+
+    @property
+    def pids(self) -> list[int]:
+        return [process.pid for process in self.processes.values()]
+
+    async def start(self, node_id: str) -> None:
+        members = ",".join(f"{name}={url}" for name, url in self.urls.items())
+        flags = ["--id", node_id, "--network", self.urls[node_id], "--initial-cluster", members, *self._flags]
+        nowhere = asyncio.subprocess.DEVNULL
+        self.processes[node_id] = await asyncio.create_subprocess_exec(
+            RAFTKIT, "node", "run", *flags, cwd=self.folder, stdout=nowhere, stderr=nowhere
+        )
+
+    async def leader(self) -> str:
+        """The URL of the leader, once all nodes are ready and agree on it."""
+
+        async def agreed() -> str | None:
+            for url in self.urls.values():
+                await get(f"{url}/readyz")
+            nodes = [json.loads(await get(f"{url}/v1/leader"))["data"]["node"] for url in self.urls.values()]
+            seen = {node and node["peer"] for node in nodes}
+            return seen.pop() if len(seen) == 1 else None
+
+        return await until(agreed)
 
 
 @asynccontextmanager
-async def raftkit_cluster(
-    storage: str, *, size: int = 3, machine: str = "kv", uvloop: bool = HAS_UVLOOP, **settings: Any
-) -> AsyncIterator[RaftkitCluster]:
-    """``settings`` as in :class:`Config`, as JSON has them.
+async def raftkit_servers(*flags: str) -> AsyncIterator[Servers]:
+    with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
+        servers = Servers(Path(folder), flags)
+        try:
+            for node_id in servers.urls:
+                await servers.start(node_id)
+            await servers.leader()
+            yield servers
+        finally:
+            for process in servers.processes.values():
+                await kill(process)
 
-    Levels are held unless ``settings`` says otherwise: their rise after a minute makes every node build a snapshot.
-    """
-    folder = Path(tempfile.mkdtemp(prefix="raftkit-bench-"))
-    cluster = RaftkitCluster(folder, storage, machine, uvloop, {"hold_levels": True} | settings)
-    try:
-        ports = free_ports(size)
-        cluster.addresses = {f"n{number + 1}": f"http://127.0.0.1:{port}" for number, port in enumerate(ports)}
-        for node_id in cluster.addresses:
-            await cluster.start(node_id)
-        await cluster.workers["n1"].ask({"do": "initialize", "members": cluster.addresses})
-        await cluster.leader()
-        yield cluster
-    finally:
-        await cluster.stop()
-        shutil.rmtree(folder, ignore_errors=True)
+
+class Program:
+    """A module of this package as a process that answers each line of JSON with one. See :func:`answer_requests`."""
+
+    def __init__(self, module: str, **arguments: Any) -> None:
+        self._command = [sys.executable, "-m", f"benchmarks.{module}", json.dumps(arguments)]
+
+    async def start(self) -> None:
+        pipe = asyncio.subprocess.PIPE
+        self.process = await asyncio.create_subprocess_exec(*self._command, cwd=TESTS, stdin=pipe, stdout=pipe)
+
+    async def ask(self, method: str, **arguments: Any) -> Any:
+        self.process.stdin.write(json.dumps([method, arguments]).encode() + b"\n")
+        line = await asyncio.wait_for(self.process.stdout.readline(), LIMIT_SECONDS)
+        if not line:
+            raise RuntimeError(f"{self._command} has ended")
+        return json.loads(line)
+
+    async def kill(self) -> None:
+        await kill(self.process)
+
+
+@asynccontextmanager
+async def running(*programs: Program) -> AsyncIterator[tuple[Program, ...]]:
+    async with AsyncExitStack() as stack:
+        for program in programs:
+            await program.start()
+            stack.push_async_callback(program.kill)
+        yield programs
+
+
+async def leader_of(programs: tuple[Program, ...]) -> Program:
+    async def leading() -> Program | None:
+        found = [program for program in programs if await program.ask("is_leader")]
+        return found[0] if len(found) == 1 else None
+
+    return await until(leading)
+
+
+async def answer_requests(target: object) -> None:
+    """The other end of :class:`Program`: call the methods of ``target`` until standard input ends."""
+    lines = asyncio.StreamReader()
+    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
+    while line := await lines.readline():
+        method, arguments = json.loads(line)
+        print(json.dumps(await getattr(target, method)(**arguments)), flush=True)

@@ -1,173 +1,150 @@
-"""One case: several contenders, measured in turns, so that a slow moment of the machine meets all of them."""
+"""How figures are taken: closed loops of callers, contenders in turns, and what processes use."""
 
 from __future__ import annotations
 
+import asyncio
 import gc
+import os
+import resource
 import statistics
+import sys
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
+VALUE = b"v" * 100
+WARM_UP_SECONDS = 0.3
 
-class Setting(msgspec.Struct, frozen=True, kw_only=True):
-    """What a figure depends on. Two figures may be compared where all of it is alike, or the difference is named."""
 
-    durability: str
-    processes: str
-    transport: str
-    payload: str
-    client: str
-    outstanding: int = 0
+class Pace(msgspec.Struct, frozen=True, kw_only=True):
+    """How long each run takes, how many runs count, and how much of what is slow is done."""
+
+    description: str
+    seconds: float
+    runs: int
+    kills: int
+    keys: int
+    many: int
+    """Clients that wait for a lock, and groups in a process."""
+    idle_seconds: float
+
+
+FULL = Pace(description="medians", seconds=1.5, runs=3, kills=11, keys=1_000_000, many=1000, idle_seconds=10)
+SMOKE = Pace(
+    description="**provisional: one short run**", seconds=0.7, runs=1, kills=1, keys=50_000, many=100, idle_seconds=3
+)
 
 
 class Sample(msgspec.Struct, frozen=True):
-    """One run: operations per second (or another figure), and latencies in milliseconds where they were taken."""
+    """One run. For a rate also the latencies, and the CPU time of all servers for one operation."""
 
     value: float
     p50_ms: float | None = None
     p99_ms: float | None = None
+    cpu_us: float | None = None
 
 
-class Row(msgspec.Struct, kw_only=True):
-    """One contender of one case. ``ratio`` is this row's median over that of ``against``."""
+class Row(msgspec.Struct, frozen=True):
+    """All runs of one contender."""
 
-    case: str
-    contender: str
+    what: str
+    who: str
     unit: str
-    setting: Setting
-    median: float
-    lowest: float
-    highest: float
-    runs: int
-    p50_ms: float | None = None
-    p99_ms: float | None = None
-    against: str | None = None
-    ratio: float | None = None
-    must: float | None = None
-    goal: float | None = None
-    at_most: bool = False
-    """The figure should be small: ``must`` and ``goal`` are upper bounds."""
-    note: str = ""
+    samples: list[Sample]
 
-    @property
-    def verdict(self) -> str:
-        """``goal``, ``must``, ``missed``, ``below the goal`` where there is no must, or nothing without a target."""
-        measured = self.ratio if self.against is not None else self.median
-        if measured is None or (self.must is None and self.goal is None):
-            return ""
-        sign = -1 if self.at_most else 1
-        if self.goal is not None and sign * measured >= sign * self.goal:
-            return "goal"
-        if self.must is None:
-            return "below the goal"
-        return "must" if sign * measured >= sign * self.must else "missed"
-
-    @property
-    def target(self) -> str:
-        """In words; nothing without one."""
-        wanted = [f"must {self.must:g}"] if self.must is not None else []
-        wanted += [f"goal {self.goal:g}"] if self.goal is not None else []
-        return ", ".join(wanted)
+    def median(self) -> Sample:
+        columns = zip(*map(msgspec.structs.astuple, self.samples), strict=True)
+        return Sample(*(None if None in column else statistics.median(column) for column in columns))
 
 
-class Contender(msgspec.Struct, kw_only=True):
-    """Something to measure: ``run`` is awaited several times, in turns with the others of its case."""
-
-    name: str
-    setting: Setting
-    run: Callable[[], Awaitable[Sample]]
-    unit: str = "ops/s"
-    against: str | None = None
-    must: float | None = None
-    goal: float | None = None
-    at_most: bool = False
-    note: str = ""
+Run = Callable[[float], Awaitable[Sample]]
+"""Measures for so many seconds."""
 
 
-def cpu_of(name: str, pid: int, contender: Contender, **more: Any) -> Contender:
-    """The CPU time of the main thread of ``pid`` for each operation of ``contender``."""
-
-    def used_ms() -> float:
-        return int(Path(f"/proc/{pid}/schedstat").read_text().split()[0]) / 1e6
-
-    async def run() -> Sample:
-        began, before = time.perf_counter(), used_ms()
-        rate = (await contender.run()).value
-        return Sample((used_ms() - before) / (rate * (time.perf_counter() - began)))
-
-    return Contender(name=name, setting=contender.setting, run=run, unit="ms", **more)
+def tell(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
 
 
-def single(case: str, contender: str, unit: str, setting: Setting, value: float, **more: Any) -> Row:
-    """What is measured once: it takes long, or says enough."""
-    return Row(
-        case=case,
-        contender=contender,
-        unit=unit,
-        setting=setting,
-        median=value,
-        lowest=value,
-        highest=value,
-        runs=1,
-        **more,
-    )
+def figure(what: str, unit: str, *values: float) -> Row:
+    """A figure of raftkit that is no rate."""
+    tell(f"{what}: {statistics.median(values):,.2f} {unit}")
+    return Row(what, "raftkit", unit, [Sample(value) for value in values])
 
 
-def percentile(values: Sequence[float], share: float) -> float:
-    """The value below which ``share`` of ``values`` lie."""
-    ordered = sorted(values)
-    return ordered[min(len(ordered) - 1, int(len(ordered) * share))]
-
-
-def sample(operations: int, seconds: float, latencies: Sequence[float]) -> Sample:
-    """Operations per second, with latencies given in seconds."""
-    if not latencies:
-        return Sample(operations / seconds)
-    return Sample(operations / seconds, percentile(latencies, 0.5) * 1000, percentile(latencies, 0.99) * 1000)
-
-
-async def measure(
-    case: str, contenders: Sequence[Contender], runs: int, progress: Callable[[str], None] = lambda _: None
-) -> list[Row]:
-    """Medians of ``runs`` turns, after one turn that does not count."""
-    samples: dict[str, list[Sample]] = {contender.name: [] for contender in contenders}
-    for turn in range(runs + 1):
-        for contender in contenders:
+async def in_turns(what: str, contenders: Mapping[str, Run], pace: Pace) -> list[Row]:
+    """Rates of contenders that take turns, so that a slow moment of the machine meets all of them."""
+    rows = [Row(what, who, "per second", []) for who in contenders]
+    for run in contenders.values():
+        await run(WARM_UP_SECONDS)
+    for _ in range(pace.runs):
+        for row in rows:
             gc.collect()
-            started = time.perf_counter()
-            result = await contender.run()
-            progress(f"{case}: {contender.name}: {result.value:,.0f} {contender.unit}" + ("" if turn else " (warm-up)"))
-            if turn or time.perf_counter() - started > 20:
-                samples[contender.name].append(result)
-    rows = [_row(case, contender, samples[contender.name]) for contender in contenders]
-    medians = {row.contender: row.median for row in rows}
-    for row in rows:
-        if row.against in medians:
-            row.ratio = row.median / medians[row.against]
+            row.samples.append(await contenders[row.who](pace.seconds))
+            tell(f"{what}, {row.who}: {row.samples[-1].value:,.0f} per second")
     return rows
 
 
-def _row(case: str, contender: Contender, samples: Sequence[Sample]) -> Row:
-    values = [one.value for one in samples]
-    p50s = [one.p50_ms for one in samples if one.p50_ms is not None]
-    p99s = [one.p99_ms for one in samples if one.p99_ms is not None]
-    return Row(
-        case=case,
-        contender=contender.name,
-        unit=contender.unit,
-        setting=contender.setting,
-        median=statistics.median(values),
-        lowest=min(values),
-        highest=max(values),
-        runs=len(values),
-        p50_ms=statistics.median(p50s) if p50s else None,
-        p99_ms=statistics.median(p99s) if p99s else None,
-        against=contender.against,
-        must=contender.must,
-        goal=contender.goal,
-        at_most=contender.at_most,
-        note=contender.note,
-    )
+class Meter:
+    """Measures one run, from its creation to :meth:`stop` or :meth:`sample`. ``servers`` are process ids."""
+
+    def __init__(self, servers: Sequence[int]) -> None:
+        self._servers = servers
+        self._cpu_before = cpu_seconds(servers)
+        self._used: tuple[float, float] | None = None
+        self.began = time.perf_counter()
+
+    def stop(self) -> tuple[float, float]:
+        """The seconds and CPU seconds until the first call."""
+        self._used = self._used or (time.perf_counter() - self.began, cpu_seconds(self._servers) - self._cpu_before)
+        return self._used
+
+    def sample(self, latencies: Sequence[float], seconds: float | None = None) -> Sample:
+        """``latencies`` has the seconds of every operation that succeeded; ``seconds`` replaces the measured time."""
+        elapsed, cpu = self.stop()
+        seconds = seconds or elapsed
+        if not latencies:
+            return Sample(0.0)
+        p50, p99 = (percentile(latencies, share) * 1000 for share in (0.5, 0.99))
+        return Sample(len(latencies) / seconds, p50, p99, cpu / len(latencies) * 1e6)
+
+
+async def closed_loop(
+    callers: Sequence[Callable[[], Awaitable[object]]], seconds: float, servers: Sequence[int]
+) -> Sample:
+    """Each caller repeats its operation, one at a time. The first call opens connections and does not count."""
+    await asyncio.gather(*(operation() for operation in callers))
+    latencies: list[float] = []
+    meter = Meter(servers)
+    end = meter.began + seconds
+
+    async def repeat(operation: Callable[[], Awaitable[object]]) -> None:
+        while (began := time.perf_counter()) < end:
+            await operation()
+            latencies.append(time.perf_counter() - began)
+
+    await asyncio.gather(*map(repeat, callers))
+    return meter.sample(latencies)
+
+
+def percentile(values: Sequence[float], share: float) -> float:
+    return sorted(values)[min(len(values) - 1, int(len(values) * share))]
+
+
+def cpu_seconds(pids: Iterable[int]) -> float:
+    """User and system time of these processes, with all their threads."""
+    stats = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids]
+    return sum(int(fields[11]) + int(fields[12]) for fields in stats) / os.sysconf("SC_CLK_TCK")
+
+
+def resident_mib(pids: Iterable[int]) -> float:
+    pages = sum(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids)
+    return pages * resource.getpagesize() / 2**20
+
+
+async def share_of_a_core(pids: Sequence[int], seconds: float) -> float:
+    """Percent of one core that each of these processes uses on average during the next ``seconds``."""
+    before = cpu_seconds(pids)
+    await asyncio.sleep(seconds)
+    return (cpu_seconds(pids) - before) / len(pids) / seconds * 100

@@ -133,9 +133,7 @@ def _cell(text: str) -> str:
 
 
 PARTS: dict[str, Callable[[], str]] = {
-    "figures": figures.table,
-    "costs": lambda: figures.rows_of(figures.COSTS, "measured"),
-    "headlines": lambda: figures.table(figures.HEADLINES),
+    **figures.PARTS,
     "metrics": served_metrics.table,
     "pages": render_pages,
     "python_api": python_api.render,

@@ -1,1 +1,1 @@
-"""What raftkit is measured against: peers, where they are installed, and bare replicators that only replicate."""
+"""What raftkit is compared with, and the native client that drives it."""

@@ -1,125 +1,79 @@
-"""etcd in three processes, driven by its Python client over gRPC from this process."""
+"""Three members of etcd with their defaults, called at the leader: from Python with aetcd, and natively with h2load."""
 
 from __future__ import annotations
 
 import asyncio
-import os
-import shutil
+import re
+import subprocess
 import tempfile
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from pathlib import Path
 from typing import Any
 
-import msgspec
-
-from raftkit_core.testing.ports import free_ports
-
-from ..drive import closed_loop, posts
-from ..measure import Sample
-
-CONNECTIONS = 8
+from ..cluster import addresses, get, kill, until
+from ..measure import Meter, Sample
+from . import h2load
 
 
-class EtcdCluster:
-    """``version`` is what the members say; writes and reads go to the leader."""
+def version() -> str:
+    return subprocess.check_output(["etcd", "--version"], text=True).split()[2]
 
-    def __init__(self, leader_port: int, version: str) -> None:
-        self.version = version
-        self._port = leader_port
 
-    async def write(self, outstanding: int, seconds: float, payload: int) -> Sample:
-        value = b"v" * (payload - 12)
-        async with self._clients(outstanding) as clients:
+class Etcd:
+    def __init__(self, urls: list[str], pids: list[int]) -> None:
+        self._urls = urls
+        self.pids = pids
 
-            async def write(number: int) -> None:
-                await clients[number % len(clients)].put(b"key%05d" % number, value)
+    async def leader(self) -> str:
+        async def leading() -> str | None:
+            found = [url for url in self._urls if "\netcd_server_is_leader 1\n" in await get(f"{url}/metrics")]
+            return found[0] if found else None
 
-            return await closed_loop(write, outstanding, seconds, every=True)
-
-    async def write_by_post(self, outstanding: int, seconds: float, payload: int) -> Sample:
-        """Through etcd's JSON gateway."""
-        body = msgspec.json.encode({"key": b"key00001", "value": b"v" * (payload - 12)})
-        return await posts(f"http://127.0.0.1:{self._port}/v3/kv/put", body, "application/json", outstanding, seconds)
-
-    async def read(self, outstanding: int, seconds: float) -> Sample:
-        """Linearizable reads."""
-        async with self._clients(outstanding) as clients:
-            await clients[0].put(b"key00001", b"v")
-
-            async def read(number: int) -> None:
-                await clients[number % len(clients)].get(b"key00001")
-
-            return await closed_loop(read, outstanding, seconds, every=True)
+        return await until(leading)
 
     @asynccontextmanager
-    async def _clients(self, outstanding: int) -> AsyncIterator[list[Any]]:
+    async def python_clients(self, count: int) -> AsyncIterator[list[Any]]:
         import aetcd
 
+        port = int((await self.leader()).rpartition(":")[2])
         async with AsyncExitStack() as stack:
-            clients = []
-            for _ in range(min(outstanding, CONNECTIONS)):
-                client = aetcd.Client(host="127.0.0.1", port=self._port)
-                await client.connect()
-                stack.push_async_callback(client.close)
-                clients.append(client)
-            yield clients
+            yield [await stack.enter_async_context(aetcd.Client("127.0.0.1", port)) for _ in range(count)]
+
+    async def call_natively(
+        self, method: str, request: Any, connections: int, streams: int, seconds: float, *, calls: int = 1
+    ) -> Sample:
+        """Repeat a method of the service KV with a message of ``aetcd.rpc``. One operation is so many ``calls``."""
+        leader = await self.leader()
+        url, message = f"{leader}/etcdserverpb.KV/{method}", request.SerializeToString()
+        before = await _succeeded(leader, method)
+        meter = Meter(self.pids)
+        times = await h2load.call_grpc(url, message, connections, streams, seconds)
+        meter.stop()
+        del times[await _succeeded(leader, method) - before :]  # h2load takes an error of gRPC for a success
+        return meter.sample([sum(times[end - calls : end]) for end in range(calls, len(times) + 1, calls)], seconds)
+
+
+async def _succeeded(url: str, method: str) -> int:
+    counter = rf'^grpc_server_handled_total\{{grpc_code="OK",grpc_method="{method}",.* (\S+)$'
+    return int(float(re.findall(counter, await get(f"{url}/metrics"), re.MULTILINE)[0]))
 
 
 @asynccontextmanager
-async def etcd_cluster() -> AsyncIterator[EtcdCluster]:
-    """Three members with their defaults: every write is synced."""
-    import aetcd
-
-    program = shutil.which("etcd")
-    if program is None:
-        raise FileNotFoundError("etcd is not installed (Debian: apt-get install etcd-server)")
-    ports = free_ports(6)
-    members = {f"m{number}": (ports[number], ports[number + 3]) for number in range(3)}
-    initial = ",".join(f"{name}=http://127.0.0.1:{peer}" for name, (_, peer) in members.items())
-    folder = Path(tempfile.mkdtemp(prefix="etcd-bench-"))
-    processes: list[asyncio.subprocess.Process] = []
-    try:
-        for name, (client_port, peer_port) in members.items():
-            client, peer = f"http://127.0.0.1:{client_port}", f"http://127.0.0.1:{peer_port}"
-            arguments = ["--name", name, "--data-dir", str(folder / name), "--log-level", "error", "--logger", "zap"]
-            arguments += ["--listen-client-urls", client, "--advertise-client-urls", client]
-            arguments += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
-            arguments += ["--initial-cluster", initial, "--initial-cluster-state", "new"]
-            nowhere = asyncio.subprocess.DEVNULL
-            env = {**os.environ, "ETCDCTL_API": "3"}
-            processes.append(
-                await asyncio.create_subprocess_exec(program, *arguments, stdout=nowhere, stderr=nowhere, env=env)
-            )
-        for _ in range(100):
-            await asyncio.sleep(0.2)
-            for client_port, _ in members.values():
-                client = aetcd.Client(host="127.0.0.1", port=client_port)
-                try:
-                    await client.connect()
-                    status = await asyncio.wait_for(client.status(), 2)
-                except Exception:
-                    continue
-                finally:
-                    await client.close()
-                if status.leader is not None and await _is_leader(client_port):
-                    yield EtcdCluster(client_port, status.version)
-                    return
-        raise TimeoutError("etcd elected nobody")
-    finally:
-        for process in processes:
-            if process.returncode is None:
-                process.terminate()
-            await process.wait()
-        shutil.rmtree(folder, ignore_errors=True)
-
-
-async def _is_leader(port: int) -> bool:
-    """Whether the member at ``port`` leads, as its HTTP metrics say."""
-    import urllib.request
-
-    def look() -> bool:
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=2) as answer:
-            return b"\netcd_server_is_leader 1\n" in answer.read()
-
-    return await asyncio.to_thread(look)
+async def etcd_cluster() -> AsyncIterator[Etcd]:
+    urls = list(addresses(6).values())
+    clients, peers = urls[:3], urls[3:]
+    members = ",".join(f"m{number}={peer}" for number, peer in enumerate(peers))
+    async with AsyncExitStack() as stack:
+        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkit-bench-"))
+        pids = []
+        for number, (client, peer) in enumerate(zip(clients, peers, strict=True)):
+            flags = ["--name", f"m{number}", "--initial-cluster", members]
+            flags += ["--listen-client-urls", client, "--advertise-client-urls", client]
+            flags += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
+            nowhere = subprocess.DEVNULL
+            process = await asyncio.create_subprocess_exec("etcd", *flags, cwd=folder, stdout=nowhere, stderr=nowhere)
+            stack.push_async_callback(kill, process)
+            pids.append(process.pid)
+        etcd = Etcd(clients, pids)
+        await etcd.leader()
+        yield etcd

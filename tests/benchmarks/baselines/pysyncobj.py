@@ -1,48 +1,80 @@
-"""PySyncObj in three processes."""
+"""A program that embeds a node of PySyncObj, and calls a replicated method in its cheapest way: with callbacks.
+
+It has no journal: PySyncObj 0.3.17 does not sync it, so a journal would promise no more than memory does.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import sys
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+import threading
+import time
+from contextlib import AbstractAsyncContextManager
 from typing import Any
 
-from raftkit_core.testing.ports import free_ports
+import msgspec
 
-from ..cluster import Worker
-from ..measure import Sample
+from ..cluster import Program, addresses, answer_requests, running
+from ..measure import VALUE, Meter
 
-BATCHED = {"batch": True, "period": 0.005, "tick": 0.001}
-"""Its best rate: a batch every 5 ms, ticked every millisecond."""
-LOW_LATENCY = {"batch": False, "period": 0.1, "tick": 0.05}
-
-
-class SyncObjCluster:
-    def __init__(self, leader: Worker) -> None:
-        self._leader = leader
-
-    async def write(self, outstanding: int, seconds: float, payload: int) -> Sample:
-        order = {"do": "write", "outstanding": outstanding, "seconds": seconds, "payload": payload}
-        return Sample(**await self._leader.ask(order, timeout=seconds + 40))
+FOR_MANY = {"appendEntriesUseBatch": True, "appendEntriesPeriod": 0.005, "autoTickPeriod": 0.001}
+"""Its best rate with many calls outstanding: a batch every 5 ms."""
+FOR_ONE = {"appendEntriesUseBatch": False}
+"""Its best rate with one call at a time."""
 
 
-@asynccontextmanager
-async def syncobj_cluster(options: dict[str, Any]) -> AsyncIterator[SyncObjCluster]:
-    """Three nodes; what is written, is written in the leader's process."""
-    addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
-    workers: dict[str, Worker] = {}
-    async with AsyncExitStack() as stack:
-        for address in addresses:
-            others = ",".join(other for other in addresses if other != address)
-            module = "benchmarks.baselines.pysyncobj_node"
-            worker = await Worker.start(sys.executable, "-m", module, address, others, json.dumps(options))
-            stack.push_async_callback(worker.stop)
-            workers[address] = worker
-        for _ in range(100):
-            await asyncio.sleep(0.2)
-            seen = {(await worker.ask({"do": "status"}))["leader"] for worker in workers.values()}
-            if len(seen) == 1 and None not in seen:
-                break
-        yield SyncObjCluster(workers[seen.pop()])
+def pysyncobj_nodes(settings: dict[str, Any]) -> AbstractAsyncContextManager[tuple[Program, ...]]:
+    members = [url.removeprefix("http://") for url in addresses().values()]
+    return running(*(Program("baselines.pysyncobj", own=own, members=members, settings=settings) for own in members))
+
+
+class Measuring:
+    """What the benchmark may ask of the program."""
+
+    def __init__(self, own: str, members: list[str], settings: dict[str, Any]) -> None:
+        from pysyncobj import SyncObj, SyncObjConf, replicated
+
+        class Table(SyncObj):
+            def __init__(self) -> None:
+                super().__init__(own, [other for other in members if other != own], SyncObjConf(**settings))
+                self.rows: dict[str, bytes] = {}
+
+            @replicated
+            def put(self, key: str, value: bytes) -> None:
+                self.rows[key] = value
+
+        self._table = Table()
+
+    async def is_leader(self) -> bool:
+        status = self._table.getStatus()
+        return bool(status["leader"] == status["self"])
+
+    async def call(self, outstanding: int, seconds: float, servers: list[int]) -> dict[str, Any]:
+        latencies: list[float] = []
+        ended = threading.Semaphore(0)
+        meter = Meter(servers)
+
+        def call(key: str) -> None:
+            began = time.perf_counter()
+
+            def done(_result: None, error: int) -> None:
+                now = time.perf_counter()
+                if not error:
+                    latencies.append(now - began)
+                if now < meter.began + seconds:
+                    call(key)
+                else:
+                    ended.release()
+
+            self._table.put(key, VALUE, callback=done)
+
+        for number in range(outstanding):
+            call(f"key{number:08d}")
+        for _ in range(outstanding):
+            ended.acquire()
+        return msgspec.to_builtins(meter.sample(latencies))
+
+
+if __name__ == "__main__":
+    asyncio.run(answer_requests(Measuring(**json.loads(sys.argv[1]))))

@@ -1,1 +1,1 @@
-"""The cases, one module for each kind. Each gives groups of contenders that are measured in turns."""
+"""The cases. Each answers questions of users, and returns its rows."""

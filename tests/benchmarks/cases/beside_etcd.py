@@ -1,0 +1,145 @@
+"""Writes, reads and locks: raftkit through its shipped clients, etcd from Python, and etcd from a native client."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import Any, NamedTuple
+
+import msgspec
+
+from raftkit_http import Client, SyncClient
+
+from ..baselines import h2load
+from ..baselines.etcd import Etcd, etcd_cluster
+from ..cluster import Servers, raftkit_servers
+from ..measure import VALUE, Meter, Pace, Row, Run, Sample, closed_loop, in_turns
+
+RAFTKIT, BLOCKING, PYTHON, NATIVE = "raftkit", "raftkit, `SyncClient`", "etcd from Python", "etcd from a native client"
+Operation = Callable[[Any], Awaitable[object]]
+
+
+class Load(NamedTuple):
+    name: str
+    outstanding: int
+    clients: int
+    etcd_clients: int
+
+
+MANY_CALLERS = Load("one client, 256 outstanding", 256, clients=1, etcd_clients=8)
+MANY_CLIENTS = Load("64 clients, one outstanding each", 64, clients=64, etcd_clients=64)
+ALONE = Load("one at a time", 1, clients=1, etcd_clients=1)
+LOADS = (MANY_CALLERS, MANY_CLIENTS, ALONE)
+
+
+async def with_clients(servers: Servers, load: Load, operation: Operation, seconds: float) -> Sample:
+    url = await servers.leader()
+    async with AsyncExitStack() as stack:
+        clients = [await stack.enter_async_context(Client([url])) for _ in range(load.clients)]
+        return await closed_loop(_callers(clients, load, operation), seconds, servers.pids)
+
+
+async def _with_aetcd(etcd: Etcd, load: Load, operation: Operation, seconds: float) -> Sample:
+    async with etcd.python_clients(load.etcd_clients) as clients:
+        return await closed_loop(_callers(clients, load, operation), seconds, etcd.pids)
+
+
+async def _natively(etcd: Etcd, load: Load, method: str, request: Any, seconds: float) -> Sample:
+    return await etcd.call_natively(method, request, load.etcd_clients, load.outstanding // load.etcd_clients, seconds)
+
+
+def _callers(clients: list[Any], load: Load, operation: Operation) -> list[Callable[[], Awaitable[object]]]:
+    return [partial(operation, clients[number % len(clients)]) for number in range(load.outstanding)]
+
+
+async def writes(pace: Pace) -> list[Row]:
+    from aetcd.rpc import PutRequest
+
+    rows = []
+    async with raftkit_servers() as servers, etcd_cluster() as etcd:
+        for load in LOADS:
+            contenders: dict[str, Run] = {
+                RAFTKIT: partial(with_clients, servers, load, lambda client: client.kv_put("k", VALUE)),
+                PYTHON: partial(_with_aetcd, etcd, load, lambda client: client.put(b"k", VALUE)),
+                NATIVE: partial(_natively, etcd, load, "Put", PutRequest(key=b"k", value=VALUE)),
+            }
+            if load is ALONE:
+                contenders[BLOCKING] = partial(_write_blocking, servers)
+            rows += await in_turns(f"durable writes: {load.name}", contenders, pace)
+        posts = {
+            RAFTKIT: partial(_post, servers, "/v1/write", {"put": {"key": "k", "value": VALUE.decode()}}),
+            NATIVE: partial(_post, etcd, "/v3/kv/put", {"key": b"k", "value": VALUE}),
+        }
+        return rows + await in_turns("durable writes: 64 connections, JSON by POST on both sides", posts, pace)
+
+
+async def _write_blocking(servers: Servers, seconds: float) -> Sample:
+    def write(url: str) -> Sample:
+        with SyncClient([url]) as client:
+            client.kv_put("k", VALUE)
+            latencies, meter = [], Meter(servers.pids)
+            while (began := time.perf_counter()) < meter.began + seconds:
+                client.kv_put("k", VALUE)
+                latencies.append(time.perf_counter() - began)
+            return meter.sample(latencies)
+
+    return await asyncio.to_thread(write, await servers.leader())
+
+
+async def _post(cluster: Servers | Etcd, path: str, document: object, seconds: float) -> Sample:
+    url = await cluster.leader() + path
+    return await h2load.post_json(url, msgspec.json.encode(document), 64, seconds, cluster.pids)
+
+
+async def reads(pace: Pace) -> list[Row]:
+    from aetcd.rpc import RangeRequest
+
+    rows = []
+    async with raftkit_servers() as servers, etcd_cluster() as etcd:
+        async with Client([await servers.leader()]) as ours, etcd.python_clients(1) as (theirs,):
+            await ours.kv_put("k", VALUE)
+            await theirs.put(b"k", VALUE)
+        for load in LOADS:
+            contenders = {
+                RAFTKIT: partial(with_clients, servers, load, lambda client: client.kv_get("k")),
+                PYTHON: partial(_with_aetcd, etcd, load, lambda client: client.get(b"k")),
+                NATIVE: partial(_natively, etcd, load, "Range", RangeRequest(key=b"k")),
+            }
+            rows += await in_turns(f"linearizable reads: {load.name}", contenders, pace)
+    return rows
+
+
+async def locks(pace: Pace) -> list[Row]:
+    """etcd does the least that a lock can cost: it keeps one lease, creates a key if there is none, and deletes it."""
+    from aetcd import rpc
+
+    async def ours(client: Client) -> None:
+        async with client.lock("alone"):
+            pass
+
+    async with raftkit_servers() as servers, etcd_cluster() as etcd:
+        async with etcd.python_clients(1) as (client,):
+            lease = (await client.lease(3600)).id
+
+        async def from_python(client: Any) -> None:
+            steps = client.transactions
+            is_held, _ = await client.transaction([steps.create(b"a") == 0], [steps.put(b"a", b"", lease=lease)], [])
+            assert is_held
+            await client.delete(b"a")
+
+        # h2load repeats one request, so this one acquires the lock if it is free, and releases it otherwise.
+        toggle = rpc.TxnRequest(
+            compare=[rpc.Compare(key=b"b", target=rpc.Compare.CREATE, result=rpc.Compare.EQUAL, create_revision=0)],
+            success=[rpc.RequestOp(request_put=rpc.PutRequest(key=b"b", lease=lease))],
+            failure=[rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=b"b"))],
+        )
+
+        contenders = {
+            RAFTKIT: partial(with_clients, servers, ALONE, ours),
+            PYTHON: partial(_with_aetcd, etcd, ALONE, from_python),
+            NATIVE: partial(etcd.call_natively, "Txn", toggle, 1, 1, calls=2),
+        }
+        return await in_turns("locks acquired and released: one at a time", contenders, pace)

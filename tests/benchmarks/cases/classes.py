@@ -1,0 +1,29 @@
+"""A method of a replicated class that sets a key of a dict, called in the leader's process: beside PySyncObj."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from ..baselines.pysyncobj import FOR_MANY, FOR_ONE, pysyncobj_nodes
+from ..cluster import Program, leader_of
+from ..embedded_node import embedded_nodes
+from ..measure import Pace, Row, Sample, in_turns
+
+IN_MEMORY, DURABLE, PYSYNCOBJ = "raftkit, log in memory", "raftkit, durable", "PySyncObj, log in memory"
+
+
+async def beside_pysyncobj(pace: Pace) -> list[Row]:
+    rows = []
+    async with embedded_nodes("memory:", "Table") as in_memory, embedded_nodes("sqlite:raft.db", "Table") as durable:
+        for name, outstanding, settings in (("256 outstanding", 256, FOR_MANY), ("one at a time", 1, FOR_ONE)):
+            async with pysyncobj_nodes(settings) as theirs:
+                clusters = {DURABLE: durable, IN_MEMORY: in_memory, PYSYNCOBJ: theirs}
+                contenders = {who: partial(_call, programs, outstanding) for who, programs in clusters.items()}
+                rows += await in_turns(f"calls of a replicated class: {name}", contenders, pace)
+    return rows
+
+
+async def _call(programs: tuple[Program, ...], outstanding: int, seconds: float) -> Sample:
+    servers = [program.process.pid for program in programs]
+    leader = await leader_of(programs)
+    return Sample(**await leader.ask("call", outstanding=outstanding, seconds=seconds, servers=servers))

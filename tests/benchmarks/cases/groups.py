@@ -1,0 +1,96 @@
+"""Many idle Raft groups: each of three processes has a node of every group, with a SQLite log, at one address."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import json
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from raftkit_core import Config, Node, Raft, ServerState, open_raft
+
+from ..cluster import Program, addresses, answer_requests, running
+from ..measure import Pace, Row, figure, resident_mib, share_of_a_core
+
+LONGER = 20
+"""The factor on the timers of the larger number of groups: with the defaults they would need many cores."""
+OPENED_AT_ONCE = 10
+OPENING_SECONDS = 80
+"""No further groups are opened after this time, and the rows name the number that was reached."""
+SETTLE_SECONDS = 25
+
+
+async def idle_groups(pace: Pace) -> list[Row]:
+    sizes = ((pace.many // 10, 1), (pace.many, LONGER))
+    return [row for count, factor in sizes for row in await _idle(count, factor, pace.idle_seconds)]
+
+
+async def _idle(wanted: int, factor: int, seconds: float) -> list[Row]:
+    """``factor`` multiplies the heartbeat interval, the lease and the election timeouts."""
+    members = addresses()
+    with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
+        common = {"members": members, "folder": folder, "factor": factor}
+        async with running(*(Program("cases.groups", node_id=name, **common) for name in members)) as programs:
+            count, deadline = 0, time.monotonic() + OPENING_SECONDS
+            while count < wanted and time.monotonic() < deadline:
+                await asyncio.gather(*(program.ask("open", first=count) for program in programs))
+                count += OPENED_AT_ONCE
+
+            async def leaders() -> set[tuple[int, int]]:
+                return {tuple(led) for program in programs for led in await program.ask("leading")}
+
+            for _ in range(SETTLE_SECONDS):
+                if len(before := await leaders()) == count:
+                    break
+                await asyncio.sleep(1)
+            pids = [program.process.pid for program in programs]
+            share = await share_of_a_core(pids, seconds)
+            kept = len(before & await leaders())
+            what = f"{count:,} idle groups" + (f", timers {factor} times as long" if factor > 1 else "")
+            return [
+                figure(f"{what}: CPU of a process", "% of a core", share),
+                figure(f"{what}: memory of a process", "MiB", resident_mib(pids) / len(pids)),
+                figure(f"{what}: groups that kept their leader", "groups", kept),
+            ]
+
+
+class Host:
+    """The program with one node of every group."""
+
+    def __init__(self, node_id: str, members: dict[str, str], folder: str, factor: int) -> None:
+        self._node_id = node_id
+        self._members = members
+        self._folder = Path(folder, node_id)
+        usual = Config()
+        timers = ("heartbeat_interval_ms", "leader_lease_ms", "election_timeout_min_ms", "election_timeout_max_ms")
+        self._config = Config(**{name: getattr(usual, name) * factor for name in timers})
+        self._nodes: list[Raft] = []
+
+    async def open(self, first: int) -> None:
+        self._nodes += await asyncio.gather(*(self._open(f"g{first + number}") for number in range(OPENED_AT_ONCE)))
+        gc.freeze()
+
+    async def _open(self, group: str) -> Raft:
+        return await open_raft(
+            self._node_id,
+            group=group,
+            storage="sqlite:raft.db",
+            network=self._members[self._node_id],
+            data_dir=self._folder / group,
+            initial_cluster={name: Node(url) for name, url in self._members.items()},
+            config=self._config,
+        )
+
+    async def leading(self) -> list[tuple[int, int]]:
+        """Number and term of every group that this process leads."""
+        metrics = [raft.metrics().value for raft in self._nodes]
+        return [(number, now.current_term) for number, now in enumerate(metrics) if now.state is ServerState.LEADER]
+
+
+if __name__ == "__main__":
+    import uvloop
+
+    uvloop.run(answer_requests(Host(**json.loads(sys.argv[1]))))
