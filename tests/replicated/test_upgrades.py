@@ -158,6 +158,7 @@ async def test_an_upgrade_under_faults_raises_no_alarm_but_a_difference_does(see
             await asyncio.sleep(0.05)
 
     async with Simulation(seed, machine=Stock1, config=replace(config, hold_levels=seed % 2 == 1)) as sim:
+        await sim.settle()  # a crash must not take the first entry: nobody would initialize the cluster again
         writing = asyncio.ensure_future(write())
         sim.config = config
         for node in random.sample(sim.ids, 3):
