@@ -199,6 +199,7 @@ HINTS: Final[dict[str, str]] = {
     "RESULT_FORGOTTEN": "read the state",
     "CHANGE_MEMBERSHIP": "raftkit member list",
     "MEMBERSHIP_IN_PROGRESS": "wait until it is committed (raftkit status), then run the same command again",
+    "NO_SPACE": "see what is full: raftkit status",
     "MEMBERSHIP_CHANGED": "look at the members again, then repeat the change: raftkit member list",
     "EMPTY_MEMBERSHIP": "keep at least one voter: raftkit member list",
     "LEARNER_NOT_FOUND": "add the node first: raftkit member add ID URL",

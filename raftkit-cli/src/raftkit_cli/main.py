@@ -38,7 +38,7 @@ class Root(LazyGroup):
         "health": ("raftkit_cli.verbs.health:health", "Whether the cluster is healthy, as an exit status."),
         "ui": ("raftkit_cli.verbs.ui:ui", "Where a page shows the cluster."),
         "cluster": ("raftkit_cli.verbs.cluster:cluster", "Begin a cluster, and see what happened to it."),
-        "member": ("raftkit_cli.verbs.member:member", "List, add, promote and remove members."),
+        "member": ("raftkit_cli.verbs.member:member", "List, add, promote, demote and remove members."),
         "leader": ("raftkit_cli.verbs.leader:leader", "Show or hand over leadership."),
         "kv": ("raftkit_cli.verbs.kv:kv", "Read and write keys."),
         "lock": ("raftkit_cli.verbs.lock:lock", "Run a command while holding a lock."),

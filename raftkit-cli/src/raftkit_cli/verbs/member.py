@@ -32,7 +32,7 @@ _force = click.option("--force", is_flag=True, help="Also if the running nodes w
 
 @click.group(cls=VerbGroup, name="member", no_args_is_help=True)
 def member() -> None:
-    """List, add, promote and remove members."""
+    """List, add, promote, demote and remove members."""
 
 
 @member.command("list")

@@ -91,7 +91,7 @@ class KvStateMachine(KvMachineBase):
         self.codec = KvCodec()
         self._cells: Cells = {}
         self._keys = OrderedKeys()
-        self._size_bytes = 0
+        self._rows_bytes = 0
         self._views: list[ref[KvView]] = []
         """Views of snapshots that are being written."""
 
@@ -128,28 +128,28 @@ class KvStateMachine(KvMachineBase):
             result, after = decide(command, index, before)
             give(result)
             if after is not before:
-                self._store(key, before, after)
+                self._replace_cell(key, before, after)
         return results
 
-    def _store(self, key: str, before: Cell | None, after: Cell | None) -> None:
+    def _replace_cell(self, key: str, before: Cell | None, after: Cell | None) -> None:
         if before is None:
             self._keys.add(key)
-            self._size_bytes += len(key.encode()) + ROW_BYTES
+            self._rows_bytes += len(key.encode()) + ROW_BYTES
         else:
-            self._size_bytes -= len(before[0])
+            self._rows_bytes -= len(before[0])
         if after is None:
             del self._cells[key]
             self._keys.remove(key)
-            self._size_bytes -= len(key.encode()) + ROW_BYTES
+            self._rows_bytes -= len(key.encode()) + ROW_BYTES
         else:
             self._cells[key] = after
-            self._size_bytes += len(after[0])
+            self._rows_bytes += len(after[0])
 
     def _transact(self, transaction: Transaction, index: int) -> TransactionResult:
         cells = self._cells
         result, changed = decide_all(transaction, index, cells)
         for key, cell in changed.items():
-            self._store(key, cells.get(key), cell)
+            self._replace_cell(key, cells.get(key), cell)
         return result
 
     def _overwrite(self, commands: Sequence[KvCommand], first: int) -> Sequence[int]:
@@ -171,12 +171,12 @@ class KvStateMachine(KvMachineBase):
             cells[key] = (value, index)
             grown_bytes += len(value) - len(before[0])
             note(before[1])
-        self._size_bytes += grown_bytes
+        self._rows_bytes += grown_bytes
         return revisions
 
     async def measure_state_bytes(self) -> int:
         """The size of the snapshot."""
-        return self._size_bytes
+        return self._rows_bytes
 
     def query(self, query: Any) -> Any:
         """Answer :class:`Get` with a :class:`KeyValue` or None, :class:`ListKeys` with a list. Raises:
@@ -235,7 +235,7 @@ class KvStateMachine(KvMachineBase):
                 cells[key] = (value, revision)
         decoder.finish()
         self._cells, self._keys = cells, OrderedKeys(cells)  # the stream was in ascending order
-        self._size_bytes = size_bytes
+        self._rows_bytes = size_bytes
 
     def digest(self) -> str:
         """sha256 over the snapshot stream."""

@@ -1,0 +1,74 @@
+"""The adapters and the command of 0.1.13 work on today's core: their wheels allow it, so users get that mixture."""
+
+import clean_commands
+import old_version
+import pytest
+
+pytestmark = [pytest.mark.released, pytest.mark.timeout(600)]
+
+PROGRAM = """
+import asyncio
+from contextlib import AsyncExitStack, aclosing
+from importlib.metadata import version
+
+from raftkit_core import Node, open_raft
+from raftkit_core.testing.ports import free_urls
+from raftkit_core.types.kv import Delete, Put
+from raftkit_http import Client, SyncClient
+import raftkit_redis.kv_machine, raftkit_redis.log_storage
+
+assert version("raftkit-http") == version("raftkit-sqlite") == "0.1.13" != version("raftkit-core")
+urls = dict(zip(("n1", "n2", "n3"), free_urls(3)))
+
+
+def blocking():
+    with SyncClient(list(urls.values()), timeout=60) as client, client.lock("blocking") as held:
+        client.kv_put("token", str(held.token).encode())
+        return [each.key for each in client.kv_list()]
+
+
+async def main():
+    async with AsyncExitStack() as stack:
+        for name, url in urls.items():
+            founders = {name: Node(url) for name, url in urls.items()}
+            await stack.enter_async_context(
+                open_raft(
+                    name, storage="sqlite:raft.db", state_machine="sqlite-kv", network=url, data_dir=name,
+                    initial_cluster=founders,
+                )
+            )
+        client = await stack.enter_async_context(Client(list(urls.values()), timeout=60))
+        first = await client.kv_put("a", b"1")
+        async with client.open_session() as session:
+            await session.kv_put("b", b"2")
+        await client.kv_transaction([Delete("a"), Put("c", b"3")])
+        async with aclosing(client.watch(from_revision=first.revision)) as changes:
+            assert [(await anext(changes)).key for _ in range(4)] == ["a", "b", "a", "c"]
+        async with client.lock("report"), client.register("workers", b"me"):
+            assert [each.value for each in await client.members("workers")] == [b"me"]
+            assert (await client.list_places()).held == 2
+        assert (await client.status()).storage.adapter == "sqlite"
+        print(await asyncio.to_thread(blocking))
+
+
+asyncio.run(main())
+"""
+
+
+@pytest.fixture(scope="module")
+def mixed_python(python_0_1_13, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("old-adapters")
+    python = old_version.install(folder, old_version.RELEASES["0.1.13"])
+    core = old_version.ROOT / "raftkit-core"
+    clean_commands.run("uv", "pip", "install", "-q", "--no-sources", "--python", python, core, cwd=folder, seconds=300)
+    return python
+
+
+def test_keys_sessions_watches_and_locks(mixed_python, tmp_path):
+    (tmp_path / "program.py").write_text(PROGRAM)
+    assert "['b', 'c', 'token']" in clean_commands.run(mixed_python, "program.py", cwd=tmp_path, seconds=240)
+
+
+def test_the_demo(mixed_python, tmp_path):
+    words = ("-m", "raftkit_cli", "demo", "--deadline", "180s")
+    assert "PASS" in clean_commands.run(mixed_python, *words, cwd=tmp_path, seconds=240)
