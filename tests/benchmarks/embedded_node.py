@@ -76,22 +76,22 @@ class Measuring:
             await self._raft.write(Put(_key(0), VALUE), timeout=LIMIT_SECONDS)
             latencies.append((time.perf_counter() - due) * 1000)
 
-        applied = self._raft.metrics().value.last_applied
-
-        def is_building() -> bool:
-            built = self._raft.metrics().value.snapshot
-            return snapshot and (built is None or built.index < applied.index)
-
-        if snapshot:
-            self._raft.trigger().snapshot()
+        building = asyncio.create_task(self._build_snapshot() if snapshot else asyncio.sleep(0))
         began = due = time.perf_counter()
         async with asyncio.TaskGroup() as writes:
-            while due < began + seconds or is_building():
+            while due < began + seconds or not building.done():
                 await asyncio.sleep(due - time.perf_counter())
                 while due <= time.perf_counter():
                     writes.create_task(write(due))
                     due += 1 / STEADY_RATE
+        await building
         return {"p99": percentile(latencies, 0.99), "slowest": max(latencies)}
+
+    async def _build_snapshot(self) -> None:
+        """Returns when a snapshot is complete: this one, or one that the policy had begun."""
+        before = self._raft.metrics().value.snapshot
+        self._raft.trigger().snapshot()
+        await self._raft.wait(LIMIT_SECONDS).metrics(lambda now: now.snapshot != before, "a new snapshot")
 
 
 @asynccontextmanager

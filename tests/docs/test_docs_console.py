@@ -24,15 +24,16 @@ PAGES = [
     *sorted(path for path in (ROOT / "docs").rglob("*.md") if path.name != "cli.md"),
 ]
 CONSOLE = re.compile(r"^```console\n(.*?)^```", re.DOTALL | re.MULTILINE)
-SHELL = re.compile(r"^```(?:console|)\n(.*?)^```", re.DOTALL | re.MULTILINE)
+FENCE = re.compile(r"^```(\w*)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 INLINE = re.compile(r"`((?:uv run )?raftkit [a-z][^`]*)`")
 
 
 def command_lines(page: Path) -> list[str]:
     """What a reader would type: lines of shell blocks that are raftkit commands, and commands in running text."""
     text = page.read_text()
-    lines = [line.removeprefix("$ ").strip() for block in SHELL.findall(text) for line in block.split("\n")]
-    lines += [" ".join(found.split()) for found in INLINE.findall(SHELL.sub("", text))]
+    blocks = [block for language, block in FENCE.findall(text) if language in ("console", "")]
+    lines = [line.removeprefix("$ ").strip() for block in blocks for line in block.split("\n")]
+    lines += [" ".join(found.split()) for found in INLINE.findall(FENCE.sub("", text))]
     typed = [part.strip() for line in lines for part in line.split("&&")]
     typed = [line.removeprefix("uv run ").partition("  #")[0] for line in typed]
     return [line for line in typed if line.startswith("raftkit ")]
