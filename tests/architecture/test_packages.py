@@ -26,6 +26,7 @@ def project(package: Path) -> dict[str, object]:
     return table
 
 
+@pytest.mark.claim("threat-T24")
 def test_there_are_five_packages_with_one_version() -> None:
     assert [package.name for package in PACKAGES] == [
         "raftkit-cli",
@@ -55,6 +56,7 @@ def sources() -> Iterator[tuple[Path, ast.Module]]:
         yield path, ast.parse(path.read_text())
 
 
+@pytest.mark.claim("threat-T1")
 def test_nothing_pickles_or_evaluates() -> None:
     found = []
     for path, tree in sources():

@@ -53,6 +53,7 @@ async def keys_in(folder: Path) -> dict[str, bytes]:
         return {item.key: item.value for item in await raft.read(ListKeys())}
 
 
+@pytest.mark.claim("fault-D19")
 async def test_one_changed_byte_in_any_file_loses_nothing_silently(tmp_path: Path) -> None:
     crashed = await crashed_folder(tmp_path)
     expected = {f"{part} {number}": b"x" * 300 for part in ("first", "second") for number in range(20)}

@@ -140,6 +140,7 @@ async def test_three_nodes_in_one_program_are_a_cluster() -> None:
         assert (await rafts[1].read(Get("a"))).value == b"1"
 
 
+@pytest.mark.claim("api-raft-new")
 @pytest.mark.virtual_time
 async def test_every_part_is_opened_in_order_and_closed_at_the_end() -> None:
     parts = Parts()
@@ -154,6 +155,7 @@ async def test_every_part_is_opened_in_order_and_closed_at_the_end() -> None:
     assert parts.disk.holder is None
 
 
+@pytest.mark.claim("api-raft-new")
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("failing", STEPS)
 async def test_what_was_opened_is_closed_when_the_start_fails_half_way(failing: str) -> None:
@@ -209,6 +211,7 @@ async def test_a_file_that_names_only_the_node_is_enough(tmp_path: Path, monkeyp
     assert (tmp_path / "raftkit-data/n1/raft.db").is_file(), "where raftkit node run -c raftkit.toml keeps it"
 
 
+@pytest.mark.claim("api-raft-new")
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(
     ("settings", "error", "words"),
@@ -237,6 +240,7 @@ async def test_a_second_node_of_one_name_on_a_hub_is_refused_and_the_first_goes_
         await raft.write(Put("a", b"1"))
 
 
+@pytest.mark.claim("rule-mode-fixed-store", "api-cluster-name")
 @pytest.mark.virtual_time
 async def test_a_store_is_refused_to_whoever_it_does_not_belong_to() -> None:
     parts = Parts()
@@ -355,6 +359,7 @@ async def test_a_bootstrap_that_waits_ends_with_its_node() -> None:
         assert raft.is_pristine
 
 
+@pytest.mark.claim("fault-D13")
 @pytest.mark.virtual_time
 async def test_the_bootstrap_marker_refuses_a_folder_whose_store_was_wiped(tmp_path: Path) -> None:
     async with virtual("n1", "marked", data_dir=tmp_path, initial_cluster={"n1": Node("memory:marked/n1")}) as raft:

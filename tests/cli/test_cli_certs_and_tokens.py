@@ -19,6 +19,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
+@pytest.mark.claim("threat-T16")
 def test_certs_dev_makes_a_ca_once_and_files_only_the_owner_can_read(raftkit: Any, here: Path) -> None:
     first = raftkit.json("certs", "dev", "n1", "n2", "--host", "node.example")["data"]
     assert first["ca_made"]
@@ -113,12 +114,14 @@ def test_a_context_brings_its_ca_and_its_token(raftkit: Any, here: Path) -> None
     assert "canary" not in contexts
 
 
+@pytest.mark.claim("threat-T15")
 @pytest.mark.parametrize("option", ["--token", "--password"])
 def test_no_secret_is_taken_from_the_command_line(raftkit: Any, option: str) -> None:
     """Everybody on a machine can read the arguments of a process."""
     assert raftkit("status", option, "x").exit_code == 2
 
 
+@pytest.mark.claim("threat-T15")
 @pytest.mark.parametrize(
     "arguments",
     [

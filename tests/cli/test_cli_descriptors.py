@@ -10,6 +10,7 @@ import pytest
 from raftkit_cli.descriptors import WANTED, raise_limit
 
 
+@pytest.mark.claim("threat-N14")
 @pytest.mark.parametrize(
     ("soft", "hard", "raised"),
     [

@@ -152,6 +152,7 @@ def test_of_a_lost_majority_one_survivor_goes_on_and_the_others_rejoin(site: Sit
     site.eventually(lambda: site.at("n2", "kv", "get", "k0")["value"] == "v", "the others to serve")
 
 
+@pytest.mark.claim("fault-D13")
 def test_a_wiped_voter_is_parked_until_it_rejoins(site: Site) -> None:
     site.start(*NODES)
     site.leader("n1")
@@ -170,6 +171,7 @@ def test_a_wiped_voter_is_parked_until_it_rejoins(site: Site) -> None:
     site.eventually(lambda: site.at("n3", "kv", "get", "k19")["value"] == "v", "n3 to count as a voter")
 
 
+@pytest.mark.claim("fault-D12")
 def test_a_restored_store_does_not_vote_until_it_has_rejoined(site: Site) -> None:
     machine = ["--state-machine", site._machine]
     site.start(*NODES)

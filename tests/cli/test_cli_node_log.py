@@ -109,6 +109,7 @@ def test_a_log_that_cannot_be_written_is_no_reason_to_stop(as_json: bool, monkey
     log.say("nobody hears this")
 
 
+@pytest.mark.claim("threat-T15")
 def test_no_password_of_a_url_is_told(capsys: pytest.CaptureFixture[str]) -> None:
     log = NodeLog("n1", Output())
     log.starting(Path("d"), "redis://me:c4nary@db:6379/0?password=c4nary", "http://127.0.0.1:7401?secret=c4nary")

@@ -326,6 +326,7 @@ def single(shell: Shell, port: int, *flags: str, name: str = "n1", folder: str =
     ]
 
 
+@pytest.mark.claim("threat-T16")
 def test_a_node_serves_again_with_the_same_command_and_ends_with_0_on_sigterm(shell: Shell) -> None:
     port = free_ports(1)[0]
     endpoint = f"http://127.0.0.1:{port}"

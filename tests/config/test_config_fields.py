@@ -26,6 +26,7 @@ MAY_BE_ZERO = ("max_in_snapshot_log_to_keep", "replication_lag_threshold")
 SWITCHES = ("single_term_leader", "pre_vote", "enable_tick", "enable_heartbeat", "enable_elect")
 
 
+@pytest.mark.claim("api-validate-errors")
 @pytest.mark.parametrize("name", [*TIMES, *SIZES])
 @pytest.mark.parametrize("value", [0, -1, 1.5, "1", True, None])
 def test_a_time_or_a_limit_is_a_whole_number_above_zero(name: str, value: object) -> None:
@@ -46,6 +47,7 @@ def test_a_switch_is_true_or_false(name: str) -> None:
         Config(**{name: 1})  # type: ignore[arg-type]
 
 
+@pytest.mark.claim("api-validate-errors", "api-configerror")
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
@@ -67,6 +69,7 @@ def test_settings_that_cannot_work_are_refused_by_name(settings: dict[str, Any],
         Config(**settings)
 
 
+@pytest.mark.claim("api-validate-errors")
 def test_settings_at_the_edge_of_the_rules_are_taken() -> None:
     config = Config(
         heartbeat_interval_ms=250, leader_lease_ms=500, election_timeout_min_ms=500, election_timeout_max_ms=501
@@ -75,6 +78,7 @@ def test_settings_at_the_edge_of_the_rules_are_taken() -> None:
     assert Config(max_clock_drift=0, snapshot_policy=SnapshotPolicy.LogsSinceLast(1)).max_clock_drift == 0
 
 
+@pytest.mark.claim("api-send-snapshot-timeout")
 def test_an_unknown_setting_is_no_config() -> None:
     with pytest.raises(TypeError, match="send_snapshot_timeout"):
         Config(send_snapshot_timeout=1)  # type: ignore[call-arg]

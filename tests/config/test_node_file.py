@@ -104,6 +104,7 @@ def test_overrides_win_over_the_file_and_take_its_text_forms() -> None:
         loaded.config({"max_inflght": 8})
 
 
+@pytest.mark.claim("api-snapshot-policy")
 @pytest.mark.parametrize(
     ("text", "policy"),
     [
@@ -117,6 +118,7 @@ def test_snapshot_policies_have_text_forms(text: str, policy: object) -> None:
     assert parse_node_file(f'[raft]\nsnapshot_policy = "{text}"').config().snapshot_policy == policy
 
 
+@pytest.mark.claim("api-parseerror-invalidsnapshotpolicy-invalidnumber")
 @pytest.mark.parametrize(
     ("text", "message"),
     [

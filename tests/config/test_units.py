@@ -22,6 +22,7 @@ def test_durations_are_read_as_seconds(text: str, expected: float) -> None:
     assert parse_duration_s(text) == expected
 
 
+@pytest.mark.claim("api-snapshot-max-chunk")
 @pytest.mark.parametrize(
     ("text", "expected"),
     [("64MiB", 64 * 1024**2), ("1.5GiB", 3 * 512 * 1024**2), ("500kB", 500_000), ("12", 12), (0, 0), ("1 KIB", 1024)],
@@ -30,6 +31,7 @@ def test_sizes_are_read_as_bytes(text: str | int, expected: int) -> None:
     assert parse_size_bytes(text) == expected
 
 
+@pytest.mark.claim("api-parseerror-invalidsnapshotpolicy-invalidnumber")
 @pytest.mark.parametrize("text", ["", "s", "5 parsecs", "-5s", "0.5ms", "1e3s", "٣s", -1, 1.5, True, None])
 def test_what_is_no_duration_is_refused(text: object) -> None:
     with pytest.raises(ValueError, match="expected a duration like 250ms"):

@@ -26,6 +26,7 @@ def test_a_right_log_storage_passes_every_case() -> None:
     }, summary(results)
 
 
+@pytest.mark.claim("fault-G6")
 @pytest.mark.parametrize("adapter", WRONG, ids=lambda adapter: adapter.__name__)
 def test_a_wrong_log_storage_fails_the_case_that_names_its_fault(adapter: type[Right]) -> None:
     kit = type("Kit", (WrongLogStorage,), {"adapter": adapter})

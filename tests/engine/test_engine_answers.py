@@ -12,6 +12,7 @@ from raftkit_core.types.messages import Busy, Conflict, HigherVote, Success
 from raftkit_core.types.metrics import ServerState
 
 
+@pytest.mark.claim("rule-acks-current-epoch")
 def test_an_answer_of_an_earlier_epoch_changes_no_progress_but_is_contact() -> None:
     """An ack for a request that was given up must not count."""
     engine = leading()
@@ -26,6 +27,7 @@ def test_an_answer_of_an_earlier_epoch_changes_no_progress_but_is_contact() -> N
     assert engine.acked_at("n2") == 7.0
 
 
+@pytest.mark.claim("api-internal-2")
 def test_an_answer_of_an_earlier_leadership_is_dropped() -> None:
     engine = leading()
     write(engine)
@@ -34,6 +36,7 @@ def test_an_answer_of_an_earlier_leadership_is_dropped() -> None:
     assert engine.is_leader
 
 
+@pytest.mark.claim("rule-any-conflict-error", "api-timeout", "api-networkerror")
 def test_a_failure_probes_again_after_matching_and_only_once_per_epoch() -> None:
     engine = leading()
     write(engine, 2)
@@ -46,6 +49,7 @@ def test_a_failure_probes_again_after_matching_and_only_once_per_epoch() -> None
     assert engine.take_commands() == []
 
 
+@pytest.mark.claim("api-append-entries-req-2")
 def test_busy_changes_no_progress_and_is_not_asked_again_before_the_back_off_is_over() -> None:
     """A probe at once would ask a full disk in a busy loop; the stream reports the failure when its back-off ends."""
     engine = leading()
@@ -59,6 +63,7 @@ def test_busy_changes_no_progress_and_is_not_asked_again_before_the_back_off_is_
     assert targets(engine.take_commands()) == {"n2": (BLANK, 2)}
 
 
+@pytest.mark.claim("rule-any-conflict-error")
 def test_a_conflict_in_the_pipeline_probes_again_and_is_no_evidence_of_lost_data() -> None:
     """The first of two requests may be acknowledged before the second's conflict is heard: its prev is matched by then,
     but was not when the peer looked."""
@@ -75,6 +80,7 @@ def test_a_conflict_in_the_pipeline_probes_again_and_is_no_evidence_of_lost_data
     assert targets(commands) == {"n2": (log_id(1, "n1", 2), 3)}
 
 
+@pytest.mark.claim("rule-conflicts-count-probe")
 def test_a_conflict_of_a_probe_at_what_was_acknowledged_is_lost_data() -> None:
     engine = leading()
     progress = engine.progress
@@ -85,6 +91,7 @@ def test_a_conflict_of_a_probe_at_what_was_acknowledged_is_lost_data() -> None:
     assert progress["n2"].state is ProgressState.REVERTED
 
 
+@pytest.mark.claim("rule-conflicts-count-probe", "openraft-issue-1500-heartbeat")
 def test_a_heartbeat_conflict_is_evidence_of_lost_data() -> None:
     """An idle cluster must notice a peer that lost its log."""
     engine = leading()
@@ -105,6 +112,7 @@ def test_what_a_reverted_peer_acknowledged_counts_for_no_further_commit() -> Non
     assert engine.state.committed == BLANK, "n2 no longer holds entry 2: the leader alone is no quorum"
 
 
+@pytest.mark.claim("openraft-feature-loosen-follower-log-revert")
 def test_an_unbound_peer_that_lost_its_log_starts_over() -> None:
     """What ``bind=False`` gives up: the loss is repaired, not refused."""
     members = membership("n1 n2 n3", bound=False)
@@ -127,6 +135,7 @@ def test_an_answer_repeated_while_a_snapshot_is_sent_changes_nothing() -> None:
     assert (progress["n2"].state, len(progress["n2"].inflight)) == (ProgressState.SNAPSHOT, 1)
 
 
+@pytest.mark.claim("api-internal")
 @pytest.mark.parametrize("reported", [vote(3, "n3"), vote(3, "n3", committed=True)])
 def test_a_higher_vote_ends_leadership_and_is_taken_uncommitted(reported: object) -> None:
     engine = leading()

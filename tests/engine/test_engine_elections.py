@@ -28,6 +28,7 @@ from raftkit_core.types.vote import ZERO_VOTE, Vote
 # --- start ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("api-serverstate")
 @pytest.mark.parametrize(
     ("members", "held", "state"),
     [
@@ -46,6 +47,7 @@ def test_a_node_starts_as_follower_or_learner_with_any_saved_vote(
     assert (engine.state.server_state, engine.is_leader, engine.vote) == (state, False, held)
 
 
+@pytest.mark.claim("rule-process-leads-under")
 def test_a_restarted_leader_leads_only_in_a_new_term() -> None:
     """It may have sent entries it never flushed: under the old leader id one log id could get two payloads."""
     engine = voter(membership("n1"), vote=vote(2, "n1", committed=True), started=False)
@@ -55,6 +57,7 @@ def test_a_restarted_leader_leads_only_in_a_new_term() -> None:
     assert engine.vote == vote(3, "n1", committed=True)
 
 
+@pytest.mark.claim("rule-single-voter-campaigns")
 def test_a_single_voter_campaigns_at_once_and_no_second_time_while_it_waits_for_its_vote() -> None:
     engine = voter(membership("n1"))
     for now in (0.0, 1.0, 100.0):
@@ -65,6 +68,7 @@ def test_a_single_voter_campaigns_at_once_and_no_second_time_while_it_waits_for_
     assert engine.is_leader
 
 
+@pytest.mark.claim("api-enable-elect")
 def test_with_enable_elect_off_a_single_voter_waits_for_a_trigger() -> None:
     engine = voter(membership("n1"), settings={"enable_elect": False})
     engine.handle_tick(9.0)
@@ -82,6 +86,7 @@ def test_a_joint_membership_with_one_voter_in_its_first_configuration_is_no_sing
 # --- initialize -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("api-initialize-members")
 def test_initialize_appends_the_membership_at_index_0_and_campaigns() -> None:
     engine = engine_with("n1")
     assert engine.handle_initialize(THREE, 0.0) is None
@@ -93,6 +98,7 @@ def test_initialize_appends_the_membership_at_index_0_and_campaigns() -> None:
     assert (engine.state.server_state, engine.effective) == (ServerState.CANDIDATE, THREE)
 
 
+@pytest.mark.claim("rule-single-voter-campaigns")
 def test_initialize_of_a_single_node_leads_only_after_its_vote_is_durable() -> None:
     engine = engine_with("n1")
     engine.handle_initialize(membership("n1"), 0.0)
@@ -105,6 +111,7 @@ def test_initialize_of_a_single_node_leads_only_after_its_vote_is_durable() -> N
     assert engine.is_leader
 
 
+@pytest.mark.claim("api-initializeerror-notallowed")
 @pytest.mark.parametrize("held", [{"log": [ZERO]}, {"vote": vote(1, "n2")}])
 def test_initialize_is_refused_where_there_is_a_vote_or_a_log(held: dict[str, object]) -> None:
     engine = engine_with("n1", **held)  # type: ignore[arg-type]
@@ -112,6 +119,7 @@ def test_initialize_is_refused_where_there_is_a_vote_or_a_log(held: dict[str, ob
     assert engine.take_commands() == []
 
 
+@pytest.mark.claim("api-initializeerror-notinmembers")
 def test_initialize_is_refused_where_the_node_is_no_voter() -> None:
     engine = engine_with("n1")
     assert isinstance(engine.handle_initialize(membership("n2 n3", learners="n1"), 0.0), NotInMembers)
@@ -128,6 +136,7 @@ def test_initialize_is_refused_where_the_membership_names_another_store() -> Non
 # --- campaigns --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("rule-pre-vote-changes")
 def test_a_timeout_asks_for_pre_votes_and_changes_no_vote() -> None:
     engine = voter()
     engine.handle_tick(0.49)
@@ -137,6 +146,7 @@ def test_a_timeout_asks_for_pre_votes_and_changes_no_vote() -> None:
     assert engine.vote == MINE
 
 
+@pytest.mark.claim("rule-randomness-handed", "rule-election-timeouts-drawn", "api-election-timeout-min")
 def test_every_campaign_draws_a_new_random_timeout() -> None:
     """With one timeout per process, two nodes with close values could split votes forever."""
     engine = voter(entropy=[0.2, 0.8, 0.4, 0.0])
@@ -160,6 +170,7 @@ def test_a_quorum_of_pre_votes_starts_the_campaign() -> None:
     assert engine.take_commands() == [], "a late pre-vote starts no second campaign"
 
 
+@pytest.mark.claim("rule-pre-vote-changes")
 def test_a_refused_pre_vote_only_raises_the_term_of_the_next_campaign() -> None:
     engine = voter()
     engine.handle_elect(1.0)
@@ -170,6 +181,7 @@ def test_a_refused_pre_vote_only_raises_the_term_of_the_next_campaign() -> None:
     assert engine.take_commands() == [SendPreVote(("n2", "n3"), VoteRequest(vote(9, "n1"), LAST))]
 
 
+@pytest.mark.claim("rule-nothing-but-explicit")
 @pytest.mark.parametrize(
     "response",
     [
@@ -208,6 +220,7 @@ def test_a_campaign_is_replaced_by_the_next_with_a_greater_term() -> None:
     assert engine.take_commands() == [], "grants of the former campaign are void"
 
 
+@pytest.mark.claim("rule-smaller-log-delay", "api-election-timeout-min")
 def test_after_a_campaign_lost_to_a_longer_log_the_next_waits_longer() -> None:
     """The candidate with the longer log goes first. Contact with a leader ends the wait."""
     engine = candidate()
@@ -220,6 +233,7 @@ def test_after_a_campaign_lost_to_a_longer_log_the_next_waits_longer() -> None:
     assert engine.take_commands() != []
 
 
+@pytest.mark.claim("openraft-elect-leader-changes")
 def test_elect_on_a_leader_changes_nothing() -> None:
     engine = voter()
     elect(engine, 1.0)
@@ -229,6 +243,7 @@ def test_elect_on_a_leader_changes_nothing() -> None:
     assert (engine.is_leader, engine.vote) == (True, held)
 
 
+@pytest.mark.claim("api-serverstate")
 @pytest.mark.parametrize("members", [membership("n2 n3", learners="n1"), membership("n2 n3")])
 def test_learners_and_strangers_never_campaign(members: Membership) -> None:
     engine = voter(members)
@@ -237,6 +252,7 @@ def test_learners_and_strangers_never_campaign(members: Membership) -> None:
     assert engine.take_commands() == []
 
 
+@pytest.mark.claim("rule-removal-counts-committed")
 def test_a_voter_whose_removal_is_not_committed_still_campaigns() -> None:
     """n1 and n3 hold the entry that leaves n2 alone, n2 does not: n2 is refused for its shorter log, so one of the two
     must lead once more, with n2's vote, or nobody ever does (Raft dissertation, section 4.2.2)."""
@@ -252,6 +268,7 @@ def test_a_voter_whose_removal_is_not_committed_still_campaigns() -> None:
     assert engine.is_leader
 
 
+@pytest.mark.claim("rule-removal-counts-committed")
 def test_a_voter_whose_removal_is_committed_does_not_campaign() -> None:
     engine = voter(memberships=MembershipState(stored(membership("n2", learners="n1 n3"), LAST)), committed=LAST)
     engine.handle_tick(99.0)
@@ -261,6 +278,7 @@ def test_a_voter_whose_removal_is_committed_does_not_campaign() -> None:
 # --- wiped nodes ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("rule-grants-acks-count")
 @pytest.mark.parametrize("pre_vote", [False, True])
 def test_a_candidate_with_a_replaced_store_is_refused(pre_vote: bool) -> None:
     engine = voter()

@@ -62,6 +62,7 @@ def new(index: int) -> Entry:
     return entry(log_id(3, "n3", index))
 
 
+@pytest.mark.claim("api-internal-4")
 def test_a_lower_vote_changes_nothing() -> None:
     engine = following()
     before = (engine.state.hold_until, engine.state.election_deadline, engine.state.last_contact)
@@ -81,6 +82,7 @@ def test_only_a_granted_vote_of_somebody_else_leads(leader: Vote) -> None:
     assert engine.vote == LEADER
 
 
+@pytest.mark.claim("rule-facts-come-orders")
 def test_a_greater_vote_is_saved_before_anything_it_brings() -> None:
     engine = following()
     greater = vote(4, "n2", committed=True)
@@ -92,6 +94,7 @@ def test_a_greater_vote_is_saved_before_anything_it_brings() -> None:
     ]
 
 
+@pytest.mark.claim("api-internal-4")
 def test_an_absent_prev_conflicts_and_removes_nothing() -> None:
     engine = following()
     assert append(engine, log_id(3, "n3", 9), new(10)) == [
@@ -113,6 +116,7 @@ def test_a_prev_at_or_below_committed_never_conflicts_even_if_it_is_purged() -> 
     assert append(engine, log_id(1, "n1", 1)) == [Respond(0, 7, Success(ME, log_id(1, "n1", 1)), LEADER)]
 
 
+@pytest.mark.claim("api-defensive-7")
 def test_a_leader_that_contradicts_a_committed_entry_stops_the_node() -> None:
     engine = following()
     with pytest.raises(AssertionError, match="contradicts committed"):
@@ -210,6 +214,7 @@ def test_a_heartbeat_whose_prev_is_gone_conflicts() -> None:
     assert beat(engine, log_id(3, "n3", 8)) == [Respond(0, 7, Conflict(ME, 8, log_id(2, "n2", 5)), LEADER)]
 
 
+@pytest.mark.claim("api-defensive-7")
 def test_truncation_at_or_below_committed_stops_the_node() -> None:
     engine = following()
     with pytest.raises(AssertionError, match="below committed"):
@@ -256,6 +261,7 @@ def test_a_follower_with_too_many_bytes_on_their_way_to_the_disk_takes_no_more()
 # --- contact --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("rule-election-timeouts-drawn", "api-election-timeout-min")
 def test_contact_restarts_the_election_timer_with_a_new_draw() -> None:
     engine = following(entropy=[0.0, 0.5, 0.9])
     assert engine.state.election_deadline == 0.5
@@ -265,6 +271,7 @@ def test_contact_restarts_the_election_timer_with_a_new_draw() -> None:
     assert engine.state.election_deadline == pytest.approx(1.95)
 
 
+@pytest.mark.claim("rule-restarted-voter-withholds")
 def test_a_larger_lease_is_saved_before_it_is_acknowledged_and_only_once() -> None:
     engine = following()
     assert append(engine, ZERO, lease_ms=800) == [
@@ -276,6 +283,7 @@ def test_a_larger_lease_is_saved_before_it_is_acknowledged_and_only_once() -> No
     assert engine.state.hold_until == pytest.approx(1.9)
 
 
+@pytest.mark.claim("rule-nothing-but-explicit")
 def test_an_accepted_leader_message_cancels_a_pre_vote() -> None:
     engine = following()
     engine.handle_elect(0.5)

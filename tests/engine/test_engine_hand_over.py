@@ -181,6 +181,7 @@ def test_a_refused_hand_over_ends_and_writes_go_on(response: TransferLeaderRespo
     assert isinstance(engine.handle_client_write([b"x"], 10.1), LogId)
 
 
+@pytest.mark.claim("rule-transfer-finished-ends")
 def test_a_hand_over_finished_or_not_ends_lease_reads_for_this_leader() -> None:
     """The target may have won without this node knowing."""
     engine = leading()
@@ -193,6 +194,7 @@ def test_a_hand_over_finished_or_not_ends_lease_reads_for_this_leader() -> None:
     assert engine.read_lease_until(10.2) == float("-inf")
 
 
+@pytest.mark.claim("rule-target-s-proof")
 def test_the_target_campaigns_at_once_with_the_leaders_vote_as_proof() -> None:
     engine = following()
     engine.handle_transfer_request(TransferLeaderRequest(LEADER, ZERO), 7, 1.1)
@@ -219,6 +221,7 @@ def test_a_target_that_follows_another_vote_or_lacks_entries_refuses(request_: T
     assert engine.take_commands() == [Respond(0, 7, TransferLeaderResponse(ME, False))]
 
 
+@pytest.mark.claim("rule-target-s-proof")
 def test_proof_of_a_hand_over_skips_the_hold_only_of_voters_that_follow_that_leader() -> None:
     assert ask(following(), 1.1, transfer_of=LEADER)
     assert not ask(following(), 1.1, transfer_of=vote(2, "n3", committed=True))
@@ -237,6 +240,7 @@ def test_the_leader_that_hands_over_votes_for_its_target_within_its_own_lease() 
     assert not engine.is_leader
 
 
+@pytest.mark.claim("rule-removed-leader-commits")
 def test_a_removed_leader_hands_over_when_its_removal_is_applied_and_quits() -> None:
     engine = leading(enable_heartbeat=False)
     for peer in ("n2", "n3"):
@@ -308,6 +312,7 @@ def test_a_learner_does_not_take_over() -> None:
     assert engine.take_commands() == [Respond(0, 7, TransferLeaderResponse(ME, False))]
 
 
+@pytest.mark.claim("rule-role-held-derived")
 def test_leadership_can_be_given_up_without_writing_anything() -> None:
     engine = leading()
     engine.handle_step_down("maintenance", 10.1)
@@ -315,6 +320,7 @@ def test_leadership_can_be_given_up_without_writing_anything() -> None:
     assert (engine.is_leader, engine.vote, engine.session) == (False, vote(1, committed=True), 0)
 
 
+@pytest.mark.claim("api-internal-2")
 def test_reports_of_a_leadership_that_ended_change_nothing() -> None:
     engine = leading()
     engine.handle_step_down("maintenance", 10.1)

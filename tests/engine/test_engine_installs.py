@@ -24,6 +24,7 @@ from raftkit_core.types.metrics import ServerState
 FOUR = membership("n1 n2 n3 n4")
 
 
+@pytest.mark.claim("rule-nothing-moves-before")
 def test_an_install_moves_nothing_before_it_is_done() -> None:
     engine = following()
     meta = snapshot_meta(log_id(3, "n3", 9), stored(FOUR, log_id(3, "n3", 8)))
@@ -33,6 +34,7 @@ def test_an_install_moves_nothing_before_it_is_done() -> None:
     assert state.membership.effective == stored(THREE)
 
 
+@pytest.mark.claim("rule-then-committed-membership")
 def test_an_install_beyond_the_log_cuts_what_is_uncommitted_and_purges_in_one_go() -> None:
     engine = following()
     at = log_id(3, "n3", 9)
@@ -49,6 +51,7 @@ def test_an_install_beyond_the_log_cuts_what_is_uncommitted_and_purges_in_one_go
     assert state.io.flushed_log_id == at
 
 
+@pytest.mark.claim("rule-then-committed-membership")
 def test_an_install_in_a_conflicting_log_cuts_everything_uncommitted_first() -> None:
     """Conflicting entries below or above the snapshot must not survive a crash."""
     engine = following()
@@ -58,6 +61,7 @@ def test_an_install_in_a_conflicting_log_cuts_everything_uncommitted_first() -> 
     assert installed(engine, meta) == [DeleteConflictLog(1, 3), PurgeLog(2, at), Respond(2, 7, DONE, LEADER)]
 
 
+@pytest.mark.claim("rule-then-committed-membership")
 def test_an_install_that_the_log_holds_keeps_what_follows() -> None:
     engine = following()
     at = log_id(2, "n2", 4)
@@ -113,6 +117,7 @@ def test_a_snapshot_below_committed_is_vouched_for_only_when_the_log_up_to_it_is
     assert receive(engine, snapshot_meta(item.log_id, THREE)) == [Respond(1, 7, DONE, LEADER)]
 
 
+@pytest.mark.claim("openraft-issue-1892-snapshot")
 def test_a_snapshot_that_contradicts_a_committed_entry_stops_the_node() -> None:
     """Neither is overwritten."""
     engine = following()
@@ -120,6 +125,7 @@ def test_a_snapshot_that_contradicts_a_committed_entry_stops_the_node() -> None:
         receive(engine, snapshot_meta(log_id(3, "n3", 2), THREE))
 
 
+@pytest.mark.claim("api-chunked-sender", "openraft-api-install-snapshot-with-lower-vote")
 def test_a_snapshot_under_a_lower_vote_is_refused() -> None:
     engine = following()
     meta = snapshot_meta(log_id(2, "n2", 9), THREE)
@@ -135,6 +141,7 @@ def test_a_second_snapshot_during_an_install_gets_busy() -> None:
     assert (refusal.when, refusal.request_id, type(refusal.response)) == (0, 8, PeerBusy)
 
 
+@pytest.mark.claim("api-chunked-receiver-snapshotmismatch", "openraft-api-install-snapshot")
 def test_an_install_with_wrong_content_changes_nothing() -> None:
     engine = following()
     meta = snapshot_meta(log_id(3, "n3", 9), THREE)
@@ -146,6 +153,7 @@ def test_an_install_with_wrong_content_changes_nothing() -> None:
     assert engine.state.committed == log_id(1, "n1", 2)
 
 
+@pytest.mark.claim("rule-between-appends-busy")
 def test_during_an_install_appends_are_busy_and_heartbeats_and_votes_are_answered() -> None:
     engine = following()
     meta = snapshot_meta(log_id(3, "n3", 9), THREE)
@@ -169,6 +177,7 @@ def test_during_an_install_appends_are_busy_and_heartbeats_and_votes_are_answere
     ]
 
 
+@pytest.mark.claim("rule-vote-check-uses")
 def test_a_published_snapshot_counts_in_the_vote_check_after_a_restart() -> None:
     """The log is behind it only until recovery has purged; the vote check does not rely on that."""
     at = log_id(3, "n3", 9)

@@ -103,6 +103,7 @@ OPERATIONS = st.lists(
 )
 
 
+@pytest.mark.claim("rule-one-ordered-lane")
 @settings(max_examples=100, deadline=None)
 @given(OPERATIONS)
 def test_flushed_position_is_what_a_disk_that_replays_the_lane_holds(operations: list[tuple[str, int]]) -> None:
@@ -129,6 +130,7 @@ def test_flushed_position_is_what_a_disk_that_replays_the_lane_holds(operations:
         lane.check()
 
 
+@pytest.mark.claim("rule-flushed-asked-write")
 def test_a_truncation_lowers_the_flushed_position_at_once() -> None:
     io = IoState()
     io.flush(io.submit_entries(0, log_id(1, "n1", 4), 5, 0.0), 0.0)
@@ -136,6 +138,7 @@ def test_a_truncation_lowers_the_flushed_position_at_once() -> None:
     assert io.flushed_log_id == log_id(1, "n1", 2)
 
 
+@pytest.mark.claim("rule-flushed-asked-write")
 def test_an_old_completion_does_not_vouch_for_an_entry_written_again_at_its_index() -> None:
     io = IoState()
     old = io.submit_entries(0, log_id(1, "n1", 4), 5, 0.0)

@@ -54,6 +54,7 @@ def arrived(engine: Engine) -> dict[str, tuple[LogId | None, int]]:
     return targets(engine.take_commands())
 
 
+@pytest.mark.claim("rule-follows-request-snapshot")
 def test_the_log_after_a_snapshot_on_its_way_is_kept() -> None:
     """Else the peer needs the next snapshot when it has this one, endlessly."""
     engine = sending_a_snapshot()
@@ -63,6 +64,7 @@ def test_the_log_after_a_snapshot_on_its_way_is_kept() -> None:
     assert engine.state.log.purged == log_id(2, "n1", 16)
 
 
+@pytest.mark.claim("rule-follows-request-snapshot")
 @pytest.mark.parametrize("snapshot_mib", [0, 80])
 def test_a_snapshot_that_never_arrives_keeps_the_log_only_up_to_a_bound(snapshot_mib: int) -> None:
     bound = max(KEPT_LEAST_BYTES // MIB, KEPT_SNAPSHOTS * snapshot_mib)

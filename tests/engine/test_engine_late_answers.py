@@ -78,6 +78,7 @@ def sending_a_snapshot() -> tuple[Engine, ReplicateSnapshot]:
 # --- a peer that lost what it had acknowledged ------------------------------------------------------------------------
 
 
+@pytest.mark.claim("rule-conflicts-count-probe")
 @pytest.mark.parametrize("response", [Success(store_of("n2"), NOOP), Conflict(store_of("n2"), 1, None)])
 def test_answers_of_a_peer_that_lost_entries_are_ignored(response: AppendEntriesResponse) -> None:
     engine = reverted()
@@ -99,6 +100,7 @@ def test_a_node_told_that_it_lost_entries_retires_its_store() -> None:
 # --- answers that change nothing --------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("api-internal")
 def test_a_lower_or_equal_vote_does_not_end_leadership() -> None:
     """The answer to a message of an earlier term, say."""
     engine = leading()
@@ -118,6 +120,7 @@ def test_a_snapshot_answer_from_an_earlier_term_is_ignored() -> None:
     assert engine.is_leader
 
 
+@pytest.mark.claim("rule-grants-acks-count")
 def test_a_snapshot_answer_from_a_foreign_store_is_ignored() -> None:
     engine, order = sending_a_snapshot()
     response = InstallSnapshotResponse("wiped", engine.vote)
@@ -135,6 +138,7 @@ def test_a_snapshot_answer_with_a_lower_vote_is_ignored() -> None:
     assert entry_of(engine, "n2").matching is None
 
 
+@pytest.mark.claim("rule-acks-current-epoch")
 def test_a_snapshot_answer_from_an_earlier_epoch_or_an_unknown_node_is_ignored() -> None:
     engine, order = sending_a_snapshot()
     response = InstallSnapshotResponse(store_of("n2"), engine.vote)
@@ -155,6 +159,7 @@ def test_a_repeated_snapshot_answer_is_ignored() -> None:
     assert entry_of(engine, "n2").matching == at
 
 
+@pytest.mark.claim("rule-pre-vote-changes")
 def test_a_write_that_is_durable_during_a_pre_vote_wins_no_election() -> None:
     """The own grant belongs to a campaign whose vote was saved; a pre-vote saves none."""
     leader = vote(3, "n3", committed=True)
@@ -199,6 +204,7 @@ def parked(members: str) -> Engine:
     return engine
 
 
+@pytest.mark.claim("rule-grants-acks-count")
 def test_a_leader_with_another_store_than_the_members_commits_nothing_by_its_own_flush() -> None:
     engine = parked("n1")
     assert flush(engine) == []

@@ -16,12 +16,14 @@ from raftkit_core.types.metrics import ServerState
 # --- holds ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("rule-follower-withholds-votes")
 @pytest.mark.parametrize("pre_vote", [False, True])
 def test_a_node_refuses_votes_during_a_lease_it_acknowledged(pre_vote: bool) -> None:
     assert not ask(following(), 1.49, pre_vote=pre_vote)
     assert ask(following(), 1.5, pre_vote=pre_vote)
 
 
+@pytest.mark.claim("rule-while-node-withholds")
 def test_a_learner_refuses_votes_during_a_lease_too() -> None:
     engine = engine_with("n1", membership("n2 n3", learners="n1"), vote=LEADER, log=[ZERO], committed=ZERO)
     engine.handle_append_entries(AppendEntriesRequest(LEADER, None, [], None, 500), 1, 1.0)
@@ -29,6 +31,7 @@ def test_a_learner_refuses_votes_during_a_lease_too() -> None:
     assert not ask(engine, 1.49)
 
 
+@pytest.mark.claim("rule-follower-withholds-votes")
 def test_votes_are_refused_for_the_longer_of_both_leases() -> None:
     engine = engine_with("n1", THREE, vote=LEADER, log=[ZERO], committed=ZERO)
     for lease_ms, now, until in ((800, 1.0, 1.8), (100, 1.5, 2.0)):
@@ -37,6 +40,7 @@ def test_votes_are_refused_for_the_longer_of_both_leases() -> None:
         assert engine.state.hold_until == pytest.approx(until)
 
 
+@pytest.mark.claim("rule-follower-withholds-votes")
 def test_a_shorter_lease_never_ends_a_longer_one() -> None:
     engine = engine_with("n1", THREE, vote=LEADER, log=[ZERO], committed=ZERO)
     engine.handle_heartbeat(HeartbeatRequest(LEADER, None, None, 3000), 1, 1.0)
@@ -45,6 +49,7 @@ def test_a_shorter_lease_never_ends_a_longer_one() -> None:
     assert not ask(engine, 3.9)
 
 
+@pytest.mark.claim("rule-while-node-withholds")
 def test_a_node_does_not_campaign_during_a_lease_it_acknowledged() -> None:
     engine = following()
     engine.handle_elect(1.4)
@@ -53,6 +58,7 @@ def test_a_node_does_not_campaign_during_a_lease_it_acknowledged() -> None:
     assert engine.take_commands() == [SendPreVote(("n2", "n3"), VoteRequest(vote(4, "n1"), ZERO))]
 
 
+@pytest.mark.claim("rule-restarted-voter-withholds")
 def test_a_restarted_voter_refuses_votes_for_the_longest_lease_it_acknowledged() -> None:
     engine = engine_with(
         "n1", THREE, vote=LEADER, log=[ZERO], committed=ZERO, largest_lease_ms=2500, entropy=0.5, now=100.0
@@ -64,6 +70,7 @@ def test_a_restarted_voter_refuses_votes_for_the_longest_lease_it_acknowledged()
     assert engine.take_commands() != []
 
 
+@pytest.mark.claim("rule-single-voter-nobody")
 def test_a_restarted_single_voter_that_led_last_campaigns_at_once() -> None:
     mine = vote(4, "n1", committed=True)
     engine = engine_with(
@@ -73,6 +80,7 @@ def test_a_restarted_single_voter_that_led_last_campaigns_at_once() -> None:
     assert engine.take_commands() == [SaveVote(1, vote(5))]
 
 
+@pytest.mark.claim("rule-single-voter-nobody")
 def test_a_restarted_single_voter_waits_for_the_lease_of_the_leader_it_followed() -> None:
     """Who made it the only voter may still read by the lease that it acknowledged before it stopped."""
     engine = engine_with(
@@ -85,6 +93,7 @@ def test_a_restarted_single_voter_waits_for_the_lease_of_the_leader_it_followed(
     assert engine.take_commands() == [SaveVote(1, vote(4))]
 
 
+@pytest.mark.claim("rule-single-voter-nobody")
 def test_a_new_single_voter_waits_for_the_lease_of_its_former_leader() -> None:
     """n3 leads and makes n1 the only voter. If n1 led at once, n3 could still serve outdated reads by its lease."""
     joint = Membership((("n3",), ("n1",)), {"n1": node("n1"), "n3": node("n3")})
@@ -102,6 +111,7 @@ def test_a_new_single_voter_waits_for_the_lease_of_its_former_leader() -> None:
     assert engine.take_commands() == [SaveVote(3, vote(4))]
 
 
+@pytest.mark.claim("rule-election-timeouts-drawn")
 def test_the_lease_does_not_extend_the_election_timeout() -> None:
     engine = following(settings={"leader_lease_ms": 500})
     engine.handle_tick(1.49)
@@ -113,6 +123,7 @@ def test_the_lease_does_not_extend_the_election_timeout() -> None:
 # --- check-quorum -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("rule-new-leader-clock")
 def test_the_quorum_lease_of_a_new_leader_starts_when_it_is_established() -> None:
     engine = leading()
     assert isinstance(engine.handle_client_write([b"x"], 10.49), LogId)
@@ -121,6 +132,7 @@ def test_the_quorum_lease_of_a_new_leader_starts_when_it_is_established() -> Non
     assert (refusal.outcome, engine.state.log.last_index) == ("not_applied", 2)
 
 
+@pytest.mark.claim("rule-check-quorum-leader")
 def test_a_leader_that_lost_its_quorum_refuses_writes_and_quits_one_timeout_later() -> None:
     engine = leading(enable_heartbeat=False)
     heard(engine, "n2", sent_at=12.0)
@@ -135,6 +147,7 @@ def test_a_leader_that_lost_its_quorum_refuses_writes_and_quits_one_timeout_late
     assert (engine.state.server_state, engine.vote) == (ServerState.FOLLOWER, vote(1, committed=True))
 
 
+@pytest.mark.claim("rule-read-lease-runs")
 def test_the_quorum_lease_runs_from_when_answered_messages_were_sent() -> None:
     engine = leading()
     heard(engine, "n2", sent_at=11.0, now=11.4)
@@ -156,6 +169,7 @@ def test_answers_of_a_store_that_is_not_the_members_keep_no_lease() -> None:
     assert isinstance(engine.handle_client_write([b"x"], 12.1), QuorumNotEnough)
 
 
+@pytest.mark.claim("rule-leader-whose-storage")
 def test_a_leader_whose_disk_stalls_quits() -> None:
     engine = leading(enable_heartbeat=False)
     for sent_at in (10.5, 11.0, 11.5, 12.0, 12.5):
@@ -169,6 +183,7 @@ def test_a_leader_whose_disk_stalls_quits() -> None:
     assert engine.take_commands() == [QuitLeader(1, "the storage has not finished a write for 2.1 s")]
 
 
+@pytest.mark.claim("rule-leader-valid-quorum")
 @pytest.mark.parametrize("pre_vote", [False, True])
 def test_a_leader_with_a_valid_quorum_lease_refuses_votes(pre_vote: bool) -> None:
     engine = leading()

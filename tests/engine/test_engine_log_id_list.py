@@ -11,6 +11,7 @@ from raftkit_core.testing.builders import log_id, log_ids
 from raftkit_core.types.log_id import LogId
 
 
+@pytest.mark.claim("api-blocking-append-get")
 @settings(max_examples=100, deadline=None)
 @given(
     st.lists(st.tuples(st.sampled_from(["extend", "extend", "truncate", "purge"]), st.integers(0, 7)), max_size=20),
@@ -53,6 +54,7 @@ def test_every_lookup_equals_that_of_a_plain_list(operations: list[tuple[str, in
         assert log.runs == tuple(sorted(starts + changes))
 
 
+@pytest.mark.claim("api-defensive-5")
 def test_a_gap_in_the_log_ids_stops_the_node() -> None:
     with pytest.raises(AssertionError, match="hole"):
         log_ids(log_id(1, "n1", 0)).extend(log_id(1, "n1", 2), log_id(1, "n1", 2))

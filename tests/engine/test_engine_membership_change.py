@@ -86,6 +86,7 @@ def test_the_goal_is_the_change_applied_to_the_last_configuration(
         assert result == expected
 
 
+@pytest.mark.claim("api-removevoters-ids")
 @pytest.mark.parametrize(
     ("change", "error"),
     [
@@ -113,6 +114,7 @@ def test_a_second_change_waits_for_the_first_to_be_committed() -> None:
 # --- store ids ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("api-addnodes-id")
 def test_a_node_that_is_added_is_bound_to_the_store_it_named_itself() -> None:
     for change in (
         AddNodes({"n5": Node("x")}),
@@ -124,6 +126,7 @@ def test_a_node_that_is_added_is_bound_to_the_store_it_named_itself() -> None:
         assert result.nodes["n5"].store_id == "its own"
 
 
+@pytest.mark.claim("api-addvoters-id", "api-setnodes-id")
 def test_a_known_node_keeps_its_store_whatever_the_caller_passed() -> None:
     other = {"n4": Node("elsewhere", store_id="other")}
     for change, address in (
@@ -143,6 +146,7 @@ def test_an_unbound_learner_is_bound_when_it_is_promoted() -> None:
     assert result.nodes["n4"].store_id == "its own"
 
 
+@pytest.mark.claim("api-replaceallnodes")
 def test_all_nodes_may_be_replaced_but_not_their_stores() -> None:
     moved = {each: Node(f"new://{each}") for each in ("n1", "n2", "n3")}
     result = planned(BASE, ReplaceAllNodes(moved))
@@ -176,6 +180,7 @@ def change_to(engine: Engine, change: ChangeMembers, *, force: bool = False, now
     return engine.handle_change_membership(change, retain=False, force=force, store_ids={}, now=now)
 
 
+@pytest.mark.claim("api-change-membership-changes")
 def test_a_change_is_one_entry_used_from_the_moment_it_is_appended() -> None:
     """Append, then streams, then replication, to the new node too."""
     engine = leading()
@@ -192,6 +197,7 @@ def test_a_change_is_one_entry_used_from_the_moment_it_is_appended() -> None:
     assert engine.state.membership.committed.membership == BASE
 
 
+@pytest.mark.claim("api-change-membership-changes")
 def test_a_joint_entry_needs_a_quorum_of_both_configurations() -> None:
     """The new configuration is used as soon as it is appended."""
     engine = leading(membership("n1", learners="n2 n3"))
@@ -214,12 +220,14 @@ def test_a_leader_that_is_not_a_voter_does_not_count_itself() -> None:
         assert engine.state.committed == log_id(1, "n1", index)
 
 
+@pytest.mark.claim("rule-inprogress-also-until", "api-inprogress")
 def test_a_change_waits_for_the_leaders_own_blank() -> None:
     engine = engine_with("n1", BASE, log=[ZERO], committed=ZERO)
     elect(engine)
     assert isinstance(change_to(engine, AddVoterIds(("n4",))), InProgress)
 
 
+@pytest.mark.claim("rule-leader-checked-first")
 def test_a_follower_does_not_check_membership_changes() -> None:
     """Leader first: even a change that cannot be is forwarded."""
     engine = engine_with("n1", BASE, vote=vote(1, "n2", committed=True), log=[ZERO], committed=ZERO)
@@ -232,6 +240,7 @@ def test_a_change_is_refused_while_another_is_under_way() -> None:
     assert isinstance(change_to(engine, RemoveVoters(("n3",))), InProgress)
 
 
+@pytest.mark.claim("rule-reachable-voters-could")
 def test_a_change_without_a_reachable_quorum_needs_force() -> None:
     engine = leading()
     acked(engine, "n2", 1, now=5.0)
@@ -270,6 +279,7 @@ def proposed(engine: Engine, now: float) -> list[Membership]:
     return [decode_membership(entry.payload) for command in appended for entry in command.entries]
 
 
+@pytest.mark.claim("rule-leader-leaves-joint")
 def test_a_leader_leaves_a_joint_configuration_after_an_election_timeout() -> None:
     """Voters that leave stay as learners: only the caller knows whether they were to be removed."""
     engine = replacing_n3()
@@ -281,6 +291,7 @@ def test_a_leader_leaves_a_joint_configuration_after_an_election_timeout() -> No
     assert proposed(engine, timeout) == []
 
 
+@pytest.mark.claim("rule-leader-leaves-joint")
 def test_a_second_step_is_refused_when_the_joint_configuration_was_left() -> None:
     engine = replacing_n3()
     joint = engine.state.membership.effective.log_id

@@ -21,6 +21,7 @@ def pipelining(matching: int, *sent: tuple[int, int]) -> ProgressEntry:
     return progress
 
 
+@pytest.mark.claim("rule-probe-one-request", "openraft-append-inconsistent-log")
 @settings(max_examples=80, deadline=None)
 @given(
     st.integers(0, 60),
@@ -50,6 +51,7 @@ def test_probing_finds_the_last_matching_entry_in_few_steps(
     assert common - progress.next_index <= 16 + only_here + common // 2
 
 
+@pytest.mark.claim("rule-pipeline-most-max")
 @settings(max_examples=80, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(["send", "ack", "fail"]), st.integers(1, 6)), max_size=30))
 def test_in_flight_ranges_are_consecutive_and_matching_never_falls(steps: list[tuple[str, int]]) -> None:
@@ -76,6 +78,7 @@ def test_in_flight_ranges_are_consecutive_and_matching_never_falls(steps: list[t
             assert progress.lowest_prev_inflight == progress.inflight[0].prev_index
 
 
+@pytest.mark.claim("api-partialsuccess-log-id", "openraft-append-entries-partial-success")
 def test_a_partial_ack_keeps_the_request_in_flight() -> None:
     progress = pipelining(3, (3, 8), (8, 9))
     assert progress.ack(log_id(1, "n1", 6))
@@ -91,6 +94,7 @@ def test_an_older_ack_is_ignored() -> None:
     assert progress.matching == log_id(1, "n1", 7)
 
 
+@pytest.mark.claim("rule-any-conflict-error")
 def test_a_failure_voids_what_is_in_flight_and_probes_after_matching() -> None:
     progress = pipelining(3, (3, 8), (8, 20))
     progress.reset(5)

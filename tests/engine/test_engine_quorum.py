@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import combinations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -26,6 +27,7 @@ def quorums(configs: list[list[str]]) -> list[set[str]]:
     return [subset for subset in subsets if members.is_quorum(subset)]
 
 
+@pytest.mark.claim("rule-quorum-positions-equal")
 @settings(max_examples=40, deadline=None)
 @given(CONFIGS, POSITIONS)
 def test_the_quorum_position_is_the_greatest_that_some_quorum_has_reached(
@@ -39,6 +41,7 @@ def test_the_quorum_position_is_the_greatest_that_some_quorum_has_reached(
     assert quorum_log_id(configs, positions) == max(reached, default=None)
 
 
+@pytest.mark.claim("rule-quorum-positions-equal")
 @settings(max_examples=40, deadline=None)
 @given(CONFIGS, st.dictionaries(st.sampled_from(VOTERS), st.floats(0, 9)))
 def test_the_quorum_value_is_the_greatest_that_some_quorum_has_reached(
@@ -54,6 +57,7 @@ def test_nothing_is_reached_without_a_configuration() -> None:
     assert not Membership().is_quorum(["n1"])
 
 
+@pytest.mark.claim("rule-quorum-positions-equal")
 def test_repeated_progress_of_a_minority_is_no_quorum() -> None:
     """Index 3 is held by two of five voters at the end."""
     configs = [["a", "b", "c", "d", "e"]]

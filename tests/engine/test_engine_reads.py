@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from lease_checks import NOOP, ZERO, following, heard, leading, read
 
 from raftkit_core.engine.commands import ConfirmRead, Respond, SendHeartbeat
@@ -11,6 +12,7 @@ from raftkit_core.testing.builders import flush, log_id, membership, vote
 from raftkit_core.types.messages import HeartbeatRequest
 
 
+@pytest.mark.claim("rule-read-joins-round")
 def test_a_read_is_confirmed_only_by_messages_that_left_after_it_arrived() -> None:
     engine = leading()
     before = heard_seq(engine)
@@ -29,6 +31,7 @@ def heard_seq(engine: Engine) -> int:
     return beat.seq
 
 
+@pytest.mark.claim("rule-read-joins-round")
 def test_reads_that_arrive_during_a_round_share_the_next_one() -> None:
     engine = leading()
     (first,) = read(engine, 10.1, 1, 2)
@@ -78,6 +81,7 @@ def test_a_follower_refuses_reads() -> None:
     assert refusal.response.leader == "n3"
 
 
+@pytest.mark.claim("rule-read-lease-runs")
 def test_a_lease_read_is_answered_at_once_within_the_lease_less_the_drift() -> None:
     assert [type(each) for each in read(leading(), 10.1, by_lease=True)] == [ConfirmRead], "no quorum has answered yet"
     engine = leading()
@@ -86,6 +90,7 @@ def test_a_lease_read_is_answered_at_once_within_the_lease_less_the_drift() -> N
     assert [type(each) for each in read(engine, 11.46, by_lease=True)] == [ConfirmRead]
 
 
+@pytest.mark.claim("rule-check-quorum-leader")
 def test_a_leader_whose_quorum_lease_ended_refuses_lease_reads() -> None:
     engine = leading()
     heard(engine, "n2", sent_at=11.0)

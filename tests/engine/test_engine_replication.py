@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from leading import BLANK, LEADING, THREE, ZERO, ack, answer, lagging, leading, write
 
 from raftkit_core.engine.commands import (
@@ -22,6 +23,7 @@ from raftkit_core.types.metrics import ServerState
 # --- a new leader -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("rule-engine-pure-function")
 def test_a_write_is_one_append_then_one_order_per_peer_that_matches() -> None:
     engine = leading()
     seq = 3
@@ -76,6 +78,7 @@ def test_entries_of_an_earlier_term_are_committed_only_by_one_of_the_own() -> No
     assert commands[0] == Commit(1, noop)
 
 
+@pytest.mark.claim("rule-sendvote-leaves-when")
 def test_the_own_flush_is_one_ack_like_any_other() -> None:
     """Followers alone can commit an entry. The leader applies it only when it is durable on its own disk."""
     engine = leading()
@@ -209,6 +212,7 @@ def test_heartbeats_are_also_sent_to_peers_with_requests_in_flight() -> None:
     )  # fmt: skip
 
 
+@pytest.mark.claim("api-heartbeat-interval")
 def test_heartbeats_do_not_drift_and_missed_ones_are_skipped() -> None:
     """A beat that is late by 30 ms does not move the next one; ten missed beats are one."""
     engine = leading()
@@ -223,6 +227,7 @@ def test_heartbeats_do_not_drift_and_missed_ones_are_skipped() -> None:
     assert [beats(now) for now in (1.35, 1.36, 1.41)] == [1, 0, 1]
 
 
+@pytest.mark.claim("api-trigger", "api-enable-heartbeat")
 def test_heartbeats_can_be_switched_off_and_asked_for() -> None:
     engine = leading(enable_heartbeat=False)
     engine.handle_tick(0.2)

@@ -14,6 +14,7 @@ from raftkit_core.types.log_id import index_of
 SEEDS_PER_TEST = 10
 
 
+@pytest.mark.claim("api-defensive-6")
 @pytest.mark.parametrize("first", range(0, 30, SEEDS_PER_TEST))
 def test_faults_break_no_invariant_and_the_cluster_recovers(first: int) -> None:
     for seed in range(first, first + SEEDS_PER_TEST):
@@ -48,6 +49,7 @@ def test_a_healthy_ring_elects_once_and_commits_everything() -> None:
     assert index_of(leader.state.committed) > 100
 
 
+@pytest.mark.claim("rule-engine-pure-function", "rule-randomness-handed", "api-asyncruntime")
 def test_one_seed_is_one_run() -> None:
     assert run_seed(7) == run_seed(7)
     assert run_seed(7).trace_hash != run_seed(8).trace_hash

@@ -27,6 +27,7 @@ def commit(engine: Engine, index: int) -> list[object]:
 # --- build ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("api-snapshot-policy")
 def test_the_policy_counts_committed_entries_since_the_last_snapshot() -> None:
     engine = following(settings={"snapshot_policy": LogsSinceLast(8)})
     assert BuildSnapshot() not in commit(engine, 6)
@@ -39,6 +40,7 @@ def test_the_policy_counts_committed_entries_since_the_last_snapshot() -> None:
     assert BuildSnapshot() in engine.take_commands(), "nine more were committed while it was built"
 
 
+@pytest.mark.claim("api-snapshot-policy")
 def test_the_policy_counts_bytes_since_the_last_snapshot() -> None:
     engine = following(settings={"snapshot_policy": LogBytesSinceLast(3)})
     assert BuildSnapshot() not in commit(engine, 7)
@@ -64,6 +66,7 @@ def test_a_snapshot_triggered_during_a_build_is_built_next(policy: object) -> No
     assert engine.take_commands() == []
 
 
+@pytest.mark.claim("api-install-may-overlap")
 def test_a_snapshot_triggered_during_an_install_is_built_next() -> None:
     engine = following(settings={"snapshot_policy": Never()})
     meta = snapshot_meta(log_id(3, "n3", 9), THREE)
@@ -101,6 +104,7 @@ def test_of_two_snapshots_at_the_same_log_id_the_first_is_kept() -> None:
     assert engine.take_commands() == [BuildSnapshot(), PurgeLog(1, log_id(1, "n1", 2)), BuildSnapshot()]
 
 
+@pytest.mark.claim("api-install-may-overlap")
 def test_an_older_snapshot_than_the_current_one_changes_nothing() -> None:
     current = snapshot_meta(log_id(1, "n1", 2), THREE)
     engine = following(snapshot=current)
@@ -111,6 +115,7 @@ def test_an_older_snapshot_than_the_current_one_changes_nothing() -> None:
 # --- purge ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("api-max-snapshot-log", "api-purge-batch-size")
 @pytest.mark.parametrize(
     ("keep", "batch", "purged"),
     [
@@ -133,6 +138,7 @@ def test_behind_a_snapshot_some_entries_are_kept_and_the_rest_go_in_batches(
     assert engine.take_commands() == ([] if upto is None else [PurgeLog(1, upto)])
 
 
+@pytest.mark.claim("api-defensive-8")
 @pytest.mark.parametrize(("index", "purged"), [(0, 0), (3, 3), (4, 4), (99, 4), (-1, None)])
 def test_a_purge_on_request_stops_at_the_snapshot(index: int, purged: int | None) -> None:
     engine = following(committed=log_id(2, "n2", 5), snapshot=snapshot_meta(log_id(2, "n2", 4), THREE))
@@ -153,6 +159,7 @@ def test_an_interrupted_purge_continues_at_the_next_start() -> None:
     assert engine.take_commands() == [PurgeLog(1, log_id(2, "n2", 3))]
 
 
+@pytest.mark.claim("api-defensive-8")
 def test_without_a_snapshot_nothing_is_purged() -> None:
     engine = following()
     engine.handle_trigger_purge(2, 1.0)
@@ -264,6 +271,7 @@ def applied(engine: Engine, index: int) -> list[object]:
 # --- a durable machine ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("api-snapshot-policy")
 @pytest.mark.parametrize("policy", [LogsSinceLast(4), LogBytesSinceLast(4)])
 def test_a_durable_machine_builds_nothing_by_policy_and_purges_behind_what_it_has_applied(policy: object) -> None:
     engine = durable(snapshot_policy=policy)
@@ -282,6 +290,7 @@ def commit_to(engine: Engine, index: int) -> Engine:
     return engine
 
 
+@pytest.mark.claim("api-defensive-8")
 def test_the_purge_behind_a_durable_machine_goes_no_further_than_it_has_applied() -> None:
     engine = durable(snapshot_policy=LogsSinceLast(4), max_in_snapshot_log_to_keep=0)
     commit(engine, 20)
@@ -302,6 +311,7 @@ def test_a_snapshot_asked_of_a_durable_machine_is_built() -> None:
     assert engine.take_commands() == [BuildSnapshot()]
 
 
+@pytest.mark.claim("rule-durable-machine-gives")
 def test_while_a_durable_machine_gives_a_snapshot_nothing_is_purged_by_policy() -> None:
     """What follows the snapshot must be there for the peer that gets it; else it needs the next one, endlessly."""
     engine = durable(snapshot_policy=LogsSinceLast(4))
@@ -335,6 +345,7 @@ def test_committed_entries_that_were_not_applied_are_applied_at_the_start() -> N
     assert engine.take_commands() == [Commit(1, log_id(1, "n1", 2))]
 
 
+@pytest.mark.claim("api-defensive-6")
 def test_the_applied_index_never_decreases() -> None:
     engine = following()
     engine.on_applied(log_id(1, "n1", 1), 1.0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from leading import BLANK, THREE, ZERO, ack, answer, lagging, leading, targets, write
 
 from raftkit_core.engine.commands import (
@@ -32,6 +33,7 @@ from raftkit_core.types.messages import Conflict, HigherVote, InstallSnapshotRes
 # --- windows and probes -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("rule-pipeline-most-max", "api-max-payload-entries")
 def test_the_window_holds_no_more_than_max_inflight_requests() -> None:
     engine = leading(max_inflight=2, max_payload_entries=2)
     assert [each.last_index for each in write(engine, 7) if isinstance(each, Replicate) and each.target == "n2"] == [
@@ -42,6 +44,7 @@ def test_the_window_holds_no_more_than_max_inflight_requests() -> None:
     assert (third.prev_log_id, third.last_index, third.single) == (log_id(1, "n1", 5), 7, False)
 
 
+@pytest.mark.claim("rule-probe-one-request")
 def test_a_probe_that_failed_carries_no_entries() -> None:
     engine = engine_with(
         "n1", THREE, vote=vote(1, "n2"), log=[ZERO, log_id(1, "n2", 1), log_id(1, "n2", 40)], committed=ZERO
@@ -56,6 +59,7 @@ def test_a_probe_that_failed_carries_no_entries() -> None:
     assert targets(commands) == {"n2": (ZERO, 41)}
 
 
+@pytest.mark.claim("rule-snapshot-purged-sent")
 def test_a_peer_that_needs_purged_entries_is_sent_the_snapshot() -> None:
     engine, commands = lagging()
     progress = engine.progress
@@ -133,6 +137,7 @@ def test_a_peer_is_probed_even_if_the_whole_log_is_purged() -> None:
     assert isinstance(order, ReplicateSnapshot)
 
 
+@pytest.mark.claim("rule-durable-machine-gives", "openraft-startup-snapshot")
 def test_without_a_snapshot_one_is_built_and_then_sent() -> None:
     at = log_id(1, "n2", 9)
     engine = engine_with("n1", THREE, vote=vote(1, "n2"), log=log_ids(purged=at), committed=at)
@@ -146,6 +151,7 @@ def test_without_a_snapshot_one_is_built_and_then_sent() -> None:
 # --- streams ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("rule-removed-node-keeps")
 def test_replication_to_a_removed_node_continues_until_it_knows_of_its_removal() -> None:
     """It hears of the commit of its removal, or two election timeouts pass."""
     engine = leading()
@@ -172,6 +178,7 @@ def test_replication_to_a_removed_node_continues_until_it_knows_of_its_removal()
     assert engine.take_commands() == [RebuildReplicationStreams(1, (("n2", node("n2")),))]
 
 
+@pytest.mark.claim("rule-removed-node-keeps")
 def test_replication_to_a_silent_removed_node_ends_after_two_timeouts() -> None:
     engine = leading()
     engine.handle_change_membership(AddNodes({"n4": node("n4")}), retain=False, force=False, store_ids={}, now=0.0)
@@ -228,6 +235,7 @@ def about_to_purge(*probed: str) -> Engine:
     return engine
 
 
+@pytest.mark.claim("rule-follows-request-snapshot")
 def test_entries_a_request_in_flight_was_built_on_are_not_purged() -> None:
     engine = about_to_purge("n2", "n3")  # n3 has (1, 4] in flight
     assert engine.take_commands() == [PurgeLog(engine.state.io.last_io, BLANK)]
@@ -257,6 +265,7 @@ def test_a_failing_peer_does_not_delay_a_purge() -> None:
     assert purge == PurgeLog(engine.state.io.last_io, log_id(1, "n1", 4))
 
 
+@pytest.mark.claim("rule-truncation-answers-nobody")
 def test_an_answer_to_a_caller_that_waits_is_never_part_of_a_truncation() -> None:
     engine = leading()
     write(engine)

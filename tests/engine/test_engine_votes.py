@@ -29,6 +29,7 @@ def granted(asked: Vote, last: LogId | None = LAST, *, when: int = 1) -> Respond
 # --- vote requests ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("api-vote-req")
 def test_a_greater_vote_is_granted_with_one_write() -> None:
     engine = voter()
     asked = vote(3, "n3")
@@ -41,6 +42,7 @@ def test_an_equal_vote_is_granted_again_without_a_write() -> None:
     assert ask(engine, vote(3, "n3")) == [granted(vote(3, "n3"), when=0)]
 
 
+@pytest.mark.claim("api-vote-req", "api-defensive")
 @pytest.mark.parametrize("asked", [vote(1, "n3"), vote(2, "n2"), vote(2, "n1"), vote(9, "n3", committed=True)])
 def test_a_lower_or_a_committed_vote_is_refused(asked: Vote) -> None:
     engine = voter()
@@ -48,6 +50,7 @@ def test_a_lower_or_a_committed_vote_is_refused(asked: Vote) -> None:
     assert engine.vote == MINE
 
 
+@pytest.mark.claim("api-internal-3")
 @pytest.mark.parametrize("last", [None, ZERO, log_id(1, "n9", 99), log_id(2, "n2", 2)])
 def test_a_shorter_log_is_refused_and_changes_nothing_not_even_the_term(last: LogId | None) -> None:
     """Compared by (leader id, index), never component-wise."""
@@ -70,6 +73,7 @@ def test_a_vote_request_in_the_node_s_own_name_is_refused(pre_vote: bool) -> Non
     assert answers == refused(vote(3, "n1"))
 
 
+@pytest.mark.claim("rule-removal-counts-committed")
 @pytest.mark.parametrize("members", [membership("n2 n3", learners="n1"), membership("n2 n3"), Membership()])
 def test_learners_and_nodes_without_a_membership_answer_vote_requests(members: Membership) -> None:
     """Their membership may be stale, and the candidate may need them."""
@@ -83,12 +87,14 @@ def test_a_candidate_outside_the_membership_can_be_granted() -> None:
     assert ask(engine, vote(3, "n9"), store_id="any")[-1] == granted(vote(3, "n9"))
 
 
+@pytest.mark.claim("rule-vote-accepted-iff")
 def test_in_the_default_mode_the_greater_node_of_a_term_wins_over_the_other() -> None:
     engine = voter(vote=vote(3, "n2"))
     assert ask(engine, vote(3, "n3"))[-1] == granted(vote(3, "n3"))
     assert ask(engine, vote(3, "n2")) == refused(vote(3, "n3"))
 
 
+@pytest.mark.claim("rule-vote-accepted-iff", "api-defensive")
 @pytest.mark.parametrize("asked", [vote(3, "n3"), vote(3, "n1")])
 def test_in_single_term_mode_a_term_has_one_vote(asked: Vote) -> None:
     """Two such votes cannot be compared: neither is greater."""
@@ -114,6 +120,7 @@ def test_a_candidate_that_grants_somebody_else_gives_up() -> None:
 # --- pre-vote requests ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("api-vote-req")
 def test_a_pre_vote_is_granted_at_once_and_changes_nothing() -> None:
     engine = voter()
     before = engine.state.election_deadline
@@ -133,6 +140,7 @@ def test_a_pre_vote_is_refused_as_the_vote_would_be(asked: Vote, last: LogId) ->
 # --- vote responses ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("rule-facts-come-orders")
 def test_a_quorum_of_grants_establishes_the_leader_in_this_order() -> None:
     """The granted vote is written before any entry of this leader."""
     engine = candidate()
@@ -174,6 +182,7 @@ def test_grants_of_learners_and_unknown_nodes_do_not_count() -> None:
     assert not engine.is_leader
 
 
+@pytest.mark.claim("api-vote-req-option")
 @pytest.mark.parametrize(
     "response",
     [

@@ -6,6 +6,8 @@ that is still the node's vote.
 
 from __future__ import annotations
 
+import pytest
+
 from raftkit_core.engine.commands import (
     Commit,
     Replicate,
@@ -80,6 +82,7 @@ def append(engine: Engine, prev: LogId | None, *indexes: int, request_id: int = 
 # --- append / probe / heartbeat Success -----------------------------------------------------------------------------
 
 
+@pytest.mark.claim("rule-append-probe-heartbeat")
 def test_append_success_leaves_when_the_vote_and_its_entries_are_flushed() -> None:
     engine = voter()
     answer = append(engine, LAST, 3, 4)
@@ -91,6 +94,7 @@ def test_append_success_leaves_when_the_vote_and_its_entries_are_flushed() -> No
     assert leaves(engine, answer)
 
 
+@pytest.mark.claim("rule-append-probe-heartbeat")
 def test_success_of_an_append_that_wrote_nothing_waits_for_entries_accepted_before_it() -> None:
     engine = voter()
     append(engine, LAST, 3, 4)
@@ -113,6 +117,7 @@ def test_success_waits_only_for_entries_up_to_what_it_says() -> None:
     assert not leaves(engine, append(engine, log_id(3, "n3", 3), 4))
 
 
+@pytest.mark.claim("rule-append-probe-heartbeat")
 def test_probe_success_waits_for_the_entry_it_found() -> None:
     engine = voter()
     append(engine, LAST, 3)
@@ -123,6 +128,7 @@ def test_probe_success_waits_for_the_entry_it_found() -> None:
     assert leaves(engine, probe)
 
 
+@pytest.mark.claim("rule-append-probe-heartbeat")
 def test_heartbeat_success_waits_for_the_vote_and_the_entries_up_to_its_prev() -> None:
     engine = voter()
     append(engine, LAST, 3)
@@ -148,6 +154,7 @@ def test_success_for_an_entry_written_again_waits_for_the_second_write() -> None
     assert leaves(engine, answer)
 
 
+@pytest.mark.claim("rule-answers-wait-their")
 def test_an_answer_under_a_vote_that_is_no_longer_ours_never_leaves() -> None:
     engine = voter()
     answer = append(engine, LAST, 3)
@@ -157,6 +164,7 @@ def test_an_answer_under_a_vote_that_is_no_longer_ours_never_leaves() -> None:
     assert not leaves(engine, answer)
 
 
+@pytest.mark.claim("rule-restarted-voter-withholds")
 def test_an_acknowledgement_waits_for_the_lease_it_grants() -> None:
     engine = voter()
     engine.handle_heartbeat(HeartbeatRequest(LEADER, None, None, 900), 7, 1.0)
@@ -170,6 +178,7 @@ def test_an_acknowledgement_waits_for_the_lease_it_grants() -> None:
 # --- the other append answers ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("rule-append-conflict-highervote")
 def test_conflict_leaves_when_the_vote_is_flushed() -> None:
     engine = voter()
     answer = append(engine, log_id(3, "n3", 9))
@@ -179,6 +188,7 @@ def test_conflict_leaves_when_the_vote_is_flushed() -> None:
     assert leaves(engine, answer)
 
 
+@pytest.mark.claim("rule-append-conflict-highervote")
 def test_higher_vote_leaves_when_the_vote_it_reports_is_flushed() -> None:
     engine = voter()
     engine.handle_vote(VoteRequest(vote(5, "n2"), LAST), store_of("n2"), 6, 1.0)
@@ -190,6 +200,7 @@ def test_higher_vote_leaves_when_the_vote_it_reports_is_flushed() -> None:
     assert leaves(engine, answer)
 
 
+@pytest.mark.claim("rule-append-busy-leaves")
 def test_busy_leaves_when_the_vote_it_accepted_is_flushed() -> None:
     engine = voter()
     meta = snapshot_meta(log_id(3, "n3", 9), THREE)
@@ -205,6 +216,7 @@ def test_busy_leaves_when_the_vote_it_accepted_is_flushed() -> None:
 # --- votes ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("rule-vote-granted-leaves")
 def test_a_grant_leaves_when_its_vote_is_flushed() -> None:
     engine = voter()
     engine.handle_vote(VoteRequest(vote(5, "n2"), LAST), store_of("n2"), 7, 1.0)
@@ -215,6 +227,7 @@ def test_a_grant_leaves_when_its_vote_is_flushed() -> None:
     assert leaves(engine, answer)
 
 
+@pytest.mark.claim("rule-vote-granted-leaves")
 def test_a_grant_waits_for_every_entry_up_to_the_last_log_id_compared() -> None:
     """Also one granted again: entries may have been accepted since the vote was written."""
     engine = voter()
@@ -229,6 +242,7 @@ def test_a_grant_waits_for_every_entry_up_to_the_last_log_id_compared() -> None:
     assert leaves(engine, answer)
 
 
+@pytest.mark.claim("rule-answers-wait-their")
 def test_a_grant_leaves_even_if_the_vote_has_moved_on() -> None:
     """It was true and is durable; the candidate's term is simply over sooner."""
     engine = voter()
@@ -240,6 +254,7 @@ def test_a_grant_leaves_even_if_the_vote_has_moved_on() -> None:
     assert leaves(engine, answer)
 
 
+@pytest.mark.claim("rule-rejection-pre-vote")
 def test_a_vote_rejection_leaves_at_once() -> None:
     engine = voter()
     append(engine, LAST, 3)
@@ -248,6 +263,7 @@ def test_a_vote_rejection_leaves_at_once() -> None:
     assert leaves(engine, answer)
 
 
+@pytest.mark.claim("rule-rejection-pre-vote")
 def test_pre_vote_answers_leave_at_once() -> None:
     engine = voter()
     append(engine, LAST, 3)
@@ -265,6 +281,7 @@ def test_send_pre_vote_leaves_at_once() -> None:
     assert leaves(engine, command)
 
 
+@pytest.mark.claim("rule-sendvote-leaves-when", "api-vote")
 def test_send_vote_leaves_when_the_own_uncommitted_vote_is_flushed() -> None:
     engine = voter(settings={"pre_vote": False})
     engine.handle_elect(9.0)
@@ -275,6 +292,7 @@ def test_send_vote_leaves_when_the_own_uncommitted_vote_is_flushed() -> None:
     assert leaves(engine, command)
 
 
+@pytest.mark.claim("rule-sendvote-leaves-when")
 def test_the_own_grant_counts_only_as_an_event_after_its_flush() -> None:
     engine = voter(settings={"pre_vote": False})
     engine.handle_elect(9.0)
@@ -287,6 +305,7 @@ def test_the_own_grant_counts_only_as_an_event_after_its_flush() -> None:
 # --- leaders --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("rule-replicate-sendheartbeat-leaves")
 def test_replicate_and_heartbeat_leave_when_the_leaders_vote_is_flushed_and_before_its_entries_are() -> None:
     engine = voter()
     commands = elect(engine, 9.0)
@@ -313,6 +332,7 @@ def test_a_snapshot_leaves_when_the_leaders_vote_is_flushed() -> None:
     assert leaves(engine, order)
 
 
+@pytest.mark.claim("rule-apply-entry-leaves", "api-defensive-6")
 def test_an_entry_is_applied_when_it_is_committed_and_flushed_here() -> None:
     engine = voter()
     engine.handle_append_entries(
@@ -327,6 +347,7 @@ def test_an_entry_is_applied_when_it_is_committed_and_flushed_here() -> None:
 # --- snapshots ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("rule-snapshot-success-leaves")
 def test_snapshot_success_leaves_when_it_is_published_restored_and_the_log_follows() -> None:
     engine = voter()
     meta = snapshot_meta(log_id(3, "n3", 9), THREE)

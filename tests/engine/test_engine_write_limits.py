@@ -13,6 +13,7 @@ from raftkit_core.types.log_id import LogId
 # --- limits -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("rule-forwardtoleader-overloaded-definite")
 def test_writes_are_refused_as_overloaded_until_earlier_ones_commit() -> None:
     engine = leading(max_uncommitted_bytes=10)
     write(engine, payload=b"12345678")
@@ -32,6 +33,7 @@ def test_a_single_entry_larger_than_the_limit_is_accepted() -> None:
     write(engine, payload=b"12345678901")
 
 
+@pytest.mark.claim("rule-forwardtoleader-overloaded-definite")
 def test_a_follower_refuses_a_write_and_names_the_leader() -> None:
     engine = engine_with("n1", THREE, vote=vote(3, "n2", committed=True), log=[ZERO], committed=ZERO)
     refusal = engine.handle_client_write([b"x"], 0.0)
@@ -40,6 +42,7 @@ def test_a_follower_refuses_a_write_and_names_the_leader() -> None:
     assert engine.take_commands() == []
 
 
+@pytest.mark.claim("api-forwardtoleader")
 def test_a_node_without_a_leader_names_none() -> None:
     for known in (vote(3, "n2"), vote(3, "n1", committed=True), vote(3, "n9", committed=True)):
         engine = engine_with("n1", THREE, vote=known, log=[ZERO], committed=ZERO)

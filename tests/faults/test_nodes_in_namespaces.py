@@ -72,6 +72,7 @@ def large_ones_vanish(network: Namespaces, chance: random.Random) -> None:
     time.sleep(2.2)
 
 
+@pytest.mark.claim("threat-N12", "threat-N17")
 @pytest.mark.parametrize(
     ("breaking", "seed"),
     [

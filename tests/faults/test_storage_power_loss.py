@@ -78,12 +78,14 @@ def assert_holds(state: LogState, acknowledged: int) -> None:
     assert index_of(state.last_log_id) == state.vote.leader_id.term - 1, "half of a batch"
 
 
+@pytest.mark.claim("fault-D5")
 @pytest.mark.parametrize("acknowledged", ROUNDS)
 def test_sqlite_keeps_what_it_acknowledged_when_the_power_fails(disk: FuseDisk, acknowledged: int) -> None:
     last = write_until_cut("log_writer", "sqlite:n1.db", disk.mount, acknowledged, disk)
     assert_holds(asyncio.run(state_of("sqlite:n1.db", disk.mount)), last)
 
 
+@pytest.mark.claim("fault-D5")
 def test_without_syncs_sqlite_does_lose_what_it_acknowledged(disk: FuseDisk) -> None:
     """The disk of these tests really forgets: with ``durability=relaxed`` acknowledged batches are gone."""
     url = "sqlite:n1.db?durability=relaxed"
@@ -91,6 +93,7 @@ def test_without_syncs_sqlite_does_lose_what_it_acknowledged(disk: FuseDisk) -> 
     assert index_of(asyncio.run(state_of(url, disk.mount)).last_log_id) < last - 1
 
 
+@pytest.mark.claim("fault-D5")
 @pytest.mark.parametrize("acknowledged", ROUNDS)
 def test_sqlite_kv_stands_at_a_whole_batch_it_acknowledged(disk: FuseDisk, acknowledged: int) -> None:
     last = write_until_cut("machine_writer", "sqlite-kv", disk.mount, acknowledged, disk)
@@ -109,6 +112,7 @@ def test_sqlite_kv_stands_at_a_whole_batch_it_acknowledged(disk: FuseDisk, ackno
     asyncio.run(check())
 
 
+@pytest.mark.claim("fault-R1")
 @pytest.mark.parametrize("name", sorted(BINARIES) or [None])
 @pytest.mark.parametrize("acknowledged", ROUNDS[1:])
 def test_redis_keeps_what_it_acknowledged_when_the_power_fails(
@@ -124,6 +128,7 @@ def test_redis_keeps_what_it_acknowledged_when_the_power_fails(
         server.stop()
 
 
+@pytest.mark.claim("fault-R2")
 @pytest.mark.parametrize("name", sorted(BINARIES) or [None])
 def test_a_redis_that_lost_acknowledged_writes_is_found_out(disk: FuseDisk, tmp_path: Path, name: str | None) -> None:
     server = redis_on(disk, name, appendfsync="no")
@@ -156,6 +161,7 @@ def cut_under_redis(server: RedisServer, url: str, folder: Path, acknowledged: i
     return said
 
 
+@pytest.mark.claim("fault-D6")
 @pytest.mark.parametrize("writes", [1, 30])
 def test_a_snapshot_file_that_was_published_survives(disk: FuseDisk, writes: int) -> None:
     """The kit cuts the power of Python's own files at every point; here the same once on a real file system."""
@@ -184,6 +190,7 @@ def test_a_snapshot_file_that_was_published_survives(disk: FuseDisk, writes: int
     assert asyncio.run(look()) == writes - 1
 
 
+@pytest.mark.claim("fault-D1", "fault-D2")
 @pytest.mark.parametrize("fault", ["fail fsync 1", "fail write 1", "full"])
 def test_a_disk_error_ends_the_handle_and_what_was_acknowledged_stays(disk: FuseDisk, fault: str) -> None:
     """D1, D2, D3: SQLite would go on after a failed sync as if nothing had been lost; the store must not."""
@@ -209,6 +216,7 @@ def test_a_disk_error_ends_the_handle_and_what_was_acknowledged_stays(disk: Fuse
     assert index_of(state.last_log_id) == (4 if state.vote == vote(1) else 299)
 
 
+@pytest.mark.claim("fault-D3")
 def test_a_checkpoint_that_finds_no_room_loses_nothing(disk: FuseDisk) -> None:
     """D3: the write-ahead log is full of confirmed entries, and the file cannot grow to take them."""
 

@@ -53,6 +53,7 @@ def test_valid_inputs_are_accepted(name: str) -> None:
         TARGETS[name].decode(seed)
 
 
+@pytest.mark.claim("threat-N9", "threat-T10")
 @pytest.mark.parametrize("name", TARGETS)
 def test_only_the_typed_error_comes_out(name: str) -> None:
     """T10, N9."""
@@ -77,6 +78,7 @@ def test_the_long_suite_has_more_than_a_million_inputs() -> None:
     assert MANY * len(TARGETS) >= 1_000_000
 
 
+@pytest.mark.claim("threat-T10")
 @pytest.mark.parametrize("kind", REQUEST_TYPES)
 def test_what_is_accepted_is_the_same_when_it_is_encoded_again(kind: wire.Kind) -> None:
     name = "wire.append" if kind is wire.Kind.APPEND_ENTRIES else f"wire.request.{kind.name.lower()}"
@@ -137,6 +139,7 @@ class Canary:
 CANARY = "raftkit-canary-of-a-pickle"
 
 
+@pytest.mark.claim("threat-T1")
 @pytest.mark.parametrize("name", TARGETS)
 def test_a_pickle_is_never_loaded(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """T1."""

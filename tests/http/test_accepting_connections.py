@@ -22,6 +22,7 @@ from raftkit_http import listener as listener_module
 from raftkit_http.descriptors import connections_allowed
 
 
+@pytest.mark.claim("threat-N13")
 @pytest.mark.parametrize("limit", ["CONNECTIONS_MAX", "CONNECTIONS_PER_ADDRESS_MAX"])
 async def test_a_connection_beyond_the_limit_closes_an_idle_one_but_never_a_peer(
     monkeypatch: pytest.MonkeyPatch, limit: str
@@ -45,6 +46,7 @@ async def test_a_connection_beyond_the_limit_closes_an_idle_one_but_never_a_peer
         assert (await exchange(server, HEAD + b"Content-Length: 2\r\n\r\n", b"hi")).endswith(b"hi")
 
 
+@pytest.mark.claim("threat-N14")
 async def test_without_descriptors_the_listener_waits_and_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener_module, "ACCEPT_PAUSE", 0.01)
     accept = listener_module.next_connection
@@ -84,6 +86,7 @@ async def test_a_listener_keeps_within_the_descriptors_of_the_process(
     assert all("ulimit -n" in text and str(soft) in text for text in told)
 
 
+@pytest.mark.claim("threat-N14")
 async def test_a_flood_leaves_descriptors_for_storage_and_peers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda what: (descriptors.RESERVED + 8, 50_000))
     monkeypatch.setattr(descriptors, "CONNECTIONS_MIN", 1)
@@ -150,6 +153,7 @@ async def test_a_loop_without_readers_accepts_in_its_own_way(monkeypatch: pytest
         connection.close()
 
 
+@pytest.mark.claim("threat-N14")
 async def test_an_accept_that_keeps_failing_does_not_spin(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener_module, "ACCEPT_PAUSE", 0.05)
     asked = 0
@@ -165,6 +169,7 @@ async def test_an_accept_that_keeps_failing_does_not_spin(monkeypatch: pytest.Mo
         assert asked <= listener_module.ACCEPT_FAILURES_AT_ONCE + 4
 
 
+@pytest.mark.claim("threat-T7")
 async def test_without_file_descriptors_a_client_connection_is_closed_and_never_a_peer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

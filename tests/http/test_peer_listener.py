@@ -36,6 +36,7 @@ async def test_a_body_that_does_not_arrive_ends_in_408(monkeypatch: pytest.Monke
         assert (await exchange(server, HEAD + b"Content-Length: 9\r\n\r\n", b"slow")).startswith(b"HTTP/1.1 408")
 
 
+@pytest.mark.claim("threat-N13")
 async def test_half_a_header_does_not_hold_a_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection_module, "HEADER_DEADLINE", 0.2)
     async with listening() as server:
@@ -92,6 +93,7 @@ async def test_a_connection_may_be_opened_before_there_is_a_request(monkeypatch:
         writer.close()
 
 
+@pytest.mark.claim("threat-T7")
 async def test_an_idle_connection_is_closed_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (server_module, connection_module):
         monkeypatch.setattr(module, "KEEPALIVE_TIMEOUT", 0.05)
@@ -101,6 +103,7 @@ async def test_an_idle_connection_is_closed_in_the_end(monkeypatch: pytest.Monke
         assert await exchange(server) == b""
 
 
+@pytest.mark.claim("threat-N11", "threat-T6")
 async def test_a_header_is_bounded_in_lines_and_bytes(caplog: pytest.LogCaptureFixture) -> None:
     async with listening() as server:
         for lines in (b"A: " + b"x" * 9000 + b"\r\n", b"A: b\r\n" * 65):
@@ -127,6 +130,7 @@ async def test_large_bodies_right_behind_their_headers_arrive_whole(monkeypatch:
         assert (await exchange(server, last.replace(b"Connection: close\r\n", b"") + last)).count(body) == 2
 
 
+@pytest.mark.claim("threat-T8")
 async def test_a_compressed_body_is_refused() -> None:
     bomb = zlib.compress(bytes(1024))
     head = HEAD + b"Content-Encoding: deflate\r\nContent-Length: %d\r\n\r\n" % len(bomb)
@@ -134,12 +138,14 @@ async def test_a_compressed_body_is_refused() -> None:
         assert (await exchange(server, head, bomb)).startswith(b"HTTP/1.1 415")
 
 
+@pytest.mark.claim("threat-T6")
 async def test_a_body_beyond_the_limit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_module, "CLIENT_BODY_BYTES_MAX", 10)
     async with listening() as server:
         assert (await exchange(server, HEAD + b"Content-Length: 11\r\n\r\n", bytes(11))).startswith(b"HTTP/1.1 413")
 
 
+@pytest.mark.claim("threat-N13", "threat-T7")
 @pytest.mark.parametrize("secure", [False, True], ids=["plain", "tls"])
 async def test_a_client_that_does_not_read_its_answer_is_dropped(
     monkeypatch: pytest.MonkeyPatch, authority: Any, secure: bool
@@ -173,6 +179,7 @@ async def test_a_client_that_does_not_read_its_answer_is_dropped(
         await server.close()
 
 
+@pytest.mark.claim("threat-N13")
 @pytest.mark.parametrize("rate", [0, 200_000, 4_000_000])
 async def test_an_answer_is_taken_at_a_minimum_rate(monkeypatch: pytest.MonkeyPatch, rate: int) -> None:
     """Some bytes now and then are progress, and hold a large answer in memory for a day."""
@@ -210,6 +217,7 @@ async def test_an_answer_is_taken_at_a_minimum_rate(monkeypatch: pytest.MonkeyPa
         await server.close()
 
 
+@pytest.mark.claim("threat-N13")
 @pytest.mark.parametrize("drips", [True, False])
 async def test_a_slow_websocket_message_ends_the_connection(monkeypatch: pytest.MonkeyPatch, drips: bool) -> None:
     """Whole messages and pongs may be few and far between, but each that has begun ends soon."""
@@ -249,6 +257,7 @@ async def test_a_slow_websocket_message_ends_the_connection(monkeypatch: pytest.
         await server.close()
 
 
+@pytest.mark.claim("threat-T7")
 async def test_a_handshake_that_is_not_finished_ends(authority: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener_module, "HANDSHAKE_DEADLINE", 0.05)
     tls = TlsContexts(authority.node("n1")).server(ssl.CERT_NONE)

@@ -78,6 +78,7 @@ def test_an_address_without_a_port_has_the_one_of_its_scheme() -> None:
     assert factory.canonical(Node("tcp://n1")) == Node("tcp://n1")
 
 
+@pytest.mark.claim("threat-T12")
 @pytest.mark.parametrize(
     "peer",
     [
@@ -108,6 +109,7 @@ def test_an_invalid_or_unsafe_peer_address_is_refused(peer: str) -> None:
         HttpNetworkFactory(HttpSettings.parse("http://127.0.0.1:7401")).validate_address(peer)
 
 
+@pytest.mark.claim("threat-T12")
 def test_members_can_be_kept_within_networks() -> None:
     inside = Security(peer_networks=("10.0.0.0/8", "fd00::/8"))
     factory = HttpNetworkFactory(HttpSettings.parse("http://127.0.0.1:7401", inside))
@@ -120,6 +122,7 @@ def test_members_can_be_kept_within_networks() -> None:
         HttpSettings.parse("http://127.0.0.1:7401", Security(peer_networks=("10.0.0.1/8",)))
 
 
+@pytest.mark.claim("threat-T12")
 async def test_a_name_that_resolves_to_a_forbidden_address_is_not_called() -> None:
     calls: list[asyncio.StreamWriter] = []
     server = await asyncio.start_server(lambda _, writer: calls.append(writer), "127.0.0.1", 0)
@@ -135,6 +138,7 @@ async def test_a_name_that_resolves_to_a_forbidden_address_is_not_called() -> No
         server.close()
 
 
+@pytest.mark.claim("threat-T5")
 def test_a_network_address_needs_tls_and_tokens_or_insecure(tmp_path: Path) -> None:
     files = Security(ca=tmp_path / "ca", cert=tmp_path / "crt", key=tmp_path / "key")
     with pytest.raises(ConfigError, match="without TLS"):

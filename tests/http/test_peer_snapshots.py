@@ -118,6 +118,7 @@ async def test_a_snapshot_needs_an_announcement_and_a_ticket_that_is_valid_once(
         assert p.service.count("install_snapshot") == 1
 
 
+@pytest.mark.claim("threat-T6")
 async def test_more_than_the_announced_bytes_are_not_taken_also_when_no_size_was_announced() -> None:
     for announced in (MIB, 0):
         async with pair() as p:
@@ -130,6 +131,7 @@ async def test_more_than_the_announced_bytes_are_not_taken_also_when_no_size_was
             assert len(p.service.snapshot_bytes["ab-1"]) <= announced
 
 
+@pytest.mark.claim("threat-T7")
 async def test_a_snapshot_below_the_minimum_rate_is_ended(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -65,6 +65,7 @@ async def greet(raw: RawPeer, p: Pair) -> None:
 GARBAGE = [b"", b"\xc1", b"GET / HTTP/1.1", b"\x94\x63\x01\x01\xc0", b"\x94\x04\x01\x01\xc0", b"\x91" * 3000]
 
 
+@pytest.mark.claim("threat-N9")
 @pytest.mark.parametrize("garbage", GARBAGE, ids=[data[:6].hex() or "empty" for data in GARBAGE])
 @pytest.mark.parametrize("greeted", [False, True], ids=["before hello", "after hello"])
 async def test_a_garbage_frame_closes_that_connection_and_nothing_else(garbage: bytes, greeted: bool) -> None:
@@ -78,6 +79,7 @@ async def test_a_garbage_frame_closes_that_connection_and_nothing_else(garbage: 
         await p.net.heartbeat(BEAT, AMPLE)
 
 
+@pytest.mark.claim("threat-T3")
 async def test_requests_before_hello_are_refused() -> None:
     async with pair() as p:
         async with raw_peer(p, "control") as raw:
@@ -86,6 +88,7 @@ async def test_requests_before_hello_are_refused() -> None:
         assert p.service.calls == []
 
 
+@pytest.mark.claim("threat-T6")
 async def test_a_large_frame_or_an_append_does_not_belong_on_the_control_connection() -> None:
     async with pair() as p:
         for frame in (
@@ -99,6 +102,7 @@ async def test_a_large_frame_or_an_append_does_not_belong_on_the_control_connect
         assert p.service.count("append_entries") == 0
 
 
+@pytest.mark.claim("threat-T7")
 async def test_a_connection_that_says_no_hello_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "HELLO_DEADLINE", 0.05)
     async with pair() as p, raw_peer(p, "data") as raw:
@@ -107,6 +111,7 @@ async def test_a_connection_that_says_no_hello_is_closed(monkeypatch: pytest.Mon
         await p.net.append_entries(append(0), AMPLE)
 
 
+@pytest.mark.claim("threat-T26")
 async def test_a_browser_is_no_peer() -> None:
     async with pair() as p, aiohttp.ClientSession() as session:
         url = f"{p.target.server.url}/raft/v1/default/control"
@@ -129,6 +134,7 @@ async def test_frames_are_received_in_chunks_of_any_size() -> None:
         assert [decode_frame(await raw.receive()).request_id for _ in range(10)] == [1, 2, 3, 4, 5] * 2
 
 
+@pytest.mark.claim("threat-N9")
 async def test_an_invalid_frame_length_closes_the_connection() -> None:
     async with pair() as p, raw_peer(p, "data") as raw:
         await greet(raw, p)
@@ -137,6 +143,7 @@ async def test_an_invalid_frame_length_closes_the_connection() -> None:
         assert p.endpoint.refused_frames == 1
 
 
+@pytest.mark.claim("threat-T6")
 async def test_a_stranger_cannot_make_a_node_hold_a_large_frame() -> None:
     """Until it has said hello, a data connection takes no more than a control connection does."""
     async with pair() as p, raw_peer(p, "data") as raw:
@@ -150,6 +157,7 @@ async def test_a_stranger_cannot_make_a_node_hold_a_large_frame() -> None:
             assert decode_frame(await known.receive()).kind == Kind.ANSWER
 
 
+@pytest.mark.claim("threat-T9")
 async def test_a_stranger_that_is_called_cannot_make_the_caller_hold_a_large_frame() -> None:
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
@@ -172,6 +180,7 @@ async def test_a_stranger_that_is_called_cannot_make_the_caller_hold_a_large_fra
         server.close()
 
 
+@pytest.mark.claim("threat-T7")
 async def test_a_frame_that_never_becomes_whole_ends_its_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     """A peer that announces a frame and then sends a byte now and then would hold memory for ever."""
     monkeypatch.setattr(frames, "FRAME_DEADLINE", 0.1)
@@ -205,6 +214,7 @@ async def test_whole_frames_in_pieces_outlive_the_deadline_of_one(monkeypatch: p
         assert [decode_frame(await raw.receive()).request_id for _ in range(10)] == list(range(1, 11))
 
 
+@pytest.mark.claim("threat-T7")
 async def test_connections_that_said_no_hello_make_room_for_one_that_does(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "CONNECTIONS_MAX", 3)
     async with pair() as p, raw_peer(p, "control") as known:
@@ -215,6 +225,7 @@ async def test_connections_that_said_no_hello_make_room_for_one_that_does(monkey
             await greet(known, p)
 
 
+@pytest.mark.claim("threat-T7")
 @pytest.mark.parametrize("lane", ["control", "data"])
 async def test_the_oldest_connections_of_one_peer_make_room_for_its_newest(lane: str) -> None:
     """A node uses one connection of each kind: who opens many under its name holds no more than a few."""
@@ -237,6 +248,7 @@ async def test_the_oldest_connections_of_one_peer_make_room_for_its_newest(lane:
         await p.net.append_entries(append(1), AMPLE)
 
 
+@pytest.mark.claim("threat-T6")
 async def test_unread_bytes_count_as_pending(monkeypatch: pytest.MonkeyPatch) -> None:
     """Calls nobody waits for any more still lie in the connection's buffer: more would pile up there without end."""
     monkeypatch.setattr(calls, "CALL_BYTES_MAX", 24 * MIB)
@@ -267,6 +279,7 @@ async def serve_raw(answer: bytes) -> asyncio.Server:
     return await asyncio.start_server(handle, "127.0.0.1", 0)
 
 
+@pytest.mark.claim("threat-T9")
 @pytest.mark.parametrize(
     "answer",
     [

@@ -98,6 +98,7 @@ async def test_a_closed_port_is_unreachable() -> None:
             await net.hello(AMPLE)
 
 
+@pytest.mark.claim("threat-T3")
 async def test_a_refused_hello_is_unreachable_for_calls_and_typed_for_hello() -> None:
     async with pair() as p:
         p.caller.cluster = "other"
@@ -116,6 +117,7 @@ async def test_a_group_that_is_not_served_here_is_refused_with_words() -> None:
             await net.hello(AMPLE)
 
 
+@pytest.mark.claim("threat-N15")
 async def test_an_address_taken_over_by_another_node_is_refused_before_anything_else_is_sent() -> None:
     async with pair() as p:
         wrong = p.source.connect("n3", p.target.advertised(), p.caller)
@@ -124,6 +126,7 @@ async def test_an_address_taken_over_by_another_node_is_refused_before_anything_
         assert p.service.count("append_entries") == 0
 
 
+@pytest.mark.claim("threat-N12")
 async def test_a_peer_that_never_answers_times_out_and_the_silent_connection_is_dropped() -> None:
     async with pair() as p:
         p.service.reactions["append_entries"] = lambda request: asyncio.get_running_loop().create_future()
@@ -224,6 +227,7 @@ async def test_an_append_of_many_megabytes_arrives_whole() -> None:
         assert p.service.calls[-1][1] == request
 
 
+@pytest.mark.claim("threat-N10")
 async def test_a_frame_beyond_the_limit_is_refused_before_it_is_sent() -> None:
     async with pair() as p:
         with pytest.raises(PayloadTooLarge):
@@ -249,6 +253,7 @@ async def test_heartbeats_do_not_wait_for_a_large_append_in_flight() -> None:
         await big
 
 
+@pytest.mark.claim("threat-T6")
 async def test_more_than_the_bound_of_pending_calls_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(calls, "CALLS_MAX", 3)
     async with pair() as p:
@@ -301,6 +306,7 @@ async def test_closing_fails_pending_calls_at_once_on_both_sides() -> None:
         assert asyncio.get_running_loop().time() - begin < 2
 
 
+@pytest.mark.claim("threat-N14")
 async def test_a_port_in_use_is_named_with_a_hint() -> None:
     async with pair() as p:
         port = p.target.server.port

@@ -18,6 +18,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 WRITERS = 8
 
 
+@pytest.mark.claim("rule-lost-answers-leaders")
 @pytest.mark.parametrize("how", ["session", "plain"])
 async def test_a_rolling_restart_under_writers_shows_no_error_and_loses_nothing(tmp_path: Path, how: str) -> None:
     async with cluster(tmp_path) as nodes, Client(list(nodes.urls.values()), timeout=20) as client:

@@ -168,6 +168,7 @@ async def test_a_delayed_message_is_not_overtaken_on_its_lane() -> None:
         assert [m.entries[0].index for k, m, _ in p.service.calls if k == "append_entries"] == [0, 1, 2]
 
 
+@pytest.mark.claim("api-unreachable")
 async def test_nobody_there_is_unreachable_and_the_next_call_tries_again() -> None:
     async with pair() as p:
         await p.target.stop_serving("default")
@@ -214,6 +215,7 @@ async def test_hello_gives_who_is_there_afresh_each_time() -> None:
             await p.net.heartbeat(BEAT, 1)
 
 
+@pytest.mark.claim("api-timeout")
 async def test_a_peer_that_never_answers_times_out_on_time_and_a_late_answer_is_dropped() -> None:
     async with pair() as p:
         gate = asyncio.get_running_loop().create_future()
@@ -244,6 +246,7 @@ async def test_a_coroutine_handler_is_cancelled_when_nobody_waits_any_more() -> 
         await asyncio.wait_for(ended.wait(), 1)
 
 
+@pytest.mark.claim("api-networkerror")
 async def test_a_broken_connection_fails_everything_pending_and_nothing_is_sent_twice() -> None:
     async with pair() as p:
         p.service.reactions["append_entries"] = lambda request: asyncio.get_running_loop().create_future()
@@ -288,6 +291,7 @@ async def test_a_silent_cut_loses_one_direction_only_until_healed() -> None:
         await p.net.append_entries(append(2), 0.1)
 
 
+@pytest.mark.claim("api-rpcerror-family-streamingerror")
 async def test_a_cut_that_is_not_silent_and_isolation_fail_at_once() -> None:
     async with pair() as p:
         await p.net.heartbeat(BEAT, 1)
@@ -325,6 +329,7 @@ async def test_a_pre_hook_may_raise_drop_and_see_every_request() -> None:
         assert p.hub.counts == {"hello": 1, "vote": 1, "pre_vote": 1}
 
 
+@pytest.mark.claim("api-remoteerror-fatal")
 async def test_a_client_call_raises_the_peers_own_error_and_a_raft_call_a_remote_error() -> None:
     async with pair() as p:
 
@@ -343,6 +348,7 @@ async def test_a_client_call_raises_the_peers_own_error_and_a_raft_call_a_remote
         assert remote.value.info.code == "FORWARD_TO_LEADER"
 
 
+@pytest.mark.claim("api-remoteerror-fatal", "api-rpcerror-family-streamingerror")
 async def test_a_dead_peer_never_reads_as_if_this_node_were_dead() -> None:
     async with pair() as p:
 
@@ -392,6 +398,7 @@ async def test_a_snapshot_arrives_whole_and_resumes_where_a_broken_stream_ended(
         assert bytes(p.service.snapshot_bytes["ab-1"]) == source.content
 
 
+@pytest.mark.claim("api-install-snapshot-timeout")
 async def test_a_snapshot_may_take_long_but_not_without_progress() -> None:
     async with pair() as p:
         request, source = _snapshot(16 * 1024)

@@ -93,6 +93,7 @@ GOLDEN_APPEND = (
 )
 
 
+@pytest.mark.claim("api-serialization")
 def test_the_bytes_of_an_append_are_pinned() -> None:
     assert wire.encode_append(APPEND).hex() == GOLDEN_APPEND
     assert wire.decode_append(bytes.fromhex(GOLDEN_APPEND)) == APPEND
@@ -125,6 +126,7 @@ def test_what_is_decoded_keeps_nothing_of_the_frame() -> None:
         assert decoded == message
 
 
+@pytest.mark.claim("api-node-basicnode")
 @pytest.mark.parametrize(("kind", "message"), REQUESTS, ids=[kind.name for kind, _ in REQUESTS])
 def test_every_request_survives_a_frame(kind: Kind, message: Any) -> None:
     frame = wire.decode_frame(wire.encode_frame(kind, 5, 100, wire.encode_request(kind, message)))
@@ -149,6 +151,7 @@ def test_an_error_answer_is_shortened_until_it_fits_its_lane() -> None:
 MEMBERS = encode_membership(Membership.of([["n1"]], {"n1": Node("http://n1:1")}))
 
 
+@pytest.mark.claim("threat-T10")
 @pytest.mark.parametrize(
     "payload",
     [

@@ -58,6 +58,7 @@ def other(stores: Any, tmp_path: Path) -> Any:
     return Elsewhere(stores, tmp_path / "other").stores
 
 
+@pytest.mark.claim("fault-D12")
 @pytest.mark.parametrize("source", ["sqlite:raft.db", "memory:", "onefile:log"])
 @pytest.mark.parametrize("target", ["sqlite:raft.db", "onefile:log"])
 async def test_a_restored_store_holds_everything_under_a_store_id_of_its_own(

@@ -59,6 +59,7 @@ def test_every_load_is_fresh(site: Any, state_of: StateOf) -> None:
 # --- Broken plugins -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("fault-G5")
 def test_a_plugin_that_cannot_be_imported_is_listed_and_stops_nothing(site: Any, context: Any) -> None:
     site.install("alpha", "import no_such_driver\n")
     site.install_storage("beta", "beta")
@@ -163,6 +164,7 @@ def test_strict_raises_for_a_plugin_nobody_asked_for(site: Any) -> None:
 # --- Choosing -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("threat-T23")
 @pytest.mark.parametrize(
     "settings",
     [
@@ -233,6 +235,7 @@ def test_an_unknown_scheme_says_what_to_do(site: Any, context: Any, make: str, n
     assert refused.value.hint == hint
 
 
+@pytest.mark.claim("fault-G5")
 def test_two_plugins_with_one_scheme_are_an_error_of_whoever_asks_for_it(site: Any, context: Any) -> None:
     site.install_storage("alpha", "same", distribution="a-log")
     site.install_storage("beta", "same", distribution="b-log")

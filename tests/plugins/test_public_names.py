@@ -12,6 +12,7 @@ import raftkit_core
 import raftkit_core.plugins
 
 
+@pytest.mark.claim("api-leader-deprecated", "api-deprecated-aliases-enable", "api-deprecated-log-log")
 @pytest.mark.parametrize("module", [raftkit_core, raftkit_core.plugins])
 def test_every_public_name_resolves_and_is_listed(module: object) -> None:
     names = module.__all__  # type: ignore[attr-defined]

@@ -58,6 +58,7 @@ async def fill(store: Any) -> None:
         await log.write(LogBatch(vote=VOTE, entries=entries(0, 10)))
 
 
+@pytest.mark.claim("fault-R1")
 async def test_kill_9_of_the_server_keeps_everything_and_the_open_handle_goes_on(
     start_redis: Any, store_at: Any
 ) -> None:
@@ -78,6 +79,7 @@ async def test_kill_9_of_the_server_keeps_everything_and_the_open_handle_goes_on
         assert await log.read(0, 51, 1 << 20) == entries(0, 51)
 
 
+@pytest.mark.claim("fault-R11")
 async def test_a_server_that_stays_away_ends_the_handle_within_the_deadline(start_redis: Any, store_at: Any) -> None:
     server = start_redis()
     async with store_at(server).opened() as log:
@@ -126,6 +128,7 @@ async def test_a_store_emptied_while_nobody_looked_is_lost_writes_at_open(start_
     assert server.command("DBSIZE") == 0
 
 
+@pytest.mark.claim("fault-R2")
 async def test_a_server_restarted_without_its_file_is_lost_writes(start_redis: Any, store_at: Any) -> None:
     server = start_redis(appendonly="no")
     store = store_at(server)
@@ -140,6 +143,7 @@ async def test_a_server_restarted_without_its_file_is_lost_writes(start_redis: A
             pass
 
 
+@pytest.mark.claim("fault-R2")
 async def test_an_older_copy_that_lacks_one_write_is_lost_writes(store: Any, redis_server: Any) -> None:
     await fill(store)
     keys = [f"{{{store.prefix}}}:meta", f"{{{store.prefix}}}:log"]
@@ -153,6 +157,7 @@ async def test_an_older_copy_that_lacks_one_write_is_lost_writes(store: Any, red
             pass
 
 
+@pytest.mark.claim("fault-R2")
 async def test_a_vote_taken_back_is_lost_writes_although_nothing_else_changed(store: Any, redis_server: Any) -> None:
     await fill(store)
     redis_server.command("HSET", f"{{{store.prefix}}}:meta", "vote", b"")
@@ -172,6 +177,7 @@ async def test_a_crash_between_redis_and_the_witness_accuses_nobody(store: Any) 
         assert (await log.read_state()).last_log_id == last(3)
 
 
+@pytest.mark.claim("fault-D4")
 async def test_a_torn_witness_slot_is_survived_and_two_are_refused(store: Any) -> None:
     await fill(store)
     (witness,) = store.data_dir.glob("*.witness")
@@ -200,6 +206,7 @@ async def test_a_witness_of_another_store_is_an_identity_error(store: Any, redis
             pass
 
 
+@pytest.mark.claim("fault-R11")
 async def test_a_connection_killed_while_idle_is_replaced(store: Any, redis_server: Any) -> None:
     async with store.opened() as log:
         await log.write(LogBatch(entries=entries(0, 1)))
@@ -210,6 +217,7 @@ async def test_a_connection_killed_while_idle_is_replaced(store: Any, redis_serv
         assert await log.read(0, 2, 1 << 20) == entries(0, 2)
 
 
+@pytest.mark.claim("fault-R4")
 async def test_a_write_that_was_made_but_not_answered_is_found_out(store: Any, redis_server: Any) -> None:
     async with store.opened() as log:
         await log.write(LogBatch(entries=entries(0, 1)))
@@ -232,6 +240,7 @@ async def test_a_write_that_was_made_but_not_answered_is_found_out(store: Any, r
         assert await log.read(0, 4, 1 << 20) == entries(0, 4)
 
 
+@pytest.mark.claim("fault-R4")
 async def test_a_write_that_was_not_made_is_told_and_never_tried_again(store: Any, redis_server: Any) -> None:
     async with store.opened() as log:
         await log.write(LogBatch(entries=entries(0, 1)))
@@ -254,6 +263,7 @@ async def test_a_write_that_was_not_made_is_told_and_never_tried_again(store: An
         assert (await log.read_state()).last_log_id == last(1)
 
 
+@pytest.mark.claim("fault-R11")
 async def test_a_paused_server_ends_the_write_within_two_deadlines(start_redis: Any, store_at: Any) -> None:
     server = start_redis()
     async with store_at(server).opened() as log:
@@ -274,6 +284,7 @@ async def test_a_forgotten_script_is_sent_again(store: Any, redis_server: Any) -
         assert (await log.info()).details["reconnects"] == "0"
 
 
+@pytest.mark.claim("fault-R5")
 async def test_a_server_out_of_memory_is_storage_full_and_changes_nothing(start_redis: Any, store_at: Any) -> None:
     server = start_redis()
     store = store_at(server)
@@ -287,6 +298,7 @@ async def test_a_server_out_of_memory_is_storage_full_and_changes_nothing(start_
         assert await log.read_state() == LogState(None, None, None, last(3))
 
 
+@pytest.mark.claim("fault-R5")
 async def test_claim_vote_purge_and_release_work_at_the_memory_limit(start_redis: Any, store_at: Any) -> None:
     server = start_redis()
     store = store_at(server)
@@ -304,6 +316,7 @@ async def test_claim_vote_purge_and_release_work_at_the_memory_limit(start_redis
         assert await log.read_state() == LogState(VOTE, last(22), last(20), last(25))
 
 
+@pytest.mark.claim("fault-R3")
 async def test_a_server_that_becomes_a_replica_stops_the_writer(start_redis: Any, store_at: Any) -> None:
     server = start_redis()
     async with store_at(server).opened() as log:
@@ -366,6 +379,7 @@ async def test_a_claim_whose_release_failed_does_not_lock_this_process_out(start
         pass
 
 
+@pytest.mark.claim("fault-R6")
 async def test_a_server_busy_with_somebody_s_script_ends_the_write_and_changes_nothing(
     start_redis: Any, store_at: Any
 ) -> None:
@@ -397,6 +411,7 @@ def is_busy(server: Any) -> bool:
     return False
 
 
+@pytest.mark.claim("fault-R10")
 async def test_an_entry_larger_than_the_server_takes_is_told_and_changes_nothing(
     start_redis: Any, store_at: Any
 ) -> None:
@@ -413,6 +428,7 @@ async def test_an_entry_larger_than_the_server_takes_is_told_and_changes_nothing
         assert await log.read_state() == LogState(None, None, None, last(3))
 
 
+@pytest.mark.claim("fault-R9", "threat-T29")
 async def test_a_server_without_tls_is_told_apart_from_one_that_is_down(redis_server: Any, tmp_path: Path) -> None:
     """R9. No handshake with it, and no silent fall back to plain text."""
     url = AdapterUrl.parse(f"rediss://127.0.0.1:{redis_server.port}/0?prefix=tls&timeout_ms=500ms")
@@ -423,6 +439,7 @@ async def test_a_server_without_tls_is_told_apart_from_one_that_is_down(redis_se
     assert "rediss" in caught.value.message
 
 
+@pytest.mark.claim("fault-R6")
 @pytest.mark.parametrize(
     ("reply", "words"),
     [

@@ -75,6 +75,7 @@ async def refusal_hint(store: Any) -> str:
     return str(caught.value.hint)
 
 
+@pytest.mark.claim("fault-R7")
 @pytest.mark.parametrize(
     ("name", "bad"),
     [
@@ -102,6 +103,7 @@ async def test_a_followed_hint_keeps_every_key(start_configured: Any, store_at: 
         assert (await log.read_state()).vote == VOTE
 
 
+@pytest.mark.claim("fault-R7")
 @pytest.mark.parametrize("has_witness", [True, False])
 async def test_a_log_in_a_file_that_a_restart_left_aside_is_opened_whole(
     start_configured: Any, store_at: Any, tmp_path_factory: Any, has_witness: bool

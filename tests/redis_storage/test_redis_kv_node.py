@@ -6,6 +6,8 @@ import uuid
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from kv_transactions import check_transactions
 from raftkit_core import Config, Node, open_raft
 from raftkit_core.types.kv import Get, ListKeys, Put
@@ -48,6 +50,7 @@ async def test_a_node_restarts_on_its_log_and_its_state_in_redis(redis_server: A
     assert seen[0] == seen[1]
 
 
+@pytest.mark.claim("rule-remembered-through-restarts")
 async def test_what_sessions_remember_is_kept_with_the_data_in_redis(redis_server: Any, tmp_path: Path) -> None:
     prefix = f"t-{uuid.uuid4().hex[:12]}"
     place = f"127.0.0.1:{redis_server.port}/0?prefix={prefix}"

@@ -158,6 +158,7 @@ async def test_a_cancelled_open_leaves_no_claim_behind(store: Any) -> None:
         pass
 
 
+@pytest.mark.claim("fault-R8")
 async def test_a_second_opener_is_refused_and_told_who_holds_the_store(store: Any) -> None:
     async with store.opened():
         with pytest.raises(StorageLocked, match=r"held by node n1, process \d+ on .*, since 20"):
@@ -167,6 +168,7 @@ async def test_a_second_opener_is_refused_and_told_who_holds_the_store(store: An
         pass
 
 
+@pytest.mark.claim("fault-R8")
 async def test_after_a_takeover_the_old_holder_is_fenced(store: Any) -> None:
     async with store.opened() as old:
         await old.write(LogBatch(entries=entries(0, 1)))
@@ -204,6 +206,7 @@ async def test_the_identity_is_given_back(store: Any) -> None:
     await log.close()
 
 
+@pytest.mark.claim("fault-D8")
 @pytest.mark.parametrize("field", ["vote", "purged", "identity"])
 async def test_a_damaged_or_missing_field_is_never_a_default(store: Any, redis_server: Any, field: str) -> None:
     async with store.opened() as log:
@@ -225,6 +228,7 @@ async def test_a_damaged_or_missing_field_is_never_a_default(store: Any, redis_s
         assert (await log.read_state()).vote == vote(3)
 
 
+@pytest.mark.claim("fault-D7")
 async def test_a_damaged_entry_is_found_when_read(store: Any, redis_server: Any) -> None:
     async with store.opened() as log:
         await log.write(LogBatch(entries=entries(0, 5)))
@@ -251,6 +255,7 @@ async def test_close_ends_every_thread_and_connection(store: Any, redis_server: 
         await log.write(LogBatch(entries=entries(1, 2)))
 
 
+@pytest.mark.claim("threat-T14")
 async def test_two_prefixes_do_not_meet(store: Any) -> None:
     async with store.opened() as log:
         await log.write(LogBatch(entries=entries(0, 3)))

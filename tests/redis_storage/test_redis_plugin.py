@@ -78,6 +78,7 @@ def test_the_format_of_entry_and_vote_is_pinned() -> None:
     assert codec.encode_vote(Vote(LeaderId(3, "n1"), True)).hex() == "66fa4336929203a26e31c3"
 
 
+@pytest.mark.claim("fault-D16")
 def test_an_entry_at_another_index_is_damage() -> None:
     blob = codec.encode_entry(Entry(LogId(LeaderId(3, "n1"), 5), 70, NORMAL, b"x"))
     assert codec.decode_entry(blob, 5).payload == b"x"

@@ -27,6 +27,7 @@ async def trusts_everysec(store: Any) -> bool:
         return bool(replace(log._session.facts, config={"appendfsync": "everysec"}).can_wait_for_fsync)
 
 
+@pytest.mark.claim("fault-R5", "fault-R7")
 async def test_each_unsafe_setting_is_refused_with_the_command_that_corrects_it(redis_server: Any, store: Any) -> None:
     unsafe = [
         ("appendfsync", "no", "always", "appendfsync is no"),
@@ -82,6 +83,7 @@ async def test_an_existing_store_is_served_with_a_warning_if_the_server_pauses_i
     assert caplog.text.count("CONFIG SET no-appendfsync-on-rewrite no") == 2
 
 
+@pytest.mark.claim("fault-R7")
 async def test_relaxed_accepts_a_server_without_a_file_and_says_so(start_redis: Any, store_at: Any) -> None:
     server = start_redis(appendonly="no")
     async with store_at(server).opened("durability=relaxed") as log:
@@ -89,6 +91,7 @@ async def test_relaxed_accepts_a_server_without_a_file_and_says_so(start_redis: 
         assert (await log.info()).durability.startswith("relaxed")
 
 
+@pytest.mark.claim("fault-R7")
 @pytest.mark.parametrize(
     ("product", "version", "waits"),
     [
@@ -113,6 +116,7 @@ def test_waitaof_is_trusted_with_everysec_where_it_waits(product: str, version: 
     assert not replace(facts, config={"appendfsync": "no"}).can_wait_for_fsync
 
 
+@pytest.mark.claim("fault-R7")
 @pytest.mark.parametrize(("name", "bad"), [("appendonly", "no"), ("appendfsync", "everysec")])
 async def test_a_setting_changed_under_an_open_handle_ends_it_with_the_next_write(
     start_redis: Any, store_at: Any, name: str, bad: str
@@ -128,6 +132,7 @@ async def test_a_setting_changed_under_an_open_handle_ends_it_with_the_next_writ
             await log.write(LogBatch(vote=Vote(LeaderId(2, "n1"))))
 
 
+@pytest.mark.claim("fault-R7")
 async def test_open_waits_until_the_first_append_only_file_is_complete(start_redis: Any, store_at: Any) -> None:
     server = start_redis(appendonly="no")
     server.command("MSET", *(part for number in range(100) for part in (f"app:{number}", "x")))
@@ -143,6 +148,7 @@ async def test_open_waits_until_the_first_append_only_file_is_complete(start_red
     assert server.command("DBSIZE") == 101
 
 
+@pytest.mark.claim("fault-R5")
 async def test_policies_that_evict_only_keys_with_a_time_to_live_are_accepted(start_redis: Any, store_at: Any) -> None:
     server = start_redis(maxmemory_policy="volatile-lru")
     store = store_at(server)
@@ -152,6 +158,7 @@ async def test_policies_that_evict_only_keys_with_a_time_to_live_are_accepted(st
         assert server.command("TTL", key) == -1
 
 
+@pytest.mark.claim("fault-R3")
 async def test_replicas_and_cluster_nodes_are_refused(start_redis: Any, store_at: Any, redis_server: Any) -> None:
     replica = start_redis(replicaof=f"127.0.0.1 {redis_server.port}")
     assert "is a replica" in (await refusal(store_at(replica), "durability=relaxed")).message
@@ -161,6 +168,7 @@ async def test_replicas_and_cluster_nodes_are_refused(start_redis: Any, store_at
     assert "standalone" in str(error.hint)
 
 
+@pytest.mark.claim("fault-R3")
 async def test_a_server_watched_by_a_sentinel_is_refused(start_redis: Any, store_at: Any) -> None:
     import redis
 
@@ -171,6 +179,7 @@ async def test_a_server_watched_by_a_sentinel_is_refused(start_redis: Any, store
         assert "watched by a Sentinel" in (await refusal(store_at(server))).message
 
 
+@pytest.mark.claim("fault-R8")
 async def test_keys_of_another_kind_are_refused_and_kept(store: Any, redis_server: Any) -> None:
     meta, log = f"{{{store.prefix}}}:meta", f"{{{store.prefix}}}:log"
     redis_server.command("SET", meta, "mine")
@@ -185,6 +194,7 @@ async def test_keys_of_another_kind_are_refused_and_kept(store: Any, redis_serve
     assert redis_server.command("LRANGE", log, 0, -1) == [b"mine"]
 
 
+@pytest.mark.claim("fault-R9", "threat-T15")
 async def test_a_wrong_password_is_told_without_it(start_redis: Any, store_at: Any, monkeypatch: Any) -> None:
     server = start_redis(requirepass="right-pw")
     store = store_at(server)
@@ -207,6 +217,7 @@ async def test_a_wrong_password_is_told_without_it(start_redis: Any, store_at: A
     assert "LOG_OTHER is not set" in (await refusal(store, "password_env=LOG_OTHER")).message
 
 
+@pytest.mark.claim("fault-R9", "threat-T29")
 async def test_a_user_without_a_needed_right_is_told_which(start_redis: Any, store_at: Any) -> None:
     server = start_redis()
     server.command("ACL", "SETUSER", "default", "-eval", "-evalsha")
@@ -215,6 +226,7 @@ async def test_a_user_without_a_needed_right_is_told_which(start_redis: Any, sto
     assert "+@scripting" in str(error.hint)
 
 
+@pytest.mark.claim("threat-T29")
 async def test_the_least_rights_the_hint_names_are_enough(start_redis: Any, store_at: Any, monkeypatch: Any) -> None:
     server = start_redis()
     store = store_at(server)

@@ -33,6 +33,7 @@ class PurgesBreak(MemoryLogStorage):
         super().write(batch)
 
 
+@pytest.mark.claim("fault-D1")
 async def test_no_answer_leaves_if_a_later_write_of_the_same_step_fails() -> None:
     """A follower on a durable machine: the append commits, which plans a purge; both are written before the answer."""
     async with memory_cluster(1, storage=PurgesBreak) as cluster:

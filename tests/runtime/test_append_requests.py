@@ -69,6 +69,7 @@ def terms(cluster: MemoryCluster, feeder: Feeder) -> list[int]:
     return [entry.log_id.term for entry in cluster.log("n2") if entry.index > feeder.base.index]
 
 
+@pytest.mark.claim("openraft-conflict-with-empty-entries")
 @both_modes
 async def test_an_append_without_entries_reports_where_the_log_differs(single: bool) -> None:
     async with memory_cluster(1, ["n2"], config=mode(single)) as cluster:
@@ -81,6 +82,7 @@ async def test_an_append_without_entries_reports_where_the_log_differs(single: b
         assert conflict.last_log_id == feeder.at(2, 2)
 
 
+@pytest.mark.claim("openraft-append-conflicts")
 @both_modes
 async def test_a_learner_s_log_follows_each_request(single: bool) -> None:
     async with memory_cluster(1, ["n2"], config=mode(single)) as cluster:
@@ -107,6 +109,7 @@ async def test_a_learner_s_log_follows_each_request(single: bool) -> None:
         assert terms(cluster, feeder) == [2, 2, 3, 4]
 
 
+@pytest.mark.claim("openraft-append-updates-membership")
 @both_modes
 async def test_a_truncated_membership_entry_restores_the_one_before_it(single: bool) -> None:
     async with memory_cluster(1, ["n2"], config=mode(single)) as cluster:
@@ -124,6 +127,7 @@ async def test_a_truncated_membership_entry_restores_the_one_before_it(single: b
         assert node.metrics().value.membership.log_id == feeder.at(2, 2)
 
 
+@pytest.mark.claim("openraft-append-entries-with-bigger-term")
 @both_modes
 async def test_a_leader_follows_a_greater_leader_and_stores_its_vote(single: bool) -> None:
     async with memory_cluster(2, config=mode(single, enable_elect=False)) as cluster:
@@ -140,6 +144,7 @@ async def test_a_leader_follows_a_greater_leader_and_stores_its_vote(single: boo
         assert leader.current_leader() == other.id
 
 
+@pytest.mark.claim("openraft-see-higher-vote")
 @both_modes
 async def test_a_leader_steps_down_when_an_answer_reports_a_higher_vote(single: bool) -> None:
     async with memory_cluster(3, config=mode(single, enable_elect=False)) as cluster:
@@ -160,6 +165,7 @@ async def test_a_leader_steps_down_when_an_answer_reports_a_higher_vote(single: 
         await cluster.eventually(lambda: cluster.disk(leader.id).vote == asked.vote, "the vote on the disk")
 
 
+@pytest.mark.claim("openraft-enable-heartbeat", "openraft-heartbeat-reject-vote")
 @both_modes
 async def test_during_heartbeats_votes_are_refused_and_nothing_is_written(single: bool) -> None:
     async with memory_cluster(3, config=mode(single, enable_elect=False)) as cluster:
@@ -181,6 +187,7 @@ async def test_during_heartbeats_votes_are_refused_and_nothing_is_written(single
         assert (await voter.vote(longer, peer)).granted
 
 
+@pytest.mark.claim("openraft-append-inconsistent-log")
 @both_modes
 async def test_a_hundred_conflicting_entries_are_replaced(single: bool) -> None:
     async with memory_cluster(3, config=mode(single)) as cluster:

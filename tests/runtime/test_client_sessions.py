@@ -24,6 +24,7 @@ pytestmark = pytest.mark.virtual_time
 # --- one effect -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("rule-session-begins-entry")
 async def test_a_session_s_id_is_the_log_index_of_its_entry_on_every_node() -> None:
     async with counters() as cluster:
         leader = await cluster.leader()
@@ -39,6 +40,7 @@ async def test_a_session_s_id_is_the_log_index_of_its_entry_on_every_node() -> N
             await session.write(Add(1))
 
 
+@pytest.mark.claim("rule-duplicate-reaches-machine")
 @pytest.mark.parametrize("where", ["leader", "follower"])
 async def test_a_write_sent_twice_has_one_effect_and_one_result(where: str) -> None:
     async with counters() as cluster:
@@ -57,6 +59,7 @@ async def test_a_write_sent_twice_has_one_effect_and_one_result(where: str) -> N
         assert await total(raft) == 5
 
 
+@pytest.mark.claim("rule-duplicate-reaches-machine")
 async def test_concurrent_duplicates_have_one_effect() -> None:
     async with counters() as cluster:
         leader = await cluster.leader()
@@ -224,6 +227,7 @@ async def test_writes_that_wait_for_room_end_with_their_session() -> None:
         assert {type(each) for each in told[512:]} == {SessionExpired}, "they were never sent"
 
 
+@pytest.mark.claim("rule-session-another-cluster")
 async def test_a_session_of_another_cluster_is_refused_even_if_its_id_exists() -> None:
     async with counters() as cluster, counters() as elsewhere:
         leader, stranger = await cluster.leader(), await elsewhere.leader()

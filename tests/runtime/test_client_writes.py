@@ -17,6 +17,7 @@ from raftkit_core.types.kv import CompareAndSet, Get, ListKeys, Put, WriteResult
 pytestmark = pytest.mark.virtual_time
 
 
+@pytest.mark.claim("openraft-client-writes")
 async def test_six_hundred_writes_of_six_clients_are_applied_and_snapshotted_on_every_node() -> None:
     config = Config(snapshot_policy=SnapshotPolicy.LogsSinceLast(500))
     async with memory_cluster(3, config=config) as cluster:
@@ -31,6 +32,7 @@ async def test_six_hundred_writes_of_six_clients_are_applied_and_snapshotted_on_
             assert 499 <= metrics.snapshot.index <= 601
 
 
+@pytest.mark.claim("api-client-write-data")
 async def test_a_write_returns_its_log_id_and_the_state_machine_s_result() -> None:
     async with memory_cluster(1) as cluster:
         raft = cluster.raft("n1")
@@ -40,6 +42,7 @@ async def test_a_write_returns_its_log_id_and_the_state_machine_s_result() -> No
         assert cluster.log("n1")[-1].log_id == response.log_id
 
 
+@pytest.mark.claim("api-client-write-ff", "api-responder", "openraft-client-writes-2")
 async def test_client_write_ff_returns_a_future_and_keeps_the_order() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -49,6 +52,7 @@ async def test_client_write_ff_returns_a_future_and_keeps_the_order() -> None:
         assert (await second).data.previous_revision == (await first).log_id.index
 
 
+@pytest.mark.claim("api-responder")
 async def test_client_write_many_is_one_append_with_a_result_for_each_command() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -72,6 +76,7 @@ async def test_a_command_refused_by_the_state_machine_does_not_stop_the_node() -
         await follower.write(Put("a", b"x"))
 
 
+@pytest.mark.claim("api-runtimeconfig")
 async def test_client_deadlines_work_while_ticks_are_off() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -117,6 +122,7 @@ async def test_a_write_conditional_on_a_leader_is_refused_by_the_next_one() -> N
             await target.client_write(Put("a", b"1"), condition=condition)
 
 
+@pytest.mark.claim("openraft-change-if-precondition")
 async def test_a_write_conditional_on_the_membership_is_refused_after_a_change() -> None:
     async with memory_cluster(1, ["n2"]) as cluster:
         leader = cluster.raft("n1")

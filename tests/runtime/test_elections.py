@@ -24,6 +24,7 @@ def term_of(raft: Raft) -> int:
     return raft.metrics().value.current_term
 
 
+@pytest.mark.claim("openraft-elect-compare-last-log")
 @both_modes
 async def test_of_two_candidates_the_one_with_the_greater_last_log_id_wins(single: bool) -> None:
     async with memory_cluster(2, config=mode(single)) as cluster:
@@ -40,6 +41,7 @@ async def test_of_two_candidates_the_one_with_the_greater_last_log_id_wins(singl
         assert (await cluster.leader()).id == "n1", "the greater term wins over the longer log"
 
 
+@pytest.mark.claim("api-trigger", "openraft-elect-seize-leadership")
 @both_modes
 async def test_a_triggered_election_succeeds_once_heartbeats_have_stopped(single: bool) -> None:
     async with memory_cluster(3, config=mode(single, enable_elect=False)) as cluster:
@@ -55,6 +57,9 @@ async def test_a_triggered_election_succeeds_once_heartbeats_have_stopped(single
             assert (leader.id, term_of(leader) > term) == (target, True)
 
 
+@pytest.mark.claim(
+    "rule-while-node-withholds", "api-trigger", "openraft-elect-seize-leadership", "openraft-elect-leader-changes"
+)
 async def test_a_triggered_election_fails_while_the_leader_s_lease_runs() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -66,6 +71,7 @@ async def test_a_triggered_election_fails_while_the_leader_s_lease_runs() -> Non
         assert leader.metrics().value.current_term == term
 
 
+@pytest.mark.claim("openraft-pre-vote-isolated")
 async def test_an_isolated_follower_does_not_raise_its_term() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -80,6 +86,7 @@ async def test_an_isolated_follower_does_not_raise_its_term() -> None:
         assert leader.metrics().value.current_term == term
 
 
+@pytest.mark.claim("openraft-one-way-isolation")
 @both_modes
 async def test_a_follower_whose_messages_are_lost_does_not_replace_the_leader(
     single: bool,
@@ -101,6 +108,7 @@ async def test_a_follower_whose_messages_are_lost_does_not_replace_the_leader(
         assert (await cluster.leader()).id == leader.id
 
 
+@pytest.mark.claim("openraft-elect-with-new-config")
 @both_modes
 async def test_conflicting_entries_of_a_deposed_leader_are_overwritten(single: bool) -> None:
     async with memory_cluster(3, config=mode(single)) as cluster:

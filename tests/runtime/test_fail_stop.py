@@ -31,6 +31,7 @@ async def died(raft: Raft) -> Any:
     return (await raft.wait(5).metrics(lambda m: not m.running, "the node to stop")).fatal
 
 
+@pytest.mark.claim("api-append-entries-callback", "api-running-state", "api-fatal-storageerror")
 async def test_a_storage_error_stops_the_node_and_every_call_names_it() -> None:
     async with memory_cluster(1) as cluster:
         raft = cluster.raft("n1")
@@ -54,6 +55,7 @@ async def test_a_storage_error_stops_the_node_and_every_call_names_it() -> None:
         assert cluster.log("n1")[-1].index == 1, "the failed write is not there"
 
 
+@pytest.mark.claim("fault-D1")
 async def test_nothing_leaves_a_node_after_its_storage_failed() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -85,6 +87,7 @@ async def test_nothing_leaves_a_node_after_its_storage_failed() -> None:
         await leader.client_write(Put("b", b"2"))
 
 
+@pytest.mark.claim("fault-D3")
 async def test_a_leader_whose_storage_fails_is_replaced_and_no_acknowledged_write_is_lost() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -148,6 +151,7 @@ async def test_a_failing_state_machine_stops_its_node_and_is_named(machine: Any)
         assert "kv/1" in str(await died(raft))
 
 
+@pytest.mark.claim("fault-G1")
 async def test_an_entry_that_crashes_the_machine_is_retried_at_every_start() -> None:
     async with memory_cluster(1, machine=Poisoned) as cluster:
         raft = cluster.raft("n1")
@@ -178,6 +182,7 @@ async def test_no_write_succeeds_after_the_storage_has_failed() -> None:
                 await future
 
 
+@pytest.mark.claim("api-fatal-panicked", "openraft-shutdown-2")
 async def test_a_failure_inside_the_loop_stops_the_node_with_its_cause() -> None:
     async with memory_cluster(1) as cluster:
         raft = cluster.raft("n1")
@@ -192,6 +197,7 @@ async def test_a_failure_inside_the_loop_stops_the_node_with_its_cause() -> None
         assert isinstance(refused.value.__cause__, AssertionError)
 
 
+@pytest.mark.claim("api-raft-state-f", "api-fatal-panicked", "openraft-with-raft-state", "openraft-shutdown-2")
 async def test_an_error_in_a_caller_s_function_is_raised_to_the_caller_only() -> None:
     async with memory_cluster(1) as cluster:
         raft = cluster.raft("n1")

@@ -34,6 +34,7 @@ pytestmark = pytest.mark.virtual_time
 # --- switches ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("api-runtime-config", "api-enable-elect", "api-runtimeconfig")
 async def test_with_elections_off_a_node_campaigns_only_when_triggered() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -53,6 +54,7 @@ async def test_with_elections_off_a_node_campaigns_only_when_triggered() -> None
         await cluster.leader(timeout=10)
 
 
+@pytest.mark.claim("api-runtime-config", "api-enable-tick")
 async def test_without_ticks_there_are_no_elections_and_heartbeats() -> None:
     async with memory_cluster(2, initialize=False, config=Config(enable_tick=False)) as cluster:
         raft = cluster.raft("n1")
@@ -73,6 +75,7 @@ async def test_without_ticks_there_are_no_elections_and_heartbeats() -> None:
 # --- membership -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("api-replication-lag-threshold")
 async def test_adding_a_learner_waits_until_it_lags_no_more_than_the_threshold() -> None:
     async with memory_cluster(1, ["n2"], config=Config(replication_lag_threshold=10)) as cluster:
         leader = cluster.raft("n1")
@@ -85,6 +88,16 @@ async def test_adding_a_learner_waits_until_it_lags_no_more_than_the_threshold()
         await leader.add_learner("n2", cluster.address("n2"))
 
 
+@pytest.mark.claim(
+    "api-addvoterids-ids",
+    "api-addvoters-id",
+    "api-removevoters-ids",
+    "api-replaceallvoters-ids",
+    "api-addnodes-id",
+    "api-removenodes-ids",
+    "api-replaceallnodes",
+    "api-node-basicnode",
+)
 async def test_every_kind_of_membership_change_gives_the_expected_voters_and_nodes() -> None:
     async with memory_cluster(1) as cluster:
         for node_id in ("n2", "n3"):
@@ -115,6 +128,7 @@ async def test_every_kind_of_membership_change_gives_the_expected_voters_and_nod
 # --- limits -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("api-max-payload-entries")
 async def test_append_requests_respect_the_byte_limit_but_hold_at_least_one_entry() -> None:
     sent: list[list[int]] = []
 
@@ -133,6 +147,7 @@ async def test_append_requests_respect_the_byte_limit_but_hold_at_least_one_entr
     assert max(map(sum, sent)) > 5000
 
 
+@pytest.mark.claim("api-install-snapshot-timeout")
 async def test_a_snapshot_transfer_without_progress_restarts_after_its_timeout() -> None:
     config = Config(
         snapshot_policy=SnapshotPolicy.Never(),
@@ -166,6 +181,14 @@ async def test_a_snapshot_transfer_without_progress_restarts_after_its_timeout()
 # --- waiting and looking ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim(
+    "api-wait-timeout",
+    "api-metrics-predicate",
+    "api-log-index-least",
+    "api-ge-metric-eq",
+    "api-shuttingdown",
+    "api-waiterror",
+)
 async def test_waiting_ends_when_its_condition_comes_true_or_the_node_stops() -> None:
     async with memory_cluster(1) as cluster:
         raft = cluster.raft("n1")
@@ -188,12 +211,14 @@ async def test_waiting_ends_when_its_condition_comes_true_or_the_node_stops() ->
             await endless
 
 
+@pytest.mark.claim("api-config", "openraft-raft-config")
 async def test_config_returns_the_given_settings() -> None:
     config = Config(heartbeat_interval_ms=70, max_inflight=3)
     async with memory_cluster(1, config=config) as cluster:
         assert cluster.raft("n1").config == config
 
 
+@pytest.mark.claim("api-external-request-f")
 async def test_external_request_returns_the_function_s_value_until_the_node_stops() -> None:
     async with memory_cluster(1) as cluster:
         raft = cluster.raft("n1")
@@ -203,6 +228,7 @@ async def test_external_request_returns_the_function_s_value_until_the_node_stop
             await raft.external_request(lambda engine, now: None)
 
 
+@pytest.mark.claim("api-running-state", "api-storageerror-io-subject")
 async def test_a_storage_error_names_its_subject_and_verb() -> None:
     async with memory_cluster(1) as cluster:
         raft = cluster.raft("n1")

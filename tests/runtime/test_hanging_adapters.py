@@ -39,6 +39,7 @@ class Hanging(MemoryLogStorage):
         await asyncio.Event().wait()
 
 
+@pytest.mark.claim("rule-leader-whose-storage", "fault-D11")
 async def test_a_leader_with_a_hanging_storage_steps_down_and_can_be_shut_down() -> None:
     stalls: list[float] = []
 
@@ -130,6 +131,7 @@ async def test_answers_that_a_hanging_storage_delays_are_dropped_after_their_dea
         Hangs.hangs = False
 
 
+@pytest.mark.claim("fault-D11")
 async def test_after_a_storage_stall_only_the_latest_campaign_requests_votes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -226,6 +228,7 @@ async def test_a_node_with_a_hanging_machine_shuts_down_in_bounded_time() -> Non
         gate.set()
 
 
+@pytest.mark.claim("openraft-hung-follower-does")
 async def test_a_hanging_follower_delays_neither_writes_nor_membership_changes() -> None:
     async with memory_cluster(3, ["n4"]) as cluster:
         leader = await cluster.leader("n1", "n2", "n3")
@@ -239,6 +242,7 @@ async def test_a_hanging_follower_delays_neither_writes_nor_membership_changes()
         assert loop.time() - started < 0.1
 
 
+@pytest.mark.claim("openraft-issue-1500-heartbeat")
 async def test_a_follower_that_lost_entries_does_not_crash_the_leader() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()

@@ -30,6 +30,7 @@ pytestmark = pytest.mark.virtual_time
 VOTERS = ("n1", "n2", "n3")
 
 
+@pytest.mark.claim("api-initialized", "api-last-log-index", "api-initial-value", "openraft-initialization")
 async def test_a_fresh_node_is_an_empty_learner_that_contacts_nobody() -> None:
     async with memory_cluster(3, initialize=False) as cluster:
         for node_id in ALL:
@@ -40,6 +41,15 @@ async def test_a_fresh_node_is_an_empty_learner_that_contacts_nobody() -> None:
         assert cluster.hub.counts == {}, "nobody knows of anybody, so nobody speaks"
 
 
+@pytest.mark.claim(
+    "api-initialize-members",
+    "api-id-current-term",
+    "api-membership-config",
+    "api-entrypayload",
+    "openraft-initialization",
+    "openraft-initialization-2",
+    "openraft-initialization-3",
+)
 @both_modes
 async def test_initialize_gives_every_node_the_same_first_entry_and_one_leader(single: bool) -> None:
     async with memory_cluster(3, initialize=False, config=mode(single)) as cluster:
@@ -68,6 +78,15 @@ async def test_initialize_records_the_store_id_of_every_member() -> None:
         }
 
 
+@pytest.mark.claim(
+    "api-initialized",
+    "api-initializeerror-notallowed",
+    "api-initializeerror-notinmembers",
+    "openraft-initialization",
+    "openraft-initialization-2",
+    "openraft-initialization-3",
+    "threat-T3",
+)
 async def test_initialize_is_refused_without_the_node_itself_twice_and_with_a_member_of_another_cluster() -> None:
     async with memory_cluster(3, initialize=False) as cluster:
         n1, n2, n3 = (cluster.raft(node_id) for node_id in VOTERS)
@@ -88,6 +107,7 @@ async def test_initialize_is_refused_without_the_node_itself_twice_and_with_a_me
         assert n3.cluster_id != n1.cluster_id
 
 
+@pytest.mark.claim("api-initialize-members")
 async def test_initialize_changes_nothing_until_every_member_answers() -> None:
     async with memory_cluster(2, initialize=False) as cluster:
         with pytest.raises(Unreachable, match="n3"):

@@ -26,6 +26,7 @@ def voters(raft: Raft) -> tuple[tuple[NodeId, ...], ...]:
     return raft.metrics().value.committed_membership.membership.configs
 
 
+@pytest.mark.claim("openraft-commit-joint-config", "openraft-commit-joint-config-2")
 async def test_a_joint_entry_does_not_commit_without_a_quorum_of_the_new_voters() -> None:
     async with memory_cluster(1, ["n2", "n3"]) as cluster:
         leader = cluster.raft("n1")
@@ -48,6 +49,7 @@ async def test_a_joint_entry_does_not_commit_without_a_quorum_of_the_new_voters(
         assert done.membership.configs == (("n1", "n2", "n3"),)
 
 
+@pytest.mark.claim("openraft-commit-joint-config-2", "openraft-removed-follower")
 async def test_a_joint_entry_does_not_commit_without_a_quorum_of_the_old_voters() -> None:
     async with memory_cluster(3, ["n4", "n5"]) as cluster:
         leader = await cluster.leader()
@@ -61,6 +63,7 @@ async def test_a_joint_entry_does_not_commit_without_a_quorum_of_the_old_voters(
         assert leader.metrics().value.committed == committed
 
 
+@pytest.mark.claim("openraft-commit-joint-config-2")
 async def test_a_joint_entry_to_isolated_voters_does_not_commit() -> None:
     async with memory_cluster(5) as cluster:
         leader = await cluster.leader()
@@ -77,6 +80,7 @@ async def test_a_joint_entry_to_isolated_voters_does_not_commit() -> None:
         assert leader.metrics().value.membership.membership.is_joint
 
 
+@pytest.mark.claim("openraft-new-leader-auto-commit-uniform-config", "openraft-change-if-precondition")
 async def test_a_joint_configuration_found_at_the_start_is_left_by_the_leader() -> None:
     async with memory_cluster(1, ["n2"]) as cluster:
         joint = Membership.of([["n1"], ["n1", "n2"]], cluster.raft("n1").metrics().value.membership.membership.nodes)
@@ -95,6 +99,7 @@ async def test_a_joint_configuration_found_at_the_start_is_left_by_the_leader() 
         assert leader.metrics().value.membership.membership.configs == (("n1", "n2"),)
 
 
+@pytest.mark.claim("rule-leader-leaves-joint")
 async def test_the_next_leader_leaves_the_joint_configuration_of_a_dead_one() -> None:
     async with memory_cluster(3, ["n4"]) as cluster:
         leader = await cluster.leader()
@@ -120,6 +125,7 @@ async def test_the_next_leader_leaves_the_joint_configuration_of_a_dead_one() ->
         assert said[-1] == f"{successor.id} sees voters {', '.join((*staying, 'n4'))}, learners {leader.id}"
 
 
+@pytest.mark.claim("rule-leader-leaves-joint")
 @pytest.mark.parametrize("retain", [False, True])
 async def test_a_late_second_step_does_not_undo_a_later_change(retain: bool) -> None:
     """The leader has left the joint configuration, and somebody else has changed the voters since."""

@@ -67,6 +67,7 @@ async def test_an_isolated_leader_s_block_is_cancelled_before_another_node_can_l
         await others[0].wait(10).metrics(lambda m: m.current_leader not in (None, leader.id))
 
 
+@pytest.mark.claim("api-trigger")
 async def test_a_transfer_cancels_the_block_before_the_target_leads() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()

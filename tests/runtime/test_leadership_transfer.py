@@ -18,6 +18,7 @@ pytestmark = pytest.mark.virtual_time
 VOTERS = ("n1", "n2", "n3")
 
 
+@pytest.mark.claim("openraft-transfer-leader-all")
 async def test_a_transfer_does_not_wait_for_an_election_timeout() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -29,6 +30,9 @@ async def test_a_transfer_does_not_wait_for_an_election_timeout() -> None:
         await cluster.raft(leader.id).write(Put("a", b"1"))
 
 
+@pytest.mark.claim(
+    "api-current-leader", "api-id-current-term", "openraft-current-leader", "openraft-transfer-leader-all"
+)
 @both_modes
 async def test_a_transfer_ends_lease_reads_of_the_old_leader_and_all_nodes_learn_the_new_one(single: bool) -> None:
     async with memory_cluster(3, ["n4"], config=mode(single)) as cluster:
@@ -49,6 +53,7 @@ async def test_a_transfer_ends_lease_reads_of_the_old_leader_and_all_nodes_learn
         assert {raft.current_leader() for raft in cluster.rafts.values()} == {target}
 
 
+@pytest.mark.claim("openraft-transfer-leader-dead")
 @both_modes
 async def test_after_a_failed_transfer_to_a_dead_node_elections_still_work(single: bool) -> None:
     async with memory_cluster(3, config=mode(single)) as cluster:
@@ -116,6 +121,7 @@ async def test_a_transfer_to_a_learner_or_an_unknown_node_is_refused() -> None:
         await leader.client_write(Put("a", b"1"))
 
 
+@pytest.mark.claim("openraft-transfer-leader-dead")
 async def test_a_transfer_to_a_lagging_node_times_out_and_the_leader_goes_on() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()

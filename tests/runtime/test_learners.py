@@ -20,6 +20,7 @@ from raftkit_core.types.operations import AddLearner
 pytestmark = pytest.mark.virtual_time
 
 
+@pytest.mark.claim("api-add-learner-id", "openraft-add-learner")
 async def test_add_learner_returns_when_the_learner_has_caught_up() -> None:
     async with memory_cluster(1, config=Config(replication_lag_threshold=0)) as cluster:
         index = await write_through_any(cluster, 300)
@@ -31,6 +32,7 @@ async def test_add_learner_returns_when_the_learner_has_caught_up() -> None:
         assert cluster.raft("n2").metrics().value.state is ServerState.LEARNER
 
 
+@pytest.mark.claim("api-add-learner-id", "openraft-add-learner")
 async def test_adding_a_known_node_again_keeps_the_membership() -> None:
     async with memory_cluster(1, ["n2"]) as cluster:
         leader = cluster.raft("n1")
@@ -42,6 +44,7 @@ async def test_adding_a_known_node_again_keeps_the_membership() -> None:
         assert last_index(leader) == index + 2
 
 
+@pytest.mark.claim("api-add-learner-id", "openraft-add-learner-2")
 async def test_add_learner_without_blocking_returns_before_anything_is_replicated() -> None:
     async with memory_cluster(1) as cluster:
         await cluster.start("n2")
@@ -54,6 +57,7 @@ async def test_add_learner_without_blocking_returns_before_anything_is_replicate
         assert "n2" in replication
 
 
+@pytest.mark.claim("openraft-add-learner-2")
 async def test_a_node_that_does_not_answer_is_added_only_with_bind_false() -> None:
     async with memory_cluster(1) as cluster:
         leader = cluster.raft("n1")
@@ -76,6 +80,7 @@ async def test_a_learner_s_store_id_is_recorded_before_it_becomes_a_voter() -> N
         assert leader.metrics().value.membership.membership.nodes["n2"].store_id == cluster.raft("n2").store_id
 
 
+@pytest.mark.claim("openraft-replication-1-voter-to-isolated-learner")
 async def test_an_isolated_learner_delays_no_commit() -> None:
     async with memory_cluster(1, ["n2"]) as cluster:
         cluster.hub.isolate("n2")
@@ -85,6 +90,7 @@ async def test_an_isolated_learner_delays_no_commit() -> None:
         await cluster.applied(index)
 
 
+@pytest.mark.claim("openraft-add-learner-3")
 async def test_set_nodes_adds_unknown_nodes_as_learners() -> None:
     async with memory_cluster(1, ["n2"]) as cluster:
         await cluster.start("n4")
@@ -94,6 +100,7 @@ async def test_set_nodes_adds_unknown_nodes_as_learners() -> None:
         assert leader.metrics().value.membership.membership.learner_ids == ("n2", "n4")
 
 
+@pytest.mark.claim("openraft-change-membership-2", "openraft-issue-584-replication-state-reverted")
 async def test_promoting_a_learner_keeps_its_replication_progress() -> None:
     async with memory_cluster(1, config=Config(replication_lag_threshold=0)) as cluster:
         leader = cluster.raft("n1")

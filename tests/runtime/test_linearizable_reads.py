@@ -25,6 +25,13 @@ def drop_entries(_src: NodeId, _dst: NodeId, kind: str, message: Any) -> str | N
     return DROP if kind == "append_entries" and message.entries else None
 
 
+@pytest.mark.claim(
+    "rule-read-index-default",
+    "api-leader-deprecated",
+    "api-ensure-linearizable",
+    "api-quorumnotenough",
+    "openraft-client-reads",
+)
 async def test_ensure_linearizable_needs_the_leader_and_a_quorum() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -39,6 +46,7 @@ async def test_ensure_linearizable_needs_the_leader_and_a_quorum() -> None:
             await leader.ensure_linearizable(timeout=0.3)
 
 
+@pytest.mark.claim("rule-read-index-default")
 async def test_a_lease_read_sends_nothing_and_fails_after_the_lease() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -53,6 +61,7 @@ async def test_a_lease_read_sends_nothing_and_fails_after_the_lease() -> None:
             await leader.ensure_linearizable(ReadPolicy.LEASE, timeout=0.2)
 
 
+@pytest.mark.claim("api-ensure-linearizable")
 async def test_a_read_needs_heartbeats_sent_after_it_arrived() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -130,6 +139,7 @@ async def test_a_stopping_follower_answers_its_waiting_readers() -> None:
         assert [type(result) for result in await asyncio.gather(*reads)] == [Stopped] * 3
 
 
+@pytest.mark.claim("api-get-read-log", "openraft-client-reads-2")
 async def test_the_read_position_is_the_last_committed_entry() -> None:
     async with memory_cluster(3, config=Config(enable_elect=False)) as cluster:
         leader = await cluster.leader()
@@ -153,6 +163,7 @@ async def test_the_read_position_is_the_last_committed_entry() -> None:
         assert read_log_id == (await pending).log_id == applied
 
 
+@pytest.mark.claim("openraft-client-reads-2")
 @both_modes
 async def test_a_new_leader_s_first_read_waits_for_its_own_first_entry(single: bool) -> None:
     async with memory_cluster(3, config=mode(single, enable_elect=False)) as cluster:
@@ -190,6 +201,7 @@ async def test_a_deposed_leader_serves_no_read_after_a_pause() -> None:
         assert (await leader.read(Get("a"))).value == b"new"
 
 
+@pytest.mark.claim("openraft-restart-restarted-node")
 @both_modes
 async def test_a_restarted_node_serves_no_read_without_a_quorum(single: bool) -> None:
     async with memory_cluster(3, config=mode(single)) as cluster:

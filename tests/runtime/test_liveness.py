@@ -94,6 +94,7 @@ async def test_writes_succeed_within_three_timeouts_after_the_leader_died(seed: 
         assert now() - started <= 3 * (LEASE + TIMEOUT)
 
 
+@pytest.mark.claim("openraft-follower-restart-does-not-interrupt")
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_a_restart_causes_at_most_one_election(seed: int) -> None:
     async with memory_cluster(3, config=CONFIG, seed=seed) as cluster:

@@ -13,6 +13,7 @@ from raftkit_core.types.kv import Put
 pytestmark = pytest.mark.virtual_time
 
 
+@pytest.mark.claim("fault-D12", "api-defensive-4")
 async def test_a_rolled_back_follower_retires_and_is_never_opened_again() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()

@@ -105,6 +105,7 @@ class Lane:
         self.writer.save_committed(log_id(term, "n1", index))
 
 
+@pytest.mark.claim("api-append-entries-callback")
 async def test_a_write_that_finishes_at_once_is_reported_in_the_same_turn() -> None:
     lane = await Lane().open()
     lane.submit(lane.vote(1), lane.append(1, 0, 2))
@@ -204,6 +205,7 @@ async def test_a_storage_that_takes_no_columns_may_keep_and_change_the_lists_it_
     assert lane.failures == []
 
 
+@pytest.mark.claim("rule-enters-lane-waits")
 async def test_commands_queued_during_a_write_become_one_batch() -> None:
     lane = await Lane().open()
     lane.storage.gate.clear()
@@ -236,6 +238,7 @@ async def test_a_batch_is_cut_by_entries_and_by_bytes_even_within_one_command() 
     assert len(lane.storage.batches) == 1, "one entry always passes"
 
 
+@pytest.mark.claim("api-save-committed-read", "openraft-save-committed")
 async def test_the_commit_index_is_saved_with_the_next_write_only() -> None:
     lane = await Lane().open()
     lane.submit(lane.append(1, 0, 3))
@@ -258,6 +261,7 @@ async def test_committed_is_saved_at_close() -> None:
     assert lane.disk.committed == log_id(1, "n1", 3)
 
 
+@pytest.mark.claim("api-save-committed-read")
 async def test_committed_is_not_saved_before_the_entries_it_names_are_written() -> None:
     """The lane holds [purge, truncate, append]: the first batch can hold the purge alone. Were what is to be appended
     saved as committed in it, a crash after it would leave the old tail as committed."""
@@ -340,6 +344,7 @@ async def test_a_halted_writer_finishes_the_current_write_and_reports_nothing() 
     assert [e.index for e in lane.disk.entries] == [0]
 
 
+@pytest.mark.claim("api-get-log-reader", "openraft-issue-1601-empty")
 async def test_entries_are_readable_before_they_are_durable_and_a_gap_in_the_storage_is_an_error() -> None:
     lane = await Lane().open()
     lane.storage.gate.clear()
@@ -379,6 +384,7 @@ def model(commands: list[LogCommand]) -> list[Entry | None]:
     return log
 
 
+@pytest.mark.claim("rule-one-ordered-lane", "api-writes-call-order")
 @settings(max_examples=150, deadline=None)
 @given(st.integers(0, 2**32))
 async def test_joined_batches_mean_the_same_as_the_commands_one_by_one(seed: int) -> None:

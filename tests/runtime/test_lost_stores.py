@@ -30,6 +30,7 @@ async def hears_of_its_cluster(cluster: MemoryCluster, node_id: str) -> None:
     await cluster.raft(node_id).wait(5).metrics(lambda m: m.needs_rejoin is not None, "to be called by its cluster")
 
 
+@pytest.mark.claim("fault-D13", "api-defensive-4", "openraft-follower-clear-restart-recover", "threat-T22")
 async def test_a_wiped_voter_does_not_count_towards_a_quorum() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -45,6 +46,9 @@ async def test_a_wiped_voter_does_not_count_towards_a_quorum() -> None:
             await leader.client_write(Put("lost", b"v"))
 
 
+@pytest.mark.claim(
+    "fault-D13", "openraft-feature-loosen-follower-log-revert", "openraft-follower-clear-restart-recover"
+)
 async def test_a_wiped_voter_is_taken_back_as_a_new_member() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -65,6 +69,7 @@ async def test_a_wiped_voter_is_taken_back_as_a_new_member() -> None:
         assert cluster.raft(wiped).machine.query(Get("a")).value == b"1"
 
 
+@pytest.mark.claim("openraft-leader-restart-clears-state")
 async def test_a_wiped_leader_can_neither_initialize_nor_lead() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()

@@ -59,6 +59,14 @@ def term_of(raft: Raft) -> int:
     return raft.metrics().value.current_term
 
 
+@pytest.mark.claim(
+    "api-addvoterids-ids",
+    "api-replaceallvoters-ids",
+    "api-removenodes-ids",
+    "api-emptymembership",
+    "api-learnernotfound",
+    "openraft-change-membership-3",
+)
 async def test_impossible_changes_are_refused_and_an_unchanged_set_is_accepted() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -84,6 +92,7 @@ async def test_impossible_changes_are_refused_and_an_unchanged_set_is_accepted()
         assert not same.membership.is_joint
 
 
+@pytest.mark.claim("api-inprogress", "openraft-add-learner-4")
 async def test_a_second_change_is_refused_while_the_first_is_in_progress() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -95,6 +104,7 @@ async def test_a_second_change_is_refused_while_the_first_is_in_progress() -> No
         assert (await first).membership.voter_ids == ("n1", "n2")
 
 
+@pytest.mark.claim("rule-reachable-voters-could")
 async def test_a_change_that_would_lose_the_quorum_needs_force() -> None:
     async with memory_cluster(1, ["n2", "n3"]) as cluster:
         leader = cluster.raft("n1")
@@ -106,6 +116,13 @@ async def test_a_change_that_would_lose_the_quorum_needs_force() -> None:
         await leader.client_write(Put("still", b"writable"))
 
 
+@pytest.mark.claim(
+    "api-change-membership-changes",
+    "openraft-removed-follower",
+    "openraft-change-membership-cases",
+    "openraft-add-remove-follower",
+    "openraft-remove-leader-3",
+)
 @both_modes
 @pytest.mark.parametrize(("before", "kind", "change"), CASES)
 async def test_a_change_ends_in_the_new_voters_with_a_leader_among_them(
@@ -143,6 +160,7 @@ async def test_a_change_ends_in_the_new_voters_with_a_leader_among_them(
             assert len(cluster.log(node_id)) == ends[node_id]
 
 
+@pytest.mark.claim("rule-removed-leader-commits", "openraft-add-learner-5", "openraft-remove-leader-2")
 @both_modes
 async def test_a_leader_that_removes_itself_becomes_a_learner_and_the_new_voters_elect_another(single: bool) -> None:
     async with memory_cluster(2, ["n3", "n4", "n5"], config=mode(single)) as cluster:
@@ -160,6 +178,7 @@ async def test_a_leader_that_removes_itself_becomes_a_learner_and_the_new_voters
         await leader.wait(5).state(ServerState.LEARNER)
 
 
+@pytest.mark.claim("openraft-remove-leader")
 async def test_a_leader_turned_into_a_learner_hands_over() -> None:
     async with memory_cluster(2, ["n3"]) as cluster:
         leader = await cluster.leader()
@@ -171,6 +190,7 @@ async def test_a_leader_turned_into_a_learner_hands_over() -> None:
         await cluster.raft(other).write(Put("a", b"1"))
 
 
+@pytest.mark.claim("openraft-change-membership-4")
 async def test_a_voter_turned_into_a_learner_still_receives_writes() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -181,6 +201,7 @@ async def test_a_voter_turned_into_a_learner_still_receives_writes() -> None:
         await cluster.applied(index, turned)
 
 
+@pytest.mark.claim("openraft-leader-metrics")
 async def test_a_removed_follower_becomes_a_learner_and_starts_no_election() -> None:
     async with memory_cluster(5) as cluster:
         leader = await cluster.leader()
@@ -195,6 +216,7 @@ async def test_a_removed_follower_becomes_a_learner_and_starts_no_election() -> 
         assert removed not in replication
 
 
+@pytest.mark.claim("openraft-commit-joint-config-2", "openraft-remove-unreachable-follower")
 async def test_an_unreachable_follower_can_be_removed_and_starts_no_election_when_it_returns() -> None:
     async with memory_cluster(5) as cluster:
         leader = await cluster.leader()
@@ -211,6 +233,7 @@ async def test_an_unreachable_follower_can_be_removed_and_starts_no_election_whe
         assert leader.metrics().value.current_term == term
 
 
+@pytest.mark.claim("api-setnodes-id")
 async def test_a_changed_address_is_used_at_once() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -238,6 +261,7 @@ async def test_a_change_requested_on_a_follower_is_done_by_the_leader() -> None:
         assert (await cluster.leader()).id == "n4"
 
 
+@pytest.mark.claim("openraft-concurrent-write-and-add-learner")
 async def test_a_cluster_grows_from_one_to_five_voters_during_writes() -> None:
     async with memory_cluster(1) as cluster:
         for number in range(2, 6):
@@ -266,6 +290,7 @@ async def test_a_cluster_grows_from_one_to_five_voters_during_writes() -> None:
             assert all(machine.query(Get(key)) for key in acknowledged)
 
 
+@pytest.mark.claim("openraft-lagging-network-write", "openraft-issue-471-adding-learner-uses-uninit-leader-metrics")
 async def test_writes_and_changes_survive_a_network_with_uneven_delays() -> None:
     async with memory_cluster(1) as cluster:
         leader = cluster.raft("n1")
@@ -287,6 +312,7 @@ async def test_writes_and_changes_survive_a_network_with_uneven_delays() -> None
         assert len({str(cluster.log(node_id)) for node_id in ("n1", "n2", "n3")}) == 1
 
 
+@pytest.mark.claim("openraft-change-membership")
 async def test_after_a_change_all_members_report_it_as_committed_and_effective() -> None:
     async with memory_cluster(3, ["n4", "n5"]) as cluster:
         leader = await cluster.leader()

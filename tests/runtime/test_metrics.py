@@ -19,6 +19,7 @@ from raftkit_core.types.metrics import ServerState
 pytestmark = pytest.mark.virtual_time
 
 
+@pytest.mark.claim("api-replication", "openraft-leader-metrics")
 async def test_only_the_leader_reports_replication_for_each_member() -> None:
     async with memory_cluster(3, ["n4"]) as cluster:
         leader = await cluster.leader("n1", "n2", "n3")
@@ -36,6 +37,7 @@ async def test_only_the_leader_reports_replication_for_each_member() -> None:
         assert cluster.raft(target).metrics().value.replication is not None
 
 
+@pytest.mark.claim("api-millis-since-quorum", "openraft-leader-last-ack")
 async def test_the_time_since_the_last_quorum_answer_grows_in_silence() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -56,6 +58,7 @@ async def test_the_time_since_the_last_quorum_answer_grows_in_silence() -> None:
         assert (leader.metrics().value.millis_since_quorum_ack or 0) < 100
 
 
+@pytest.mark.claim("openraft-leader-last-ack-2")
 async def test_a_single_voter_reports_no_time_since_the_last_quorum_answer() -> None:
     async with memory_cluster(1) as cluster:
         for _ in range(3):
@@ -63,6 +66,7 @@ async def test_a_single_voter_reports_no_time_since_the_last_quorum_answer() -> 
             await asyncio.sleep(0.5)
 
 
+@pytest.mark.claim("api-last-applied", "openraft-metrics-state-machine-consistency")
 async def test_the_applied_index_is_never_ahead_of_the_state_machine() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -73,6 +77,7 @@ async def test_the_applied_index_is_never_ahead_of_the_state_machine() -> None:
                 assert len(cluster.raft(node_id).machine) == number + 1  # type: ignore[arg-type]
 
 
+@pytest.mark.claim("openraft-single-node", "openraft-total-order-apply")
 async def test_every_entry_is_applied_once_and_in_order() -> None:
     seen: list[int] = []
     written: list[int] = []
@@ -92,6 +97,12 @@ async def test_every_entry_is_applied_once_and_in_order() -> None:
     assert seen == sorted(set(seen))
 
 
+@pytest.mark.claim(
+    "api-metrics-data-metrics",
+    "api-last-log-index",
+    "api-raftdatametrics-raftservermetrics",
+    "openraft-server-metrics-and-data-metrics",
+)
 async def test_writes_change_the_data_metrics_and_not_the_server_metrics() -> None:
     async with memory_cluster(1) as cluster:
         raft = cluster.raft("n1")
@@ -101,6 +112,7 @@ async def test_writes_change_the_data_metrics_and_not_the_server_metrics() -> No
         assert raft.server_metrics().value == server
 
 
+@pytest.mark.claim("api-metrics-data-metrics", "api-publication", "openraft-watchers-progress-log")
 async def test_iterating_metrics_yields_the_current_value_and_later_ones() -> None:
     async with memory_cluster(1) as cluster:
         raft = cluster.raft("n1")
@@ -146,6 +158,7 @@ async def test_a_busy_watcher_gets_the_latest_value_next() -> None:
     assert seen == [1, 2]
 
 
+@pytest.mark.claim("api-exit")
 async def test_iterating_metrics_ends_when_the_node_has_stopped() -> None:
     async with memory_cluster(1) as cluster:
         raft = cluster.raft("n1")
@@ -159,6 +172,16 @@ async def test_iterating_metrics_ends_when_the_node_has_stopped() -> None:
         assert (await watcher)[-1] is ServerState.SHUTDOWN
 
 
+@pytest.mark.claim(
+    "api-wait-timeout",
+    "api-vote",
+    "api-vote-current-leader",
+    "api-timeout-latest-metrics",
+    "api-predicate-before-deadline",
+    "api-waiterror",
+    "openraft-metrics-wait",
+    "openraft-watchers-progress-log",
+)
 async def test_a_wait_that_times_out_reports_the_latest_metrics() -> None:
     async with memory_cluster(1) as cluster:
         raft = cluster.raft("n1")

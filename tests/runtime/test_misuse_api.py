@@ -45,6 +45,9 @@ def leader_only(raft: Raft) -> list[Awaitable[Any]]:
 # --- on the wrong node ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim(
+    "rule-leader-checked-first", "api-forwardtoleader", "openraft-change-membership-on-uninitialized-node"
+)
 async def test_every_leader_only_call_on_a_follower_names_the_leader() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -57,6 +60,7 @@ async def test_every_leader_only_call_on_a_follower_names_the_leader() -> None:
         assert leader.metrics().value.last_log_index == follower.metrics().value.last_log_index == 1
 
 
+@pytest.mark.claim("rule-leader-checked-first", "openraft-change-membership-on-uninitialized-node")
 async def test_without_a_leader_the_error_names_none() -> None:
     async with memory_cluster(1, initialize=False) as cluster:
         for told in [await outcome(call) for call in leader_only(cluster.raft("n1"))]:

@@ -81,6 +81,7 @@ def every_call(cluster: MemoryCluster, raft: Raft) -> list[tuple[str, Awaitable[
     ]
 
 
+@pytest.mark.claim("fault-G3")
 @pytest.mark.parametrize("resists", [False, True], ids=["", "resisting"])
 @pytest.mark.parametrize("hanging", ["apply", "query", "digest", "snapshot", "write", "read", "source", "info"])
 async def test_calls_and_shutdown_end_in_time_whichever_plugin_hangs(hanging: str, resists: bool) -> None:
@@ -148,6 +149,7 @@ async def test_calls_and_shutdown_end_in_time_whichever_plugin_hangs(hanging: st
             assert asyncio.get_running_loop().time() - started < 30
 
 
+@pytest.mark.claim("fault-G3")
 async def test_a_hanging_plugin_is_reported_with_the_duration(caplog: pytest.LogCaptureFixture) -> None:
     with gate(resists=False) as hang:
 

@@ -38,6 +38,7 @@ async def died(raft: Raft) -> str:
 # --- a machine that fails is named ------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("fault-G1")
 async def test_the_status_of_every_stopped_node_names_the_entry_that_crashes_the_machine() -> None:
     class Poisoned(KvStateMachine):
         def apply(self, batch: ApplyBatch) -> Any:
@@ -61,6 +62,7 @@ async def test_the_status_of_every_stopped_node_names_the_entry_that_crashes_the
             assert status.applied == 1, "it was not skipped"
 
 
+@pytest.mark.claim("fault-G2")
 @pytest.mark.parametrize("results", [None, 7, [], [1, 2, 3], "text"], ids=repr)
 async def test_invalid_results_stop_the_node_and_name_the_state_machine(results: Any) -> None:
     class Wrong(KvStateMachine):
@@ -73,6 +75,7 @@ async def test_invalid_results_stop_the_node_and_name_the_state_machine(results:
         assert "kv/1" in await died(cluster.raft("n1"))
 
 
+@pytest.mark.claim("fault-G2")
 @pytest.mark.parametrize("chunks", [None, [b"list"], b"bytes"], ids=repr)
 async def test_an_invalid_snapshot_stream_stops_the_node_and_names_the_state_machine(chunks: Any) -> None:
     class Wrong(KvStateMachine):
@@ -87,6 +90,7 @@ async def test_an_invalid_snapshot_stream_stops_the_node_and_names_the_state_mac
 # --- observers --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("fault-G4")
 async def test_a_failing_or_blocking_instrument_does_not_stop_the_node(caplog: pytest.LogCaptureFixture) -> None:
     class Careless(Stalls):
         def on_server_state(self, state: ServerState) -> None:
@@ -110,6 +114,7 @@ async def test_a_failing_or_blocking_instrument_does_not_stop_the_node(caplog: p
 # --- a storage that gives what it did not take ------------------------------------------------------------------------
 
 
+@pytest.mark.claim("fault-D10", "fault-G6", "openraft-issue-1795-storage")
 @pytest.mark.parametrize("gives", ["nothing", "a hole", "too late", "an error"])
 async def test_a_storage_that_returns_wrong_entries_stops_the_node(gives: str) -> None:
     lying = False
@@ -142,6 +147,7 @@ async def test_a_storage_that_returns_wrong_entries_stops_the_node(gives: str) -
 # --- a machine that differs from node to node -------------------------------------------------------------------------
 
 
+@pytest.mark.claim("fault-G7")
 async def test_diverged_state_machines_have_different_digests() -> None:
     class Different(KvStateMachine):
         made = 0
@@ -168,6 +174,7 @@ async def test_diverged_state_machines_have_different_digests() -> None:
 # --- transports -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("fault-G8")
 @pytest.mark.parametrize("fault", ["raises", "raises at once", "cancels itself", "gives nonsense", "answers nonsense"])
 async def test_a_faulty_transport_stops_no_node(fault: str) -> None:
     broken = False
@@ -208,6 +215,7 @@ async def test_a_faulty_transport_stops_no_node(fault: str) -> None:
 # --- codecs -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("fault-G9")
 async def test_every_entry_is_encoded_once() -> None:
     class Unsteady(MsgspecCodec):
         count = 0
@@ -234,6 +242,7 @@ async def test_every_entry_is_encoded_once() -> None:
 # --- tasks and cancellation -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("fault-G10")
 async def test_a_plugin_that_cancels_its_own_task_does_not_cancel_the_caller() -> None:
     class Suicidal(KvStateMachine):
         def query(self, query: Any) -> Any:
@@ -255,6 +264,7 @@ async def test_a_plugin_that_cancels_its_own_task_does_not_cancel_the_caller() -
 # --- snapshots --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("fault-G12")
 async def test_a_snapshot_with_an_older_state_than_announced_is_refused() -> None:
     lying = False
 

@@ -58,6 +58,7 @@ async def put(raft: Raft, key: str) -> int:
 # --- copies ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("fault-D12", "fault-D20")
 async def test_a_copy_does_not_start_while_the_original_answers() -> None:
     async with memory_cluster(3) as cluster:
         await make_leader(cluster, "n1")
@@ -68,6 +69,7 @@ async def test_a_copy_does_not_start_while_the_original_answers() -> None:
         assert cluster.raft("n2").fatal is None
 
 
+@pytest.mark.claim("rule-one-process-speaks")
 async def test_a_copy_that_started_while_the_original_was_cut_off_stops_when_that_is_back() -> None:
     async with memory_cluster(3) as cluster:
         leader = await make_leader(cluster, "n1")
@@ -82,6 +84,7 @@ async def test_a_copy_that_started_while_the_original_was_cut_off_stops_when_tha
         await cluster.applied(await put(leader, "b"), "n1", "n2", "n3")
 
 
+@pytest.mark.claim("fault-D20")
 async def test_an_original_that_returns_while_its_copy_leads_stops_and_acknowledged_writes_stay() -> None:
     async with memory_cluster(3) as cluster:
         await make_leader(cluster, "n2")

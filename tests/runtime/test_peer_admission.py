@@ -51,6 +51,7 @@ async def test_a_pristine_node_joins_only_the_cluster_that_names_its_store() -> 
             await Inside(raft).service.hello(hello(raft, cluster_id="b" * 32, target_store_id=raft.store_id))
 
 
+@pytest.mark.claim("rule-mode-fixed-store", "api-cluster-name", "api-transport-verifies-peer")
 @pytest.mark.parametrize(
     "changed",
     [
@@ -76,6 +77,7 @@ async def test_a_new_node_with_another_cluster_name_is_told_how_to_join() -> Non
         assert refused.value.hint == "if it is to join, start n1 with --cluster local"
 
 
+@pytest.mark.claim("api-append-entries-req", "api-vote-req")
 async def test_votes_need_a_cluster_and_the_store_of_a_member() -> None:
     async with memory_cluster(3, initialize=False) as cluster:
         raft = cluster.raft("n2")
@@ -97,6 +99,7 @@ async def test_votes_need_a_cluster_and_the_store_of_a_member() -> None:
         assert raft.metrics().value.current_term < 7
 
 
+@pytest.mark.claim("threat-T2")
 async def test_unknown_nodes_are_admitted_only_while_there_is_no_leader() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -119,6 +122,7 @@ async def test_a_pristine_node_admits_every_authenticated_node() -> None:
         assert Inside(raft).service.admits("n9")
 
 
+@pytest.mark.claim("threat-T21")
 async def test_an_impossibly_high_term_is_refused(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

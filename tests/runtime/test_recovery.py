@@ -162,6 +162,7 @@ CELLS = [
 ]
 
 
+@pytest.mark.claim("api-storagehelper", "api-defensive-4", "openraft-startup-snapshot", "openraft-issue-1892-snapshot")
 async def test_every_combination_of_log_snapshot_and_state_is_repaired_or_refused() -> None:
     seen = {"recovered": 0, "refused": 0}
     for cell in CELLS:
@@ -237,12 +238,14 @@ def expected(
     return first, last, max(committed, start)
 
 
+@pytest.mark.claim("api-raft-new")
 async def test_an_empty_store_is_pristine() -> None:
     state, worker = await run(MemoryDisk(), Remembering())
     assert state.is_pristine
     assert (state.committed, worker.applied) == (None, None)
 
 
+@pytest.mark.claim("rule-recovery-finishes-crash")
 async def test_a_crash_between_publishing_over_a_conflicting_tail_and_truncating_it_is_finished_at_the_next_start() -> (
     None
 ):
@@ -279,6 +282,7 @@ async def test_a_snapshot_whose_entry_is_in_the_log_leaves_the_tail_alone() -> N
     assert len(disk.entries) == 6
 
 
+@pytest.mark.claim("api-defensive")
 @pytest.mark.parametrize("found", [None, vote(2)])
 async def test_entries_ahead_of_the_vote_mean_that_a_vote_was_lost(found: Any) -> None:
     disk = MemoryDisk()
@@ -288,6 +292,7 @@ async def test_entries_ahead_of_the_vote_mean_that_a_vote_was_lost(found: Any) -
         await run(disk, Remembering())
 
 
+@pytest.mark.claim("fault-D10", "api-defensive-2")
 async def test_a_hole_in_the_log_is_found() -> None:
     disk = MemoryDisk()
     disk.vote = vote(3)

@@ -19,6 +19,9 @@ from raftkit_core.types.kv import Put
 pytestmark = pytest.mark.virtual_time
 
 
+@pytest.mark.claim(
+    "openraft-issue-216-stale-last-log-id", "openraft-issue-471-adding-learner-uses-uninit-leader-metrics"
+)
 async def test_one_entry_per_request_over_a_slow_network_reaches_all_nodes() -> None:
     config = Config(
         max_payload_entries=1, max_in_snapshot_log_to_keep=0, snapshot_policy=SnapshotPolicy.LogsSinceLast(100)
@@ -36,6 +39,7 @@ async def test_one_entry_per_request_over_a_slow_network_reaches_all_nodes() -> 
         assert {len(raft.machine) for raft in cluster.rafts.values()} == {500}  # type: ignore[arg-type]
 
 
+@pytest.mark.claim("openraft-append-entries-partial-success")
 async def test_entries_commit_as_soon_as_the_network_delivers_them() -> None:
     async with memory_cluster(2, config=Config(max_payload_entries=1, enable_elect=False)) as cluster:
         leader = await cluster.leader()
@@ -58,6 +62,7 @@ async def test_entries_commit_as_soon_as_the_network_delivers_them() -> None:
         await asyncio.gather(*pending)
 
 
+@pytest.mark.claim("api-payloadtoolarge-entries-hint", "openraft-append-entries-too-large")
 async def test_requests_respect_the_peer_s_entry_limit() -> None:
     async with memory_cluster(1) as cluster:
         leader = cluster.raft("n1")
@@ -83,6 +88,7 @@ async def test_requests_respect_the_peer_s_entry_limit() -> None:
         assert refused <= 4, "a hint is remembered for a while"
 
 
+@pytest.mark.claim("threat-N17")
 async def test_a_follower_behind_a_link_that_drops_large_messages_catches_up() -> None:
     async with memory_cluster(3, config=Config()) as cluster:
         leader = await cluster.leader()
@@ -107,6 +113,7 @@ async def test_a_follower_behind_a_link_that_drops_large_messages_catches_up() -
         assert leader.metrics().value.current_leader == leader.id
 
 
+@pytest.mark.claim("api-heartbeat-interval", "openraft-large-heartbeat")
 async def test_replication_does_not_wait_for_heartbeats() -> None:
     config = Config(
         heartbeat_interval_ms=10_000,
@@ -121,6 +128,7 @@ async def test_replication_does_not_wait_for_heartbeats() -> None:
         await cluster.applied(leader.metrics().value.last_log_index or 0, timeout=3)
 
 
+@pytest.mark.claim("api-backoff", "api-unreachable", "openraft-append-entries-backoff", "openraft-issue-1723-back")
 async def test_retries_to_an_unreachable_peer_back_off() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -135,6 +143,7 @@ async def test_retries_to_an_unreachable_peer_back_off() -> None:
         assert (await leader.status()).replication is not None
 
 
+@pytest.mark.claim("api-runtime-config", "api-enable-heartbeat", "openraft-enable-heartbeat")
 async def test_heartbeats_can_be_switched_off_and_on() -> None:
     async with memory_cluster(3, config=Config(enable_elect=False)) as cluster:
         leader = await cluster.leader()

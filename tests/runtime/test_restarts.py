@@ -23,6 +23,7 @@ def term_of(raft: Raft) -> int:
     return raft.metrics().value.current_term
 
 
+@pytest.mark.claim("rule-process-leads-under", "openraft-leader-restore-disabled")
 async def test_a_restarted_leader_follows_until_it_wins_a_new_term() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -35,6 +36,7 @@ async def test_a_restarted_leader_follows_until_it_wins_a_new_term() -> None:
         assert new_leader.metrics().value.current_term > term
 
 
+@pytest.mark.claim("openraft-follower-restart-does-not-interrupt")
 @both_modes
 async def test_restarted_followers_wait_a_whole_election_timeout(single: bool) -> None:
     async with memory_cluster(3, config=mode(single, **SLOW)) as cluster:
@@ -51,6 +53,7 @@ async def test_restarted_followers_wait_a_whole_election_timeout(single: bool) -
         assert term_of(new_leader) > term
 
 
+@pytest.mark.claim("openraft-single-follower-restart", "openraft-issue-607-single-restart")
 @both_modes
 async def test_a_restarted_single_voter_leads_at_once_in_a_new_term(single: bool) -> None:
     async with memory_cluster(1, config=mode(single, **SLOW)) as cluster:
@@ -67,6 +70,7 @@ async def test_a_restarted_single_voter_leads_at_once_in_a_new_term(single: bool
         assert (await cluster.raft("n1").read(Get("a"))).value == b"1"
 
 
+@pytest.mark.claim("openraft-single-leader-restart-re-apply-logs")
 @both_modes
 async def test_a_restarted_single_voter_applies_its_log_if_no_commit_index_was_saved(single: bool) -> None:
     async with memory_cluster(1, config=mode(single)) as cluster:
@@ -80,6 +84,7 @@ async def test_a_restarted_single_voter_applies_its_log_if_no_commit_index_was_s
         assert raft.machine.query(Get("k9")).value == b"v"
 
 
+@pytest.mark.claim("openraft-issue-920-non-voter-leader-restart")
 @both_modes
 async def test_a_store_with_a_committed_vote_and_no_membership_starts_as_a_learner(single: bool) -> None:
     async with memory_cluster(1, initialize=False, config=mode(single)) as cluster:
@@ -91,6 +96,7 @@ async def test_a_store_with_a_committed_vote_and_no_membership_starts_as_a_learn
         assert raft.current_leader() is None
 
 
+@pytest.mark.claim("openraft-transient-state-machine")
 async def test_all_acknowledged_writes_survive_a_crash_of_all_nodes() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -104,6 +110,7 @@ async def test_all_acknowledged_writes_survive_a_crash_of_all_nodes() -> None:
             assert (await cluster.raft("n2").read(Get(f"k{number}"))).value == str(number).encode()
 
 
+@pytest.mark.claim("openraft-append-entries-backoff-rejoin")
 @both_modes
 async def test_two_of_three_restarted_nodes_elect_a_leader_and_the_old_one_catches_up(single: bool) -> None:
     async with memory_cluster(3, config=mode(single)) as cluster:
@@ -122,6 +129,7 @@ async def test_two_of_three_restarted_nodes_elect_a_leader_and_the_old_one_catch
         assert (await cluster.leader()).id == new_leader.id
 
 
+@pytest.mark.claim("openraft-learner-restart")
 async def test_a_learner_restarts_as_a_learner_with_its_log() -> None:
     async with memory_cluster(1, ["n2"]) as cluster:
         await cluster.raft("n1").client_write(Put("a", b"1"))
@@ -134,6 +142,7 @@ async def test_a_learner_restarts_as_a_learner_with_its_log() -> None:
         assert cluster.log("n2") == log
 
 
+@pytest.mark.claim("openraft-save-committed")
 async def test_an_orderly_stop_saves_the_commit_index() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -149,6 +158,7 @@ async def test_an_orderly_stop_saves_the_commit_index() -> None:
         assert cluster.disk(leader.id).committed == last
 
 
+@pytest.mark.claim("openraft-transient-state-machine")
 async def test_a_node_restarts_from_its_snapshot_and_the_log_after_it() -> None:
     async with memory_cluster(1, config=EAGER) as cluster:
         await write(cluster.raft("n1"), 80)
@@ -159,6 +169,7 @@ async def test_a_node_restarts_from_its_snapshot_and_the_log_after_it() -> None:
         assert raft.metrics().value.snapshot is not None
 
 
+@pytest.mark.claim("openraft-startup-snapshot")
 async def test_a_node_whose_purged_log_has_lost_its_snapshot_does_not_start() -> None:
     async with memory_cluster(1, config=ON_REQUEST) as cluster:
         last = await write_together(cluster.raft("n1"), 10)
@@ -170,6 +181,7 @@ async def test_a_node_whose_purged_log_has_lost_its_snapshot_does_not_start() ->
             await cluster.start("n1")
 
 
+@pytest.mark.claim("openraft-wait-recovery-recovery")
 async def test_recovery_ends_when_the_log_found_at_the_start_is_committed() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()

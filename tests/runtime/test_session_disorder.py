@@ -124,6 +124,7 @@ async def disorder(cluster: MemoryCluster, rng: Random, until: float) -> None:
     hub.pre_hook = hub.post_hook = None
 
 
+@pytest.mark.claim("rule-lost-answers-leaders")
 @pytest.mark.parametrize("seed", [0, 1, 2, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 60))])
 async def test_every_write_of_a_session_has_one_effect_whatever_is_lost(seed: int) -> None:
     rng = Random(seed)

@@ -25,6 +25,7 @@ def expiries(cluster: MemoryCluster, node_id: str) -> int:
     return sum(b"session_expire" in body for body in bodies)
 
 
+@pytest.mark.claim("rule-keep-alives-enter")
 async def test_a_session_that_is_kept_alive_lives_and_writes_nothing_to_the_log() -> None:
     async with counters() as cluster:
         leader = await cluster.leader()
@@ -37,6 +38,7 @@ async def test_a_session_that_is_kept_alive_lives_and_writes_nothing_to_the_log(
             assert leader.metrics().value.last_log_index == before
 
 
+@pytest.mark.claim("rule-write-under-unknown")
 async def test_an_expired_session_refuses_writes() -> None:
     async with counters() as cluster:
         leader = await cluster.leader()
@@ -70,6 +72,7 @@ async def test_writes_under_a_session_keep_it_alive_too() -> None:
         assert await total(leader) == 19
 
 
+@pytest.mark.claim("rule-retry-after-expiry")
 async def test_a_retry_after_the_session_expired_has_an_unknown_outcome_and_no_second_effect() -> None:
     async with counters() as cluster:
         leader = await cluster.leader()
@@ -91,6 +94,7 @@ async def test_a_retry_after_the_session_expired_has_an_unknown_outcome_and_no_s
         await session.close()
 
 
+@pytest.mark.claim("rule-keep-alives-enter", "rule-new-leader-one")
 async def test_an_isolated_leader_answers_no_keep_alives_and_expires_no_sessions() -> None:
     async with counters() as cluster:
         leader = await cluster.leader()
@@ -112,6 +116,7 @@ async def test_an_isolated_leader_answers_no_keep_alives_and_expires_no_sessions
         assert isinstance(await outcome(leader.call(KeepSession(ref), timeout=5)), SessionExpired)
 
 
+@pytest.mark.claim("rule-after-leader-s")
 async def test_no_keep_alive_is_answered_while_an_expiry_is_in_the_log() -> None:
     async with counters() as cluster:
         leader = await cluster.leader()
@@ -127,6 +132,7 @@ async def test_no_keep_alive_is_answered_while_an_expiry_is_in_the_log() -> None
         assert isinstance(await pending, SessionExpired)
 
 
+@pytest.mark.claim("rule-after-leader-s")
 async def test_an_expiry_that_does_not_commit_is_void_under_the_next_leader() -> None:
     async with counters() as cluster:
         leader = await cluster.leader()
@@ -146,6 +152,7 @@ async def test_an_expiry_that_does_not_commit_is_void_under_the_next_leader() ->
         assert all(ref.id in sessions_of(cluster.raft(node_id)) for node_id in ALL)
 
 
+@pytest.mark.claim("rule-after-leader-s")
 async def test_a_new_leader_answers_no_keep_alive_before_its_first_entry_is_applied() -> None:
     """Else it could keep a session whose expiry it inherited and has not applied yet."""
     async with counters() as cluster:
@@ -166,6 +173,7 @@ async def test_a_new_leader_answers_no_keep_alive_before_its_first_entry_is_appl
         assert isinstance(await pending, SessionExpired)
 
 
+@pytest.mark.claim("rule-new-leader-one")
 async def test_after_a_pause_the_leader_restarts_the_ttl_of_every_session() -> None:
     async with counters() as cluster:
         leader = await cluster.leader()
@@ -196,6 +204,7 @@ async def test_after_a_pause_a_single_voter_restarts_the_ttl_of_every_session() 
         await sessions_gone(cluster, leader, ref.id)
 
 
+@pytest.mark.claim("rule-client-counts-send")
 async def test_a_client_counts_its_time_from_the_send_of_the_last_answered_keep_alive() -> None:
     async with counters() as cluster:
         leader = await cluster.leader()

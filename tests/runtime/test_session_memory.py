@@ -21,6 +21,7 @@ from raftkit_core.types.session import SessionRef, SessionSerial
 pytestmark = pytest.mark.virtual_time
 
 
+@pytest.mark.claim("rule-remembered-through-restarts")
 async def test_sessions_and_results_survive_restarts_of_all_nodes() -> None:
     async with counters() as cluster:
         leader = await cluster.leader()
@@ -36,6 +37,7 @@ async def test_sessions_and_results_survive_restarts_of_all_nodes() -> None:
         assert await total(leader) == 5
 
 
+@pytest.mark.claim("rule-remembered-through-restarts")
 async def test_snapshots_contain_sessions() -> None:
     config = Config(snapshot_policy=SnapshotPolicy.Never(), max_in_snapshot_log_to_keep=0, purge_batch_size=1)
     async with counters(config=config) as cluster:
@@ -81,6 +83,7 @@ async def test_a_write_superseded_by_a_snapshot_gets_its_remembered_result() -> 
             assert await total(leader) == 503
 
 
+@pytest.mark.claim("rule-equal-logs-give")
 async def test_session_records_are_byte_for_byte_equal_on_all_nodes() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()

@@ -36,6 +36,7 @@ class SlowDisk(MemoryLogStorage):
         super().write(batch)
 
 
+@pytest.mark.claim("api-shutdown")
 @pytest.mark.parametrize("latency", [0.0, 0.003, 0.02])
 async def test_writes_through_other_nodes_have_definite_outcomes_when_the_leader_stops(latency: float) -> None:
     async with memory_cluster(3) as cluster:
@@ -158,6 +159,14 @@ async def test_a_leader_without_a_quorum_stops_in_bounded_time() -> None:
         assert told.outcome == "unknown"
 
 
+@pytest.mark.claim(
+    "api-shutdown",
+    "api-exit",
+    "api-fatal-stopped",
+    "openraft-with-raft-state",
+    "openraft-shutdown",
+    "openraft-shutdown-3",
+)
 async def test_every_call_after_a_shutdown_raises_stopped_and_a_second_shutdown_does_nothing() -> None:
     async with memory_cluster(1) as cluster:
         raft = cluster.raft("n1")

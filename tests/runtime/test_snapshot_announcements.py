@@ -29,6 +29,7 @@ def _announced(vote: Vote, size: int, snapshot_id: str = "ab-1") -> InstallSnaps
     return InstallSnapshotRequest(vote, SnapshotMeta(None, StoredMembership(), snapshot_id, 0, size, ""))
 
 
+@pytest.mark.claim("threat-T6")
 async def test_a_snapshot_of_unknown_size_is_refused() -> None:
     async with memory_cluster(2) as cluster:
         leader, follower, peer = await _leader_and_follower(cluster)
@@ -41,6 +42,7 @@ async def test_a_snapshot_of_unknown_size_is_refused() -> None:
         await cluster.applied(leader.metrics().value.last_log_index or 0)  # the sender's mistake stops no node
 
 
+@pytest.mark.claim("threat-T6")
 @pytest.mark.parametrize(("size", "fits"), [(2**60, False), (10_000_001, False), (10_000_000, True)])
 async def test_a_snapshot_larger_than_the_free_space_is_refused_before_the_transfer(size: int, fits: bool) -> None:
 
@@ -96,6 +98,7 @@ async def test_a_duplicated_announcement_stops_no_node(tmp_path: Path) -> None:
         assert follower.fatal is None
 
 
+@pytest.mark.claim("threat-T7")
 async def test_a_newer_leader_displaces_a_stalled_transfer() -> None:
     """The former leader's machine lost power: its connection stands still and nothing says that it ended."""
     async with memory_cluster(2) as cluster:

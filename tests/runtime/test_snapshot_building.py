@@ -35,6 +35,7 @@ class HeldSnapshots(KvStateMachine):
             yield chunk
 
 
+@pytest.mark.claim("api-max-snapshot-log", "api-snapshot-purged", "openraft-purged", "openraft-build-snapshot")
 async def test_the_policy_builds_snapshots_and_keeps_the_configured_part_of_the_log() -> None:
     async with memory_cluster(1, config=EAGER) as cluster:
         raft = cluster.raft("n1")
@@ -47,6 +48,7 @@ async def test_the_policy_builds_snapshots_and_keeps_the_configured_part_of_the_
         assert cluster.log("n1")[0].index == metrics.purged.index + 1
 
 
+@pytest.mark.claim("api-get-snapshot", "api-snapshot-policy", "openraft-get-snapshot", "openraft-snapshot-policy-never")
 async def test_with_policy_never_a_snapshot_is_built_only_on_request() -> None:
     async with memory_cluster(1, config=ON_REQUEST) as cluster:
         raft = cluster.raft("n1")
@@ -61,6 +63,7 @@ async def test_with_policy_never_a_snapshot_is_built_only_on_request() -> None:
         await held.close()
 
 
+@pytest.mark.claim("api-trigger", "openraft-trigger-snapshot")
 async def test_followers_build_snapshots_on_request() -> None:
     async with memory_cluster(3, config=ON_REQUEST) as cluster:
         leader = await cluster.leader()
@@ -72,6 +75,7 @@ async def test_followers_build_snapshots_on_request() -> None:
         assert one == two == three
 
 
+@pytest.mark.claim("openraft-issue-1829-snapshot")
 async def test_a_snapshot_requested_during_a_build_is_built_next() -> None:
     machine = HeldSnapshots()
     async with memory_cluster(1, config=ON_REQUEST, machine=lambda: machine) as cluster:
@@ -106,6 +110,7 @@ async def test_two_requests_at_the_same_log_id_build_one_snapshot() -> None:
         assert builds == 1
 
 
+@pytest.mark.claim("api-trigger", "openraft-trigger-purge-log")
 async def test_a_triggered_purge_stops_at_the_snapshot() -> None:
     config = Config(snapshot_policy=SnapshotPolicy.Never(), max_in_snapshot_log_to_keep=1000)
     async with memory_cluster(1, config=config) as cluster:
@@ -123,6 +128,7 @@ async def test_a_triggered_purge_stops_at_the_snapshot() -> None:
         assert (await raft.client_write(Put("c", b"1"))).log_id.index == done.log_id.index + 2
 
 
+@pytest.mark.claim("openraft-replication-does-not-block-purge")
 async def test_isolated_learners_do_not_delay_purging() -> None:
     async with memory_cluster(1, ["n2", "n3"], config=EAGER) as cluster:
         for node_id in ("n2", "n3"):
@@ -132,6 +138,11 @@ async def test_isolated_learners_do_not_delay_purging() -> None:
         assert len(cluster.log("n1")) <= 52 + 2
 
 
+@pytest.mark.claim(
+    "api-get-snapshot-builder",
+    "openraft-building-snapshot-does-not-block-append",
+    "openraft-building-snapshot-does-not-block-apply",
+)
 async def test_writes_are_applied_while_a_snapshot_is_built() -> None:
     machine = HeldSnapshots()
     async with memory_cluster(1, config=ON_REQUEST, machine=lambda: machine) as cluster:
@@ -151,6 +162,7 @@ async def test_writes_are_applied_while_a_snapshot_is_built() -> None:
         raft = await cluster.restart("n1")
 
 
+@pytest.mark.claim("rule-client-result-leaves")
 async def test_a_slow_state_machine_keeps_writes_and_snapshots_in_order() -> None:
     class Slow(KvStateMachine):
         async def _later(self, batch: ApplyBatch) -> Any:
@@ -207,6 +219,7 @@ async def test_a_lagging_state_machine_is_not_snapshotted_repeatedly() -> None:
         )
 
 
+@pytest.mark.claim("openraft-state-machine-apply-membership")
 async def test_a_snapshot_holds_the_last_applied_membership() -> None:
     async with memory_cluster(3, ["n4", "n5"]) as cluster:
         leader = await cluster.leader()
@@ -221,6 +234,7 @@ async def test_a_snapshot_holds_the_last_applied_membership() -> None:
             await held.close()
 
 
+@pytest.mark.claim("openraft-snapshot-uses-prev-snap-membership")
 async def test_two_snapshots_in_a_row_keep_the_membership() -> None:
     async with memory_cluster(1, ["n2"], config=ON_REQUEST) as cluster:
         leader = cluster.raft("n1")

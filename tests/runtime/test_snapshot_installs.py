@@ -44,6 +44,12 @@ class HeldRestores(KvStateMachine):
         await super().restore(meta, chunks)
 
 
+@pytest.mark.claim(
+    "openraft-build-snapshot",
+    "openraft-snapshot-when-lacking-log",
+    "openraft-after-snapshot-add-learner-and-request-a-log",
+    "openraft-snapshot-chunk-size",
+)
 @pytest.mark.parametrize("chunk_bytes", [10, 1024 * 1024])
 async def test_a_new_node_gets_a_snapshot_and_the_log_after_it(chunk_bytes: int) -> None:
     config = Config(
@@ -87,6 +93,7 @@ async def test_a_snapshot_is_sent_in_chunks_of_the_configured_size(monkeypatch: 
     assert max(sizes) == 100
 
 
+@pytest.mark.claim("openraft-snapshot-line-rate-to-snapshot")
 async def test_a_lagging_follower_catches_up_by_a_snapshot() -> None:
     async with memory_cluster(3, config=EAGER) as cluster:
         leader = await cluster.leader()
@@ -116,6 +123,7 @@ async def test_a_leader_with_an_empty_log_can_add_a_node() -> None:
         assert cluster.raft("n2").machine.query(Get("k19")).value == b"v"
 
 
+@pytest.mark.claim("openraft-purge-in-snapshot-logs", "openraft-snapshot-line-rate-to-snapshot")
 async def test_an_isolated_learner_gets_the_latest_snapshot() -> None:
     async with memory_cluster(1, ["n2"], config=KEEP_TWO) as cluster:
         leader = cluster.raft("n1")
@@ -134,6 +142,7 @@ async def test_an_isolated_learner_gets_the_latest_snapshot() -> None:
         assert [entry.index for entry in cluster.log("n2")] == [more.index]
 
 
+@pytest.mark.claim("openraft-snapshot-overrides-membership", "openraft-snapshot-delete-conflict-logs")
 async def test_an_install_replaces_conflicting_entries_and_their_membership() -> None:
     async with memory_cluster(1, ["n2"], config=ON_REQUEST) as cluster:
         leader = cluster.raft("n1")
@@ -167,6 +176,7 @@ async def test_an_install_replaces_conflicting_entries_and_their_membership() ->
         assert cluster.log("n2") == cluster.log("n1")
 
 
+@pytest.mark.claim("openraft-build-snapshot")
 async def test_an_append_below_the_purged_entries_succeeds() -> None:
     async with memory_cluster(1, ["n2"], config=KEEP_TWO) as cluster:
         leader = cluster.raft("n1")
@@ -180,6 +190,7 @@ async def test_an_append_below_the_purged_entries_succeeds() -> None:
         assert isinstance(answer, Success)
 
 
+@pytest.mark.claim("openraft-snapshot-refused-machine")
 async def test_a_state_machine_that_cannot_restore_stops_its_node_only() -> None:
     class Refusing(KvStateMachine):
         async def restore(self, meta: SnapshotMeta, chunks: AsyncIterator[bytes]) -> None:
@@ -197,6 +208,7 @@ async def test_a_state_machine_that_cannot_restore_stops_its_node_only() -> None
         await leader.client_write(Put("a", b"1"))
 
 
+@pytest.mark.claim("api-install-snapshot-chunk", "openraft-begin-receiving-snapshot", "openraft-api-install-snapshot")
 async def test_a_broken_transfer_resumes_where_it_stopped() -> None:
     offsets: list[int] = []
 
@@ -239,6 +251,7 @@ async def test_a_broken_transfer_resumes_where_it_stopped() -> None:
         assert any(offset > 0 for offset in offsets[1:]), offsets
 
 
+@pytest.mark.claim("api-chunked-sender")
 async def test_transfers_to_an_unreachable_node_back_off_and_restart_with_the_newest_snapshot() -> None:
     async with memory_cluster(1, ["n2"], config=EAGER) as cluster:
         leader = cluster.raft("n1")
@@ -255,6 +268,7 @@ async def test_transfers_to_an_unreachable_node_back_off_and_restart_with_the_ne
         assert cluster.raft("n2").metrics().value.snapshot == newest
 
 
+@pytest.mark.claim("openraft-issue-808-snapshot-to-unreachable-node-should-not-block")
 async def test_a_membership_change_does_not_wait_for_a_running_transfer() -> None:
     async with memory_cluster(1, config=ON_REQUEST) as cluster:
         leader = cluster.raft("n1")
@@ -272,6 +286,7 @@ async def test_a_membership_change_does_not_wait_for_a_running_transfer() -> Non
         adding.exception()
 
 
+@pytest.mark.claim("rule-between-appends-busy")
 async def test_an_installing_node_answers_heartbeats_and_reports_busy_to_appends() -> None:
     HeldRestores.gate = asyncio.Event()
     HeldRestores.gate.set()
@@ -319,6 +334,9 @@ async def test_heartbeats_continue_during_a_transfer() -> None:
         await cluster.applied(leader.metrics().value.last_log_index or 0)
 
 
+@pytest.mark.claim(
+    "api-install-full-snapshot", "openraft-install-full-snapshot", "openraft-api-install-snapshot-with-lower-vote"
+)
 async def test_install_full_snapshot_needs_the_leader_s_vote_and_newer_entries() -> None:
     async with memory_cluster(3, config=ON_REQUEST) as cluster:
         leader = await cluster.leader()

@@ -120,6 +120,7 @@ def watched_network(cluster_of: list[MemoryCluster], seen: list[str]) -> Callabl
     return WatchedNetwork
 
 
+@pytest.mark.claim("api-append-entries-req")
 @pytest.mark.parametrize("seed", range(4))
 async def test_no_answer_leaves_before_what_it_says_is_durable(seed: int) -> None:
     seen: list[str] = []
@@ -199,6 +200,7 @@ async def follower_of_three(storages: list[LateStorage]) -> MemoryCluster:
     return cluster
 
 
+@pytest.mark.claim("rule-enters-lane-waits")
 async def test_each_answer_waits_for_its_write() -> None:
     storages: list[LateStorage] = []
     cluster = await follower_of_three(storages)
@@ -269,6 +271,7 @@ async def test_each_answer_waits_for_its_write() -> None:
         await cluster.close()
 
 
+@pytest.mark.claim("rule-answers-wait-their")
 async def test_an_answer_made_under_a_vote_that_changed_meanwhile_is_dropped() -> None:
     storages: list[LateStorage] = []
     cluster = await follower_of_three(storages)
@@ -292,6 +295,7 @@ async def test_an_answer_made_under_a_vote_that_changed_meanwhile_is_dropped() -
 # --- following, request by request ---------------------------------------------------
 
 
+@pytest.mark.claim("api-append-entries-req", "openraft-append-conflicts")
 async def test_a_follower_s_log_after_a_sequence_of_requests() -> None:
     async with memory_cluster(3, config=Config(enable_elect=False)) as cluster:
         leader = await cluster.leader()

@@ -47,6 +47,7 @@ async def write_nobody_acknowledges(cluster: MemoryCluster) -> tuple[Raft, Raft,
     return leader, other, pending
 
 
+@pytest.mark.claim("rule-another-id-index", "openraft-write-when-leader-quit")
 async def test_a_write_replaced_by_another_leader_s_entry_was_not_applied() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -60,6 +61,9 @@ async def test_a_write_replaced_by_another_leader_s_entry_was_not_applied() -> N
         assert await new_leader.read(Get("cut")) is None
 
 
+@pytest.mark.claim(
+    "rule-truncation-answers-nobody", "openraft-write-when-leader-quit-2", "openraft-quorum-lease-writes"
+)
 async def test_a_write_that_commits_after_the_leader_stepped_down_succeeds() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -73,6 +77,7 @@ async def test_a_write_that_commits_after_the_leader_stepped_down_succeeds() -> 
         assert (await leader.read(Get("a"))).value == b"1"
 
 
+@pytest.mark.claim("rule-superseded-snapshot-deadline")
 async def test_a_write_without_an_answer_by_its_deadline_has_an_unknown_outcome() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -82,6 +87,7 @@ async def test_a_write_without_an_answer_by_its_deadline_has_an_unknown_outcome(
         assert told.value.outcome == "unknown"
 
 
+@pytest.mark.claim("rule-superseded-snapshot-deadline")
 async def test_a_shutdown_leaves_pending_writes_unknown_and_refuses_later_ones() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -95,6 +101,7 @@ async def test_a_shutdown_leaves_pending_writes_unknown_and_refuses_later_ones()
         assert refused.value.outcome == "not_applied"
 
 
+@pytest.mark.claim("rule-superseded-snapshot-deadline", "openraft-issue-1761-write")
 async def test_a_write_replaced_by_a_snapshot_has_an_unknown_outcome() -> None:
     config = Config(max_in_snapshot_log_to_keep=0, purge_batch_size=1, snapshot_policy=SnapshotPolicy.Never())
     async with memory_cluster(3, config=config) as cluster:
@@ -111,6 +118,7 @@ async def test_a_write_replaced_by_a_snapshot_has_an_unknown_outcome() -> None:
         assert cluster.raft(leader.id).machine.query(Get("k19")).value == b"v"
 
 
+@pytest.mark.claim("rule-check-quorum-leader", "api-quorumnotenough", "openraft-quorum-lease-writes")
 async def test_an_isolated_leader_refuses_writes_after_its_lease_and_steps_down() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -127,6 +135,7 @@ async def test_an_isolated_leader_refuses_writes_after_its_lease_and_steps_down(
         assert await leader.read(Get("a"), ReadPolicy.STALE) is None
 
 
+@pytest.mark.claim("openraft-write-when-leader-quit-2")
 @both_modes
 async def test_a_write_that_the_next_leader_commits_succeeds(single: bool) -> None:
     async with memory_cluster(2, config=mode(single, enable_elect=False)) as cluster:
@@ -139,6 +148,7 @@ async def test_a_write_that_the_next_leader_commits_succeeds(single: bool) -> No
         assert leader.machine.query(Get("a")).value == b"1"
 
 
+@pytest.mark.claim("openraft-write-when-leader-quit")
 @both_modes
 async def test_a_truncated_write_is_answered_only_when_its_replacement_commits(single: bool) -> None:
     async with memory_cluster(2, config=mode(single, enable_elect=False)) as cluster:

@@ -31,6 +31,7 @@ async def test_a_copy_does_not_start_while_its_original_answers() -> None:
         sim.check()
 
 
+@pytest.mark.claim("rule-one-process-speaks", "fault-D20")
 @pytest.mark.parametrize(("fault", "takes_address"), [("pause", False), ("isolate", False), ("isolate", True)])
 async def test_a_returning_node_or_its_copy_stops(fault: str, takes_address: bool) -> None:
     async with Simulation(seed=2) as sim:
@@ -46,6 +47,7 @@ async def test_a_returning_node_or_its_copy_stops(fault: str, takes_address: boo
         sim.check()
 
 
+@pytest.mark.claim("fault-D20")
 async def test_a_copy_that_lacks_what_its_original_acknowledges_retires_their_store() -> None:
     async with Simulation(seed=2) as sim:
         leader, node = await with_a_follower(sim)

@@ -104,6 +104,7 @@ async def test_rot_is_found_when_read_and_never_applied() -> None:
         sim.check()
 
 
+@pytest.mark.claim("fault-D7", "fault-D8", "fault-D9")
 async def test_a_node_with_a_changed_bit_refuses_to_start_or_lacks_nothing() -> None:
     async with Simulation(seed=11, nodes=3, machine_on=DurableKv) as sim:
         leader = await sim.settle()

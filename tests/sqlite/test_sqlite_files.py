@@ -87,6 +87,7 @@ async def test_a_damaged_log_is_corrupt_and_never_a_shorter_one(tmp_path: Path, 
     assert error.hint
 
 
+@pytest.mark.claim("fault-D16")
 async def test_a_row_written_in_the_wrong_place_is_corrupt(tmp_path: Path) -> None:
     """Two rows with intact content and checksum, each under the other's index (a misdirected write)."""
     await fill(tmp_path / "n1.db")
@@ -99,6 +100,7 @@ async def test_a_row_written_in_the_wrong_place_is_corrupt(tmp_path: Path) -> No
     assert isinstance(await refusal(tmp_path / "n1.db"), StorageCorrupt)
 
 
+@pytest.mark.claim("fault-D16")
 async def test_rows_of_another_node_are_corrupt(tmp_path: Path) -> None:
     await fill(tmp_path / "n1.db")
     theirs = SqliteLogStorage(tmp_path / "n2.db")
@@ -110,6 +112,7 @@ async def test_rows_of_another_node_are_corrupt(tmp_path: Path) -> None:
     assert isinstance(await refusal(tmp_path / "n1.db"), StorageCorrupt)
 
 
+@pytest.mark.claim("fault-D8")
 @pytest.mark.parametrize("key", ["vote", "bounds", "store"])
 @pytest.mark.parametrize("damage", ["UPDATE meta SET v = x'c0' WHERE k = '{}'", "DELETE FROM meta WHERE k = '{}'"])
 async def test_a_damaged_or_missing_record_is_corrupt_and_never_a_default(
@@ -122,6 +125,7 @@ async def test_a_damaged_or_missing_record_is_corrupt_and_never_a_default(
     assert error.subject == {"vote": "vote", "bounds": "log", "store": "identity"}[key]
 
 
+@pytest.mark.claim("fault-D7")
 async def test_flipping_any_bit_of_the_file_never_changes_what_is_read(tmp_path: Path) -> None:
     path = tmp_path / "n1.db"
     await fill(path, 6)
@@ -152,6 +156,7 @@ async def test_a_truncated_file_is_refused(tmp_path: Path) -> None:
     assert isinstance(await refusal(path), StorageCorrupt)
 
 
+@pytest.mark.claim("fault-D15")
 async def test_a_wal_without_its_database_is_refused(tmp_path: Path) -> None:
     """A new database would replay it: entries of a store that somebody has deleted."""
     path = tmp_path / "n1.db"
@@ -241,6 +246,7 @@ async def test_an_identity_of_another_node_is_not_saved(tmp_path: Path) -> None:
             await storage.save_identity(identity("n2"))
 
 
+@pytest.mark.claim("fault-D14")
 async def test_another_sqlite_program_holding_the_file_is_a_lock(tmp_path: Path) -> None:
     path = tmp_path / "n1.db"
     await fill(path)
@@ -258,6 +264,7 @@ async def fill_more(path: Path) -> None:
         assert (await storage.read_state()).last_log_id == log_id(1, 19)
 
 
+@pytest.mark.claim("fault-D14")
 async def test_while_a_node_holds_the_file_another_sqlite_program_cannot_write(tmp_path: Path) -> None:
     path = tmp_path / "n1.db"
     async with opened(lambda: SqliteLogStorage(path)):
@@ -270,6 +277,7 @@ async def test_while_a_node_holds_the_file_another_sqlite_program_cannot_write(t
 # --- Places ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.claim("threat-T16")
 async def test_a_relative_path_is_under_the_data_folder_and_only_the_owner_may_read(tmp_path: Path) -> None:
     at = AdapterContext("n1", clock=SystemClock(), data_dir=tmp_path / "node")
     storage = SqliteLogStorage("deep/n1.db")
@@ -302,6 +310,7 @@ async def test_an_empty_file_is_a_new_store(tmp_path: Path) -> None:
     await fill(tmp_path / "n1.db")
 
 
+@pytest.mark.claim("fault-D17")
 @pytest.mark.parametrize("path", ["/proc/raftkit/n1.db", "{tmp}/file/n1.db", "{tmp}/folder"])
 async def test_a_place_that_cannot_be_written_says_so(tmp_path: Path, path: str) -> None:
     (tmp_path / "file").write_text("not a folder")
@@ -311,6 +320,7 @@ async def test_a_place_that_cannot_be_written_says_so(tmp_path: Path, path: str)
     assert error.hint
 
 
+@pytest.mark.claim("fault-D17")
 @pytest.mark.skipif(sys.platform == "win32" or os.geteuid() == 0, reason="needs a user whom permissions bind")
 async def test_a_read_only_folder_says_so(tmp_path: Path) -> None:
     (tmp_path / "fixed").mkdir(mode=0o500)
@@ -319,6 +329,7 @@ async def test_a_read_only_folder_says_so(tmp_path: Path) -> None:
     assert "write there" in (error.hint or "")
 
 
+@pytest.mark.claim("fault-D3")
 async def test_a_full_disk_is_storage_full_and_what_was_confirmed_stays(tmp_path: Path) -> None:
     path = tmp_path / "n1.db"
     async with opened(lambda: SqliteLogStorage(path)) as storage:
@@ -335,6 +346,7 @@ async def test_a_full_disk_is_storage_full_and_what_was_confirmed_stays(tmp_path
         assert (state.vote, state.last_log_id) == (vote(1), log_id(1, 4))
 
 
+@pytest.mark.claim("fault-D14")
 async def test_idle_time_shrinks_the_write_ahead_log_and_the_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -355,6 +367,7 @@ async def test_idle_time_shrinks_the_write_ahead_log_and_the_file(
         assert await read_all(storage, 3991, 4000) == entries(1, 3991, 4000, b"x" * 4000)
 
 
+@pytest.mark.claim("fault-D5", "fault-D18")
 @pytest.mark.parametrize(("durability", "level"), [("full", 2), ("relaxed", 1)])
 async def test_the_settings_that_matter_are_in_force(tmp_path: Path, durability: str, level: int) -> None:
     options = SqliteOptions(durability="full" if durability == "full" else "relaxed")

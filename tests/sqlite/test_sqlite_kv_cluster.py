@@ -138,6 +138,7 @@ async def test_three_nodes_restart_on_their_files_and_a_learner_gets_the_state_b
         assert (status.applied, status.digest) == (applied, digest)
 
 
+@pytest.mark.claim("rule-durable-machine-gives")
 async def test_a_durable_machine_writes_no_snapshot_until_a_learner_needs_one(tmp_path: Path) -> None:
     kept = 2 * WRITES  # all are level before each batch: what a slow voter lacks of it is never purged before it has it
     config = replace(

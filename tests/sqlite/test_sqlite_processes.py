@@ -135,6 +135,7 @@ async def kill_a_writer(tmp_path: Path) -> None:
     assert (tmp_path / "n1.db-wal").stat().st_size
 
 
+@pytest.mark.claim("fault-D15")
 async def test_a_write_ahead_log_that_was_removed_is_missed(tmp_path: Path) -> None:
     """SQLite opens the rest without a word; what was confirmed is gone, so the store must not (D15)."""
     await kill_a_writer(tmp_path)
@@ -167,6 +168,7 @@ async def test_a_write_ahead_log_that_another_program_emptied_is_told_apart_by_w
         assert await read_all(storage, 0, 5) == entries(1, 0, 5)
 
 
+@pytest.mark.claim("fault-D15")
 async def test_the_write_ahead_log_of_another_store_is_not_believed(tmp_path: Path) -> None:
     """D15: it fits SQLite; the checksums of rows and records know whose they are."""
     here, there = tmp_path / "here", tmp_path / "there"
@@ -279,6 +281,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.claim("fault-D4")
 @pytest.mark.process
 @pytest.mark.timeout(180)
 def test_twenty_kills_lose_no_confirmed_batch(tmp_path: Path) -> None:

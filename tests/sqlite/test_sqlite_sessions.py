@@ -81,6 +81,7 @@ async def test_a_restarted_node_remembers_sessions_and_results(tmp_path: Path, p
         assert len(encoded) > 100
 
 
+@pytest.mark.claim("rule-remembered-through-restarts")
 async def test_sessions_come_from_the_machine_s_records_not_from_a_replay(tmp_path: Path) -> None:
     """The node is ended between the machine's transaction and anything else; its log is not replayed then."""
     async with node(tmp_path) as raft:

@@ -70,6 +70,7 @@ def change(path: Path, offset: int, content: bytes) -> None:
         file.write(content)
 
 
+@pytest.mark.claim("fault-D19")
 async def test_one_changed_byte_in_an_older_transaction_is_refused_whatever_field_it_is_in(tmp_path: Path) -> None:
     crashed, _ = await crashed_store(tmp_path)
     found = frames(crashed)
@@ -189,6 +190,7 @@ async def test_without_a_recorded_length_a_cut_log_gives_the_state_after_a_whole
     assert places == sorted(places)
 
 
+@pytest.mark.claim("fault-D4")
 async def test_any_sectors_missing_from_the_last_transaction_leave_the_state_before_it(tmp_path: Path) -> None:
     """A power loss while it was written: the disk had some of its sectors and not others."""
     crashed, states = await crashed_store(tmp_path)

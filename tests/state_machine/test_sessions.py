@@ -102,6 +102,7 @@ def test_a_duplicate_gets_the_result_of_the_first_and_is_not_carried_out(applyin
     assert applying.carried_out == [(session, 1)]
 
 
+@pytest.mark.claim("rule-duplicate-reaches-machine")
 def test_a_duplicate_in_the_same_batch_gets_the_result_too(applying: Applying) -> None:
     session = applying.opened()
     first, second = applying.push(session, 1), applying.push(session, 1)
@@ -118,6 +119,7 @@ def test_a_refusal_of_the_machine_is_remembered_like_a_result(applying: Applying
     assert (again.message, again.outcome) == ("key 'k' has revision 7", "not_applied")
 
 
+@pytest.mark.claim("rule-duplicate-reaches-machine")
 def test_serials_may_overtake_each_other(applying: Applying) -> None:
     session = applying.opened()
     for serial in (3, 1, 2, 3, 2, 1):
@@ -125,6 +127,7 @@ def test_serials_may_overtake_each_other(applying: Applying) -> None:
     assert applying.carried_out == [(session, 3), (session, 1), (session, 2)]
 
 
+@pytest.mark.claim("rule-write-under-unknown")
 def test_an_unknown_session_is_refused_and_never_taken_as_new(applying: Applying) -> None:
     assert isinstance(applying.write(7, 1), SessionExpired)
     session = applying.opened()
@@ -135,6 +138,7 @@ def test_an_unknown_session_is_refused_and_never_taken_as_new(applying: Applying
     assert applying.sessions.records() == {}
 
 
+@pytest.mark.claim("rule-results-kept-above")
 def test_acknowledged_results_are_forgotten_and_their_writes_refused(applying: Applying) -> None:
     session = applying.opened()
     applying.write(session, 1)
@@ -153,6 +157,7 @@ def test_a_serial_that_was_skipped_below_the_floor_is_not_carried_out(applying: 
     assert applying.carried_out == [(session, 5)]
 
 
+@pytest.mark.claim("rule-results-kept-above")
 def test_a_lower_floor_changes_nothing(applying: Applying) -> None:
     session = applying.opened()
     for serial in (1, 2, 3):
@@ -179,6 +184,7 @@ def test_another_command_under_a_used_serial_is_refused(applying: Applying) -> N
     assert applying.write(session, 1, command="one") == f"{session}/1"
 
 
+@pytest.mark.claim("rule-every-limit-typed")
 def test_a_session_that_acknowledges_nothing_is_refused_at_its_limit_and_goes_on_after_it(applying: Applying) -> None:
     session = applying.opened()
     for serial in range(1, MAX_RESULTS + 1):
@@ -191,6 +197,7 @@ def test_a_session_that_acknowledges_nothing_is_refused_at_its_limit_and_goes_on
     assert len(applying.carried_out) == MAX_RESULTS + 1
 
 
+@pytest.mark.claim("rule-every-limit-typed")
 def test_more_sessions_than_are_kept_are_refused() -> None:
     applying = Applying(Limits(sessions=2))
     first = applying.opened()
@@ -217,6 +224,7 @@ def test_all_sessions_together_have_a_limit_of_results() -> None:
     assert applying.write(two, 3) == f"{two}/3"
 
 
+@pytest.mark.claim("rule-every-limit-typed")
 @pytest.mark.parametrize("limits", [Limits(session_bytes=1000), Limits(total_bytes=1000)])
 def test_beyond_the_limit_of_bytes_only_that_it_was_applied_is_remembered(limits: Limits) -> None:
     applying = Applying(limits)
@@ -277,6 +285,7 @@ _STEPS = st.lists(
 )
 
 
+@pytest.mark.claim("rule-equal-logs-give")
 @settings(max_examples=60)
 @given(_STEPS, st.lists(st.integers(1, 60), max_size=12))
 def test_results_and_records_do_not_depend_on_batch_boundaries(steps: list[Step], cuts: list[int]) -> None:

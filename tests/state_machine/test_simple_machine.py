@@ -125,6 +125,7 @@ def test_index_and_cluster_time_are_there_while_a_command_is_applied() -> None:
     assert journal.name == "Journal/1"
 
 
+@pytest.mark.claim("api-type-configuration")
 def test_the_codec_knows_the_command_types() -> None:
     codec = Counter().codec
     assert codec.decode_command(codec.encode_command(Add(4))) == Add(4)

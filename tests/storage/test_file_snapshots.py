@@ -85,6 +85,7 @@ async def test_a_published_snapshot_survives_a_restart(tmp_path: Path) -> None:
         assert await _read_all(source, 1_000_000, 77_777) == data[1_000_000:]
 
 
+@pytest.mark.claim("threat-T16")
 async def test_only_the_owner_can_read_the_files(tmp_path: Path) -> None:
     async with _storage(tmp_path) as storage:
         await _publish(storage, _meta(5))
@@ -112,6 +113,7 @@ async def test_a_source_stays_readable_after_its_snapshot_was_replaced(tmp_path:
             await _read_all(source)
 
 
+@pytest.mark.claim("api-install-snapshot-chunk")
 async def test_an_interrupted_transfer_resumes_even_after_a_restart(tmp_path: Path) -> None:
     data = await _container(_meta(5))
     async with _storage(tmp_path) as storage:
@@ -172,6 +174,7 @@ async def test_opening_removes_leftovers_of_a_crash_but_the_newest_partial_snaps
         assert (await storage.sink("ff", resume=True)).offset == 4
 
 
+@pytest.mark.claim("fault-D6")
 async def test_a_crash_before_the_rename_leaves_the_old_snapshot_current(tmp_path: Path) -> None:
     async with _storage(tmp_path) as storage:
         old = await _publish(storage, _meta(5))
@@ -191,6 +194,7 @@ async def test_a_crash_after_the_rename_leaves_the_new_snapshot_current(tmp_path
         assert current.last_log_id == _meta(9).last_log_id
 
 
+@pytest.mark.claim("fault-D9")
 @pytest.mark.parametrize("damage", ["truncated", "flipped", "empty", "longer"])
 async def test_a_damaged_snapshot_is_found_at_open_and_when_read(tmp_path: Path, damage: str) -> None:
     path = tmp_path / "snapshots" / CURRENT
@@ -208,6 +212,7 @@ async def test_a_damaged_snapshot_is_found_at_open_and_when_read(tmp_path: Path,
     assert path.exists()
 
 
+@pytest.mark.claim("threat-T25")
 async def test_bytes_that_do_not_fit_their_meta_are_not_published(tmp_path: Path) -> None:
     good = await _container(_meta(5))
     async with _storage(tmp_path) as storage:
@@ -227,6 +232,7 @@ async def test_bytes_that_do_not_fit_their_meta_are_not_published(tmp_path: Path
             assert (await storage.current(), _files(tmp_path)) == (old, [CURRENT])
 
 
+@pytest.mark.claim("threat-T17")
 @pytest.mark.parametrize("snapshot_id", ["../../etc/x", "a\0b", "", "A", "a" * 65, "current.snapshot"])
 async def test_an_id_that_is_no_safe_file_name_is_refused(tmp_path: Path, snapshot_id: str) -> None:
     async with _storage(tmp_path) as storage:
@@ -234,6 +240,7 @@ async def test_an_id_that_is_no_safe_file_name_is_refused(tmp_path: Path, snapsh
             await storage.sink(snapshot_id)
 
 
+@pytest.mark.claim("threat-T16")
 async def test_symbolic_links_are_not_followed(tmp_path: Path) -> None:
     victim = tmp_path / "victim"
     victim.write_text("precious")
@@ -249,6 +256,7 @@ async def test_symbolic_links_are_not_followed(tmp_path: Path) -> None:
         await FileSnapshotStorage(tmp_path / "snapshots").open(CONTEXT)
 
 
+@pytest.mark.claim("fault-D3")
 async def test_a_full_disk_ends_the_sink_and_keeps_the_old_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

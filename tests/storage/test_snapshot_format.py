@@ -54,6 +54,7 @@ def _decode(data: bytes, piece_bytes: int = 7) -> tuple[SnapshotHeader, bytes, l
     return decoder.finish(), decoder.system, chunks
 
 
+@pytest.mark.claim("api-serialization")
 async def test_the_snapshot_format_matches_the_golden_file() -> None:
     golden = bytes.fromhex("".join(GOLDEN.read_text().split()))
     assert b"".join(await _encode()).hex(" ", 4) == golden.hex(" ", 4)
@@ -97,6 +98,7 @@ async def test_a_reader_raises_at_the_end_of_a_cut_off_container() -> None:
         await read_snapshot(_stream([pieces[0][:-1]]))
 
 
+@pytest.mark.claim("fault-D4")
 async def test_every_truncation_is_found() -> None:
     data = b"".join(await _encode())
     for size in range(len(data)):
@@ -104,6 +106,7 @@ async def test_every_truncation_is_found() -> None:
             _decode(data[:size], 64)
 
 
+@pytest.mark.claim("threat-T25")
 async def test_every_flipped_bit_is_found() -> None:
     data = b"".join(await _encode())
     for position in range(len(data)):
@@ -130,6 +133,7 @@ async def test_a_missing_repeated_or_exchanged_section_is_found() -> None:
             _decode(b"".join(wrong))
 
 
+@pytest.mark.claim("threat-T17")
 async def test_a_header_that_would_name_another_file_is_refused() -> None:
     header = SnapshotHeader(
         snapshot_id="../../etc/x",
@@ -150,6 +154,7 @@ def test_random_bytes_are_reported_as_damage(data: bytes, keep_magic: bool) -> N
         _decode(b"raftkit-snapshot/1\n" * keep_magic + data)
 
 
+@pytest.mark.claim("api-snapshotmeta-snapshotsignature")
 async def test_the_meta_of_a_header_describes_the_whole_container() -> None:
     data = b"".join(await _encode())
     meta = HEADER.meta(size_bytes=len(data), sha256=hashlib.sha256(data).hexdigest())

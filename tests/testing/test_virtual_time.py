@@ -10,6 +10,7 @@ import pytest
 from raftkit_core.testing.virtual_time import VirtualClock, VirtualDeadlock, VirtualTimeLoop, run_virtual
 
 
+@pytest.mark.claim("api-asyncruntime")
 def test_a_day_of_sleep_takes_no_time() -> None:
     async def sleep_a_day() -> float:
         clock = VirtualClock()

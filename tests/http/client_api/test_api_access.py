@@ -71,6 +71,7 @@ def example(path: str) -> str:
     return re.sub(r"\{\w+(:[^}]*)?\}", "n9", path)
 
 
+@pytest.mark.claim("threat-T18", "threat-T27")
 async def test_every_route_with_every_role(api_node: Any, tmp_path: Path) -> None:
     """A new route is tested automatically; one that needs no token must be listed above."""
     assert {route.path for route in routes() if route.role == "open"} <= OPEN
@@ -91,6 +92,7 @@ async def test_every_route_with_every_role(api_node: Any, tmp_path: Path) -> Non
         assert s.node.raft.operations == [] or all("n9" in str(done) for done in s.node.raft.operations)
 
 
+@pytest.mark.claim("threat-T18")
 def test_every_path_that_is_served_stands_in_the_table() -> None:
     served = {(definition.method, definition.path) for definition in GroupApis(served_routes()).route_defs()}
     assert served - {(route.method, route.path) for route in routes()} == {("*", "/{tail:.*}")}
@@ -102,6 +104,7 @@ async def test_unknown_paths_say_nothing_more_to_strangers(api_node: Any, tmp_pa
         assert await s.status("PATCH", "/v1/status", {}) == 405
 
 
+@pytest.mark.claim("threat-T18")
 @pytest.mark.parametrize("op", ["write", "writes", *get_args(PostPath)])
 async def test_on_a_socket_each_write_needs_the_role(api_node: Any, tmp_path: Path, op: str) -> None:
     async with secured(api_node, tmp_path) as s:
@@ -118,6 +121,7 @@ async def test_on_a_socket_each_write_needs_the_role(api_node: Any, tmp_path: Pa
         assert s.node.raft.written == []
 
 
+@pytest.mark.claim("threat-T18")
 async def test_a_revoked_token_is_refused_with_the_next_request_of_an_open_socket(
     api_node: Any, tmp_path: Path
 ) -> None:
@@ -140,6 +144,7 @@ async def test_a_revoked_token_is_refused_with_the_next_request_of_an_open_socke
         assert msgspec.msgpack.decode((await socket.receive(5)).data)[:2] == [3, False]
 
 
+@pytest.mark.claim("threat-T20")
 async def test_strangers_cannot_fill_the_record_of_admin_actions(
     api_node: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -156,6 +161,7 @@ async def test_strangers_cannot_fill_the_record_of_admin_actions(
 PRIVATE = "/var/lib/secret/n1.db"
 
 
+@pytest.mark.claim("threat-T27")
 async def test_only_admins_see_why_a_node_stopped(api_node: Any, tmp_path: Path) -> None:
     """It may name files of the machine."""
     async with secured(api_node, tmp_path) as s:
@@ -167,6 +173,7 @@ async def test_only_admins_see_why_a_node_stopped(api_node: Any, tmp_path: Path)
                     assert (PRIVATE in await response.text()) is told
 
 
+@pytest.mark.claim("threat-T27")
 @pytest.mark.parametrize(
     "error",
     [
@@ -206,6 +213,7 @@ async def test_errors_name_files_to_admins_only(api_node: Any, tmp_path: Path, e
                 assert "secret" not in answer["message"] + (answer["hint"] or "") or told
 
 
+@pytest.mark.claim("threat-T27")
 async def test_status_and_events_name_no_files_below_admin(api_node: Any, tmp_path: Path) -> None:
     async with secured(api_node, tmp_path) as s:
         raft = s.node.raft
@@ -251,6 +259,7 @@ async def test_a_key_that_looks_like_a_path_is_named_to_whoever_used_it(api_node
             assert "/etc/app/key" in await response.text()
 
 
+@pytest.mark.claim("threat-T18")
 async def test_a_watch_ends_when_its_token_is_revoked(api_node: Any, tmp_path: Path) -> None:
     async with secured(api_node, tmp_path) as s:
         async with s.node.http.get(s.node.url + "/v1/watch", headers=s.bearer("read")) as response:
@@ -264,6 +273,7 @@ async def test_a_watch_ends_when_its_token_is_revoked(api_node: Any, tmp_path: P
         assert b"ACCESS_DENIED" in said
 
 
+@pytest.mark.claim("threat-T20")
 @pytest.mark.parametrize(
     "header",
     ["", "Bearer", "Bearer ", "Basic YTpi", "Bearer x", "Bearer \u00e9", "Bearer " + "x" * 600, "bearer raftkit_"],
@@ -280,6 +290,7 @@ async def test_an_invalid_token_is_401_without_details(api_node: Any, tmp_path: 
         assert document["error"]["outcome"] == "not_applied"
 
 
+@pytest.mark.claim("threat-T20")
 async def test_many_wrong_tokens_are_limited_and_lock_nobody_out(
     api_node: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -308,6 +319,7 @@ def test_failures_are_forgiven_in_time_and_remembered_for_a_bounded_number_of_ad
     assert len(limit._left) == ADDRESSES_MAX
 
 
+@pytest.mark.claim("threat-T26")
 @pytest.mark.parametrize(
     ("host", "status"),
     [
@@ -370,6 +382,7 @@ async def test_pages_of_allowed_hosts_work_whatever_a_proxy_makes_of_host(
             assert response.status == status
 
 
+@pytest.mark.claim("threat-T26")
 async def test_with_a_token_any_host_will_do_but_no_other_origin(api_node: Any, tmp_path: Path) -> None:
     async with secured(api_node, tmp_path) as s:
         behind_a_proxy = {**s.bearer("write"), "Host": "proxy.example"}
@@ -378,6 +391,7 @@ async def test_with_a_token_any_host_will_do_but_no_other_origin(api_node: Any, 
         assert await s.status("OPTIONS", "/v1/kv/k", {"Origin": "http://evil.example"}) in (403, 405)
 
 
+@pytest.mark.claim("threat-T13")
 async def test_admin_actions_are_written_down_done_or_refused_and_nothing_else(
     api_node: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -74,6 +74,7 @@ def test_every_error_there_is_has_a_status() -> None:
         assert status_of(cls("x")) in (400, 403, 404, 409, 410, 413, 500, 502, 503, 504)
 
 
+@pytest.mark.claim("threat-T27")
 async def test_a_foreign_exception_shows_its_type_and_nothing_else(
     api_node: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -177,6 +178,7 @@ MALFORMED: list[tuple[str, str, dict[str, Any], int]] = [
 ]
 
 
+@pytest.mark.claim("threat-T10", "threat-T13")
 @pytest.mark.parametrize(
     ("method", "path", "request_", "expected"),
     MALFORMED,
@@ -196,11 +198,13 @@ async def test_a_malformed_request_is_refused_with_an_envelope_and_changes_nothi
     assert list(node.raft.membership.nodes) == ["n1"]
 
 
+@pytest.mark.claim("threat-N11")
 async def test_a_wrong_method_names_the_right_ones(api_node: Any) -> None:
     async with api_node() as node, node.http.get(f"{node.url}/v1/write") as response:
         assert (response.status, response.headers["Allow"]) == (405, "POST")
 
 
+@pytest.mark.claim("threat-N10")
 async def test_a_command_over_the_entry_limit_is_too_large_in_every_form(api_node: Any, fake_raft: Any) -> None:
     raft = fake_raft(config=Config(max_entry_bytes=1000))
     async with api_node(raft) as node:
@@ -215,6 +219,7 @@ async def test_a_command_over_the_entry_limit_is_too_large_in_every_form(api_nod
     assert len(raft.written) == 1
 
 
+@pytest.mark.claim("threat-N10")
 async def test_a_body_over_the_limit_is_refused_before_it_is_read(api_node: Any) -> None:
     async with api_node() as node:
         reader, writer = await asyncio.open_connection("127.0.0.1", node.server.port)
@@ -230,6 +235,7 @@ async def test_a_body_over_the_limit_is_refused_before_it_is_read(api_node: Any)
     assert b" 413 " in head
 
 
+@pytest.mark.claim("threat-N10")
 async def test_a_chunked_body_that_grows_over_the_limit_is_cut_off(api_node: Any) -> None:
     async def endless() -> Any:
         for _ in range(6):
@@ -240,6 +246,7 @@ async def test_a_chunked_body_that_grows_over_the_limit_is_cut_off(api_node: Any
     assert (status, answer["error"]["code"]) == (413, "REQUEST_TOO_LARGE")
 
 
+@pytest.mark.claim("threat-N13")
 async def test_a_slow_body_ends_at_its_deadline(api_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkit_http.api.decode.BODY_SECONDS", 0.05)
     async with api_node() as node:
@@ -283,6 +290,7 @@ async def test_a_client_that_goes_away_does_not_stop_its_change_half_way(api_nod
     assert len(node.raft.operations) == 1
 
 
+@pytest.mark.claim("threat-T6")
 async def test_more_requests_than_the_limit_are_refused_definitely_but_status_still_answers(api_node: Any) -> None:
     async with api_node(limits=ApiLimits(max_requests=1)) as node:
         node.raft.hold = asyncio.Event()

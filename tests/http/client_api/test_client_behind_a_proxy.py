@@ -156,6 +156,7 @@ async def test_a_token_without_the_role_is_reported_as_such(api_node: Any, tmp_p
                     await client.kv_put("a", b"1")
 
 
+@pytest.mark.claim("threat-T9")
 async def test_a_node_that_redirects_the_websocket_is_not_followed(api_node: Any) -> None:
     async with api_node() as elsewhere, proxy(elsewhere.url, 302) as between:
         async with Client([between.url], discover=False, timeout=1) as client:

@@ -80,6 +80,7 @@ async def test_whether_a_node_is_ready_is_asked_once(api_node: Any) -> None:
         assert gone.value.hint == one.value.hint is not None
 
 
+@pytest.mark.claim("threat-T14")
 @pytest.mark.parametrize("key", [".", "..", "a/../b", "a?b#c", "%2F", "é\n\x00", "/", "a/cas", "𝄞" * 100])
 async def test_any_key_can_be_used(api_node: Any, key: str) -> None:
     async with api_node() as node, HttpClusterClient([node.url]) as client:

@@ -337,6 +337,7 @@ GARBAGE: list[tuple[str, bytes]] = [
 ]
 
 
+@pytest.mark.claim("threat-T9")
 @pytest.mark.parametrize(("what", "answer"), GARBAGE, ids=[row[0] for row in GARBAGE])
 async def test_after_an_invalid_answer_the_next_node_is_asked(api_node: Any, what: str, answer: bytes) -> None:
     async with rogue(answer, get=answer) as liar, api_node() as node:
@@ -389,6 +390,7 @@ async def test_an_error_code_of_a_newer_node_is_still_an_error_with_its_outcome(
         assert (error.value.outcome, error.value.hint) == ("not_applied", "h")
 
 
+@pytest.mark.claim("threat-T9")
 async def test_proxies_of_the_environment_are_not_used(api_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"):
         monkeypatch.setenv(name, dead_url())

@@ -15,6 +15,7 @@ from raftkit_http.network import HttpNetworkFactory
 from raftkit_http.settings import HttpSettings
 
 
+@pytest.mark.claim("threat-T19")
 def test_a_token_is_stored_as_a_hash_in_a_private_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "tokens"
     secrets = [new_token(path, name, "read") for name in ("a", "b", "c")]

@@ -71,6 +71,7 @@ def issue(authority: Any, tmp_path: Path) -> Issue:
     return made
 
 
+@pytest.mark.claim("threat-T28")
 @pytest.mark.parametrize(
     ("how", "told"),
     [
@@ -90,6 +91,7 @@ def test_the_start_says_why_peers_will_refuse_the_certificate(
     assert len(caplog.records) == (1 if told else 0)
 
 
+@pytest.mark.claim("threat-T28")
 @pytest.mark.parametrize(
     ("how", "told"),
     [

@@ -97,6 +97,7 @@ async def refused(p: Pair, words: str) -> None:
     assert "heartbeat" not in heard(p)
 
 
+@pytest.mark.claim("threat-T2")
 async def test_a_certificate_of_another_ca_opens_no_connection(authority: Any, other_authority: Any) -> None:
     stranger = msgspec.structs.replace(other_authority.node("n1"), ca=authority.ca_file)
     async with pair(stranger, authority.node("n2")) as p:
@@ -112,23 +113,27 @@ async def test_a_peer_whose_certificate_is_of_another_ca_is_not_called(authority
         assert not p.service.calls
 
 
+@pytest.mark.claim("threat-T2")
 async def test_a_node_cannot_speak_for_another(authority: Any) -> None:
     async with pair(authority.node("n3"), authority.node("n2")) as p:  # says n1, is n3
         await refused(p, "the certificate is that of n3, not of n1")
         assert not p.service.calls
 
 
+@pytest.mark.claim("threat-N15")
 async def test_a_node_at_the_address_of_another_is_not_believed(authority: Any) -> None:
     async with pair(authority.node("n1"), authority.node("n3")) as p:  # n2 was called, n3 has the certificate
         await refused(p, "not of n2")
         assert not p.service.calls
 
 
+@pytest.mark.claim("threat-T5")
 async def test_the_host_name_of_a_certificate_is_checked(authority: Any) -> None:
     async with pair(authority.node("n1"), authority.node("n2", "n2", "n2.example")) as p:
         await refused(p, "no TLS with n2")
 
 
+@pytest.mark.claim("threat-T2")
 async def test_a_caller_without_a_certificate_is_refused_on_a_shared_listener_and_shut_out_of_one_for_peers(
     authority: Any,
 ) -> None:
@@ -145,6 +150,7 @@ async def test_a_caller_without_a_certificate_is_refused_on_a_shared_listener_an
             assert not p.service.calls
 
 
+@pytest.mark.claim("threat-T2")
 async def test_who_is_no_member_is_refused_and_who_was_removed_gets_no_votes(authority: Any) -> None:
     async with pair(authority.node("n1"), authority.node("n2")) as p:
         await p.net.heartbeat(BEAT, 5)
@@ -157,6 +163,7 @@ async def test_who_is_no_member_is_refused_and_who_was_removed_gets_no_votes(aut
             await again.heartbeat(BEAT, 3)
 
 
+@pytest.mark.claim("threat-T2")
 async def test_who_was_removed_neither_writes_nor_reads_over_a_connection_it_still_has(authority: Any) -> None:
     async with pair(authority.node("n1"), authority.node("n2")) as p:
         await p.net.heartbeat(BEAT, 5)
@@ -171,6 +178,7 @@ async def test_who_was_removed_neither_writes_nor_reads_over_a_connection_it_sti
         assert "read_index" not in heard(p)
 
 
+@pytest.mark.claim("threat-T2")
 async def test_who_was_removed_cannot_depose_over_a_connection_it_still_has(authority: Any) -> None:
     """What it began as leader it may end, a new leadership it may not claim."""
     entry = Entry(LogId(LEADER, 0), 0, NORMAL, b"x")
@@ -193,6 +201,7 @@ async def test_who_was_removed_cannot_depose_over_a_connection_it_still_has(auth
         assert "transfer_leader" not in heard(p)
 
 
+@pytest.mark.claim("threat-T2")
 def test_a_certificate_that_names_its_node_speaks_for_no_host_of_that_name() -> None:
     """Hosts are often named like nodes, and ``raftkit certs dev --host`` gives every certificate all of them."""
     names = (("URI", "raftkit:node:n1"), ("DNS", "n1"), ("DNS", "n2"), ("DNS", "localhost"))
@@ -200,6 +209,7 @@ def test_a_certificate_that_names_its_node_speaks_for_no_host_of_that_name() -> 
     assert certified_ids({"subjectAltName": names[1:]}) == {"n1", "n2"}
 
 
+@pytest.mark.claim("threat-T2")
 async def test_a_resumed_session_of_tls_1_2_is_no_proof(authority: Any) -> None:
     """Its certificate is not looked at again, and may have been taken out of trust since."""
     n1 = authority.node("n1")
@@ -226,6 +236,7 @@ async def test_a_resumed_session_of_tls_1_2_is_no_proof(authority: Any) -> None:
         assert not reused or answer == "HTTP/1.1 403"
 
 
+@pytest.mark.claim("threat-T2")
 async def test_a_snapshot_with_another_nodes_certificate_is_refused(authority: Any) -> None:
     """The ticket alone is not enough: n3 may have seen it."""
     request = InstallSnapshotRequest(VOTE, SnapshotMeta(LogId(LEADER, 1), StoredMembership(), "ab-1", 0, 3, ""))
@@ -241,6 +252,7 @@ async def test_a_snapshot_with_another_nodes_certificate_is_refused(authority: A
         assert "install_snapshot" not in heard(p)
 
 
+@pytest.mark.claim("threat-T5")
 async def test_a_tls_node_refuses_plain_text(authority: Any) -> None:
     n1, n2 = authority.node("n1"), authority.node("n2")
     with pytest.raises(ConfigError, match="not https://"):
@@ -257,6 +269,7 @@ async def test_a_tls_node_refuses_plain_text(authority: Any) -> None:
         assert not p.service.calls
 
 
+@pytest.mark.claim("threat-T5")
 async def test_tls_below_1_2_and_broken_files_are_refused(authority: Any) -> None:
     n1, n2 = authority.node("n1"), authority.node("n2")
     old = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -275,6 +288,7 @@ async def test_tls_below_1_2_and_broken_files_are_refused(authority: Any) -> Non
             make_factory(broken)
 
 
+@pytest.mark.claim("threat-T28")
 async def test_new_certificates_are_used_without_a_restart_and_a_ca_can_be_taken_out(
     authority: Any, other_authority: Any
 ) -> None:

@@ -31,6 +31,7 @@ from raftkit_http.endpoints import Endpoints
 NODES = ("n1", "n2", "n3")
 
 
+@pytest.mark.claim("threat-T15", "threat-T28")
 async def test_certificates_are_exchanged_under_writes_without_one_that_fails(
     authority: Any, other_authority: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: Any
 ) -> None:
@@ -122,6 +123,7 @@ async def test_certificates_are_exchanged_under_writes_without_one_that_fails(
         assert (tmp_path / f"{node_id}.key").read_text().split("\n")[1] not in said
 
 
+@pytest.mark.claim("threat-T5")
 def test_a_token_is_not_sent_in_plain_text_over_a_network() -> None:
     with pytest.raises(ConfigError, match="unencrypted"):
         Client(["http://n1.example:7401"], token="t")
@@ -131,6 +133,7 @@ def test_a_token_is_not_sent_in_plain_text_over_a_network() -> None:
     assert endpoints.order() == ["https://n1.example:7401"]
 
 
+@pytest.mark.claim("threat-T5")
 async def test_a_client_with_a_token_does_not_learn_unencrypted_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     """It may use plain text with the node on its own machine, and not with the members that this one names."""
     for secret, learned in ((True, []), (False, ["http://10.0.0.2:7401"])):
@@ -240,6 +243,7 @@ def processes(folder: Path) -> Iterator[Processes]:
             process.wait()
 
 
+@pytest.mark.claim("threat-T15")
 @pytest.mark.process
 @pytest.mark.timeout(300)
 def test_a_secure_cluster_leaks_no_secrets(tmp_path: Path) -> None:

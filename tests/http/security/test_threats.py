@@ -38,6 +38,7 @@ SMUGGLED = [
 ]
 
 
+@pytest.mark.claim("threat-T11")
 @pytest.mark.parametrize("request_bytes", SMUGGLED)
 async def test_a_request_whose_end_is_ambiguous_is_refused(
     request_bytes: bytes,
@@ -73,6 +74,7 @@ async def _exchange(port: int, data: bytes) -> bytes:
         writer.close()
 
 
+@pytest.mark.claim("threat-N11")
 async def test_garbage_in_place_of_http_is_refused_quickly_and_fills_no_log(caplog: pytest.LogCaptureFixture) -> None:
     server = HttpServer(Address("127.0.0.1", 0))
     await server.start()
@@ -88,6 +90,7 @@ async def test_garbage_in_place_of_http_is_refused_quickly_and_fills_no_log(capl
         await server.close()
 
 
+@pytest.mark.claim("threat-T7")
 async def test_hundreds_of_slow_connections_do_not_affect_the_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -120,6 +123,7 @@ async def test_hundreds_of_slow_connections_do_not_affect_the_cluster(
         assert rafts[leader].metrics().value.current_term == term
 
 
+@pytest.mark.claim("threat-N16", "threat-T4")
 @pytest.mark.virtual_time
 async def test_replayed_peer_messages_change_nothing() -> None:
     """They carry an outdated vote, or a log index that is taken."""
