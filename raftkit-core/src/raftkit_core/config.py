@@ -37,19 +37,19 @@ def read_policy(policy: AnyReadPolicy) -> ReadPolicy:
         raise ConfigError(f"there is no read policy {policy!r}", hint=f"use one of {known}") from None
 
 
-class LogsSinceLast(msgspec.Struct, frozen=True, tag=True):
+class LogsSinceLast(msgspec.Struct, frozen=True, tag="LogsSinceLast"):
     """Snapshot when ``count`` entries were committed since the last one."""
 
     count: int = 5000
 
 
-class LogBytesSinceLast(msgspec.Struct, frozen=True, tag=True):
+class LogBytesSinceLast(msgspec.Struct, frozen=True, tag="LogBytesSinceLast"):
     """Snapshot when the log grew by ``max(minimum_bytes, size of the last snapshot)`` since the last one."""
 
     minimum_bytes: int = 64 * 1024 * 1024
 
 
-class Never(msgspec.Struct, frozen=True, tag=True):
+class Never(msgspec.Struct, frozen=True, tag="Never"):
     """Snapshot only when asked."""
 
 

@@ -23,7 +23,7 @@ from raftkit_core.types.security import Security
 from raftkit_http.printable import clean, quoted
 from raftkit_http.tls import file_stamp, warn_if_readable
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("raftkit_http.access")
 audit_log = logging.getLogger("raftkit.audit")
 
 RouteRole = Literal["open", "read", "write", "admin"]

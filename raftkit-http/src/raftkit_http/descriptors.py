@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("raftkit_http.descriptors")
 
 RESERVED = 256
 """File descriptors kept for storage, snapshots, calls to peers and the application."""

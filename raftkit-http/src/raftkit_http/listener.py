@@ -37,7 +37,7 @@ from raftkit_http.connection import GuardedConnection
 from raftkit_http.descriptors import connections_allowed
 from raftkit_http.places import Places
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("raftkit_http.listener")
 
 HANDSHAKE_DEADLINE = 5.0
 STALL_DEADLINE = 30.0

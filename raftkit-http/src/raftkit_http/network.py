@@ -38,7 +38,7 @@ from raftkit_http.tls import TlsContexts
 if TYPE_CHECKING:
     from raftkit_http.api.groups import GroupApis
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("raftkit_http.network")
 
 DIAL_TIMEOUT = 1.0
 """Seconds to connect and get an answer to the hello: less than the shortest election timeout."""

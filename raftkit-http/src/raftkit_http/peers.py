@@ -20,7 +20,7 @@ from raftkit_http.connection import CONNECTION
 from raftkit_http.frames import SWITCHING, UPGRADE_HEADERS, FrameProtocol
 from raftkit_http.snapshots import SnapshotReceiver
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("raftkit_http.peers")
 
 CONTROL_FRAME_BYTES = 4096
 """Frames on the control lane are small, so that a heartbeat never waits behind a large frame."""

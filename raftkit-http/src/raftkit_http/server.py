@@ -16,7 +16,7 @@ from raftkit_http.connection import KEEPALIVE_TIMEOUT, READ_BYTES, GuardedConnec
 from raftkit_http.listener import Listener
 from raftkit_http.settings import Address
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("raftkit_http.server")
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 

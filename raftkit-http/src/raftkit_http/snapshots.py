@@ -36,7 +36,7 @@ from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.messages import InstallSnapshotRequest, InstallSnapshotResponse
 from raftkit_core.types.snapshot import SnapshotSource
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("raftkit_http.snapshots")
 
 TICKET_HEADER = "Raftkit-Ticket"
 CHUNK_BYTES = 1024 * 1024

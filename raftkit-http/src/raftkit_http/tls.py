@@ -20,7 +20,7 @@ from raftkit_core.types.security import Security
 from raftkit_http.certificates import OwnCertificate, examine
 from raftkit_http.expiry import Expiry, date_of, read_expiry
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("raftkit_http.tls")
 
 Stamp = tuple[tuple[int, int, int] | None, ...]
 

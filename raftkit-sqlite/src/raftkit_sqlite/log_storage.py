@@ -24,7 +24,7 @@ from raftkit_sqlite.session import Session
 IDLE_S = 0.25
 """After this time without a write, the file gets maintenance."""
 
-_logger = logging.getLogger(__name__)
+_logger = logging.getLogger("raftkit_sqlite.log_storage")
 
 _DURABILITY_TEXT = {
     "full": "every write is synced to the disk before it returns (WAL, synchronous=FULL)",

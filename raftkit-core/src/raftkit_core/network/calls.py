@@ -65,7 +65,7 @@ AS_LONG_AS_CLIENTS_WAIT = RAISED_AS_ITSELF
 ABOUT_THE_PEER = (Fatal, StorageError)
 """Errors of the peer's own process or disk, which must not look like errors of this node."""
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("raftkit_core.network.calls")
 
 
 class Link(ABC):

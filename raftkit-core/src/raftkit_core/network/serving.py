@@ -34,7 +34,7 @@ from raftkit_core.types.ids import MAX_FRAME_BYTES, NodeId
 from raftkit_core.types.messages import HelloRequest, HelloResponse, InstallSnapshotRequest
 from raftkit_core.types.vote import Vote
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("raftkit_core.network.serving")
 
 
 class Admission(Protocol):

@@ -135,49 +135,49 @@ class StoredMembership(msgspec.Struct, frozen=True):
         return StoredMembership(self.log_id, Membership(self.membership.configs, nodes))
 
 
-class AddVoterIds(msgspec.Struct, frozen=True, tag=True):
+class AddVoterIds(msgspec.Struct, frozen=True, tag="AddVoterIds"):
     """Voters become the last configuration plus ``ids``; each must already be a node."""
 
     ids: tuple[NodeId, ...]
 
 
-class AddVoters(msgspec.Struct, frozen=True, tag=True):
+class AddVoters(msgspec.Struct, frozen=True, tag="AddVoters"):
     """Add nodes without overriding known ones, then make them voters."""
 
     nodes: dict[NodeId, Node]
 
 
-class RemoveVoters(msgspec.Struct, frozen=True, tag=True):
+class RemoveVoters(msgspec.Struct, frozen=True, tag="RemoveVoters"):
     """Voters become the last configuration minus ``ids``; unknown ids are ignored."""
 
     ids: tuple[NodeId, ...]
 
 
-class ReplaceAllVoters(msgspec.Struct, frozen=True, tag=True):
+class ReplaceAllVoters(msgspec.Struct, frozen=True, tag="ReplaceAllVoters"):
     """Voters become exactly ``ids``, as for a plain collection of ids."""
 
     ids: tuple[NodeId, ...]
 
 
-class AddNodes(msgspec.Struct, frozen=True, tag=True):
+class AddNodes(msgspec.Struct, frozen=True, tag="AddNodes"):
     """Add learners; known nodes keep their data."""
 
     nodes: dict[NodeId, Node]
 
 
-class SetNodes(msgspec.Struct, frozen=True, tag=True):
+class SetNodes(msgspec.Struct, frozen=True, tag="SetNodes"):
     """Add or override node data. Never changes the store id of a known node."""
 
     nodes: dict[NodeId, Node]
 
 
-class RemoveNodes(msgspec.Struct, frozen=True, tag=True):
+class RemoveNodes(msgspec.Struct, frozen=True, tag="RemoveNodes"):
     """Delete learners."""
 
     ids: tuple[NodeId, ...]
 
 
-class ReplaceAllNodes(msgspec.Struct, frozen=True, tag=True):
+class ReplaceAllNodes(msgspec.Struct, frozen=True, tag="ReplaceAllNodes"):
     """Replace the node map; every voter must keep a node."""
 
     nodes: dict[NodeId, Node]
