@@ -18,10 +18,13 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from raftkit_core.clock import SystemClock
+from raftkit_core.system.levels import ClusterLevels
 from raftkit_core.testing.pytest_plugin import run_in_a_loop
 
 sys.path.insert(0, str(Path(__file__).parent))
+sys.path.insert(0, str(Path(__file__).with_name("support")))
 import patient_loop
+
 from redis_storage.redis_servers import BINARIES, NO_SERVER
 
 SystemClock.monotonic = staticmethod(patient_loop.monotonic)  # type: ignore[method-assign]
@@ -37,6 +40,12 @@ def _no_foreign_plugins(monkeypatch: pytest.MonkeyPatch) -> None:
     """Settings of the developer's shell (plugins, endpoints, contexts) must not reach a test."""
     for name in [name for name in os.environ if name.startswith("RAFTKIT_")]:
         monkeypatch.delenv(name)
+
+
+@pytest.fixture
+def founded_at_level_1(monkeypatch):
+    """Clusters begin as those of earlier releases did."""
+    monkeypatch.setattr(ClusterLevels, "to_begin_at", lambda self, founders: {})
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -10,13 +10,13 @@ from pathlib import Path
 CORE = Path(__file__).resolve().parents[2] / "raftkit-core/src/raftkit_core"
 MAY = {
     "clock.py": {"time"},  # the one place
-    "lifetime/sigterm.py": {"time"},  # a thread that waits for the end of the program
+    "node/sigterm.py": {"time"},  # a thread that waits for the end of the program
     "plugins/trace.py": {"time"},  # how long hooks took, for people
-    "network/tokens.py": {"secrets", "time"},  # makes secrets and waits for a lock, at the command line
-    "raft.py": {"random"},  # the default of an argument
+    "admin/tokens.py": {"secrets", "time"},  # makes secrets and waits for a lock, at the command line
+    "node/raft.py": {"random"},  # the default of an argument
     "replicated/shapes.py": {"datetime", "uuid"},  # types of the state
-    "assembly.py": {"random"},
-    "runtime/node_parts.py": {"random"},  # the type of an argument
+    "node/open.py": {"random"},
+    "node/parts.py": {"random"},  # the type of an argument
 }
 SOURCES = {"time", "random", "secrets", "uuid", "datetime"}
 CALLS = {"urandom", "getrandom", "as_completed"}

@@ -41,8 +41,8 @@ from raftkit_core.types.messages import (
 )
 from raftkit_core.types.snapshot import SnapshotMeta, SnapshotSource
 from raftkit_core.types.vote import LeaderId, Vote
-from raftkit_http.network import HttpNetworkFactory
-from raftkit_http.settings import HttpSettings
+from raftkit_http.peer.network import HttpNetworkFactory
+from raftkit_http.protocol.settings import HttpSettings
 
 LEADER = LeaderId(1, "n1")
 VOTE = Vote(LEADER, True)

@@ -15,9 +15,8 @@ from click.testing import CliRunner, Result
 
 from raftkit_cli.main import cli
 from raftkit_core import Config, SnapshotPolicy, errors, hookimpl, open_raft
-from raftkit_core.network.client import (
-    ClusterClient,
-    Consistency,
+from raftkit_core.admin.client import ClusterClient, Consistency
+from raftkit_core.admin.status import (
     MembershipResult,
     MemberStatus,
     NodeReport,

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkit_cli import backups
+from raftkit_cli.remote import backups
 
 
 @pytest.fixture

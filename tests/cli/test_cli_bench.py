@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from raftkit_cli.load import Load
+from raftkit_cli.remote.load import Load
 from raftkit_core.errors import QuorumNotEnough
 
 
 def test_bench_measures_writes_and_removes_its_keys(raftkit: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkit_cli.verbs.bench.PROGRESS_S", 0.02)
+    monkeypatch.setattr("raftkit_cli.subcommands.bench.PROGRESS_S", 0.02)
     raftkit("kv", "put", "mine", "stays")
     data = raftkit.json("bench", "--duration", "60ms", "--callers", "3")["data"]
     assert (data["operation"], data["callers"], data["errors"]) == ("put", 3, {})
@@ -67,7 +67,7 @@ def test_perf_says_pass_and_what_was_looked_at(raftkit: Any) -> None:
 
 
 def test_perf_says_fail_when_the_load_is_not_carried(raftkit: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkit_cli.verbs.check.PERF_LOADS", {"s": (2, 10_000_000.0)})
+    monkeypatch.setattr("raftkit_cli.subcommands.check.PERF_LOADS", {"s": (2, 10_000_000.0)})
     document = raftkit.json("check", "perf", "--duration", "50ms", code=5)
     assert document["error"]["code"] == "CHECK_FAILED"
     assert document["data"]["checks"][0]["ok"] is False

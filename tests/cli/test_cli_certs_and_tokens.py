@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftkit_core.network.tokens import read_tokens
+from raftkit_core.admin.tokens import read_tokens
 from raftkit_core.plugins.url import holds_secret
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftkit_cli.failures import Terminated
+from raftkit_cli.invocation.failures import Terminated
 from raftkit_core import errors
 from raftkit_core.testing.linearizability import History, Operation
 from raftkit_core.types.kv import KeyValue
@@ -116,7 +116,7 @@ def test_a_check_in_which_nothing_was_answered_is_no_pass(
 
     for name in ("kv_get", "kv_put", "kv_delete", "kv_cas"):
         monkeypatch.setattr(type(fake_client), name, refuse)
-    monkeypatch.setattr("raftkit_cli.verbs.check.FINAL_S_MIN", 0.1)
+    monkeypatch.setattr("raftkit_cli.subcommands.check.FINAL_S_MIN", 0.1)
     document = raftkit.json("check", "linearizable", "--operations", "6", "--timeout", "10ms", code=5)
     assert document["error"]["code"] == "CHECK_FAILED"
     assert "nothing was checked" in document["error"]["message"]
@@ -137,7 +137,7 @@ def test_what_is_no_history_is_a_usage_error_that_names_the_line(raftkit: Any) -
 
 
 def test_progress_is_told_on_stderr(raftkit: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkit_cli.verbs.check.PROGRESS_S", 0.02)
+    monkeypatch.setattr("raftkit_cli.subcommands.check.PROGRESS_S", 0.02)
     result = raftkit("check", "linearizable", "--duration", "100ms", "--json")
     assert "operations (" in result.stderr
     assert json.loads(result.stdout)["ok"] is True

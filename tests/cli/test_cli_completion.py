@@ -11,8 +11,8 @@ import pytest
 from click.shell_completion import BashComplete
 
 from raftkit_cli import completion
+from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.main import cli
-from raftkit_cli.options import Invocation
 from raftkit_core.errors import Unreachable
 
 from .test_cli_local_state import make_folder

@@ -8,7 +8,7 @@ import pytest
 
 from raftkit_cli.demo.report import Report
 from raftkit_cli.demo.writer import Writer
-from raftkit_cli.failures import CliError
+from raftkit_cli.invocation.failures import CliError
 from raftkit_core import errors
 from raftkit_core.types.kv import KeyValue
 

@@ -7,7 +7,7 @@ import resource
 
 import pytest
 
-from raftkit_cli.descriptors import WANTED, raise_limit
+from raftkit_cli.node.descriptors import WANTED, raise_limit
 
 
 @pytest.mark.claim("threat-N14")

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftkit_cli import health
+from raftkit_cli.node import doctor as health
 from raftkit_core import hookimpl
 from raftkit_core.plugins import DoctorCheck, DoctorFinding
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from raftkit_cli.contexts import all_contexts, forget_directory, members_of, remember_members, save_context
-from raftkit_cli.endpoints import resolve
-from raftkit_cli.options import Invocation
+from raftkit_cli.invocation.contexts import all_contexts, forget_directory, members_of, remember_members, save_context
+from raftkit_cli.invocation.endpoints import resolve
+from raftkit_cli.invocation.options import Invocation
 from raftkit_core import errors
 
 

@@ -18,9 +18,9 @@ from types import ModuleType
 
 import pytest
 
-from raftkit_cli import event_loop
 from raftkit_cli.cluster.layout import free_ports
-from raftkit_cli.event_loop import INSTALL, loop_factory
+from raftkit_cli.node import event_loop
+from raftkit_cli.node.event_loop import INSTALL, loop_factory
 from raftkit_core.errors import ConfigError
 
 

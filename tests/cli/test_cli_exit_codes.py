@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from raftkit_cli.exit_codes import EXIT_CODES
-from raftkit_cli.failures import HINTS, failure_of
+from raftkit_cli.invocation.exit_codes import EXIT_CODES
+from raftkit_cli.invocation.failures import HINTS, failure_of
 from raftkit_core import errors
 
 

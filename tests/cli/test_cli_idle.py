@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftkit_cli.cluster.layout import ClusterFolder, LocalCluster, free_ports
-from raftkit_core.runtime.level_raising import SETTLING_SECONDS
+from raftkit_core.services.level_raising import SETTLING_SECONDS
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
 

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from raftkit_cli.cluster.layout import STATE_FILE
-from raftkit_cli.failures import failure_of
-from raftkit_cli.words import split_words
+from raftkit_cli.invocation.failures import failure_of
+from raftkit_cli.invocation.words import split_words
 from raftkit_core.types.ids import MAX_ENTRY_BYTES
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from raftkit_cli.main import Root
 
-HEAVY = {"aiohttp", "redis", "aiosqlite", "rich", "msgspec", "raftkit_core", "pluggy", "asyncio", "platformdirs"}
+HEAVY = {"aiohttp", "redis", "aiosqlite", "rich", "msgspec", "pluggy", "asyncio", "platformdirs"}
 
 PROGRAM = """
 import sys

@@ -11,7 +11,7 @@ from typing import Any
 import click
 import pytest
 
-from raftkit_cli.exit_codes import EXIT_CODES
+from raftkit_cli.invocation.exit_codes import EXIT_CODES
 from raftkit_cli.main import cli
 from raftkit_core import errors
 

@@ -15,7 +15,7 @@ import pytest
 
 from raftkit_cli.cluster.layout import ClusterFolder, LocalCluster, free_ports, is_port_free, tail
 from raftkit_cli.cluster.process import kill_now, send, start_token, state_of, wait_gone
-from raftkit_cli.failures import CliError
+from raftkit_cli.invocation.failures import CliError
 
 needs_proc = pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="needs /proc")
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from raftkit_cli.locked_command import LockedCommand
+from raftkit_cli.locks.command import LockedCommand
 from raftkit_core import Node, open_raft
 from raftkit_core.errors import WaitTimeout
 from raftkit_core.testing.ports import free_urls

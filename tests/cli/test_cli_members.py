@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftkit_cli.cluster.serving import until_served
-from raftkit_core.network.client import OtherCluster, PeerStatus
+from raftkit_core.admin.status import OtherCluster, PeerStatus
 from raftkit_core.types.membership import Node
 
 
@@ -24,7 +24,7 @@ def test_a_member_that_joins_during_the_question_is_kept_also_by_an_older_cluste
     def join(*_: object) -> None:
         cluster.members["n4"] = (Node("fake://n4"), True)
 
-    monkeypatch.setattr("raftkit_cli.options.Invocation.confirm", join)
+    monkeypatch.setattr("raftkit_cli.invocation.options.Invocation.confirm", join)
     assert raftkit.json("member", "remove", "n3", code=8)["error"]["code"] == "MEMBERSHIP_CHANGED"
     assert list(cluster.members) == ["n1", "n2", "n3", "n4"]
     again = raftkit("member", "remove", "n3")

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from raftkit_cli.contexts import all_contexts
-from raftkit_cli.failures import failure_of
-from raftkit_cli.node_log import NodeLog
-from raftkit_cli.output import Output
+from raftkit_cli.invocation.contexts import all_contexts
+from raftkit_cli.invocation.failures import failure_of
+from raftkit_cli.invocation.output import Output
+from raftkit_cli.node.log import NodeLog
 from raftkit_core.errors import (
     AccessDenied,
     Fatal,

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from raftkit_cli.node_settings import SHUTDOWN_LIMIT_S
+from raftkit_cli.node.settings import SHUTDOWN_LIMIT_S
+from raftkit_core.admin.tokens import read_tokens
 from raftkit_core.config_file import load_node_file
-from raftkit_core.network.tokens import read_tokens
 
 
 def test_each_machine_gets_a_folder_that_is_valid_without_a_warning(raftkit: Any) -> None:

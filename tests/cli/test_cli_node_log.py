@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkit_cli.node_log import NodeLog
-from raftkit_cli.output import Output
+from raftkit_cli.invocation.output import Output
+from raftkit_cli.node.log import NodeLog
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import Membership, Node, StoredMembership
 from raftkit_core.types.metrics import RaftMetrics, ServerState

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raftkit_cli.releases import release_lines
-from raftkit_cli.survey import Survey
-from raftkit_core.network.client import LevelStatus, NodeStatus
+from raftkit_cli.remote.cluster_status import Survey
+from raftkit_cli.remote.releases import release_lines
+from raftkit_core.admin.status import LevelStatus, NodeStatus
 
 
 def lines(*answers: NodeStatus | None) -> list[str]:

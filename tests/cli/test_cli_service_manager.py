@@ -10,9 +10,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkit_cli.node_log import NodeLog
-from raftkit_cli.output import Output
-from raftkit_cli.service_manager import ServiceManager
+from raftkit_cli.invocation.output import Output
+from raftkit_cli.node.log import NodeLog
+from raftkit_cli.node.service_manager import ServiceManager
 from raftkit_core.types.metrics import RaftMetrics, ServerState
 
 pytestmark = pytest.mark.skipif(not hasattr(socket, "AF_UNIX"), reason="systemd's sockets are Unix's")

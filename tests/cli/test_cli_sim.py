@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from raftkit_cli.failures import CliError
-from raftkit_cli.options import Invocation
+from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.sim.ci import LEAST, LIMIT_SECONDS, PATIENCE_SECONDS, WANTED, CiRun, base_of
 from raftkit_cli.sim.runs import SeedRun, conclude
 from raftkit_cli.sim.tally import NOT_COVERED, PASSED, Tally
+from raftkit_core.testing.simulation.harnesses import RINGS
 from raftkit_core.testing.simulation.report import SeedReport
-from raftkit_core.testing.simulation.rings import RINGS
 from raftkit_core.testing.simulation.worker import Done
 
 ONE_SEED = ("sim", "--ring", "engine", "--seed", "3", "--seconds", "3")

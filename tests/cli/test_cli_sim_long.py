@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkit_cli.failures import CliError
-from raftkit_cli.options import Invocation
+from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.sim import long
 from raftkit_cli.sim.long import LongRun
 from raftkit_core.testing.simulation.mutants import score

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftkit_cli.spare_memory import release, when_quiet
+from raftkit_cli.node.spare_memory import release, when_quiet
 
 
 @pytest.mark.virtual_time

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from raftkit_cli import output
-from raftkit_cli.contexts import home_folder
-from raftkit_cli.output import never_fail_to_encode, plain_table
+from raftkit_cli.invocation import output
+from raftkit_cli.invocation.contexts import home_folder
+from raftkit_cli.invocation.output import never_fail_to_encode, plain_table
 
 
 @pytest.fixture

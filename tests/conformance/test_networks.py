@@ -12,8 +12,8 @@ from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.network.memory import MemoryNetworkFactory
 from raftkit_core.testing import NetworkConformance
 from raftkit_core.types.security import Security
-from raftkit_http.network import HttpNetworkFactory
-from raftkit_http.settings import HttpSettings
+from raftkit_http.peer.network import HttpNetworkFactory
+from raftkit_http.protocol.settings import HttpSettings
 
 
 class TestHttpNetwork(NetworkConformance):

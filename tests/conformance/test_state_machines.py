@@ -10,9 +10,9 @@ import pytest
 
 from raftkit_core import Replicated, command
 from raftkit_core.errors import CommandRejected
+from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.state_machine.interface import ApplyBatch, NoneRefused, RaftStateMachine
-from raftkit_core.state_machine.kv import KvStateMachine
 from raftkit_core.state_machine.simple import SimpleStateMachine
 from raftkit_core.testing.conformance.machine_case import Opener, apply, batch_of
 from raftkit_core.testing.conformance.state_machine import StateMachineConformance

@@ -21,8 +21,8 @@ import msgspec
 import python_api
 import served_metrics
 
-from raftkit_cli.exit_codes import EXIT_CODES, exit_code_of
-from raftkit_cli.failures import HINTS
+from raftkit_cli.invocation.exit_codes import EXIT_CODES, exit_code_of
+from raftkit_cli.invocation.failures import HINTS
 from raftkit_cli.main import cli
 from raftkit_core.config import Config
 from raftkit_core.config_file import raft_text

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from raftkit_core.network.client import NodeStatus, PeerStatus, StorageStatus
-from raftkit_core.runtime.figures import NodeFigures
+from raftkit_core.admin.status import NodeStatus, PeerStatus, StorageStatus
+from raftkit_core.runtime.stats import NodeFigures
 from raftkit_core.types.metrics import NodeCounters
 from raftkit_http.api.metrics import ApiMetrics, Measured
 

@@ -8,7 +8,7 @@ import aiohttp
 from curl_session import PAGE, Example, examples, nodes, run, session_in
 
 from raftkit_http.api.openapi import path_of
-from raftkit_http.api.routes import routes
+from raftkit_http.routes.table import routes
 
 NAMES = re.compile(r'"(\w+)":')
 EVENT = re.compile(r"^event: (\w+)$", re.MULTILINE)

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from raftkit_cli.scaffold import check_name, render, write_package
+from raftkit_cli.plugins.scaffold import check_name, render, write_package
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs" / "plugins.md").read_text()
 FILES = dict(re.findall(r"^```py\n# (\S+)\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE))

@@ -20,11 +20,12 @@ from pathlib import Path
 from types import TracebackType
 
 from raftkit_cli.cluster.layout import free_ports
+from raftkit_core.admin.client import Consistency
+from raftkit_core.admin.status import NodeStatus
 from raftkit_core.errors import RaftError
-from raftkit_core.network.client import Consistency, NodeStatus
 from raftkit_core.testing.linearizability import History, Report, judge
 from raftkit_core.testing.linearizability.workload import Workload, header_of, record
-from raftkit_http.client import HttpClusterClient
+from raftkit_http.client.base import HttpClusterClient
 
 SETTLE_S = 60.0
 """How long a mended cluster may take until it serves and all nodes agree; machines that run tests are busy."""

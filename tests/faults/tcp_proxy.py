@@ -186,7 +186,8 @@ class Connection:
 
 
 class Frames:
-    """Cuts what a dialler sends into the frames of a peer connection, if it is one (``raftkit_http.frames``)."""
+    """Cuts what a dialler sends into the frames of a peer connection, if it is one
+    (``raftkit_http.protocol.frames``)."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()

@@ -8,7 +8,7 @@ import pytest
 from nemeses import kills, pauses, transfers
 from nodes import RealCluster, said, trial
 
-from raftkit_core.network.client import Consistency
+from raftkit_core.admin.client import Consistency
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(300)]
 

@@ -15,18 +15,18 @@ from aiohttp.test_utils import make_mocked_request
 from mutate import Maker, packed, written
 
 from raftkit_core import Replicated, command
+from raftkit_core.admin.tokens import parse_tokens
 from raftkit_core.config_file import parse_node_file
 from raftkit_core.errors import BadAdapterUrl, BadCommand, BadRequest, ConfigError, ErrorInfo, PluginError, StorageError
+from raftkit_core.kv.memory import KvStateMachine
+from raftkit_core.locks.state import PLACE_RECORD, Place, Places
 from raftkit_core.network import wire
-from raftkit_core.network.tokens import parse_tokens
 from raftkit_core.network.wire import ANSWER_TYPES, REQUEST_TYPES, FrameError, Kind
 from raftkit_core.plugins.url import AdapterUrl
 from raftkit_core.replicated.machine import machine_type
-from raftkit_core.state_machine.kv import KvStateMachine
-from raftkit_core.state_machine.places import PLACE_RECORD, Place, Places
-from raftkit_core.state_machine.sessions import Sessions
-from raftkit_core.state_machine.system_commands import OpenSession, decode_system_command, encode_system_command
+from raftkit_core.sessions.state import Sessions
 from raftkit_core.storage.snapshot_format import SnapshotDecoder, _decode_header
+from raftkit_core.system.commands import OpenSession, decode_system_command, encode_system_command
 from raftkit_core.testing.conformance.machine_case import batch_of
 from raftkit_core.types.entry import (
     MEMBERSHIP,
@@ -47,17 +47,17 @@ from raftkit_core.types.session import SessionRef
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.types.units import parse_duration_ms, parse_size_bytes
 from raftkit_core.types.vote import LeaderId, Vote
-from raftkit_http.api import schema
 from raftkit_http.api.decode import Query, check_depth, decode_json
-from raftkit_http.api.socket import decode_socket_frame
-from raftkit_http.api.write import command_of_data
-from raftkit_http.exchange import Lost, NotSent, decode_answer
-from raftkit_http.settings import HttpSettings, parse_peer_address
-from raftkit_http.watching import SseDecoder, read_event
+from raftkit_http.client.exchange import Lost, NotSent, decode_answer
+from raftkit_http.client.watch import SseDecoder, read_event
+from raftkit_http.protocol import schema
+from raftkit_http.protocol.settings import HttpSettings, parse_peer_address
+from raftkit_http.routes.websocket import decode_socket_frame
+from raftkit_http.routes.write import command_of_data
 from raftkit_redis import codec
-from raftkit_redis.witness import SLOT_BYTES, Record
-from raftkit_redis.witness import _make_slot as encode_slot
-from raftkit_redis.witness import _read_slot as read_slot
+from raftkit_redis.high_water_mark import SLOT_BYTES, Record
+from raftkit_redis.high_water_mark import _make_slot as encode_slot
+from raftkit_redis.high_water_mark import _read_slot as read_slot
 
 ROOT = Path(__file__).resolve().parents[2]
 LEADER = LeaderId(3, "n1")

@@ -96,15 +96,15 @@ def test_what_is_accepted_is_the_same_when_it_is_encoded_again(kind: wire.Kind) 
 def test_every_decoder_of_the_sources_is_fuzzed_or_named_here() -> None:
     """A new decoder appears here, with the target that reaches it, or why there is none."""
     reached = {
-        "raftkit-core/src/raftkit_core/runtime/operations.py": "the body of a forward: refused as BadRequest, as api.*",
-        "raftkit-core/src/raftkit_core/state_machine/system.py": "a snapshot's system section: sessions.records",
+        "raftkit-core/src/raftkit_core/services/forwarding.py": "the body of a forward: refused as BadRequest, as api.*",
+        "raftkit-core/src/raftkit_core/system/machine.py": "a snapshot's system section: sessions.records",
         "raftkit-core/src/raftkit_core/state_machine/simple.py": "a snapshot of the user's own state",
         "raftkit-core/src/raftkit_core/state_machine/interface.py": "kv.command",
-        "raftkit-core/src/raftkit_core/state_machine/kv_codec.py": "kv.command",
+        "raftkit-core/src/raftkit_core/kv/codec.py": "kv.command",
         "raftkit-core/src/raftkit_core/replicated/": "replicated.snapshot",
-        "raftkit-core/src/raftkit_core/state_machine/places.py": "places.record",
-        "raftkit-core/src/raftkit_core/state_machine/sessions.py": "sessions.records",
-        "raftkit-core/src/raftkit_core/state_machine/system_commands.py": "system.command",
+        "raftkit-core/src/raftkit_core/locks/state.py": "places.record",
+        "raftkit-core/src/raftkit_core/sessions/state.py": "sessions.records",
+        "raftkit-core/src/raftkit_core/system/commands.py": "system.command",
         "raftkit-core/src/raftkit_core/storage/snapshot_format.py": "snapshot.container",
         "raftkit-core/src/raftkit_core/offline/": "files an operator names, read while no node runs",
         "raftkit-core/src/raftkit_core/types/entry.py": "entry.*",

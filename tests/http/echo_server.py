@@ -8,8 +8,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 from aiohttp import web
 
-from raftkit_http.server import HttpServer
-from raftkit_http.settings import Address
+from raftkit_http.protocol.settings import Address
+from raftkit_http.server.app import HttpServer
 
 AMPLE = 40.0
 """Seconds for what ends by itself."""

@@ -13,9 +13,9 @@ from raftkit_core.types.entry import NORMAL, Entry
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.messages import AppendEntriesRequest, HeartbeatRequest
 from raftkit_core.types.vote import LeaderId, Vote
-from raftkit_http.network import HttpNetwork, HttpNetworkFactory
-from raftkit_http.peers import PeerEndpoint
-from raftkit_http.settings import HttpSettings
+from raftkit_http.peer.accept import PeerEndpoint
+from raftkit_http.peer.network import HttpNetwork, HttpNetworkFactory
+from raftkit_http.protocol.settings import HttpSettings
 
 LEADER = LeaderId(1, "n1")
 VOTE = Vote(LEADER, True)

@@ -19,7 +19,7 @@ from writers import Writers
 
 from raftkit_cli.cluster.layout import free_ports
 from raftkit_http import Client
-from raftkit_http.watching import SseDecoder
+from raftkit_http.client.watch import SseDecoder
 
 NGINX = shutil.which("nginx")
 pytestmark = [

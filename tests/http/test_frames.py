@@ -11,7 +11,14 @@ from typing import Any
 import pytest
 
 from raftkit_core.network.wire import FrameError
-from raftkit_http.frames import GATHERED_BYTES_MAX, LENGTH_BYTES, READ_BYTES_MAX, READ_BYTES_MIN, FrameProtocol, abort
+from raftkit_http.protocol.frames import (
+    GATHERED_BYTES_MAX,
+    LENGTH_BYTES,
+    READ_BYTES_MAX,
+    READ_BYTES_MIN,
+    FrameProtocol,
+    abort,
+)
 
 KIB = 1024
 MIB = 1024 * KIB

@@ -9,7 +9,7 @@ import pytest
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import AccessDenied, PreconditionFailed
-from raftkit_core.raft import Raft
+from raftkit_core.node.raft import Raft
 from raftkit_core.testing.cluster import MemoryCluster, memory_cluster
 from raftkit_core.testing.linearizability import History, judge
 from raftkit_core.testing.linearizability.workload import Workload, record

@@ -16,7 +16,7 @@ import pytest
 
 from raftkit_core import Node, Replicated, command, open_raft, query
 from raftkit_core.errors import LockHeld, QuorumNotEnough, WaitTimeout
-from raftkit_core.state_machine.kv_watch import KvWatch
+from raftkit_core.kv.watch import KvWatch
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.kv import Put
@@ -196,8 +196,8 @@ def test_sigterm_ends_a_program_whose_thread_goes_on_and_does_not_release_its_lo
     program = python(
         "SyncRaft",
         f"""
-        import raftkit_core.network.places
-        raftkit_core.network.places.CLOSE_SECONDS = 0.2
+        import raftkit_core.locks.client
+        raftkit_core.locks.client.CLOSE_SECONDS = 0.2
         def work():
             with SyncClient([URL], lock_ttl=300).lock("job"), client.lock("job"):
                 print("begins")

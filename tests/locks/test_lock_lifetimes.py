@@ -17,12 +17,12 @@ from raftkit_core.errors import (
     WaitTimeout,
 )
 from raftkit_core.network.interface import PeerIdentity
-from raftkit_core.state_machine.system import SystemMachine
+from raftkit_core.system.machine import SystemMachine
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.kv import Get, Put
 from raftkit_core.types.operations import KeepSession, OpenSession
 from raftkit_http import Client
-from raftkit_http.peers import CONTROL_FRAME_BYTES
+from raftkit_http.peer.accept import CONTROL_FRAME_BYTES
 
 pytestmark = pytest.mark.virtual_time
 

@@ -9,10 +9,10 @@ import pytest
 
 from raftkit_core import Config, open_raft
 from raftkit_core.errors import IdentityError, WaitTimeout
+from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.offline.addresses import set_addresses
 from raftkit_core.offline.machine import standing_of
 from raftkit_core.offline.store import open_store
-from raftkit_core.state_machine.kv import KvStateMachine
 from raftkit_core.storage.memory import MemoryLogStorage, MemorySnapshotStorage
 from raftkit_core.testing.cluster import MemoryCluster, memory_cluster
 from raftkit_core.types.adapter import AdapterContext

@@ -9,12 +9,12 @@ import pytest
 
 from raftkit_core import Config, Node, SnapshotPolicy, open_raft
 from raftkit_core.errors import StorageError
+from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.offline.archive import BackupFile
 from raftkit_core.offline.machine import cover_purged, standing_of
 from raftkit_core.offline.move import back_up, restore
 from raftkit_core.offline.recover import apply_recovery, look, plan_recovery
 from raftkit_core.offline.store import open_store
-from raftkit_core.state_machine.kv import KvStateMachine
 from raftkit_core.types.kv import Get, ListKeys, Put
 from raftkit_core.types.log_id import index_of
 

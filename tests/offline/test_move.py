@@ -12,12 +12,12 @@ import pytest
 
 from raftkit_core.config import Config
 from raftkit_core.errors import IdentityError, NeedsRejoin, StorageError
+from raftkit_core.kv.memory import KvStateMachine
+from raftkit_core.node.parts import open_identity
 from raftkit_core.offline.archive import BackupFile
 from raftkit_core.offline.move import Place, back_up, migrate, restore
 from raftkit_core.offline.store import open_store, write_log
 from raftkit_core.offline.verify import verify_store
-from raftkit_core.runtime.node_parts import open_identity
-from raftkit_core.state_machine.kv import KvStateMachine
 from raftkit_core.storage.interface import LogBatch
 from raftkit_core.types.entry import BLANK, Entry
 from raftkit_core.types.identity import StoreIdentity

@@ -13,15 +13,15 @@ import pytest
 
 from raftkit_core.config import Config
 from raftkit_core.errors import Compacted, IdentityError, NeedsRejoin, StorageError, WaitTimeout
+from raftkit_core.kv.memory import KvStateMachine
+from raftkit_core.node.parts import open_identity
 from raftkit_core.offline.machine import Standing, standing_of
 from raftkit_core.offline.recover import Candidate, apply_recovery, choose_survivor, look, plan_recovery, retire_for
 from raftkit_core.offline.store import open_store, write_log
 from raftkit_core.runtime.index_jump import index_after_jump
-from raftkit_core.runtime.node_parts import open_identity
-from raftkit_core.state_machine.kv import KvStateMachine
-from raftkit_core.state_machine.system import TOKENS_APART
 from raftkit_core.storage.interface import LogBatch
 from raftkit_core.storage.memory import MemoryLogStorage, MemorySnapshotStorage
+from raftkit_core.system.machine import TOKENS_APART
 from raftkit_core.testing.cluster import MemoryCluster, memory_cluster
 from raftkit_core.types.entry import Entry, decode_membership
 from raftkit_core.types.kv import Get, Put

@@ -9,9 +9,9 @@ import pytest
 
 from raftkit_core.clock import SystemClock
 from raftkit_core.errors import BadAdapterUrl, BrokenPlugin, UnknownOption
+from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.network.memory import MemoryNetworkFactory
 from raftkit_core.plugins import load_plugins
-from raftkit_core.state_machine.kv import KvStateMachine
 from raftkit_core.storage.file_snapshots import FileSnapshotStorage
 from raftkit_core.storage.memory import MemoryLogStorage, MemorySnapshotStorage
 from raftkit_core.types.adapter import AdapterContext

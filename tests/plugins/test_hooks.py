@@ -10,9 +10,9 @@ import pluggy
 import pytest
 
 from raftkit_core import Config, hookimpl
+from raftkit_core.admin.client import ClusterClient
 from raftkit_core.errors import BadAdapterUrl, UnknownScheme
 from raftkit_core.instrument import Instrument
-from raftkit_core.network.client import ClusterClient
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.plugins import DoctorCheck, DoctorFinding, LoadedPlugins, hookspecs, load_plugins
 from raftkit_core.plugins.registry import ClientRegistry, NetworkRegistry, StateMachineRegistry, StorageRegistry

@@ -17,9 +17,9 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from raftkit_cli.failures import CliError
+from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.main import cli
-from raftkit_cli.scaffold import KINDS, check_name, render, write_package
+from raftkit_cli.plugins.scaffold import KINDS, check_name, render, write_package
 from raftkit_core import testing
 from raftkit_core.testing.run_kit import run_kit, summary
 

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from raftkit_core.errors import StorageCorrupt, StorageError, StorageFull, StorageLocked, StoreLostWrites
+from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.plugins import load_plugins
-from raftkit_core.state_machine.kv import KvStateMachine
 from raftkit_core.testing.conformance.machine_case import apply, batch_of, batches_of, chunks_of, meta_at, stream
 from raftkit_core.types.kv import Delete, Get, ListKeys, Put
 from raftkit_redis.kv_machine import RedisKvStateMachine

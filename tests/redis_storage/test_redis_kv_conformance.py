@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from redis_servers import break_next_exchange
 
+from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.plugins.url import AdapterUrl
 from raftkit_core.state_machine.interface import RaftStateMachine
-from raftkit_core.state_machine.kv import KvStateMachine
 from raftkit_core.testing.conformance.machine_case import Opener
 from raftkit_core.testing.conformance.state_machine import StateMachineConformance
 from raftkit_redis.plugin import make_kv_machine

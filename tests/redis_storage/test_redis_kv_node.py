@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-
 from kv_transactions import check_transactions
+
 from raftkit_core import Config, Node, open_raft
 from raftkit_core.types.kv import Get, ListKeys, Put
+from raftkit_core.types.locks import Enter, Granted
 from raftkit_core.types.metrics import RaftMetrics
 from raftkit_core.types.operations import EnterPlace, OpenSession
-from raftkit_core.types.places import Enter, Granted
 from raftkit_core.types.session import SessionRef, SessionSerial
 
 

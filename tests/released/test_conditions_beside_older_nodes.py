@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 from mixed_cluster import TODAY, Release, lead, started
-
-from raftkit_cli.member_changes import MemberChanges
 from raftkit_cli.survey import leader_view
+
+from raftkit_cli.remote.member_changes import MemberChanges
 from raftkit_core.errors import LevelTooLow
 from raftkit_http import Client
 

@@ -1,9 +1,8 @@
 """The adapters and the command of 0.1.13 work on today's core: their wheels allow it, so users get that mixture."""
 
+import clean_commands
 import old_version
 import pytest
-
-import clean_commands
 
 pytestmark = [pytest.mark.released, pytest.mark.timeout(600)]
 

@@ -16,11 +16,10 @@ import tempfile
 from pathlib import Path
 
 HERE = Path(__file__).parent
-sys.path.insert(0, str(HERE.parent))
+sys.path.insert(0, str(HERE.parent / "support"))
+import clean_commands  # noqa: E402
 from archives import pack  # noqa: E402
 from old_version import RELEASES, ROOT, install  # noqa: E402 (it needs the folder above on the path)
-
-import clean_commands  # noqa: E402
 
 VERSION = sys.argv[1]
 COMMIT = RELEASES[VERSION]

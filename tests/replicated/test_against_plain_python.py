@@ -16,7 +16,7 @@ from random_programs import Failed, Program, random_class, round_trip, shown
 from raftkit_core.errors import CommandRejected, ConfigError
 from raftkit_core.replicated import containers, shapes, state, values, view
 from raftkit_core.replicated.machine import machine_type
-from raftkit_core.state_machine.outcomes import MASK
+from raftkit_core.system.outcomes import MASK
 from raftkit_core.testing.conformance.machine_case import batch_of, meta_at
 
 FIRST, COUNT = map(int, os.environ.get("PROGRAM_SEEDS", "0:200").split(":"))

@@ -6,10 +6,10 @@ import pytest
 from moody import Account, machines, variant
 
 from raftkit_core import Config
+from raftkit_core.admin.health import Survey, verdict
 from raftkit_core.errors import Diverged, OutcomeUnknown
-from raftkit_core.network.survey import Survey, verdict
-from raftkit_core.state_machine import outcomes
 from raftkit_core.state_machine.simple import SimpleStateMachine
+from raftkit_core.system import outcomes
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.inside import Inside
 from raftkit_core.types.kv import Get, Put

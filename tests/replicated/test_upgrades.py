@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from raftkit_core import Config, Replicated, SnapshotPolicy, command, query
 from raftkit_core.errors import LevelTooLow, RaftError
-from raftkit_core.runtime import level_raising
+from raftkit_core.services import level_raising
 from raftkit_core.testing import check_upgrade
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.simulation.simulation import Simulation

@@ -10,9 +10,9 @@ import pytest
 from raftkit_core.engine.commands import AppendInputEntries, PurgeLog, Respond
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import NetworkError, StorageError
+from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.network.reply import Reply
 from raftkit_core.state_machine.interface import ApplyBatch
-from raftkit_core.state_machine.kv import KvStateMachine
 from raftkit_core.storage.interface import LogBatch
 from raftkit_core.storage.memory import MemoryLogStorage
 from raftkit_core.testing.cluster import memory_cluster, outcome

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from raftkit_core.errors import BadCommand, CommandRejected, Fatal, RaftError, SessionExpired
+from raftkit_core.kv.codec import KvCodec
+from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.runtime.batches import Batch, BatchMaker, Duplicate
-from raftkit_core.state_machine.kv import KvStateMachine
-from raftkit_core.state_machine.kv_codec import KvCodec
-from raftkit_core.state_machine.system import SYSTEM_MACHINE, SystemMachine
-from raftkit_core.state_machine.system_commands import CloseSession, OpenSession, encode_system_command
+from raftkit_core.system.commands import CloseSession, OpenSession, encode_system_command
+from raftkit_core.system.machine import SYSTEM_MACHINE, SystemMachine
 from raftkit_core.testing.builders import blank, entry, log_id, membership, membership_entry
 from raftkit_core.types.entry import ENVELOPE_VERSION, Entry, Envelope, encode_envelope, entries_of
 from raftkit_core.types.kv import KV_MACHINE, Put, WriteResult

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from raftkit_core.config import Config, SnapshotPolicy
-from raftkit_core.raft import Raft
-from raftkit_core.state_machine.kv import KvStateMachine
+from raftkit_core.kv.memory import KvStateMachine
+from raftkit_core.node.raft import Raft
 from raftkit_core.storage.interface import SnapshotSink
 from raftkit_core.storage.memory import MemorySnapshotStorage
 from raftkit_core.testing.cluster import memory_cluster

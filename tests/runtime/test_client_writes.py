@@ -9,7 +9,7 @@ from cluster_steps import ALL, last_index, others, six_writers
 
 from raftkit_core.config import Config, SnapshotPolicy
 from raftkit_core.errors import ConditionFailed, Overloaded, PreconditionFailed
-from raftkit_core.runtime.waiting_clients import ClientWriteResponse
+from raftkit_core.runtime.pending import ClientWriteResponse
 from raftkit_core.testing.cluster import memory_cluster, outcome
 from raftkit_core.types.condition import WriteCondition
 from raftkit_core.types.kv import CompareAndSet, Get, ListKeys, Put, WriteResult

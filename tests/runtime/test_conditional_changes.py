@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftkit_core.errors import BadRequest, ConfigError, MembershipChanged, OutcomeUnknown, RaftError
-from raftkit_core.runtime import operations
+from raftkit_core.services import forwarding as operations
 from raftkit_core.testing.cluster import memory_cluster, outcome
 from raftkit_core.types.kv import Put
 from raftkit_core.types.log_id import LogId, parse_log_id

@@ -9,7 +9,7 @@ from cluster_steps import ALL, both_modes, last_index, mode, others
 
 from raftkit_core.errors import NotApplied
 from raftkit_core.network.disturbances import DROP
-from raftkit_core.raft import Raft
+from raftkit_core.node.raft import Raft
 from raftkit_core.testing.cluster import memory_cluster, outcome
 from raftkit_core.types.entry import BLANK, Entry
 from raftkit_core.types.kv import Put

@@ -11,9 +11,9 @@ from cluster_steps import ON_REQUEST
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import Fatal, OutcomeUnknown, Overloaded, RaftError, StorageError
 from raftkit_core.instrument import Instrument
-from raftkit_core.raft import Raft
+from raftkit_core.kv.memory import KvStateMachine
+from raftkit_core.node.raft import Raft
 from raftkit_core.state_machine.interface import ApplyBatch
-from raftkit_core.state_machine.kv import KvStateMachine
 from raftkit_core.storage.interface import SnapshotSink
 from raftkit_core.storage.memory import MemorySnapshotStorage
 from raftkit_core.testing.cluster import memory_cluster, outcome

@@ -10,11 +10,12 @@ import pytest
 from raftkit_core.config import Config
 from raftkit_core.errors import OutcomeUnknown
 from raftkit_core.instrument import Instrument
+from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.network.disturbances import DROP
-from raftkit_core.runtime import command_runner, service
-from raftkit_core.runtime.waiting_clients import ClientWriteResponse
+from raftkit_core.runtime import command_runner
+from raftkit_core.runtime.pending import ClientWriteResponse
+from raftkit_core.services import peer_rpc as service
 from raftkit_core.state_machine.interface import ApplyBatch
-from raftkit_core.state_machine.kv import KvStateMachine
 from raftkit_core.storage.interface import LogBatch
 from raftkit_core.storage.memory import MemoryDisk, MemoryLogStorage
 from raftkit_core.testing.cluster import memory_cluster, outcome

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftkit_core.runtime.level_raising import SETTLING_SECONDS
+from raftkit_core.services.level_raising import SETTLING_SECONDS
 from raftkit_core.storage.interface import LogBatch
 from raftkit_core.storage.memory import MemoryLogStorage
 from raftkit_core.testing.cluster import memory_cluster

@@ -10,9 +10,9 @@ from cluster_steps import sizes_of_appends
 
 from raftkit_core.config import Config, ReadPolicy
 from raftkit_core.errors import BadCommand, Fatal, Overloaded
-from raftkit_core.raft import Raft
+from raftkit_core.kv.codec import KvCodec
+from raftkit_core.node.raft import Raft
 from raftkit_core.runtime import inbox
-from raftkit_core.state_machine.kv_codec import KvCodec
 from raftkit_core.testing.cluster import memory_cluster, outcome
 from raftkit_core.testing.inside import Inside
 from raftkit_core.types.entry import NORMAL, Envelope, encode_body, encode_envelope, envelope_head

@@ -8,15 +8,15 @@ from collections.abc import AsyncIterator
 import pytest
 
 from raftkit_core.config import Config
-from raftkit_core.runtime import limits
-from raftkit_core.runtime.limits import seconds_for_bytes
-from raftkit_core.state_machine.kv import KvStateMachine
+from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.storage import memory
 from raftkit_core.storage.memory import _MemorySink
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.kv import Get, Put
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.util import timeouts as limits
+from raftkit_core.util.timeouts import seconds_for_bytes
 
 
 def test_a_deadline_for_a_whole_snapshot_grows_with_its_size() -> None:

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from raftkit_core import Replicated, command, query
-from raftkit_core.network.locks import LockClient
-from raftkit_core.raft import Raft
-from raftkit_core.state_machine.places import MAX_PLACES, Place
+from raftkit_core.locks.api import LockClient
+from raftkit_core.locks.state import MAX_PLACES, Place
+from raftkit_core.node.raft import Raft
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.inside import Inside
 from raftkit_core.types.kv import ListKeys, Put

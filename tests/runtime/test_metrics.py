@@ -9,9 +9,9 @@ import pytest
 from cluster_steps import ALL, write_together
 
 from raftkit_core.errors import StorageFull, WaitTimeout
+from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.runtime.metrics import Watch
 from raftkit_core.state_machine.interface import ApplyBatch
-from raftkit_core.state_machine.kv import KvStateMachine
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.kv import Put
 from raftkit_core.types.metrics import ServerState

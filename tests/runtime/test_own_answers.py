@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 
 from raftkit_core.config import Config
 from raftkit_core.errors import CommandRejected, RaftError
-from raftkit_core.raft import Raft
+from raftkit_core.kv.codec import KvCodec
+from raftkit_core.node.raft import Raft
 from raftkit_core.runtime import inbox
-from raftkit_core.state_machine.kv_codec import KvCodec
 from raftkit_core.state_machine.simple import SimpleStateMachine
 from raftkit_core.storage.interface import LogBatch
 from raftkit_core.storage.memory import MemoryDisk, MemoryLogStorage

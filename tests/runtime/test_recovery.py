@@ -19,9 +19,9 @@ from raftkit_core.runtime.log_writer import LogWriter
 from raftkit_core.runtime.recovery import recover
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
 from raftkit_core.state_machine.interface import AppliedState, ApplyBatch, MsgspecCodec, RaftStateMachine
-from raftkit_core.state_machine.system import SystemMachine
 from raftkit_core.storage.memory import MemoryDisk, MemoryLogStorage, MemorySnapshotStorage
 from raftkit_core.storage.snapshot_format import SnapshotHeader, encode_snapshot
+from raftkit_core.system.machine import SystemMachine
 from raftkit_core.testing.builders import log_id, membership, membership_entry, vote
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.virtual_time import VirtualClock

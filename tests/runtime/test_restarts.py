@@ -8,7 +8,7 @@ import pytest
 from cluster_steps import ALL, EAGER, ON_REQUEST, both_modes, mode, others, snapshot, write, write_together
 
 from raftkit_core.errors import ForwardToLeader, StoreLostWrites, WaitTimeout
-from raftkit_core.raft import Raft
+from raftkit_core.node.raft import Raft
 from raftkit_core.testing.cluster import memory_cluster, outcome
 from raftkit_core.types.kv import Get, Put
 from raftkit_core.types.metrics import ServerState

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from raftkit_core.errors import PeerBusy, StorageCorrupt, StorageFull
-from raftkit_core.raft import Raft
-from raftkit_core.runtime.service import SPACE_KEPT
+from raftkit_core.node.raft import Raft
+from raftkit_core.services.peer_rpc import SPACE_KEPT
 from raftkit_core.storage.file_snapshots import FileSnapshotStorage
 from raftkit_core.storage.memory import MemorySnapshotStorage
 from raftkit_core.testing.cluster import MemoryCluster, memory_cluster, outcome

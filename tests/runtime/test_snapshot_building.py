@@ -10,8 +10,8 @@ import pytest
 from cluster_steps import EAGER, ON_REQUEST, last_index, snapshot, write, write_together
 
 from raftkit_core.config import Config, SnapshotPolicy
+from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.state_machine.interface import ApplyBatch
-from raftkit_core.state_machine.kv import KvStateMachine
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.kv import Get, Put
 

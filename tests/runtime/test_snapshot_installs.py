@@ -11,9 +11,9 @@ from cluster_steps import EAGER, ON_REQUEST, snapshot, write, write_together
 from msgspec.structs import replace
 
 from raftkit_core.config import Config, SnapshotPolicy
+from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.network.disturbances import DROP
 from raftkit_core.network.lanes import LaneNetwork
-from raftkit_core.state_machine.kv import KvStateMachine
 from raftkit_core.storage.interface import SnapshotSink
 from raftkit_core.storage.memory import MemorySnapshotStorage
 from raftkit_core.testing.cluster import memory_cluster

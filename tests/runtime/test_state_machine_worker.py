@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from raftkit_core.errors import OutcomeUnknown, Overloaded, Stopped
-from raftkit_core.raft import Raft
+from raftkit_core.kv.memory import KvStateMachine
+from raftkit_core.node.raft import Raft
 from raftkit_core.runtime.state_machine_worker import JOBS_KEPT, StateMachineWorker
 from raftkit_core.state_machine.interface import ApplyBatch
-from raftkit_core.state_machine.kv import KvStateMachine
 from raftkit_core.testing.cluster import memory_cluster, outcome
 from raftkit_core.types.kv import Get, Put
 

@@ -10,8 +10,8 @@ from cluster_steps import both_modes, mode, others
 
 from raftkit_core.config import Config, ReadPolicy, SnapshotPolicy
 from raftkit_core.errors import NotApplied, OutcomeUnknown, QuorumNotEnough, Stopped
-from raftkit_core.raft import Raft
-from raftkit_core.runtime.waiting_clients import ClientWriteResponse
+from raftkit_core.node.raft import Raft
+from raftkit_core.runtime.pending import ClientWriteResponse
 from raftkit_core.testing.cluster import MemoryCluster, memory_cluster
 from raftkit_core.testing.inside import Inside
 from raftkit_core.types.entry import BLANK, Entry

@@ -11,9 +11,9 @@ import argparse
 import sys
 
 from raftkit_cli.sim.pool import WorkerPool
+from raftkit_core.testing.simulation.harnesses import RINGS
 from raftkit_core.testing.simulation.mutants import MUTANTS
 from raftkit_core.testing.simulation.mutants.score import SEEDS, Kill, Record, countable, load, save
-from raftkit_core.testing.simulation.rings import RINGS
 from raftkit_core.testing.simulation.worker import Job
 
 KILLS_KEPT = 2

@@ -8,10 +8,10 @@ from __future__ import annotations
 import argparse
 import time
 
+from raftkit_core.testing.simulation.harnesses import RINGS
 from raftkit_core.testing.simulation.mutants import MUTANTS
 from raftkit_core.testing.simulation.mutants.score import load
 from raftkit_core.testing.simulation.replaying import run_one
-from raftkit_core.testing.simulation.rings import RINGS
 from raftkit_core.testing.simulation.shrink import shrink
 
 

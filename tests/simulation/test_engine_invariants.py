@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from raftkit_core.testing.simulation.engine_harness import EngineRing
 from raftkit_core.testing.simulation.engine_node import Asked, RingNode
-from raftkit_core.testing.simulation.engine_ring import EngineRing
 from raftkit_core.testing.simulation.engine_scenario import EngineScenario
 from raftkit_core.testing.simulation.invariants import InvariantBroken
 from raftkit_core.types.entry import Entry

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from raftkit_core.testing.simulation.engine_run import run_seed
+from raftkit_core.testing.simulation.harnesses import RINGS
 from raftkit_core.testing.simulation.mutants import MUTANTS, applied
 from raftkit_core.testing.simulation.mutants.score import SEEDS, countable, load, soon_killed
-from raftkit_core.testing.simulation.rings import RINGS
 
 RECORDS = load()
 

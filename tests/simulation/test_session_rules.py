@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftkit_core.state_machine.system import system_payload
-from raftkit_core.state_machine.system_commands import CloseSession, ExpireSessions, OpenSession
+from raftkit_core.system.commands import CloseSession, ExpireSessions, OpenSession
+from raftkit_core.system.machine import system_payload
 from raftkit_core.testing import Simulation
 from raftkit_core.testing.simulation.system_rules import SessionRules
 from raftkit_core.testing.simulation.trace import Trace

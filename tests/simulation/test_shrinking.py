@@ -9,10 +9,10 @@ import pytest
 
 from raftkit_core.testing.simulation import worker
 from raftkit_core.testing.simulation.engine_scenario import EngineScenario, plan
+from raftkit_core.testing.simulation.harnesses import RINGS
 from raftkit_core.testing.simulation.mutants.score import load
 from raftkit_core.testing.simulation.replaying import pytest_file, replay, run_one, to_text
 from raftkit_core.testing.simulation.report import SeedReport, Violation
-from raftkit_core.testing.simulation.rings import RINGS
 from raftkit_core.testing.simulation.runtime_scenario import RuntimeScenario
 from raftkit_core.testing.simulation.script import LEADER, Disks, EngineAction, Weather
 from raftkit_core.testing.simulation.shrink import shrink

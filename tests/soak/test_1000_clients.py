@@ -21,7 +21,7 @@ from ledger import say
 from many_clients import KEYS, VALUE
 from node_processes import Nodes, cluster
 
-from raftkit_core.state_machine.kv_watch import RING_ENTRIES
+from raftkit_core.kv.watch import RING_ENTRIES
 from raftkit_core.types.kv import Put
 from raftkit_http import Client
 

@@ -28,7 +28,7 @@ import pytest
 from ledger import Ledger, percentile, say
 
 from raftkit_core.errors import RaftError
-from raftkit_http.client import HttpClusterClient
+from raftkit_http.client.base import HttpClusterClient
 
 KILLS = 200
 BATCH = 10

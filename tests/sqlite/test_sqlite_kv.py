@@ -13,8 +13,8 @@ import pytest
 
 from raftkit_core.clock import SystemClock
 from raftkit_core.errors import BadAdapterUrl, IdentityError, StorageCorrupt, StorageError, UnknownOption
+from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.plugins import load_plugins
-from raftkit_core.state_machine.kv import KvStateMachine
 from raftkit_core.testing.conformance.log_case import opened as opened_log
 from raftkit_core.testing.conformance.machine_case import apply, batch_of, chunks_of, meta_at, stream
 from raftkit_core.types.adapter import AdapterContext

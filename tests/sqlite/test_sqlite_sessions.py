@@ -12,13 +12,13 @@ import pytest
 
 from raftkit_core import Config, Node, Raft, SnapshotPolicy, open_raft
 from raftkit_core.errors import PreconditionFailed, ResultForgotten, SessionExpired, Stopped
-from raftkit_core.state_machine.sessions import RESULT_RECORD, SESSION_RECORD
-from raftkit_core.state_machine.system import SystemMachine
+from raftkit_core.sessions.state import RESULT_RECORD, SESSION_RECORD
+from raftkit_core.system.machine import SystemMachine
 from raftkit_core.testing.cluster import outcome
 from raftkit_core.testing.inside import Inside
 from raftkit_core.types.kv import CompareAndSet, Get, Put
+from raftkit_core.types.locks import Enter
 from raftkit_core.types.operations import EnterPlace, LeavePlace, OpenSession, PlaceLeft
-from raftkit_core.types.places import Enter
 from raftkit_core.types.session import SessionRef, SessionSerial
 
 CONFIG = Config(

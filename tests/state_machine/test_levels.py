@@ -10,10 +10,10 @@ import msgspec
 import pytest
 
 from raftkit_core.errors import ConfigError
-from raftkit_core.state_machine.kv import KvStateMachine
+from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.state_machine.levels import Difference, Levels
 from raftkit_core.state_machine.simple import SimpleStateMachine
-from raftkit_core.state_machine.system import SYSTEM_LEVELS
+from raftkit_core.system.machine import SYSTEM_LEVELS
 
 
 class Colour(Enum):

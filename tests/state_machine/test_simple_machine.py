@@ -11,7 +11,7 @@ import pytest
 from raftkit_core.errors import BadCommand, CommandRejected, StorageCorrupt
 from raftkit_core.state_machine.interface import AppliedEntry, MsgspecCodec, RaftStateMachine
 from raftkit_core.state_machine.simple import SimpleStateMachine
-from raftkit_core.state_machine.system import SYSTEM_MACHINE, TIME_RECORD, SystemMachine
+from raftkit_core.system.machine import SYSTEM_MACHINE, TIME_RECORD, SystemMachine
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftkit_cli.options import Invocation
+from raftkit_cli.invocation.options import Invocation
 
 if TYPE_CHECKING:
-    from raftkit_core.network.client import ClusterClient
+    from raftkit_core.admin.client import ClusterClient
 
 TIMEOUT_S = 1.0
 KEYS_MAX = 100
@@ -36,7 +36,7 @@ def rejoin_urls(environ: MutableMapping[str, str]) -> None:
 def local_nodes(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
     """Nodes of the local cluster."""
     from raftkit_cli.cluster.layout import ClusterFolder, default_dir
-    from raftkit_cli.failures import CliError
+    from raftkit_cli.invocation.failures import CliError
 
     try:
         folder = ClusterFolder.load(Path(ctx.params.get("directory") or default_dir()))
@@ -67,9 +67,9 @@ def keys(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[s
 def _asked(ctx: click.Context, ask: Callable[[ClusterClient], Awaitable[list[str]]]) -> list[str]:
     import asyncio
 
-    from raftkit_cli.client import make_client, run
-    from raftkit_cli.endpoints import resolve
-    from raftkit_cli.failures import CliError
+    from raftkit_cli.invocation.endpoints import resolve
+    from raftkit_cli.invocation.failures import CliError
+    from raftkit_cli.remote.client import make_client, run
     from raftkit_core.errors import RaftError
 
     invocation = ctx.ensure_object(Invocation)

@@ -15,10 +15,10 @@ from typing import Any, ClassVar, NoReturn, TextIO
 
 import click
 
-from raftkit_cli.exit_codes import OK, UNEXPECTED
-from raftkit_cli.failures import Terminated, failure_of
-from raftkit_cli.options import Invocation, LazyGroup, VerbGroup, global_options, verb_name
-from raftkit_cli.output import Output, never_fail_to_encode
+from raftkit_cli.invocation.exit_codes import OK, UNEXPECTED
+from raftkit_cli.invocation.failures import Terminated, failure_of
+from raftkit_cli.invocation.options import Invocation, LazyGroup, VerbGroup, global_options, verb_name
+from raftkit_cli.invocation.output import Output, never_fail_to_encode
 
 _COMPLETE = "_RAFTKIT_COMPLETE"
 """Set by a shell that asks for completions."""
@@ -31,35 +31,38 @@ class Root(LazyGroup):
 
     group_class = VerbGroup
     lazy: ClassVar[dict[str, tuple[str, str]]] = {
-        "demo": ("raftkit_cli.verbs.demo:demo", "Kill the leader of a real cluster and lose nothing."),
-        "local": ("raftkit_cli.verbs.local:local", "A persistent cluster on this machine."),
-        "node": ("raftkit_cli.verbs.node:node", "Run one node, or prepare machines for it."),
-        "status": ("raftkit_cli.verbs.status:status", "Who leads, who follows, who is missing, and what that means."),
-        "health": ("raftkit_cli.verbs.health:health", "Whether the cluster is healthy, as an exit status."),
-        "ui": ("raftkit_cli.verbs.ui:ui", "Where a page shows the cluster."),
-        "cluster": ("raftkit_cli.verbs.cluster:cluster", "Begin a cluster, and see what happened to it."),
-        "member": ("raftkit_cli.verbs.member:member", "List, add, promote, demote and remove members."),
-        "leader": ("raftkit_cli.verbs.leader:leader", "Show or hand over leadership."),
-        "kv": ("raftkit_cli.verbs.kv:kv", "Read and write keys."),
-        "lock": ("raftkit_cli.verbs.lock:lock", "Run a command while holding a lock."),
-        "elect": ("raftkit_cli.verbs.lock:elect", "Run a command on one of several machines."),
-        "session": ("raftkit_cli.verbs.session:session", "List client sessions, or evict one with its locks."),
-        "bench": ("raftkit_cli.verbs.bench:bench", "How fast a running cluster is, seen from here."),
-        "check": ("raftkit_cli.verbs.check:check", "Record what clients see, and judge whether it was right."),
-        "config": ("raftkit_cli.verbs.config:config", "Check a raftkit.toml."),
-        "certs": ("raftkit_cli.verbs.certs:certs", "Make and show TLS certificates."),
-        "token": ("raftkit_cli.verbs.token:token", "Make, list and revoke access tokens."),
-        "context": ("raftkit_cli.verbs.context:context", "Clusters known by name."),
-        "storage": ("raftkit_cli.verbs.storage:storage", "Check, back up, restore and move a node's store."),
-        "snapshot": ("raftkit_cli.verbs.snapshot:snapshot", "Make, save, look into and restore snapshots."),
+        "demo": ("raftkit_cli.subcommands.demo:demo", "Kill the leader of a real cluster and lose nothing."),
+        "local": ("raftkit_cli.subcommands.local:local", "A persistent cluster on this machine."),
+        "node": ("raftkit_cli.subcommands.node:node", "Run one node, or prepare machines for it."),
+        "status": (
+            "raftkit_cli.subcommands.status:status",
+            "Who leads, who follows, who is missing, and what that means.",
+        ),
+        "health": ("raftkit_cli.subcommands.health:health", "Whether the cluster is healthy, as an exit status."),
+        "ui": ("raftkit_cli.subcommands.ui:ui", "Where a page shows the cluster."),
+        "cluster": ("raftkit_cli.subcommands.cluster:cluster", "Begin a cluster, and see what happened to it."),
+        "member": ("raftkit_cli.subcommands.member:member", "List, add, promote, demote and remove members."),
+        "leader": ("raftkit_cli.subcommands.leader:leader", "Show or hand over leadership."),
+        "kv": ("raftkit_cli.subcommands.kv:kv", "Read and write keys."),
+        "lock": ("raftkit_cli.subcommands.lock:lock", "Run a command while holding a lock."),
+        "elect": ("raftkit_cli.subcommands.lock:elect", "Run a command on one of several machines."),
+        "session": ("raftkit_cli.subcommands.session:session", "List client sessions, or evict one with its locks."),
+        "bench": ("raftkit_cli.subcommands.bench:bench", "How fast a running cluster is, seen from here."),
+        "check": ("raftkit_cli.subcommands.check:check", "Record what clients see, and judge whether it was right."),
+        "config": ("raftkit_cli.subcommands.config:config", "Check a raftkit.toml."),
+        "certs": ("raftkit_cli.subcommands.certs:certs", "Make and show TLS certificates."),
+        "token": ("raftkit_cli.subcommands.token:token", "Make, list and revoke access tokens."),
+        "context": ("raftkit_cli.subcommands.context:context", "Clusters known by name."),
+        "storage": ("raftkit_cli.subcommands.storage:storage", "Check, back up, restore and move a node's store."),
+        "snapshot": ("raftkit_cli.subcommands.snapshot:snapshot", "Make, save, look into and restore snapshots."),
         "recover": (
-            "raftkit_cli.verbs.recover:recover",
+            "raftkit_cli.subcommands.recover:recover",
             "Begin again from one survivor of a lost quorum.",
         ),
-        "sim": ("raftkit_cli.verbs.sim:sim", "Simulate clusters under faults and check every step."),
-        "plugins": ("raftkit_cli.verbs.plugins:plugins", "What is installed and what it provides."),
-        "doctor": ("raftkit_cli.verbs.doctor:doctor", "What is wrong here, and how to mend it."),
-        "version": ("raftkit_cli.verbs.version:version", "Versions of raftkit and its parts."),
+        "sim": ("raftkit_cli.subcommands.sim:sim", "Simulate clusters under faults and check every step."),
+        "plugins": ("raftkit_cli.subcommands.plugins:plugins", "What is installed and what it provides."),
+        "doctor": ("raftkit_cli.subcommands.doctor:doctor", "What is wrong here, and how to mend it."),
+        "version": ("raftkit_cli.subcommands.version:version", "Versions of raftkit and its parts."),
     }
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
@@ -67,7 +70,7 @@ class Root(LazyGroup):
         if command is None and not ctx.meta.get(_ASKED_PLUGINS):
             # Load plugins only for a command that is not built in.
             ctx.meta[_ASKED_PLUGINS] = True
-            from raftkit_cli.plugin_commands import register_plugin_commands
+            from raftkit_cli.invocation.plugins import register_plugin_commands
 
             register_plugin_commands(self, ctx.ensure_object(Invocation))
             command = super().get_command(ctx, cmd_name)
@@ -151,7 +154,7 @@ def _drop_unwritten_output() -> None:
 def _show_version(ctx: click.Context, _param: click.Parameter, value: bool) -> None:
     if not value:
         return
-    from raftkit_cli.verbs.version import own_version
+    from raftkit_cli.subcommands.version import own_version
 
     invocation = ctx.ensure_object(Invocation)
     number = own_version()

@@ -9,18 +9,21 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from raftkit_core._moved import MOVED
+from raftkit_core.util.moved import keep_importable
+
 if TYPE_CHECKING:
     from raftkit_core import errors, recipes, testing
-    from raftkit_core.assembly import open_raft
     from raftkit_core.config import Config, ReadPolicy, SnapshotPolicy
-    from raftkit_core.lifetime.opening import OpeningRaft
-    from raftkit_core.lifetime.sync_raft import SyncRaft
+    from raftkit_core.node.blocking import SyncRaft
+    from raftkit_core.node.open import open_raft
+    from raftkit_core.node.opening import OpeningRaft
+    from raftkit_core.node.raft import Raft
     from raftkit_core.plugins.hookspecs import hookimpl
     from raftkit_core.plugins.manager import load_plugins
-    from raftkit_core.raft import Raft
     from raftkit_core.replicated.base import Replicated
     from raftkit_core.replicated.methods import command, query
-    from raftkit_core.runtime.controls import LeadershipTerm
+    from raftkit_core.services.controls import LeadershipTerm
     from raftkit_core.types.condition import WriteCondition
     from raftkit_core.types.log_id import LogId
     from raftkit_core.types.membership import (
@@ -40,6 +43,8 @@ if TYPE_CHECKING:
     from raftkit_core.types.vote import LeaderId, Vote
 
     __version__: str
+
+keep_importable(MOVED)
 
 __all__ = [
     "AddNodes",
@@ -84,12 +89,12 @@ _HOMES = {
     "ChangeMembers": "types.membership",
     "Config": "config",
     "LeaderId": "types.vote",
-    "LeadershipTerm": "runtime.controls",
+    "LeadershipTerm": "services.controls",
     "LogId": "types.log_id",
     "Membership": "types.membership",
     "Node": "types.membership",
-    "OpeningRaft": "lifetime.opening",
-    "Raft": "raft",
+    "OpeningRaft": "node.opening",
+    "Raft": "node.raft",
     "ReadPolicy": "config",
     "RemoveNodes": "types.membership",
     "RemoveVoters": "types.membership",
@@ -99,13 +104,13 @@ _HOMES = {
     "ServerState": "types.metrics",
     "SetNodes": "types.membership",
     "SnapshotPolicy": "config",
-    "SyncRaft": "lifetime.sync_raft",
+    "SyncRaft": "node.blocking",
     "Vote": "types.vote",
     "WriteCondition": "types.condition",
     "command": "replicated.methods",
     "hookimpl": "plugins.hookspecs",
     "load_plugins": "plugins.manager",
-    "open_raft": "assembly",
+    "open_raft": "node.open",
     "query": "replicated.methods",
 }
 

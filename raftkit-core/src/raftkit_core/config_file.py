@@ -31,11 +31,11 @@ import msgspec
 
 from raftkit_core.config import AnySnapshotPolicy, Config, LogBytesSinceLast, LogsSinceLast, Never
 from raftkit_core.errors import ConfigError
-from raftkit_core.text_files import TooLarge, read_text
 from raftkit_core.types.ids import is_node_id
 from raftkit_core.types.membership import Node
 from raftkit_core.types.security import Security
 from raftkit_core.types.units import parse_duration_ms, parse_size_bytes, size_text
+from raftkit_core.util.text_files import TooLarge, read_text
 
 T = TypeVar("T")
 

@@ -8,20 +8,25 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from raftkit_core.util.moved import keep_importable
+from raftkit_http._moved import MOVED
+
 if TYPE_CHECKING:
     from raftkit_http.api.envelope import status_of
-    from raftkit_http.client import HttpClusterClient
-    from raftkit_http.pipelined_client import Client, HttpSession
-    from raftkit_http.sync_client import SyncClient, SyncSession
+    from raftkit_http.client.base import HttpClusterClient
+    from raftkit_http.client.blocking import SyncClient, SyncSession
+    from raftkit_http.client.pipelined import Client, HttpSession
 
 _HOMES = {
-    "Client": "pipelined_client",
-    "HttpClusterClient": "client",
-    "HttpSession": "pipelined_client",
-    "SyncClient": "sync_client",
-    "SyncSession": "sync_client",
+    "Client": "client.pipelined",
+    "HttpClusterClient": "client.base",
+    "HttpSession": "client.pipelined",
+    "SyncClient": "client.blocking",
+    "SyncSession": "client.blocking",
     "status_of": "api.envelope",
 }
+
+keep_importable(MOVED)
 
 __all__ = ["Client", "HttpClusterClient", "HttpSession", "SyncClient", "SyncSession", "status_of"]
 

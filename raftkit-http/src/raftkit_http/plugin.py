@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from raftkit_core.plugins.hookspecs import hookimpl
 
 if TYPE_CHECKING:
-    from raftkit_core.network.client import ClusterClient
+    from raftkit_core.admin.client import ClusterClient
     from raftkit_core.network.interface import RaftNetworkFactory
     from raftkit_core.plugins.registry import ClientRegistry, NetworkRegistry
     from raftkit_core.plugins.url import AdapterUrl
@@ -29,10 +29,10 @@ def raftkit_register_clients(registry: ClientRegistry) -> None:
 
 
 def _make_network(url: AdapterUrl, context: AdapterContext) -> RaftNetworkFactory:
-    from raftkit_http.settings import HttpSettings
+    from raftkit_http.protocol.settings import HttpSettings
 
     settings = HttpSettings.parse(url.text, context.security)
-    from raftkit_http.network import HttpNetworkFactory
+    from raftkit_http.peer.network import HttpNetworkFactory
 
     factory = HttpNetworkFactory(settings)
     factory.check_certificate(context.node_id)
@@ -41,12 +41,12 @@ def _make_network(url: AdapterUrl, context: AdapterContext) -> RaftNetworkFactor
 
 def _make_client(endpoints: list[str], options: Mapping[str, Any]) -> ClusterClient:
     """``locks``: the client can hold locks, with ``lock_ttl``. See ``make_client`` for other options."""
-    from raftkit_http.client import make_client
+    from raftkit_http.client.base import make_client
 
     rest = {name: value for name, value in options.items() if name not in ("locks", "lock_ttl")}
     if not options.get("locks"):
         return make_client(endpoints, rest)
-    from raftkit_core.network.places import SESSION_SECONDS
-    from raftkit_http.pipelined_client import Client
+    from raftkit_core.locks.client import SESSION_SECONDS
+    from raftkit_http.client.pipelined import Client
 
     return make_client(endpoints, rest, partial(Client, lock_ttl=options.get("lock_ttl", SESSION_SECONDS)))

@@ -1,1 +1,6 @@
 """raftkit-redis."""
+
+from raftkit_core.util.moved import keep_importable
+from raftkit_redis._moved import MOVED
+
+keep_importable(MOVED)

@@ -13,26 +13,17 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from typing import Any, TypeVar
 
 from raftkit_core.errors import StorageError, StoreLostWrites
+from raftkit_core.kv.base import KvMachineBase
+from raftkit_core.kv.codec import KvCodec
+from raftkit_core.kv.format import RowDecoder
+from raftkit_core.kv.rules import Cell, apply_to_cells, check_query, check_revision, cut, is_enough, key_range, keys_of
 from raftkit_core.state_machine.interface import AppliedState, ApplyBatch
-from raftkit_core.state_machine.kv_base import KvMachineBase
-from raftkit_core.state_machine.kv_codec import KvCodec
-from raftkit_core.state_machine.kv_rules import (
-    Cell,
-    apply_to_cells,
-    check_query,
-    check_revision,
-    cut,
-    digest_of,
-    is_enough,
-    key_range,
-    keys_of,
-)
-from raftkit_core.state_machine.kv_stream import RowDecoder
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.kv import KV_MACHINE, KV_NEW_IN, Get, KeyValue, ListKeys
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.util.digest import digest_of
 from raftkit_redis import codec, kv_scripts
 from raftkit_redis.kv_session import VIEWS_MAX, KvSession
 from raftkit_redis.kv_view import PAGE_ROWS, View, items_of, read_page

@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import NamedTuple
 
 from raftkit_core.errors import StorageError
-from raftkit_core.state_machine.kv_rules import cut, is_enough
-from raftkit_core.state_machine.kv_stream import Row, encode_rows
+from raftkit_core.kv.format import Row, encode_rows
+from raftkit_core.kv.rules import cut, is_enough
 from raftkit_core.types.kv import KeyValue, ListKeys
 from raftkit_redis import codec, kv_scripts
 from raftkit_redis.kv_session import KvSession

@@ -12,13 +12,13 @@ from raftkit_core.types.entry import Entry
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.log_id import LogId, next_index
 from raftkit_redis import codec, scripts
+from raftkit_redis.high_water_mark import Record, Witness, witness_path
 from raftkit_redis.link import Argument
 from raftkit_redis.options import RedisOptions
 from raftkit_redis.reader import FencedReader
 from raftkit_redis.scripts import Script
 from raftkit_redis.session import FencedSession
 from raftkit_redis.uncancelled import uncancelled
-from raftkit_redis.witness import Record, Witness, witness_path
 
 MAX_READ_BYTES = 8 * 1024 * 1024
 """Limit for one read, even if the caller allows more, because a script blocks the server."""

@@ -12,10 +12,10 @@ from typing import Literal
 import msgspec
 
 from raftkit_core.errors import BadAdapterUrl, StorageError
-from raftkit_core.pem import load_own, read_certificates
 from raftkit_core.plugins.url import AdapterUrl
-from raftkit_core.text_files import read_text
 from raftkit_core.types.adapter import AdapterContext
+from raftkit_core.util.pem import load_own, read_certificates
+from raftkit_core.util.text_files import read_text
 
 Durability = Literal["strict", "relaxed"]
 WitnessMode = Literal["async", "sync"]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from raftkit_core.forks import close_in_children
+from raftkit_core.util.forks import close_in_children
 
 
 class ProcessLock:

@@ -9,12 +9,12 @@ from typing import Any
 from redis import exceptions as driver
 
 from raftkit_core.errors import StorageError
+from raftkit_redis.high_water_mark import lost_writes
 from raftkit_redis.link import Argument, RedisLink
 from raftkit_redis.options import RedisOptions
 from raftkit_redis.scripts import Script
 from raftkit_redis.session import FencedSession, check_status
 from raftkit_redis.translate import DRIVER_ERRORS, translate
-from raftkit_redis.witness import lost_writes
 
 
 class FencedReader:

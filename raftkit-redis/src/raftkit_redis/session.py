@@ -21,6 +21,7 @@ from raftkit_core.storage.identity import check_store_identity
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_redis import codec, scripts
+from raftkit_redis.high_water_mark import Record, Witness, lost_writes, safe_name
 from raftkit_redis.hints import change_setting
 from raftkit_redis.holder import Holder, decode_holder, encode_holder, is_known_dead, this_process
 from raftkit_redis.link import Argument, RedisLink
@@ -36,7 +37,6 @@ from raftkit_redis.server_check import (
     is_loading,
 )
 from raftkit_redis.translate import CONNECTION_ERRORS, DRIVER_ERRORS, STORAGE_ERRORS, translate
-from raftkit_redis.witness import Record, Witness, lost_writes, safe_name
 
 logger = logging.getLogger("raftkit.redis")
 

@@ -14,15 +14,16 @@ from pathlib import Path
 from typing import Any
 
 from raftkit_core.errors import StorageError
+from raftkit_core.kv.base import KvMachineBase
+from raftkit_core.kv.codec import KvCodec
+from raftkit_core.kv.format import RowDecoder
+from raftkit_core.kv.rules import check_query
 from raftkit_core.state_machine.interface import AppliedState, ApplyBatch
-from raftkit_core.state_machine.kv_base import KvMachineBase
-from raftkit_core.state_machine.kv_codec import KvCodec
-from raftkit_core.state_machine.kv_rules import check_query, digest_of
-from raftkit_core.state_machine.kv_stream import RowDecoder
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.kv import KV_NEW_IN, Get, KeyValue, ListKeys
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.util.digest import digest_of
 from raftkit_sqlite.database import Database
 from raftkit_sqlite.kv_session import KvSession, SqliteKvOptions, check_neighbours, check_row, table_of
 from raftkit_sqlite.kv_views import Readers, View

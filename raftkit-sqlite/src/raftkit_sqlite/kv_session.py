@@ -16,9 +16,9 @@ from zlib import crc32
 import msgspec
 
 from raftkit_core.errors import IdentityError, StorageError
+from raftkit_core.kv.format import RowDecoder
+from raftkit_core.kv.rules import Cell, apply_to_cells, check_revision, keys_of
 from raftkit_core.state_machine.interface import AppliedState, ApplyBatch
-from raftkit_core.state_machine.kv_rules import Cell, apply_to_cells, check_revision, keys_of
-from raftkit_core.state_machine.kv_stream import RowDecoder
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.kv import KV_MACHINE

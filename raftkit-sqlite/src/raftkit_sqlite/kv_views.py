@@ -16,10 +16,10 @@ from typing import TypeVar
 from urllib.parse import quote
 
 from raftkit_core.errors import StorageError
-from raftkit_core.loop_thread import LastingExecutor
-from raftkit_core.state_machine.kv_rules import cut, key_range
-from raftkit_core.state_machine.kv_stream import Row, encode_rows
+from raftkit_core.kv.format import Row, encode_rows
+from raftkit_core.kv.rules import cut, key_range
 from raftkit_core.types.kv import KeyValue, ListKeys
+from raftkit_core.util.loop_thread import LastingExecutor
 from raftkit_sqlite.kv_session import check_neighbours, check_row, table_of
 from raftkit_sqlite.translate import translate
 

@@ -16,10 +16,10 @@ from pathlib import Path
 
 import msgspec
 
-from raftkit_core.durable_files import sync_data
 from raftkit_core.errors import StorageError, StorageLocked
-from raftkit_core.forks import close_in_children
 from raftkit_core.types.ids import NodeId
+from raftkit_core.util.durable_files import sync_data
+from raftkit_core.util.forks import close_in_children
 from raftkit_sqlite.wal import WalLength
 
 LOCK_SUFFIX = ".lock"

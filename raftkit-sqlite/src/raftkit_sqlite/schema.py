@@ -12,12 +12,12 @@ from pathlib import Path
 
 import msgspec
 
-from raftkit_core.durable_files import open_file, sync_folder
 from raftkit_core.errors import IdentityError, StorageError
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.vote import Vote
+from raftkit_core.util.durable_files import open_file, sync_folder
 from raftkit_sqlite.options import SqliteOptions
 from raftkit_sqlite.records import meta_checksum, place
 from raftkit_sqlite.translate import corrupt

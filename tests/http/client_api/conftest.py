@@ -15,15 +15,16 @@ import msgspec
 import pytest
 from yarl import URL
 
+from raftkit_core.admin.status import MemberStatus, NodeReport, NodeStatus, PeerStatus, PlacesStatus, SessionsStatus
 from raftkit_core.config import Config, ReadPolicy
 from raftkit_core.errors import RaftError
-from raftkit_core.network.client import MemberStatus, NodeReport, NodeStatus, PeerStatus, PlacesStatus, SessionsStatus
-from raftkit_core.runtime.figures import NodeFigures
+from raftkit_core.kv.memory import KvStateMachine
+from raftkit_core.kv.watch import ChangeRing, KvWatch
+from raftkit_core.runtime.stats import NodeFigures
 from raftkit_core.state_machine.interface import AppliedEntry, MsgspecCodec
-from raftkit_core.state_machine.kv import KvStateMachine
-from raftkit_core.state_machine.kv_watch import ChangeRing, KvWatch
 from raftkit_core.types.entry import NORMAL, Entries, Envelope, encode_envelope
 from raftkit_core.types.kv import KV_MACHINE, KeyValue, ListKeys
+from raftkit_core.types.locks import Entered, Granted, Holder, Line
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import (
     AddVoterIds,
@@ -55,15 +56,14 @@ from raftkit_core.types.operations import (
     TransferDone,
     TransferLeader,
 )
-from raftkit_core.types.places import Entered, Granted, Holder, Line
 from raftkit_core.types.session import SessionRef, SessionSerial
 from raftkit_core.types.snapshot import SnapshotMeta, SnapshotSource
 from raftkit_core.types.vote import LeaderId
-from raftkit_http.access import Access
-from raftkit_http.api.guard import ApiLimits, ClientApi
-from raftkit_http.api.routes import attach
-from raftkit_http.server import HttpServer
-from raftkit_http.settings import Address
+from raftkit_http.api.middleware import ApiLimits, ClientApi
+from raftkit_http.protocol.settings import Address
+from raftkit_http.routes.table import attach
+from raftkit_http.server.access import Access
+from raftkit_http.server.app import HttpServer
 
 sys.path.insert(0, str(Path(__file__).parent))
 

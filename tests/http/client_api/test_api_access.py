@@ -14,6 +14,8 @@ import aiohttp
 import msgspec
 import pytest
 
+from raftkit_core.admin.status import NodeStatus, PeerStatus, StorageStatus
+from raftkit_core.admin.tokens import new_token, revoke_token
 from raftkit_core.errors import (
     BrokenPlugin,
     Fatal,
@@ -24,16 +26,14 @@ from raftkit_core.errors import (
     RemoteError,
     StorageFull,
 )
-from raftkit_core.network.client import NodeStatus, PeerStatus, StorageStatus
-from raftkit_core.network.tokens import new_token, revoke_token
 from raftkit_core.types.kv import Put
 from raftkit_core.types.metrics import NodeEvent
 from raftkit_core.types.security import Security
-from raftkit_http.access import ADDRESSES_MAX, FAILURES_BURST, Access, FailureLimit, host_of
-from raftkit_http.api.discretion import without_paths
 from raftkit_http.api.groups import GroupApis
-from raftkit_http.api.routes import routes, served_routes
-from raftkit_http.api.socket import PostPath
+from raftkit_http.api.redact import without_paths
+from raftkit_http.routes.table import routes, served_routes
+from raftkit_http.routes.websocket import PostPath
+from raftkit_http.server.access import ADDRESSES_MAX, FAILURES_BURST, Access, FailureLimit, host_of
 
 ROLES = ("read", "write", "admin")
 OPEN = {"/livez", "/readyz", "/v1", "/openapi.json", "/ui"}

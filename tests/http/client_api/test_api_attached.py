@@ -10,9 +10,9 @@ import pytest
 
 from raftkit_core import load_plugins
 from raftkit_core.errors import UnknownOption
-from raftkit_http.client import HttpClusterClient
-from raftkit_http.network import HttpNetworkFactory
-from raftkit_http.settings import HttpSettings
+from raftkit_http.client.base import HttpClusterClient
+from raftkit_http.peer.network import HttpNetworkFactory
+from raftkit_http.protocol.settings import HttpSettings
 
 
 async def test_a_node_attached_to_its_transport_is_reached_by_the_plugins_client(fake_raft: Any) -> None:
@@ -35,7 +35,7 @@ async def test_an_option_the_client_does_not_know_is_refused_by_name() -> None:
 
 def test_the_package_and_the_schema_load_no_http_library() -> None:
     code = (
-        "import sys, raftkit_http, raftkit_http.plugin, raftkit_http.api.schema;"
+        "import sys, raftkit_http, raftkit_http.plugin, raftkit_http.protocol.schema;"
         "sys.exit(bool({'aiohttp', 'prometheus_client'} & set(sys.modules)))"
     )
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

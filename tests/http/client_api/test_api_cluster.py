@@ -11,7 +11,7 @@ from raftkit_core.types.membership import Node, RemoveNodes, ReplaceAllVoters
 from raftkit_core.types.metrics import ServerState
 from raftkit_core.types.operations import AddLearner, ChangeMembership, TransferLeader
 from raftkit_http.api.openapi import path_of
-from raftkit_http.api.routes import routes
+from raftkit_http.routes.table import routes
 
 STORE = "0123456789abcdef0123456789abcdef"
 

@@ -13,9 +13,9 @@ from raftkit_core.config import Config
 from raftkit_core.errors import ERRORS_BY_CODE, ErrorInfo, RaftError
 from raftkit_core.types.kv import Put
 from raftkit_core.types.membership import Node
-from raftkit_http import listener
 from raftkit_http.api.envelope import status_of
-from raftkit_http.api.guard import ApiLimits
+from raftkit_http.api.middleware import ApiLimits
+from raftkit_http.server import listener
 
 JSON = {"Content-Type": "application/json"}
 
@@ -265,7 +265,7 @@ async def test_a_slow_body_ends_at_its_deadline(api_node: Any, monkeypatch: pyte
 async def test_a_change_that_outlives_its_deadline_is_an_unknown_outcome_and_a_read_is_not(
     api_node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftkit_http.api.guard.GRACE_SECONDS", 0.01)
+    monkeypatch.setattr("raftkit_http.api.middleware.GRACE_SECONDS", 0.01)
     async with api_node() as node:
         node.raft.hold = asyncio.Event()
         status, write = await node.ask("PUT", "/v1/kv/k?timeout_ms=20", data=b"v")

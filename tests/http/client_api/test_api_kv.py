@@ -13,10 +13,10 @@ import pytest
 from raftkit_core.config import ReadPolicy
 from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH
 from raftkit_core.types.kv import CompareAndSet, Delete, Get, ListKeys, Put
-from raftkit_http.api import kv
-from raftkit_http.api.kv import STEP_ITEMS
-from raftkit_http.api.schema import MAX_LIST_BYTES, KeyValueBody, text_of
-from raftkit_http.client import HttpClusterClient
+from raftkit_http.client.base import HttpClusterClient
+from raftkit_http.protocol.schema import MAX_LIST_BYTES, KeyValueBody, text_of
+from raftkit_http.routes import kv
+from raftkit_http.routes.kv import STEP_ITEMS
 
 JSON = {"Content-Type": "application/json"}
 
@@ -169,7 +169,7 @@ async def test_a_list_is_paged_by_limit_and_after(api_node: Any) -> None:
 async def test_a_list_is_cut_by_its_bytes_but_never_before_its_first_item(
     api_node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftkit_http.api.kv.MAX_LIST_BYTES", 250)
+    monkeypatch.setattr("raftkit_http.routes.kv.MAX_LIST_BYTES", 250)
     async with api_node() as node:
         for number in range(3):
             await node.ask("PUT", f"/v1/kv/{number}", data=b"x" * 100)

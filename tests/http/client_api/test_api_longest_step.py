@@ -16,17 +16,17 @@ import msgspec
 import pytest
 
 from raftkit_core.clock import SystemClock
-from raftkit_core.raft import Raft
+from raftkit_core.node.raft import Raft
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.kv import Put
+from raftkit_core.types.locks import Enter
 from raftkit_core.types.operations import EnterPlace, OpenSession
-from raftkit_core.types.places import Enter
 from raftkit_core.types.session import SessionSerial
-from raftkit_http.api.guard import Route
+from raftkit_http.api.middleware import Route
 from raftkit_http.api.openapi import path_of
-from raftkit_http.api.routes import attach, routes
-from raftkit_http.server import HttpServer
-from raftkit_http.settings import Address
+from raftkit_http.protocol.settings import Address
+from raftkit_http.routes.table import attach, routes
+from raftkit_http.server.app import HttpServer
 
 LONGEST_SECONDS = 0.1
 """A tenth of the shortest election timeout, doubled for slow machines."""

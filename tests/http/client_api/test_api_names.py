@@ -8,7 +8,7 @@ import pytest
 
 from raftkit_core.types.kv import Put
 from raftkit_http.api.openapi import document, path_of
-from raftkit_http.api.routes import routes
+from raftkit_http.routes.table import routes
 
 ROUTES = {(route.method, route.path): route for route in routes()}
 

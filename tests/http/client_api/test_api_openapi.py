@@ -13,7 +13,7 @@ import pytest
 from raftkit_core.types.kv import Delete, Put
 from raftkit_core.types.membership import Membership, Node
 from raftkit_http.api.openapi import document, path_of
-from raftkit_http.api.routes import routes
+from raftkit_http.routes.table import routes
 
 DOCUMENT = msgspec.json.decode(msgspec.json.encode(document(routes())))
 Key = tuple[str, str]

@@ -8,7 +8,7 @@ import re
 from typing import Any
 
 from raftkit_core.types.membership import Membership, Node
-from raftkit_http.api.ui import page
+from raftkit_http.routes.ui import page
 
 
 async def test_the_cluster_is_every_member_and_a_verdict_with_the_next_step(api_node: Any, fake_raft: Any) -> None:

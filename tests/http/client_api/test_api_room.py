@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from raftkit_core.errors import Overloaded
+from raftkit_http.api.byte_budget import Room
 from raftkit_http.api.groups import GroupApis
-from raftkit_http.api.guard import ApiLimits, Call, ClientApi
-from raftkit_http.api.room import Room
+from raftkit_http.api.middleware import ApiLimits, Call, ClientApi
 
 BODY = b"v" * 90_000
 

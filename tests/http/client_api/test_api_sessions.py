@@ -15,7 +15,7 @@ from yarl import URL
 from raftkit_core import Node, Raft, open_raft
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.kv import KV_MACHINE, Put
-from raftkit_http.api import kv as kv_api
+from raftkit_http.routes import kv as kv_api
 
 pack = msgspec.msgpack.encode
 

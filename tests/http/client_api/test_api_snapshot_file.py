@@ -17,7 +17,7 @@ from raftkit_core.storage.snapshot_format import SnapshotDecoder
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta, SnapshotSource
-from raftkit_http.client import HttpClusterClient
+from raftkit_http.client.base import HttpClusterClient
 
 
 async def test_a_node_gives_the_bytes_of_its_snapshot() -> None:

@@ -12,13 +12,13 @@ import aiohttp
 import pytest
 
 from raftkit_core.errors import Compacted, NotFound, Unreachable
-from raftkit_core.state_machine.kv_watch import ChangeRing
+from raftkit_core.kv.watch import ChangeRing
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.kv import Delete, KvEvent, Put
-from raftkit_http.api.guard import ApiLimits
-from raftkit_http.client import HttpClusterClient
-from raftkit_http.exchange import MAX_ANSWER_BYTES, Lost
-from raftkit_http.watching import SseDecoder
+from raftkit_http.api.middleware import ApiLimits
+from raftkit_http.client.base import HttpClusterClient
+from raftkit_http.client.exchange import MAX_ANSWER_BYTES, Lost
+from raftkit_http.client.watch import SseDecoder
 
 
 async def events(response: aiohttp.ClientResponse) -> AsyncIterator[tuple[str, Any]]:

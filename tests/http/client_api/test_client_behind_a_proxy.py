@@ -11,12 +11,13 @@ import aiohttp
 import pytest
 from aiohttp import web
 
+from raftkit_core.admin.tokens import new_token
 from raftkit_core.errors import AccessDenied, OutcomeUnknown, Unreachable
-from raftkit_core.network.tokens import new_token
 from raftkit_core.types.kv import Put
 from raftkit_core.types.security import Security
-from raftkit_http import Client, pipeline
-from raftkit_http.access import Access
+from raftkit_http import Client
+from raftkit_http.client import pipeline
+from raftkit_http.server.access import Access
 
 
 class Proxy:

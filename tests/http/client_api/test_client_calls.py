@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 import raftkit_http
+from raftkit_core.admin.client import ClusterClient
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import (
     BadCommand,
@@ -22,10 +23,9 @@ from raftkit_core.errors import (
     UnknownOption,
     Unreachable,
 )
-from raftkit_core.network.client import ClusterClient
 from raftkit_core.types.kv import Get, KeyValue, Put, WriteResult
 from raftkit_core.types.membership import Node
-from raftkit_http.client import HttpClusterClient, make_client
+from raftkit_http.client.base import HttpClusterClient, make_client
 
 
 async def test_the_client_has_the_names_the_package_promises() -> None:
@@ -108,7 +108,7 @@ async def test_the_consistency_asked_for_arrives(api_node: Any) -> None:
 
 
 async def test_a_list_is_collected_from_pages(api_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkit_http.client.MAX_LIST_KEYS", 2)
+    monkeypatch.setattr("raftkit_http.client.base.MAX_LIST_KEYS", 2)
     async with api_node() as node, HttpClusterClient([node.url]) as client:
         for number in range(7):
             await client.kv_put(f"p{number}", b"v")

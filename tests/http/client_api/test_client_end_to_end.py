@@ -11,7 +11,7 @@ from raftkit_core import Node, open_raft
 from raftkit_core.errors import NotAllowed, PreconditionFailed
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.kv import KeyValue
-from raftkit_http.client import HttpClusterClient
+from raftkit_http.client.base import HttpClusterClient
 
 
 async def test_one_node_is_initialized_written_and_read_by_every_consistency() -> None:

@@ -26,8 +26,8 @@ from raftkit_core.errors import (
 )
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.membership import Membership, Node
-from raftkit_http.client import HttpClusterClient
-from raftkit_http.endpoints import Endpoints
+from raftkit_http.client.base import HttpClusterClient
+from raftkit_http.client.endpoints import Endpoints
 
 MEMBERS = {
     "schema": "raftkit.members/1",
@@ -174,7 +174,7 @@ async def test_a_lost_answer_to_a_read_is_asked_of_the_next_node(api_node: Any) 
 async def test_a_silent_node_is_found_out_before_a_change_is_sent(
     api_node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftkit_http.attempt.PROBE_SECONDS", 0.05)
+    monkeypatch.setattr("raftkit_http.client.retry.PROBE_SECONDS", 0.05)
     async with silent() as stopped, api_node() as node, HttpClusterClient([stopped, node.url]) as client:
         await client.kv_put("k", b"v")
     assert len(node.raft.written) == 1

@@ -12,7 +12,8 @@ from raftkit_core.errors import OutcomeUnknown, Unreachable
 from raftkit_core.testing.cluster import outcome
 from raftkit_core.testing.counting import Add
 from raftkit_core.testing.ports import free_urls
-from raftkit_http import Client, pipeline
+from raftkit_http import Client
+from raftkit_http.client import pipeline
 
 
 async def test_concurrent_writes_share_one_connection_and_few_frames(tmp_path: Path) -> None:

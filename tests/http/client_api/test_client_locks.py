@@ -14,11 +14,11 @@ import pytest
 from library_nodes import cluster, proxy
 
 from raftkit_core.errors import LevelTooLow, LockHeld, LockLost, RaftError, Unreachable, WaitTimeout
-from raftkit_core.network import places
+from raftkit_core.locks import client as places
 from raftkit_core.types.kv import Put
 from raftkit_http import Client, SyncClient
-from raftkit_http.api.guard import ApiLimits
-from raftkit_http.exchange import CALLS_MAX
+from raftkit_http.api.middleware import ApiLimits
+from raftkit_http.client.exchange import CALLS_MAX
 
 
 async def test_clients_take_turns_whichever_nodes_they_ask(tmp_path: Path) -> None:
@@ -216,8 +216,8 @@ async def test_plain_http_enters_waits_and_leaves(tmp_path: Path) -> None:
 
 
 async def test_a_node_without_these_routes_is_an_older_one(api_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkit_http.place_calls.PLACES", "/v1/of-a-later-release")
-    monkeypatch.setattr("raftkit_http.data_path.SESSION_SOCKET", "/v1/ws?version=99")
+    monkeypatch.setattr("raftkit_http.client.locks.PLACES", "/v1/of-a-later-release")
+    monkeypatch.setattr("raftkit_http.client.transport.SESSION_SOCKET", "/v1/ws?version=99")
     async with api_node() as node, Client([node.url]) as client:
         with pytest.raises(LevelTooLow, match="a node runs an older raftkit"):
             await _enter(client, "report")
@@ -332,7 +332,7 @@ async def test_an_enter_that_waits_does_not_count_as_running(tmp_path: Path, api
 
 
 async def test_wait_ms_extends_the_default_timeout_and_reports_a_shorter_one(tmp_path, api_node, monkeypatch):
-    monkeypatch.setattr("raftkit_http.api.guard.GRACE_SECONDS", 0.05)
+    monkeypatch.setattr("raftkit_http.api.middleware.GRACE_SECONDS", 0.05)
     async with cluster(tmp_path, machine="kv") as nodes:
         raft = nodes.rafts["n1"]
         async with api_node(raft, ApiLimits(default_timeout=0.5)) as node, raft.open_session() as session:

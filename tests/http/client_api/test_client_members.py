@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 from library_nodes import cluster
 
-from raftkit_cli.member_changes import MemberChanges
+from raftkit_cli.remote.member_changes import MemberChanges
 from raftkit_core.errors import BadRequest, MembershipChanged, QuorumNotEnough
 from raftkit_core.types.membership import Node
 from raftkit_http import Client

@@ -14,8 +14,8 @@ from raftkit_core.testing.cluster import outcome
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.kv import Put
 from raftkit_http import Client
-from raftkit_http.api import kv
-from raftkit_http.pipeline import Pipeline
+from raftkit_http.client.pipeline import Pipeline
+from raftkit_http.routes import kv
 
 
 async def filled(raft: Any, count: int, value: bytes = b"") -> Any:

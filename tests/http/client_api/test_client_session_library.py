@@ -22,8 +22,8 @@ from raftkit_core.testing.counting import Add
 from raftkit_core.testing.inside import Inside
 from raftkit_core.types.kv import CompareAndSet, Put
 from raftkit_http import Client
-from raftkit_http.api.schema import SessionAnswer
-from raftkit_http.pipelined_client import HttpSession
+from raftkit_http.client.pipelined import HttpSession
+from raftkit_http.protocol.schema import SessionAnswer
 
 
 @pytest.mark.parametrize("encoded", [True, False])

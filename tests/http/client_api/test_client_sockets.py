@@ -12,9 +12,10 @@ import pytest
 from library_nodes import cluster, connection_of, proxy
 
 from raftkit_core.types.kv import Get
-from raftkit_http import Client, pipeline
-from raftkit_http.api import guard
-from raftkit_http.api.socket import PostPath
+from raftkit_http import Client
+from raftkit_http.api import middleware as guard
+from raftkit_http.client import pipeline
+from raftkit_http.routes.websocket import PostPath
 
 
 @pytest.fixture
@@ -42,7 +43,7 @@ async def answered(url: str, route: str) -> float:
 async def test_locks_use_a_websocket_unless_the_node_refuses_its_version(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, posted: list[str], version: int, by_post: set[str]
 ) -> None:
-    monkeypatch.setattr("raftkit_http.data_path.SESSION_SOCKET", f"/v1/ws?version={version}")
+    monkeypatch.setattr("raftkit_http.client.transport.SESSION_SOCKET", f"/v1/ws?version={version}")
     async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]]) as client:
         async with client.elect("boss", b"\xff\x00"):
             assert (await client.elected("boss")).value == b"\xff\x00"

@@ -16,9 +16,9 @@ import pytest
 from library_nodes import cluster, encode, proxy
 
 from raftkit_core.errors import ConfigError, OutcomeUnknown, RaftError, Unreachable
-from raftkit_core.loop_thread import LoopThread
 from raftkit_core.testing.counting import Add
 from raftkit_core.types.kv import Put
+from raftkit_core.util.loop_thread import LoopThread
 from raftkit_http import SyncClient
 
 

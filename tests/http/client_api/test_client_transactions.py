@@ -19,7 +19,7 @@ from raftkit_core.errors import BadCommand, PreconditionFailed
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.kv import CompareAndSet, Delete, Put, WriteResult
 from raftkit_http import Client, SyncClient
-from raftkit_http.client import HttpClusterClient
+from raftkit_http.client.base import HttpClusterClient
 
 BOTH = [Put("a", b"\xff"), Put("b", b"2")]
 

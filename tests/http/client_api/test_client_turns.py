@@ -11,8 +11,8 @@ import pytest
 from aiohttp import web
 
 from raftkit_core.errors import ConfigError
-from raftkit_http import exchange as exchanges
-from raftkit_http.exchange import NotSent, Outgoing, exchange, make_session
+from raftkit_http.client import exchange as exchanges
+from raftkit_http.client.exchange import NotSent, Outgoing, exchange, make_session
 
 
 class Node:

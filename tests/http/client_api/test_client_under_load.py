@@ -13,10 +13,12 @@ from library_nodes import cluster, connection_of, encode
 from raftkit_core.errors import Overloaded, RaftError
 from raftkit_core.testing.cluster import outcome
 from raftkit_core.testing.counting import Add
-from raftkit_http import Client, attempt, pipeline
-from raftkit_http.endpoints import Endpoints
-from raftkit_http.exchange import NotSent, QueueTimeout, Turns
-from raftkit_http.waiting_requests import Pending, WaitingRequests
+from raftkit_http import Client
+from raftkit_http.client import pipeline
+from raftkit_http.client import retry as attempt
+from raftkit_http.client.endpoints import Endpoints
+from raftkit_http.client.exchange import NotSent, QueueTimeout, Turns
+from raftkit_http.client.queue import Pending, WaitingRequests
 
 
 async def test_writes_of_many_sessions_share_frames(tmp_path: Path) -> None:

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
+from raftkit_core.admin import tokens as tokens_module
+from raftkit_core.admin.tokens import new_token, parse_tokens, read_tokens, revoke_token
 from raftkit_core.errors import ConfigError
-from raftkit_core.network import tokens as tokens_module
-from raftkit_core.network.tokens import new_token, parse_tokens, read_tokens, revoke_token
 from raftkit_core.types.security import Security
-from raftkit_http.access import Access
-from raftkit_http.network import HttpNetworkFactory
-from raftkit_http.settings import HttpSettings
+from raftkit_http.peer.network import HttpNetworkFactory
+from raftkit_http.protocol.settings import HttpSettings
+from raftkit_http.server.access import Access
 
 
 @pytest.mark.claim("threat-T19")

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raftkit_core.errors import ConfigError
-from raftkit_http.tls import TlsContexts, warn_if_readable
+from raftkit_http.protocol.tls import TlsContexts, warn_if_readable
 
 
 @pytest.mark.parametrize(

@@ -25,10 +25,10 @@ from raftkit_core.errors import ConfigError, Unreachable
 from raftkit_core.testing.ports import free_ports
 from raftkit_core.types.security import Security
 from raftkit_http import Client
-from raftkit_http.expiry import date_of, read_expiry
-from raftkit_http.network import HttpNetworkFactory
-from raftkit_http.settings import HttpSettings
-from raftkit_http.tls import TlsContexts
+from raftkit_http.peer.network import HttpNetworkFactory
+from raftkit_http.protocol.expiry import date_of, read_expiry
+from raftkit_http.protocol.settings import HttpSettings
+from raftkit_http.protocol.tls import TlsContexts
 
 BOTH = (Usage.SERVER_AUTH, Usage.CLIENT_AUTH)
 Issue = Callable[..., Security]

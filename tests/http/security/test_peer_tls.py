@@ -34,10 +34,10 @@ from raftkit_core.types.messages import (
 from raftkit_core.types.security import Security
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.types.vote import LeaderId, Vote
-from raftkit_http.certificates import certified_ids
-from raftkit_http.frames import UPGRADE_HEADERS
-from raftkit_http.network import HttpNetwork, HttpNetworkFactory
-from raftkit_http.settings import HttpSettings
+from raftkit_http.peer.network import HttpNetwork, HttpNetworkFactory
+from raftkit_http.protocol.certificates import certified_ids
+from raftkit_http.protocol.frames import UPGRADE_HEADERS
+from raftkit_http.protocol.settings import HttpSettings
 
 LEADER = LeaderId(1, "n1")
 VOTE = Vote(LEADER, True)

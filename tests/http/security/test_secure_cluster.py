@@ -18,15 +18,15 @@ from typing import Any
 import pytest
 
 from raftkit_core import Config, Node, open_raft
+from raftkit_core.admin.status import MemberStatus
+from raftkit_core.admin.tokens import new_token, revoke_token
 from raftkit_core.errors import AccessDenied, ConfigError
-from raftkit_core.network.client import MemberStatus
-from raftkit_core.network.tokens import new_token, revoke_token
 from raftkit_core.testing.ports import free_ports
 from raftkit_core.types.kv import Put
 from raftkit_http import Client
-from raftkit_http import client as client_module
-from raftkit_http import network as network_module
-from raftkit_http.endpoints import Endpoints
+from raftkit_http.client import base as client_module
+from raftkit_http.client.endpoints import Endpoints
+from raftkit_http.peer import network as network_module
 
 NODES = ("n1", "n2", "n3")
 

@@ -18,8 +18,8 @@ from raftkit_core.testing.inside import Inside
 from raftkit_core.testing.ports import free_ports
 from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.kv import Put
-from raftkit_http.server import HttpServer
-from raftkit_http.settings import Address
+from raftkit_http.protocol.settings import Address
+from raftkit_http.server.app import HttpServer
 
 SMUGGLED = [
     b"POST /echo HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -95,7 +95,7 @@ async def test_hundreds_of_slow_connections_do_not_affect_the_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """500 connections that send half a header, with room for 200, to a cluster of three."""
-    from raftkit_http import listener
+    from raftkit_http.server import listener
 
     monkeypatch.setattr(listener, "CONNECTIONS_PER_ADDRESS_MAX", 200)
     members = {f"n{number}": Node(f"http://127.0.0.1:{port}") for number, port in enumerate(free_ports(3), 1)}

@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-
 from held_places import fill_lines
+
 from raftkit_core import Node, Raft, open_raft
+from raftkit_core.admin.tokens import new_token
 from raftkit_core.errors import StorageFull
-from raftkit_core.network.tokens import new_token
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.kv import Put
 from raftkit_core.types.security import Security

@@ -18,8 +18,8 @@ from typing import IO
 import msgspec
 
 from raftkit_cli.cluster.process import ProcessState, kill_now, start_token, state_of, stop
-from raftkit_cli.contexts import current_context, home_folder, write_atomically
-from raftkit_cli.failures import CliError
+from raftkit_cli.invocation.contexts import current_context, home_folder, write_atomically
+from raftkit_cli.invocation.failures import CliError
 
 STATE_FILE = "cluster.json"
 STOP_GRACE_S = 7.0
@@ -123,7 +123,7 @@ class ClusterFolder:
     @classmethod
     def load(cls, path: Path) -> ClusterFolder | None:
         """The cluster in ``path``, or None. Raises: CliError if the state file cannot be read."""
-        from raftkit_core.text_files import TooLarge, read_bytes
+        from raftkit_core.util.text_files import TooLarge, read_bytes
 
         state_file = path / STATE_FILE
         try:

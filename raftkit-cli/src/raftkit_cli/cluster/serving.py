@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 
-from raftkit_cli.client import make_client, run
 from raftkit_cli.cluster.layout import ClusterFolder, LocalNode
-from raftkit_cli.endpoints import Target
-from raftkit_cli.failures import CliError
-from raftkit_cli.options import Invocation
+from raftkit_cli.invocation.endpoints import Target
+from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.options import Invocation
+from raftkit_cli.remote.client import make_client, run
+from raftkit_core.admin.client import ClusterClient
+from raftkit_core.admin.status import NodeStatus
 from raftkit_core.errors import RaftError
-from raftkit_core.network.client import ClusterClient, NodeStatus
 
 POLL_S = 0.05
 TAIL_LINES = 15
@@ -43,7 +44,7 @@ async def until_served(
     client: ClusterClient, folder: ClusterFolder, started: list[LocalNode], *, wait_s: float
 ) -> Served:
     """See :func:`wait_until_served`."""
-    from raftkit_cli.survey import find_leader
+    from raftkit_cli.remote.cluster_status import find_leader
 
     loop = asyncio.get_running_loop()
     deadline = loop.time() + wait_s

@@ -7,16 +7,17 @@ import time
 import uuid
 from collections.abc import Callable
 
-from raftkit_cli.client import make_client
 from raftkit_cli.cluster.layout import ClusterFolder, LocalNode
 from raftkit_cli.cluster.serving import check_alive, until_answers, until_served
 from raftkit_cli.demo.report import Report
 from raftkit_cli.demo.writer import Writer
-from raftkit_cli.endpoints import Target
-from raftkit_cli.failures import CliError
-from raftkit_cli.options import Invocation
+from raftkit_cli.invocation.endpoints import Target
+from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.options import Invocation
+from raftkit_cli.remote.client import make_client
+from raftkit_core.admin.client import ClusterClient
+from raftkit_core.admin.status import NodeStatus
 from raftkit_core.errors import RaftError
-from raftkit_core.network.client import ClusterClient, NodeStatus
 
 KEYS = 200
 POLL_S = 0.03

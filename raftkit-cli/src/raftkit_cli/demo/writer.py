@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Callable
 
 from raftkit_cli.demo.report import Report
-from raftkit_cli.failures import CliError
+from raftkit_cli.invocation.failures import CliError
+from raftkit_core.admin.client import ClusterClient
 from raftkit_core.errors import OutcomeUnknown, RaftError, Unreachable
-from raftkit_core.network.client import ClusterClient
 
 PREFIX = "demo/"
 RETRY_S = 0.02

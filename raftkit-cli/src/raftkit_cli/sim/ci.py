@@ -13,8 +13,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raftkit_cli.failures import CliError
-from raftkit_cli.options import Invocation
+from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.sim.pool import WorkerPool
 from raftkit_cli.sim.runs import SeedRun, tell_tally
 from raftkit_cli.sim.tally import Tally
@@ -67,7 +67,7 @@ class CiRun:
 
     def compare_traces(self) -> None:
         """Check that a seed has the same trace in every process."""
-        from raftkit_core.testing.simulation.rings import RINGS
+        from raftkit_core.testing.simulation.harnesses import RINGS
 
         self.step(f"{len(TRACE_SEEDS)} seeds of {TRACE_SECONDS:g} simulated seconds in two processes")
         run = SeedRun(self.invocation, rings=tuple(RINGS), seconds=TRACE_SECONDS)
@@ -114,8 +114,8 @@ class CiRun:
         """Check that every planted bug is detected by the seeds recorded for it. Not possible with the native
         engine."""
         from raftkit_core.engine import COMPILED
+        from raftkit_core.testing.simulation.harnesses import RINGS
         from raftkit_core.testing.simulation.mutants.score import countable, load
-        from raftkit_core.testing.simulation.rings import RINGS
         from raftkit_core.testing.simulation.worker import Job
 
         if COMPILED:
@@ -151,8 +151,8 @@ class CiRun:
 
     @staticmethod
     def _mutant_job(number: int, mutant: str, seed: int) -> Job:
+        from raftkit_core.testing.simulation.harnesses import RINGS
         from raftkit_core.testing.simulation.mutants import MUTANTS
-        from raftkit_core.testing.simulation.rings import RINGS
         from raftkit_core.testing.simulation.worker import Job
 
         each = MUTANTS[mutant]

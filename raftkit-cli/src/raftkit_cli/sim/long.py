@@ -13,8 +13,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
-from raftkit_cli.failures import CliError
-from raftkit_cli.options import Invocation
+from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.sim.pool import WorkerPool
 from raftkit_cli.sim.runs import Progress
 from raftkit_cli.sim.tally import Found, Tally, command_for
@@ -82,8 +82,8 @@ class LongRun:
     def left(self) -> Iterator[tuple[Job, str]]:
         """The remaining seeds and mutants, mixed, so that an early end covers a part of everything."""
         from raftkit_core.engine import COMPILED
+        from raftkit_core.testing.simulation.harnesses import RINGS
         from raftkit_core.testing.simulation.mutants import score
-        from raftkit_core.testing.simulation.rings import RINGS
         from raftkit_core.testing.simulation.worker import Job
 
         mutants = () if COMPILED else score.countable()  # not possible with the native engine
@@ -243,7 +243,7 @@ def _share(total: int, share: int) -> range:
 
 def _lines_of(state: Path) -> Iterator[str]:
     """Raises: CliError."""
-    from raftkit_core.text_files import read_lines
+    from raftkit_core.util.text_files import read_lines
 
     try:
         for _, line in read_lines(state):

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from raftkit_cli.failures import CliError
+from raftkit_cli.invocation.failures import CliError
 
 if TYPE_CHECKING:
     from raftkit_core.testing.simulation.worker import Done, Job

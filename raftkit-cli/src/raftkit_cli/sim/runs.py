@@ -9,9 +9,9 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftkit_cli.failures import CliError
-from raftkit_cli.options import Invocation
-from raftkit_cli.output import is_terminal
+from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.options import Invocation
+from raftkit_cli.invocation.output import is_terminal
 from raftkit_cli.sim.pool import WorkerPool
 from raftkit_cli.sim.tally import NOT_COVERED, UNDECIDED, VIOLATED, Found, Tally, command_for
 
@@ -80,7 +80,7 @@ class SeedRun:
 
     def job(self, number: int, ring: str, seed: int, profile: str | None = None) -> Job:
         """``profile`` replaces that of the run."""
-        from raftkit_core.testing.simulation.rings import RINGS
+        from raftkit_core.testing.simulation.harnesses import RINGS
         from raftkit_core.testing.simulation.worker import Job
 
         wanted = self.seconds.get(ring) if isinstance(self.seconds, dict) else self.seconds

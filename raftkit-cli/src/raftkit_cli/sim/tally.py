@@ -99,7 +99,7 @@ class Tally:
 
     def missing(self) -> dict[str, list[str]]:
         """Events that should have occurred but did not, for each ring that has run enough seeds."""
-        from raftkit_core.testing.simulation.rings import RINGS
+        from raftkit_core.testing.simulation.harnesses import RINGS
 
         found = {}
         for name, tally in self.rings.items():
@@ -109,7 +109,7 @@ class Tally:
         return found
 
     def is_coverage_judged(self) -> bool:
-        from raftkit_core.testing.simulation.rings import RINGS
+        from raftkit_core.testing.simulation.harnesses import RINGS
 
         return all(tally.seeds >= RINGS[name].judged_from for name, tally in self.rings.items())
 

@@ -12,13 +12,13 @@ from raftkit_core.engine.commands import Command, Respond
 from raftkit_core.engine.engine_config import EngineConfig
 from raftkit_core.engine.handlers.establish import EstablishHandler
 from raftkit_core.engine.handlers.following import FollowingHandler
-from raftkit_core.engine.handlers.hand_over import HandOverHandler
 from raftkit_core.engine.handlers.leader import LeaderHandler
 from raftkit_core.engine.handlers.log import LogHandler
 from raftkit_core.engine.handlers.membership import MembershipHandler
 from raftkit_core.engine.handlers.replication import ReplicationHandler
 from raftkit_core.engine.handlers.server_state import ServerStateHandler, forward_to_leader
 from raftkit_core.engine.handlers.snapshot import SnapshotHandler
+from raftkit_core.engine.handlers.transfer import HandOverHandler
 from raftkit_core.engine.handlers.vote import VoteHandler
 from raftkit_core.engine.leader import PendingRead
 from raftkit_core.engine.parts import EngineParts

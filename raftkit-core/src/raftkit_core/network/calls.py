@@ -32,7 +32,6 @@ from raftkit_core.errors import (
     Unreachable,
     from_info,
 )
-from raftkit_core.network.deadlines import Deadlines
 from raftkit_core.network.interface import RaftService
 from raftkit_core.network.reply import Reply
 from raftkit_core.network.wire import (
@@ -50,6 +49,7 @@ from raftkit_core.network.wire import (
 )
 from raftkit_core.types.ids import MAX_FRAME_BYTES, NodeId
 from raftkit_core.types.messages import HelloResponse
+from raftkit_core.util.deadlines import Deadlines
 
 CALLS_MAX = 4096
 """Limit of pending calls on one lane."""

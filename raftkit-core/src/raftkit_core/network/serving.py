@@ -14,7 +14,6 @@ from typing import Any, Protocol
 
 from raftkit_core.errors import ErrorInfo, IdentityError, RaftError, to_info
 from raftkit_core.network.calls import CALL_BYTES_MAX, CALLS_MAX
-from raftkit_core.network.deadlines import Deadlines
 from raftkit_core.network.interface import RaftService
 from raftkit_core.network.reply import Reply
 from raftkit_core.network.wire import (
@@ -33,6 +32,7 @@ from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.ids import MAX_FRAME_BYTES, NodeId
 from raftkit_core.types.messages import HelloRequest, HelloResponse, InstallSnapshotRequest
 from raftkit_core.types.vote import Vote
+from raftkit_core.util.deadlines import Deadlines
 
 logger = logging.getLogger("raftkit_core.network.serving")
 

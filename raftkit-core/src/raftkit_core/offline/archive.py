@@ -24,7 +24,6 @@ from typing import IO, TypeVar
 
 import msgspec
 
-from raftkit_core.durable_files import open_file, sync_file, sync_folder
 from raftkit_core.errors import StorageCorrupt, StorageError
 from raftkit_core.storage.interface import LogState
 from raftkit_core.types.entry import Entry
@@ -32,6 +31,7 @@ from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.ids import MAX_ENTRY_BYTES
 from raftkit_core.types.log_id import next_index
 from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.util.durable_files import open_file, sync_file, sync_folder
 
 T = TypeVar("T")
 

@@ -9,8 +9,8 @@ import msgspec
 from raftkit_core.errors import StorageError
 from raftkit_core.offline.store import OfflineStore, Progress, ProgressListener, no_progress
 from raftkit_core.state_machine.interface import AppliedState, RaftStateMachine
-from raftkit_core.state_machine.system import SystemMachine
 from raftkit_core.storage.snapshot_format import SnapshotHeader, encode_snapshot
+from raftkit_core.system.machine import SystemMachine
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.membership import StoredMembership

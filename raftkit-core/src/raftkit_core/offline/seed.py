@@ -13,9 +13,9 @@ from raftkit_core.offline.archive import MAGIC as BACKUP
 from raftkit_core.offline.archive import translated
 from raftkit_core.offline.move import UNFINISHED, finish
 from raftkit_core.offline.store import Progress, ProgressListener, no_progress, open_target, write_log
-from raftkit_core.state_machine.system import SystemMachine
 from raftkit_core.storage.interface import LogBatch, RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.storage.snapshot_format import SnapshotDecoder, SnapshotHeader, encode_snapshot, read_snapshot
+from raftkit_core.system.machine import SystemMachine
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.identity import STORE_FORMAT, StoreIdentity
 from raftkit_core.types.membership import Membership, Node, StoredMembership

@@ -76,7 +76,7 @@ def _memory_network(url: AdapterUrl, context: AdapterContext) -> RaftNetworkFact
 
 
 def _kv_state_machine(url: AdapterUrl, context: AdapterContext) -> RaftStateMachine:
-    from raftkit_core.state_machine.kv import KvStateMachine
+    from raftkit_core.kv.memory import KvStateMachine
 
     url.require_no_options()
     return KvStateMachine()

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import pluggy
 
+from raftkit_core.admin.client import ClusterClient
 from raftkit_core.errors import BadAdapterUrl, BrokenPlugin, DuplicateScheme, PluginError, RaftError, UnknownScheme
 from raftkit_core.instrument import Instrument, Instruments
-from raftkit_core.network.client import ClusterClient
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.plugins import hookspecs as core_hookspecs
 from raftkit_core.plugins.hookspecs import PROJECT, DoctorCheck

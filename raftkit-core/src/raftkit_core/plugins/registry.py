@@ -15,7 +15,7 @@ from raftkit_core.errors import BadAdapterUrl, DuplicateScheme, PluginError
 from raftkit_core.plugins.url import AdapterUrl
 
 if TYPE_CHECKING:
-    from raftkit_core.network.client import ClusterClient
+    from raftkit_core.admin.client import ClusterClient
     from raftkit_core.network.interface import RaftNetworkFactory
     from raftkit_core.state_machine.interface import RaftStateMachine
     from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage

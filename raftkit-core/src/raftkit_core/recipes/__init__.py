@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from raftkit_core.network.locks import Lock, LockClient, Registration
-from raftkit_core.network.places import Held
-from raftkit_core.network.sync_locks import SyncHeld, SyncLock
-from raftkit_core.types.places import Holder
+from raftkit_core.locks.api import Lock, LockClient, Registration
+from raftkit_core.locks.blocking import SyncHeld, SyncLock
+from raftkit_core.locks.client import Held
+from raftkit_core.types.locks import Holder
 
 __all__ = ["Held", "Holder", "Lock", "LockClient", "Registration", "SyncHeld", "SyncLock"]

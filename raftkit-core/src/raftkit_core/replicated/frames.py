@@ -14,7 +14,7 @@ import msgspec
 
 from raftkit_core.state_machine.nesting import with_room
 from raftkit_core.state_machine.state_parts import PART_BYTES
-from raftkit_core.turns import take_turn
+from raftkit_core.util.checkpoint import take_turn
 
 FRAME_BYTES = 64 * 1024
 """A part of a collection takes about this much."""

@@ -26,14 +26,14 @@ from raftkit_core.replicated.schema import Method, Schema
 from raftkit_core.replicated.state import State
 from raftkit_core.replicated.values import PLAIN, POST_INIT, encode
 from raftkit_core.state_machine.interface import ApplyBatch, RaftStateMachine, commands_of
-from raftkit_core.state_machine.kv_rules import digest_of
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.state_machine.nesting import with_room
-from raftkit_core.state_machine.outcomes import MASK, MAY_BE_LOCAL, OUTCOMES_LEVEL, REFUSED, HashingMachine
 from raftkit_core.state_machine.simple import SimpleStateMachine
-from raftkit_core.turns import in_turns
+from raftkit_core.system.outcomes import MASK, MAY_BE_LOCAL, OUTCOMES_LEVEL, REFUSED, HashingMachine
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.util.checkpoint import in_turns
+from raftkit_core.util.digest import digest_of
 
 log = logging.getLogger("raftkit")
 log.addFilter(escape_traceback)

@@ -13,6 +13,8 @@ from typing import Any
 from zlib import crc32
 
 from raftkit_core.errors import BadCommand, CommandRejected, Fatal, LevelMismatch, RaftError
+from raftkit_core.kv.codec import batch_length
+from raftkit_core.sessions.state import Remembered
 from raftkit_core.state_machine.interface import (
     AppliedEntries,
     AppliedEntry,
@@ -20,12 +22,10 @@ from raftkit_core.state_machine.interface import (
     RaftStateMachine,
     decoder_of,
 )
-from raftkit_core.state_machine.kv_codec import batch_length
 from raftkit_core.state_machine.levels import Levels
-from raftkit_core.state_machine.outcomes import REFUSED, HashingMachine, OutcomeReader, outcome_reader, packed
-from raftkit_core.state_machine.sessions import Remembered
-from raftkit_core.state_machine.system import SYSTEM_MACHINE, SystemMachine, raises_level
-from raftkit_core.state_machine.system_commands import decode_system_result, encode_system_result
+from raftkit_core.system.commands import decode_system_result, encode_system_result
+from raftkit_core.system.machine import SYSTEM_MACHINE, SystemMachine, raises_level
+from raftkit_core.system.outcomes import REFUSED, HashingMachine, OutcomeReader, outcome_reader, packed
 from raftkit_core.types.decoding import DECODE_ERRORS
 from raftkit_core.types.entry import (
     MEMBERSHIP,

@@ -41,12 +41,12 @@ from raftkit_core.instrument import Instruments
 from raftkit_core.network.interface import RaftNetwork
 from raftkit_core.runtime.log_writer import LogWriter
 from raftkit_core.runtime.peers import PeerCalls, PeerTable
+from raftkit_core.runtime.pending import WaitingClients
 from raftkit_core.runtime.replication import HeartbeatSender, ReplicationStream, RequestCache
+from raftkit_core.runtime.session_expiry import SessionKeeper
 from raftkit_core.runtime.snapshots import SnapshotTransfers
 from raftkit_core.runtime.stalls import StallDetector
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
-from raftkit_core.runtime.ticker import SessionKeeper
-from raftkit_core.runtime.waiting_clients import WaitingClients
 from raftkit_core.storage.interface import RaftSnapshotStorage, SnapshotSink
 from raftkit_core.types.ids import IoId, NodeId, RequestId
 from raftkit_core.types.log_id import LogId

@@ -6,9 +6,9 @@ import logging
 import re
 from collections.abc import Callable
 
+from raftkit_core.admin.health import OTHER_CLUSTER_MS
+from raftkit_core.admin.status import OtherCluster
 from raftkit_core.errors import IdentityError
-from raftkit_core.network.client import OtherCluster
-from raftkit_core.network.survey import OTHER_CLUSTER_MS
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.ids import NodeId, is_node_id
 

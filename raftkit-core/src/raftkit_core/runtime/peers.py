@@ -15,12 +15,12 @@ from raftkit_core.errors import NetworkError, RaftError, RPCTimeout
 from raftkit_core.network.interface import RaftNetwork, RaftNetworkFactory, RaftService
 from raftkit_core.network.lanes import LaneNetwork
 from raftkit_core.network.reply import Reply, failed_reply
-from raftkit_core.runtime.figures import NodeFigures
-from raftkit_core.runtime.limits import forget, within
 from raftkit_core.runtime.stalls import StallDetector
+from raftkit_core.runtime.stats import NodeFigures
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.membership import Node
 from raftkit_core.types.messages import AppendEntriesResponse, HelloResponse, TransferLeaderResponse, VoteResponse
+from raftkit_core.util.timeouts import forget, within
 
 ANSWERS = frozenset((*get_args(AppendEntriesResponse), VoteResponse, TransferLeaderResponse))
 """Valid answer types of the calls made here."""

@@ -21,19 +21,19 @@ from raftkit_core.errors import Diverged, Fatal, RaftError, Stopped
 from raftkit_core.instrument import Instruments
 from raftkit_core.network.reply import Reply
 from raftkit_core.runtime.batches import Batch
-from raftkit_core.runtime.client_writes import ClientWrites
 from raftkit_core.runtime.command_runner import CommandRunner
 from raftkit_core.runtime.events import Announcements
 from raftkit_core.runtime.inbox import Balancer, Call, ClientWrite, Inbox, Read, Request
 from raftkit_core.runtime.leader_contact import LeaderContact
-from raftkit_core.runtime.limits import bounded
 from raftkit_core.runtime.log_writer import LogWriter
 from raftkit_core.runtime.metrics import Watchers
 from raftkit_core.runtime.peers import PeerTable
+from raftkit_core.runtime.pending import WaitingClients
+from raftkit_core.runtime.proposals import ClientWrites
+from raftkit_core.runtime.session_expiry import SessionKeeper
 from raftkit_core.runtime.stalls import StallDetector
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
-from raftkit_core.runtime.ticker import SessionKeeper, Ticker
-from raftkit_core.runtime.waiting_clients import WaitingClients
+from raftkit_core.runtime.ticker import Ticker
 from raftkit_core.runtime.write_limit import WriteLimit
 from raftkit_core.storage.interface import RaftSnapshotStorage
 from raftkit_core.types.condition import WriteCondition
@@ -42,6 +42,7 @@ from raftkit_core.types.ids import IoId, NodeId, RequestId
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.response import ClientWriteResponse
 from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.util.timeouts import bounded
 
 log = logging.getLogger("raftkit.runtime")
 
@@ -54,7 +55,7 @@ SHUTDOWN_GRACE = 2.0
 
 
 class RaftCore:
-    """Runs one node. Created by :class:`raftkit_core.raft.Raft`."""
+    """Runs one node. Created by :class:`raftkit_core.node.raft.Raft`."""
 
     def __init__(
         self,

@@ -10,8 +10,8 @@ from collections import deque
 
 from raftkit_core.errors import ReplayDiffers
 from raftkit_core.state_machine.interface import RaftStateMachine
-from raftkit_core.state_machine.outcomes import HashingMachine, OutcomeHistory
 from raftkit_core.storage.receipts import Receipt, ReceiptFile
+from raftkit_core.system.outcomes import HashingMachine, OutcomeHistory
 from raftkit_core.types.divergence import REPLAY, Divergence
 from raftkit_core.types.ids import NodeId
 

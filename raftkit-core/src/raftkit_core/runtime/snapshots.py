@@ -12,10 +12,10 @@ from raftkit_core.runtime.replication import ReplicationStream
 from raftkit_core.runtime.stalls import Busy, StallDetector, timed_chunks
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.state_machine.levels import Levels
-from raftkit_core.state_machine.outcomes import HashingMachine
-from raftkit_core.state_machine.system import SYSTEM_MACHINE, SystemMachine
 from raftkit_core.storage.interface import RaftSnapshotStorage
 from raftkit_core.storage.snapshot_format import SnapshotHeader, encode_snapshot, read_snapshot
+from raftkit_core.system.machine import SYSTEM_MACHINE, SystemMachine
+from raftkit_core.system.outcomes import HashingMachine
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import StoredMembership

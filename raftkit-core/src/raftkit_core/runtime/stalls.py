@@ -18,7 +18,7 @@ from raftkit_core.clock import Clock, SystemClock
 from raftkit_core.errors import Fatal
 from raftkit_core.instrument import Instruments
 from raftkit_core.network.reply import Reply
-from raftkit_core.runtime.figures import NodeFigures
+from raftkit_core.runtime.stats import NodeFigures
 
 T = TypeVar("T")
 

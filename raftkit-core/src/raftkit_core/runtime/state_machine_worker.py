@@ -13,17 +13,17 @@ from heapq import heapify, heappop, heappush
 from typing import Any, Protocol, TypeVar
 
 from raftkit_core.errors import Fatal, Overloaded, RaftError, Stopped, StorageCorrupt
+from raftkit_core.kv.watch import ChangeRing
 from raftkit_core.runtime.batches import Batch, BatchMaker, MixedBatch
+from raftkit_core.runtime.lock_waiters import PlaceWaits
 from raftkit_core.runtime.log_writer import LogWriter
-from raftkit_core.runtime.place_waits import PlaceWaits
 from raftkit_core.runtime.replay_check import ReplayCheck, skip_hint
 from raftkit_core.runtime.snapshots import SnapshotBuilder, restore
 from raftkit_core.runtime.stalls import STALL_SECONDS, Busy, StallDetector
 from raftkit_core.state_machine.interface import RaftStateMachine
-from raftkit_core.state_machine.kv_watch import ChangeRing
-from raftkit_core.state_machine.outcomes import HashingMachine, OutcomeHistory
-from raftkit_core.state_machine.system import SystemMachine
 from raftkit_core.storage.interface import RaftSnapshotStorage, SnapshotSink
+from raftkit_core.system.machine import SystemMachine
+from raftkit_core.system.outcomes import HashingMachine, OutcomeHistory
 from raftkit_core.types.entry import Entry, entries_of
 from raftkit_core.types.ids import RequestId
 from raftkit_core.types.kv import KV_MACHINE

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import NoSpace
 from raftkit_core.state_machine.interface import RaftStateMachine
-from raftkit_core.state_machine.system import SYSTEM_MACHINE, SystemMachine
+from raftkit_core.system.machine import SYSTEM_MACHINE, SystemMachine
 from raftkit_core.types.entry import decode_envelope
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.operations import SpaceReport

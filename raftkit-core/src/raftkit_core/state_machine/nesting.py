@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
-from raftkit_core.loop_thread import LastingExecutor
+from raftkit_core.util.loop_thread import LastingExecutor
 
 T = TypeVar("T")
 

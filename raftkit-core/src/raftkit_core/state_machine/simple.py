@@ -34,12 +34,12 @@ import msgspec
 
 from raftkit_core.errors import CommandRejected, StorageCorrupt
 from raftkit_core.state_machine.interface import ApplyBatch, MsgspecCodec, RaftStateMachine
-from raftkit_core.state_machine.kv_rules import digest_of
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.state_machine.nesting import with_room
 from raftkit_core.state_machine.state_parts import encoded_parts
-from raftkit_core.turns import in_turns
 from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.util.checkpoint import in_turns
+from raftkit_core.util.digest import digest_of
 
 
 class SimpleStateMachine(RaftStateMachine[Any, Any]):

@@ -20,15 +20,15 @@ from pathlib import Path
 from typing import TypeVar
 from weakref import WeakSet
 
-from raftkit_core.durable_files import make_durable_folder as make_durable_folder  # plugins import it from here
-from raftkit_core.durable_files import open_file, read_at, sync_data, sync_file, write_at
-from raftkit_core.durable_files import sync_folder as sync_folder
 from raftkit_core.errors import StorageCorrupt, StorageError, StorageFull, StorageLocked
 from raftkit_core.storage.interface import RaftSnapshotStorage, SnapshotSink
 from raftkit_core.storage.snapshot_format import SnapshotDecoder, check_fits, check_snapshot_id
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.log_id import log_id_lt
 from raftkit_core.types.snapshot import SnapshotMeta, SnapshotSource
+from raftkit_core.util.durable_files import make_durable_folder as make_durable_folder  # plugins import it from here
+from raftkit_core.util.durable_files import open_file, read_at, sync_data, sync_file, write_at
+from raftkit_core.util.durable_files import sync_folder as sync_folder
 
 T = TypeVar("T")
 

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import NamedTuple
 from zlib import crc32
 
-from raftkit_core.durable_files import open_file, write_at
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.ids import DEFAULT_GROUP
+from raftkit_core.util.durable_files import open_file, write_at
 
 log = logging.getLogger("raftkit.runtime")
 

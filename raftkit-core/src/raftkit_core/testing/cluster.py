@@ -1,8 +1,8 @@
 """A cluster of whole nodes in one program, on memory adapters: what scenario tests are written on.
 
-Nodes are reached through the public :class:`~raftkit_core.raft.Raft` handle. Their disks outlive them, so that they can
-be stopped, killed and started again; the hub between them can lose, refuse and delay messages. In a virtual-time loop
-nothing is waited for, and equal seeds take equal steps.
+Nodes are reached through the public :class:`~raftkit_core.node.raft.Raft` handle. Their disks outlive them, so that
+they can be stopped, killed and started again; the hub between them can lose, refuse and delay messages. In a
+virtual-time loop nothing is waited for, and equal seeds take equal steps.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from raftkit_core.clock import Clock
 from raftkit_core.config import Config
 from raftkit_core.errors import RaftError, Stopped, WaitTimeout
 from raftkit_core.instrument import Instrument, Instruments
+from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.network.memory import MemoryHub, MemoryNetworkFactory
-from raftkit_core.raft import Raft
+from raftkit_core.node.raft import Raft
 from raftkit_core.replicated.machine import MachineChoice, machine_maker
-from raftkit_core.state_machine.kv import KvStateMachine
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.storage.memory import MemoryDisk, MemoryLogStorage, MemorySnapshotStorage
 from raftkit_core.testing.virtual_time import VirtualClock

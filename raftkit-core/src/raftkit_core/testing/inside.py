@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from raftkit_core.engine.engine import Engine
-from raftkit_core.raft import Raft
+from raftkit_core.locks.state import Places
+from raftkit_core.node.raft import Raft
 from raftkit_core.runtime.inbox import ClientWrite
-from raftkit_core.runtime.service import PeerService
-from raftkit_core.state_machine.places import Places
-from raftkit_core.state_machine.sessions import Sessions
+from raftkit_core.services.peer_rpc import PeerService
+from raftkit_core.sessions.state import Sessions
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.log_id import LogId
 

@@ -12,7 +12,7 @@ from raftkit_core.replicated.base import Replicated
 from raftkit_core.replicated.machine import machine_maker
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.state_machine.levels import Levels
-from raftkit_core.state_machine.outcomes import HashingMachine
+from raftkit_core.system.outcomes import HashingMachine
 from raftkit_core.testing.conformance.machine_case import apply, batch_of, chunks_of, fingerprint, meta_at, stream
 from raftkit_core.testing.rehearsal import Rehearsal
 from raftkit_core.types.adapter import AdapterContext

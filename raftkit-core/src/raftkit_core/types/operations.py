@@ -6,9 +6,9 @@ import msgspec
 
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.ids import NodeId
+from raftkit_core.types.locks import Enter
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import ChangeMembers, Membership, Node
-from raftkit_core.types.places import Enter
 from raftkit_core.types.session import DEFAULT_TTL_MS, Owner, SessionRef, SessionSerial
 from raftkit_core.types.space import Space
 

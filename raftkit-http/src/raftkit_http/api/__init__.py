@@ -14,8 +14,8 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from raftkit_http.api.guard import ClientApi
-    from raftkit_http.api.routes import attach
+    from raftkit_http.api.middleware import ClientApi
+    from raftkit_http.routes.table import attach
 
 __all__ = ["ClientApi", "attach"]
 
@@ -24,7 +24,7 @@ def __getattr__(name: str) -> object:
     # Imported on first use: clients need only `schema`, and must not pay for the server.
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.routes"), name)
+    return getattr(import_module("raftkit_http.routes.table"), name)
 
 
 def __dir__() -> list[str]:

@@ -16,10 +16,10 @@ from aiohttp import web
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadRequest, RequestTooLarge
-from raftkit_core.turns import take_turn
 from raftkit_core.types.ids import is_node_id
-from raftkit_http.api.schema import MAX_LIST_KEYS, MAX_SAFE_INT
-from raftkit_http.printable import clean, quoted
+from raftkit_core.util.checkpoint import take_turn
+from raftkit_http.protocol.printable import clean, quoted
+from raftkit_http.protocol.schema import MAX_LIST_KEYS, MAX_SAFE_INT
 
 T = TypeVar("T")
 

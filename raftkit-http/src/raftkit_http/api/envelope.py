@@ -15,9 +15,9 @@ from aiohttp import web
 from raftkit_core import errors
 from raftkit_core.errors import ErrorInfo, RaftError
 from raftkit_core.types.membership import Node
-from raftkit_http.access import NOBODY, Caller
-from raftkit_http.api.discretion import info_for
-from raftkit_http.api.schema import JSON_TYPE, MSGPACK_TYPE
+from raftkit_http.api.redact import info_for
+from raftkit_http.protocol.schema import JSON_TYPE, MSGPACK_TYPE
+from raftkit_http.server.access import NOBODY, Caller
 
 ERROR_SCHEMA = "raftkit.error/1"
 RETRY_AFTER_SECONDS = 1

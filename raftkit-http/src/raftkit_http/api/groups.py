@@ -11,9 +11,9 @@ from aiohttp import web
 
 from raftkit_core.errors import BadRequest, NotFound, RaftError
 from raftkit_core.types.ids import DEFAULT_GROUP
-from raftkit_http.api.guard import Call, ClientApi, Route
-from raftkit_http.api.schema import GROUP_HEADER
-from raftkit_http.printable import quoted
+from raftkit_http.api.middleware import Call, ClientApi, Route
+from raftkit_http.protocol.printable import quoted
+from raftkit_http.protocol.schema import GROUP_HEADER
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 

@@ -11,8 +11,8 @@ from prometheus_client import CollectorRegistry, Counter, Histogram, ProcessColl
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from raftkit_core.network.client import NodeStatus
-from raftkit_core.runtime.figures import BOUNDS, Durations, NodeFigures
+from raftkit_core.admin.status import NodeStatus
+from raftkit_core.runtime.stats import BOUNDS, Durations, NodeFigures
 from raftkit_core.types.metrics import NodeCounters
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"

@@ -12,12 +12,12 @@ from typing import Any
 import msgspec
 
 from raftkit_core.config import ReadPolicy
-from raftkit_core.runtime.status import toolkit_version
+from raftkit_core.services.status import toolkit_version
 from raftkit_core.types.log_id import LOG_ID_PATTERN
 from raftkit_http.api.envelope import ERROR_SCHEMA, ErrorBody
-from raftkit_http.api.guard import Route
-from raftkit_http.api.place_schema import MAX_WAIT_MS
-from raftkit_http.api.schema import JSON_TYPE, MAX_LIST_KEYS, MAX_SAFE_INT, SOCKET_VERSION
+from raftkit_http.api.middleware import Route
+from raftkit_http.protocol.lock_schema import MAX_WAIT_MS
+from raftkit_http.protocol.schema import JSON_TYPE, MAX_LIST_KEYS, MAX_SAFE_INT, SOCKET_VERSION
 
 Json = dict[str, Any]
 Key = tuple[str, str]

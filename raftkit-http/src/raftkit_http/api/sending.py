@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from aiohttp import web
 
-from raftkit_core.turns import take_turn
+from raftkit_core.util.checkpoint import take_turn
 from raftkit_http.api.decode import discard_body
 
 PIECE_BYTES = 1024 * 1024

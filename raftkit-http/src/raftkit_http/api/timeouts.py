@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from types import TracebackType
 
-from raftkit_core.network.deadlines import Deadlines
-from raftkit_core.network.interruption import Interruption
+from raftkit_core.util.cancel_scope import Interruption
+from raftkit_core.util.deadlines import Deadlines
 
 
 class Timeouts:

@@ -14,8 +14,8 @@ from raftkit_core.engine.commands import (
     Respond,
     SendHeartbeat,
 )
-from raftkit_core.engine.handlers.hand_over import HandOverHandler
 from raftkit_core.engine.handlers.snapshot import SnapshotHandler
+from raftkit_core.engine.handlers.transfer import HandOverHandler
 from raftkit_core.engine.handlers.vote import VoteHandler
 from raftkit_core.engine.inflight import Inflight
 from raftkit_core.engine.leader import Leader

@@ -14,8 +14,8 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from raftkit_core.errors import CommandRejected, RaftError
-from raftkit_core.text_files import read_lines
 from raftkit_core.types.kv import KeyValue, WriteResult
+from raftkit_core.util.text_files import read_lines
 
 FORMAT = "raftkit-history/1"
 

@@ -16,8 +16,8 @@ from typing import Any, Protocol
 
 import msgspec
 
+from raftkit_core.admin.client import Consistency
 from raftkit_core.errors import AccessDenied, BadCommand, ConfigError, PluginError, RaftError
-from raftkit_core.network.client import Consistency
 from raftkit_core.testing.linearizability.history import Call, Header, History, Kind
 from raftkit_core.types.kv import KeyValue, WriteResult
 

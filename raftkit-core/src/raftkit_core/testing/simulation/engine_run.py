@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from raftkit_core.testing.simulation.engine_ring import EngineRing, join, perform
+from raftkit_core.testing.simulation.engine_harness import EngineRing, join, perform
 from raftkit_core.testing.simulation.engine_scenario import EngineScenario, plan
 from raftkit_core.testing.simulation.invariants import InvariantBroken
 from raftkit_core.testing.simulation.report import SeedReport, Violation

@@ -13,8 +13,8 @@ from zlib import crc32
 import msgspec
 
 from raftkit_core.errors import RaftError
+from raftkit_core.kv.codec import KvCodec
 from raftkit_core.network.wire import Kind
-from raftkit_core.state_machine.kv_codec import KvCodec
 from raftkit_core.testing.simulation.oracle_commits import CommitRules
 from raftkit_core.testing.simulation.sim_disk import DiskObserver, SimDisk, member_of
 from raftkit_core.types.entry import MEMBERSHIP, NORMAL, Entry, decode_envelope, decode_membership

@@ -12,7 +12,7 @@ from zlib import crc32
 
 import msgspec
 
-from raftkit_core.state_machine.system import SYSTEM_MACHINE
+from raftkit_core.system.machine import SYSTEM_MACHINE
 from raftkit_core.testing.simulation.rules import NOT_RULES, RULES
 from raftkit_core.testing.simulation.sim_disk import SimDisk, member_of
 from raftkit_core.testing.simulation.system_rules import LevelRules, SessionRules

@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 
+from raftkit_core.testing.simulation.harnesses import RINGS
 from raftkit_core.testing.simulation.mutants import applied
 from raftkit_core.testing.simulation.report import SeedReport, Violation
-from raftkit_core.testing.simulation.rings import RINGS
 
 
 def run_one(ring: str, scenario: Any, mutant: str | None = None) -> SeedReport:

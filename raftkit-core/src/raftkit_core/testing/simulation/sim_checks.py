@@ -8,9 +8,9 @@ from zlib import crc32
 import msgspec
 
 from raftkit_core.errors import RaftError
+from raftkit_core.kv.codec import KvCodec
 from raftkit_core.runtime.inbox import MAX_QUEUED
 from raftkit_core.runtime.state_machine_worker import JOBS_KEPT
-from raftkit_core.state_machine.kv_codec import KvCodec
 from raftkit_core.testing.inside import Inside
 from raftkit_core.testing.linearizability import DurableWrite, Finding, History, Report, judge
 from raftkit_core.testing.linearizability.history import text_of

@@ -20,9 +20,9 @@ from raftkit_core.errors import (
     Stopped,
     Unreachable,
 )
-from raftkit_core.network.client_session import ClientSession
-from raftkit_core.network.repeating import Attempts
-from raftkit_core.raft import Raft
+from raftkit_core.node.raft import Raft
+from raftkit_core.sessions.client import ClientSession
+from raftkit_core.sessions.retry import Attempts
 from raftkit_core.testing.linearizability import History, Kind
 from raftkit_core.testing.linearizability.history import Header, text_of
 from raftkit_core.testing.simulation.sim_cluster import SimCluster
@@ -30,8 +30,8 @@ from raftkit_core.testing.simulation.sim_locks import SimLocks
 from raftkit_core.testing.simulation.sim_machine import NEWEST, Count, CountedPut
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.kv import CompareAndSet, Delete, Get, KeyValue, Put
+from raftkit_core.types.locks import Enter
 from raftkit_core.types.operations import CloseSession, EnterPlace, KeepSession, OpenSession, SessionOpened, Write
-from raftkit_core.types.places import Enter
 from raftkit_core.types.session import SessionSerial
 
 RETRY_SECONDS = 0.05

@@ -12,7 +12,7 @@ from typing import Any
 from raftkit_core.config import Config
 from raftkit_core.engine.progress import ProgressState
 from raftkit_core.errors import WaitTimeout
-from raftkit_core.raft import Raft
+from raftkit_core.node.raft import Raft
 from raftkit_core.replicated.machine import MachineChoice, machine_maker
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.interface import RaftLogStorage

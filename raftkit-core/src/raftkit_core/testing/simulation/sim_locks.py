@@ -7,13 +7,13 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Protocol
 
 from raftkit_core.errors import LockLost, RaftError
-from raftkit_core.network.client_session import ClientSession
-from raftkit_core.network.locks import LOCK, Lock
-from raftkit_core.network.places import Held, PlaceCalls, PlaceKeeper
-from raftkit_core.raft import Raft
+from raftkit_core.locks.api import LOCK, Lock
+from raftkit_core.locks.client import Held, PlaceCalls, PlaceKeeper
+from raftkit_core.node.raft import Raft
+from raftkit_core.sessions.client import ClientSession
 from raftkit_core.testing.simulation.sim_cluster import SimCluster
+from raftkit_core.types.locks import Enter, Granted, Line
 from raftkit_core.types.operations import LeavePlace
-from raftkit_core.types.places import Enter, Granted, Line
 from raftkit_core.types.session import SessionRef
 
 PATIENCE_SECONDS = 1.0

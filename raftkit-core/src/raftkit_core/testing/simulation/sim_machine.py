@@ -10,13 +10,13 @@ from typing import Any, ClassVar, Protocol, TypeAlias
 import msgspec
 
 from raftkit_core.errors import CommandRejected, IdentityError, StorageError, StorageLocked
+from raftkit_core.kv.memory import KvStateMachine
+from raftkit_core.kv.ordered_keys import OrderedKeys
+from raftkit_core.kv.rules import decide
 from raftkit_core.state_machine.interface import AppliedState, ApplyBatch, RaftStateMachine
-from raftkit_core.state_machine.kv import KvStateMachine
-from raftkit_core.state_machine.kv_rules import decide
 from raftkit_core.state_machine.levels import Levels
-from raftkit_core.state_machine.ordered_keys import OrderedKeys
 from raftkit_core.state_machine.simple import SimpleStateMachine
-from raftkit_core.state_machine.system import SystemMachine
+from raftkit_core.system.machine import SystemMachine
 from raftkit_core.testing.simulation.sim_disk import SimDisk, rotten
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.entry import Entry

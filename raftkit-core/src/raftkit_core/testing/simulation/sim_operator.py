@@ -8,7 +8,7 @@ from random import Random
 from typing import Any
 
 from raftkit_core.errors import LevelMismatch, RaftError
-from raftkit_core.raft import Raft
+from raftkit_core.node.raft import Raft
 from raftkit_core.testing.inside import Inside
 from raftkit_core.testing.simulation.script import Disks, RuntimeAction, Weather
 from raftkit_core.testing.simulation.sim_cluster import SimCluster

@@ -21,10 +21,10 @@ from raftkit_core.errors import (
 )
 from raftkit_core.instrument import Instrument
 from raftkit_core.network.interface import RaftNetworkFactory
+from raftkit_core.node.raft import Raft
 from raftkit_core.plugins.hookspecs import hookimpl
 from raftkit_core.plugins.manager import LoadedPlugins
 from raftkit_core.plugins.registry import NetworkRegistry, StateMachineRegistry, StorageRegistry
-from raftkit_core.raft import Raft
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage

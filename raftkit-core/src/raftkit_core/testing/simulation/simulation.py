@@ -13,9 +13,9 @@ from typing import Any
 
 from raftkit_core.config import AnyReadPolicy, Config, ReadPolicy
 from raftkit_core.errors import LogReversion
+from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.replicated.machine import MachineChoice, machine_maker
 from raftkit_core.state_machine.interface import RaftStateMachine
-from raftkit_core.state_machine.kv import KvStateMachine
 from raftkit_core.storage.interface import RaftLogStorage
 from raftkit_core.testing.linearizability import DurableWrite, Report
 from raftkit_core.testing.simulation import sim_checks

@@ -9,10 +9,9 @@ from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 
+from raftkit_core.sessions.state import MAX_RESULTS, MAX_SESSIONS
 from raftkit_core.state_machine.levels import Levels
-from raftkit_core.state_machine.sessions import MAX_RESULTS, MAX_SESSIONS
-from raftkit_core.state_machine.system import SYSTEM_MACHINE, raises_level
-from raftkit_core.state_machine.system_commands import (
+from raftkit_core.system.commands import (
     CloseSession,
     EvictSession,
     ExpireSessions,
@@ -22,13 +21,14 @@ from raftkit_core.state_machine.system_commands import (
     RaiseTokens,
     decode_system_command,
 )
-from raftkit_core.testing.simulation.place_rules import PlaceRules
+from raftkit_core.system.machine import SYSTEM_MACHINE, raises_level
+from raftkit_core.testing.simulation.lock_rules import PlaceRules
 from raftkit_core.testing.simulation.trace import Trace
 from raftkit_core.types.entry import NORMAL, Entry, Envelope, decode_envelope
 from raftkit_core.types.ids import NodeId
+from raftkit_core.types.locks import Enter
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import Membership
-from raftkit_core.types.places import Enter
 
 Breach = Callable[[str, NodeId, str], None]
 

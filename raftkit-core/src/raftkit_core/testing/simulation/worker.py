@@ -13,9 +13,9 @@ from typing import Any
 
 import msgspec
 
+from raftkit_core.testing.simulation.harnesses import RINGS
 from raftkit_core.testing.simulation.replaying import pytest_file, run_one
 from raftkit_core.testing.simulation.report import SeedReport
-from raftkit_core.testing.simulation.rings import RINGS
 from raftkit_core.testing.simulation.shrink import shrink
 
 

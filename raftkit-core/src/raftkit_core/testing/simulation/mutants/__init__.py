@@ -9,9 +9,9 @@ from raftkit_core.testing.simulation.mutants import environment as environment
 from raftkit_core.testing.simulation.mutants import followers as followers
 from raftkit_core.testing.simulation.mutants import leaders as leaders
 from raftkit_core.testing.simulation.mutants import levels as levels
+from raftkit_core.testing.simulation.mutants import locks as locks
 from raftkit_core.testing.simulation.mutants import log_storage as log_storage
 from raftkit_core.testing.simulation.mutants import memberships as memberships
-from raftkit_core.testing.simulation.mutants import places as places
 from raftkit_core.testing.simulation.mutants import reads as reads
 from raftkit_core.testing.simulation.mutants import sessions as sessions
 from raftkit_core.testing.simulation.mutants import snapshots as snapshots

@@ -9,13 +9,13 @@ import msgspec
 
 from raftkit_core.engine.commands import DeleteConflictLog
 from raftkit_core.errors import NotApplied, RaftError
+from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.runtime.command_runner import CommandRunner
-from raftkit_core.runtime.reads import LinearizableReads, SharedReadIndex
+from raftkit_core.runtime.pending import WaitingClients
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
-from raftkit_core.runtime.store_identity import MemberProcesses
-from raftkit_core.runtime.waiting_clients import WaitingClients
+from raftkit_core.services.reads import LinearizableReads, SharedReadIndex
+from raftkit_core.services.store_identity import MemberProcesses
 from raftkit_core.state_machine.interface import AppliedEntries
-from raftkit_core.state_machine.kv import KvStateMachine
 from raftkit_core.testing.simulation.mutants.mutant import Patch, mutant
 from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.kv import WriteResult

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from raftkit_core.runtime.divergence.comparison import Comparison
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
-from raftkit_core.state_machine import outcomes
+from raftkit_core.services.divergence.comparison import Comparison
+from raftkit_core.system import outcomes
 from raftkit_core.testing.simulation.mutants.mutant import Patch, mutant
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import StoredMembership

@@ -11,10 +11,11 @@ import msgspec
 from raftkit_core.engine.commands import AppendInputEntries, DeleteConflictLog, PurgeLog, SaveVote
 from raftkit_core.engine.engine import Engine
 from raftkit_core.testing.builders import store_of
-from raftkit_core.testing.simulation import engine_node, engine_ring
+from raftkit_core.testing.simulation import engine_harness as engine_ring
+from raftkit_core.testing.simulation import engine_node
+from raftkit_core.testing.simulation.engine_harness import EngineRing
 from raftkit_core.testing.simulation.engine_network import RingRequests, RingWires
 from raftkit_core.testing.simulation.engine_node import RingNode
-from raftkit_core.testing.simulation.engine_ring import EngineRing
 from raftkit_core.testing.simulation.engine_storage import RingDisks, RingMachines
 from raftkit_core.testing.simulation.mutants.mutant import Patch, mutant
 from raftkit_core.types.log_id import index_of

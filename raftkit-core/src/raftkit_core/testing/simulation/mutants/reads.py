@@ -8,8 +8,8 @@ from typing import Any
 from raftkit_core.engine.commands import Respond
 from raftkit_core.engine.engine import Engine
 from raftkit_core.engine.handlers import replication
-from raftkit_core.engine.handlers.hand_over import HandOverHandler
 from raftkit_core.engine.handlers.replication import ReplicationHandler
+from raftkit_core.engine.handlers.transfer import HandOverHandler
 from raftkit_core.testing.simulation.mutants.mutant import Patch, mutant
 from raftkit_core.types.log_id import LogId
 

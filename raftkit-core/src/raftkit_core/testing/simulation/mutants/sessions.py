@@ -9,13 +9,13 @@ from typing import Any
 from raftkit_core.config import ReadPolicy
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import RaftError, SessionExpired
-from raftkit_core.network import client_session
-from raftkit_core.network.client_session import RETRY_SECONDS, ClientSession, Serials
-from raftkit_core.runtime.session_service import SessionService
-from raftkit_core.runtime.ticker import SessionKeeper
-from raftkit_core.state_machine import sessions
-from raftkit_core.state_machine.sessions import Change, Remembered, Sessions
-from raftkit_core.state_machine.system import SystemMachine
+from raftkit_core.runtime.session_expiry import SessionKeeper
+from raftkit_core.services.sessions import SessionService
+from raftkit_core.sessions import client as client_session
+from raftkit_core.sessions import state as sessions
+from raftkit_core.sessions.client import RETRY_SECONDS, ClientSession, Serials
+from raftkit_core.sessions.state import Change, Remembered, Sessions
+from raftkit_core.system.machine import SystemMachine
 from raftkit_core.testing.simulation.mutants.mutant import Patch, mutant
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.operations import KeepSession, SessionKept

@@ -1,0 +1,201 @@
+"""Contexts: named clusters with their endpoints and the paths of their CA and token files.
+
+``local up`` and ``demo --keep`` save one and make it current. The last known addresses of members are in a separate
+file, which commands update automatically; a lost update there does no harm.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from pathlib import Path
+from typing import Any, Literal
+
+from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.output import Output
+
+
+def home_folder(kind: Literal["config", "data"]) -> Path | None:
+    """The user's folder for raftkit; None for a user without a home, as in many containers."""
+    import platformdirs
+
+    find = platformdirs.user_config_path if kind == "config" else platformdirs.user_data_path
+    try:
+        folder = find("raftkit", appauthor=False)
+    except RuntimeError:
+        return None
+    return folder if folder.is_absolute() else None
+
+
+def _file(name: str) -> Path | None:
+    """A path in ``RAFTKIT_CONFIG_DIR``, or in the user's configuration folder."""
+    override = os.environ.get("RAFTKIT_CONFIG_DIR")
+    folder = Path(override) if override else home_folder("config")
+    return None if folder is None else folder / name
+
+
+def current_context() -> tuple[str, dict[str, Any]] | None:
+    """Name and content of the current context; None if there is none."""
+    stored = _load()
+    name = stored["current"]
+    return (name, stored["contexts"][name]) if name in stored["contexts"] else None
+
+
+def named_context(name: str) -> dict[str, Any]:
+    """Raises: CliError if there is no such context."""
+    contexts = _load()["contexts"]
+    if name not in contexts:
+        known = ", ".join(sorted(contexts)) or "none"
+        raise CliError(
+            "UNKNOWN_CONTEXT",
+            f"there is no context {name!r}; known: {known}",
+            hint="raftkit local up makes one, or name the nodes with -e URL",
+        )
+    context: dict[str, Any] = contexts[name]
+    return context
+
+
+def save_context(
+    name: str,
+    *,
+    endpoints: list[str],
+    directory: Path | None = None,
+    ca: Path | None = None,
+    token_file: Path | None = None,
+) -> None:
+    """Save a context and make it current."""
+    stored = _load()
+    named = {"dir": directory, "ca": ca, "token_file": token_file}
+    files = {key: str(path) for key, path in named.items() if path is not None}
+    stored["contexts"][name] = {"endpoints": endpoints, **files}
+    stored["current"] = name
+    _store(stored)
+
+
+def remember_local(out: Output, name: str, *, endpoints: list[str], directory: Path) -> None:
+    """Like :func:`save_context`, but an error is only a warning: the cluster runs already."""
+    try:
+        save_context(name, endpoints=endpoints, directory=directory)
+    except CliError as error:
+        out.warn(f"{error.message}; reach the cluster by -e {endpoints[0]}")
+
+
+def members_of(name: str, endpoints: list[str]) -> list[str] | None:
+    """The last known addresses of a context's members; None if unknown for these ``endpoints``."""
+    seen = _load_members().get(name)
+    if not isinstance(seen, dict) or seen.get("endpoints") != endpoints or not isinstance(seen.get("members"), list):
+        return None
+    return [address for address in seen["members"] if isinstance(address, str)]
+
+
+def remember_members(name: str, endpoints: list[str], members: list[str]) -> None:
+    """Save the addresses of members, for when none of ``endpoints`` answers. Errors are ignored."""
+    path = _file("members.json")
+    if path is None:
+        return
+    with contextlib.suppress(OSError, CliError):
+        known = _load()["contexts"]
+        seen = {one: value for one, value in _load_members().items() if one in known}
+        seen[name] = {"endpoints": endpoints, "members": members}
+        write_atomically(path, json.dumps(seen, indent=2) + "\n")
+
+
+def _load_members() -> dict[str, Any]:
+    from raftkit_core.util.text_files import read_text
+
+    path = _file("members.json")
+    try:
+        seen = {} if path is None else json.loads(read_text(path))
+    except (OSError, ValueError):
+        return {}
+    return seen if isinstance(seen, dict) else {}
+
+
+def all_contexts() -> tuple[str | None, dict[str, dict[str, Any]]]:
+    """The name of the current context, and all contexts."""
+    stored = _load()
+    return stored["current"] if stored["current"] in stored["contexts"] else None, stored["contexts"]
+
+
+def use_context(name: str) -> None:
+    """Raises: CliError if there is no such context."""
+    named_context(name)
+    stored = _load()
+    stored["current"] = name
+    _store(stored)
+
+
+def delete_context(name: str) -> None:
+    """Raises: CliError if there is no such context."""
+    named_context(name)
+    stored = _load()
+    del stored["contexts"][name]
+    if stored["current"] == name:
+        stored["current"] = None
+    _store(stored)
+
+
+def forget_directory(directory: Path) -> None:
+    """Delete every context of the stopped cluster in ``directory``."""
+    stored = _load()
+    gone = [name for name, context in stored["contexts"].items() if context.get("dir") == str(directory)]
+    if not gone:
+        return
+    for name in gone:
+        del stored["contexts"][name]
+    if stored["current"] in gone:
+        stored["current"] = None
+    _store(stored)
+
+
+def _load() -> dict[str, Any]:
+    from raftkit_core.util.text_files import read_text
+
+    path = _file("contexts.json")
+    if path is None:
+        return {"current": None, "contexts": {}}
+    try:
+        stored = json.loads(read_text(path))
+    except FileNotFoundError:
+        return {"current": None, "contexts": {}}
+    except PermissionError as error:
+        hint = "set HOME to this user's own folder, or RAFTKIT_CONFIG_DIR to one it may read"
+        raise CliError("CONFIG", f"{path} cannot be read: {error.strerror}", hint=hint) from error
+    except (OSError, ValueError) as error:
+        raise CliError("CONFIG", f"{path} cannot be read: {error}", hint=f"correct or delete {path}") from error
+    contexts = stored.get("contexts") if isinstance(stored, dict) else None
+    if not isinstance(contexts, dict) or not all(_is_context(context) for context in contexts.values()):
+        raise CliError("CONFIG", f"{path} is not a file of contexts", hint=f"delete {path}")
+    return {"current": stored.get("current"), "contexts": contexts}
+
+
+def _is_context(context: Any) -> bool:
+    endpoints = context.get("endpoints") if isinstance(context, dict) else None
+    if not (isinstance(endpoints, list) and endpoints and all(isinstance(item, str) for item in endpoints)):
+        return False
+    return all(isinstance(context.get(key, ""), str) for key in ("dir", "ca", "token_file"))
+
+
+def _store(stored: dict[str, Any]) -> None:
+    path = _file("contexts.json")
+    if path is None:
+        raise CliError(
+            "CONFIG",
+            "this user has no home folder to keep contexts in",
+            hint="set RAFTKIT_CONFIG_DIR to a folder you may write, or name the nodes each time: -e URL",
+        )
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        write_atomically(path, json.dumps(stored, indent=2) + "\n")
+    except OSError as error:
+        raise CliError(
+            "CONFIG", f"{path} cannot be written: {error}", hint="set RAFTKIT_CONFIG_DIR to a folder you may write"
+        ) from error
+
+
+def write_atomically(path: Path, text: str) -> None:
+    """Replace a file. Readers see the old or the new content, never a part."""
+    from raftkit_core.util.durable_files import write_durably
+
+    write_durably(path, text.encode())

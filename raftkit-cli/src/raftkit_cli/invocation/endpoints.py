@@ -1,0 +1,141 @@
+"""Selects the nodes that a command talks to: ``-e`` > ``RAFTKIT_ENDPOINTS`` > current context > ``./raftkit.toml`` >
+the default."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+from raftkit_cli.invocation.contexts import current_context, members_of, named_context
+from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.options import Invocation, split_endpoints
+
+DEFAULT_ENDPOINT = "http://127.0.0.1:7401"
+DEFAULT_CONFIG_FILE = Path("raftkit.toml")
+
+
+class Target:
+    """Addresses of a cluster, their source (for messages), and the cluster's token and CA files."""
+
+    def __init__(
+        self,
+        endpoints: list[str],
+        source: str,
+        token_file: Path | None = None,
+        ca: Path | None = None,
+        *,
+        context: str | None = None,
+        is_local: bool = False,
+    ) -> None:
+        self.endpoints = endpoints
+        self.source = source
+        self.token_file = token_file
+        self.ca = ca
+        self.context = context
+        """The context from which the endpoints come."""
+        self.is_local = is_local
+        """Whether ``raftkit local`` or ``demo --keep`` runs it on this machine."""
+        self.members: list[str] | None = None if context is None else members_of(context, endpoints)
+        """Last known addresses of the members of the context; None if unknown."""
+        self.withheld: str | None = None
+        """The option that makes these endpoints use the token and CA file of the current cluster."""
+
+    @classmethod
+    def of_context(cls, name: str, context: dict[str, Any]) -> Target:
+        files = {key: None if context.get(key) is None else Path(context[key]) for key in ("token_file", "ca")}
+        return cls(context["endpoints"], f"context {name}", **files, context=name, is_local="dir" in context)
+
+    def at(self, endpoints: list[str], source: str | None = None) -> Target:
+        """Other endpoints with the same files."""
+        return Target(endpoints, source or self.source, self.token_file, self.ca)
+
+    def has(self, endpoints: list[str]) -> bool:
+        """Whether all of ``endpoints`` are known to belong to this cluster."""
+        known = {address.rstrip("/").lower() for address in (*self.endpoints, *(self.members or ()))}
+        return all(endpoint.rstrip("/").lower() in known for endpoint in endpoints)
+
+
+def resolve(invocation: Invocation) -> Target:
+    """The cluster that a command line selects.
+
+    Raises:
+        CliError: an unknown context, or a context file that cannot be read.
+        ConfigError: a raftkit.toml that cannot be read.
+    """
+    if invocation.endpoints:
+        return _elsewhere(invocation, with_scheme(invocation.endpoints), "-e")
+    if invocation.context is None and invocation.config_path is None:
+        from_environment = split_endpoints(os.environ.get("RAFTKIT_ENDPOINTS", ""))
+        if from_environment:
+            return _elsewhere(invocation, with_scheme(from_environment), "RAFTKIT_ENDPOINTS")
+    return _remembered(invocation)
+
+
+def _remembered(invocation: Invocation) -> Target:
+    """The cluster that is selected without an address."""
+    if invocation.context is not None:
+        return Target.of_context(invocation.context, named_context(invocation.context))
+    if invocation.config_path is not None:
+        return _from_config(invocation.config_path)
+    current = current_context()
+    if current is not None:
+        return Target.of_context(*current)
+    if DEFAULT_CONFIG_FILE.is_file():
+        return _from_config(DEFAULT_CONFIG_FILE)
+    return Target([DEFAULT_ENDPOINT], "the default")
+
+
+def _elsewhere(invocation: Invocation, endpoints: list[str], source: str) -> Target:
+    """Endpoints that are given besides a context or a raftkit.toml.
+
+    They get its token and CA file if both were typed together, or if they are known to belong to that cluster. Else a
+    token could be sent to a foreign server.
+    """
+    from raftkit_core.errors import RaftError
+
+    if invocation.names_cluster:
+        return _remembered(invocation).at(endpoints, source)
+    try:
+        remembered = _remembered(invocation)
+    except (CliError, RaftError):  # the user has not asked for it
+        return Target(endpoints, source)
+    if remembered.has(endpoints):
+        return remembered.at(endpoints, source)
+    target = Target(endpoints, source)
+    if remembered.token_file or remembered.ca:
+        named = f"-c {remembered.source}" if remembered.context is None else f"--context {remembered.context}"
+        target.withheld = named
+    return target
+
+
+def with_scheme(endpoints: tuple[str, ...]) -> list[str]:
+    """``127.0.0.1:7401`` means ``http://127.0.0.1:7401``."""
+    return [endpoint if "://" in endpoint else f"http://{endpoint}" for endpoint in endpoints]
+
+
+def _from_config(path: Path) -> Target:
+    """``[client] endpoints``, else all nodes in ``initial_cluster``, else the node of the file."""
+    from raftkit_core.config_file import load_node_file
+
+    loaded = load_node_file(path)
+    source, ca = str(path), loaded.client_ca
+    if ca is None and loaded.security.clients_cert is None:
+        ca = loaded.security.ca  # clients see the certificate that peers see
+    if loaded.endpoints:
+        return Target(with_scheme(tuple(loaded.endpoints)), source, loaded.token_file, ca)
+    if loaded.initial_cluster:
+        addresses = [node.client_address for node in loaded.initial_cluster.values()]
+        return Target(addresses, source, loaded.token_file, ca)
+    if loaded.network is not None:
+        return Target([advertised(loaded.network)], source, loaded.token_file, ca)
+    return Target([DEFAULT_ENDPOINT], "the default", loaded.token_file, ca)
+
+
+def advertised(network: str) -> str:
+    """The address of a node for others: the ``advertise`` option of its network URL, or the URL without options."""
+    from raftkit_core.plugins.url import AdapterUrl
+
+    url = AdapterUrl.parse(network)
+    address = url.options.get("advertise")
+    return address or network.partition("?")[0]

@@ -1,0 +1,366 @@
+"""The options that all commands share, the click classes that add them, and shared parameter types.
+
+Shared options may be given before or after the command. Their values are in :class:`Invocation`.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import click
+
+from raftkit_cli.invocation.failures import CliError, DashedValue
+from raftkit_cli.invocation.output import Output, is_terminal
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    _DurationType = click.ParamType[float]
+    _AssignmentType = click.ParamType[tuple[str, str]]
+else:  # generic in newer click only
+    _DurationType = _AssignmentType = click.ParamType
+
+DEFAULT_TIMEOUT_S = 5.0
+
+
+class Invocation:
+    """The values of the shared options; ``ctx.obj`` of every command.
+
+    ``timeout_s`` is the limit of one request to the cluster. ``config_path`` is the ``raftkit.toml`` given by ``-c``.
+    ``plugins`` are given by a program that embeds the command line, and used besides the installed ones.
+    """
+
+    def __init__(self, *, as_json: bool = False) -> None:
+        self.verb = ""
+        self.out = Output(as_json=as_json)
+        self.endpoints: tuple[str, ...] = ()
+        self.context: str | None = None
+        self.config_path: Path | None = None
+        self.names_cluster = False
+        """``--context`` or ``-c`` was typed, not only set in the environment."""
+        self.token_file: Path | None = None
+        self.ca_file: Path | None = None
+        self.timeout_s = DEFAULT_TIMEOUT_S
+        self.no_input = False
+        self.yes = False
+        self.plugins: tuple[object, ...] = ()
+        self.is_endless = False
+        """The command runs until it is interrupted, so an interrupt is no error."""
+
+    def confirm(self, question: str) -> None:
+        """Ask before a change that cannot be undone, unless ``--yes`` is given.
+
+        Raises:
+            CliError: there is no terminal, or ``--json`` or ``--no-input`` is given, or the answer was no.
+        """
+        if self.yes:
+            return
+        if self.no_input or self.out.as_json or not is_terminal(sys.stdin):
+            raise CliError(
+                "CONFIRMATION_REQUIRED",
+                f"{question.rstrip('?')}: this needs a confirmation, and nobody can be asked here",
+                hint="repeat the command with --yes, or with --dry-run to see what it would do",
+            )
+        if not click.confirm(question, err=True):
+            raise CliError("DECLINED", "nothing was changed: not confirmed", hint="answer y, or repeat with --yes")
+
+
+pass_invocation = click.make_pass_decorator(Invocation)
+
+
+class Duration(_DurationType):
+    """A duration like ``250ms``, ``5s`` or ``2m``, in seconds. Without a unit it is in seconds."""
+
+    name = "duration"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        if isinstance(value, int | float):
+            return float(value)
+        from raftkit_core.types.units import parse_duration_s
+
+        seconds = 0.0
+        with suppress(ValueError):
+            seconds = parse_duration_s(str(value))
+        if seconds <= 0:
+            self.fail(f"{value!r} is not a duration: write 250ms, 5s or 2m", param, ctx)
+        return seconds
+
+
+class NodeAssignment(_AssignmentType):
+    """``n1=http://127.0.0.1:7401``, as a pair."""
+
+    name = "ID=URL"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[str, str]:
+        if isinstance(value, tuple):
+            return value
+        node_id, separator, url = str(value).partition("=")
+        if not separator or not node_id or not url:
+            self.fail(f"{value!r} is not ID=URL: write n1=http://127.0.0.1:7401", param, ctx)
+        return node_id, url
+
+
+def check_node_id(node_id: str) -> None:
+    """Raises: click.UsageError if ``node_id`` is not valid."""
+    from raftkit_core.types.ids import is_node_id
+
+    if not is_node_id(node_id):
+        raise click.UsageError(
+            f"{node_id!r} is not a node id: use 1 to 63 letters, digits, '.', '_' or '-', first a letter or digit"
+        )
+
+
+def split_client(url: str) -> tuple[str, str | None]:
+    """Split a member's URL, such as ``tcp://h:1?client=http://h:2``, into its addresses for peers and for clients.
+
+    The second one is None if clients use the first one. Other options stay with the peer address.
+    """
+    peer, _, query = url.partition("?")
+    options = [option for option in query.split("&") if option]
+    client = next((option.removeprefix("client=") for option in options if option.startswith("client=")), None)
+    others = "&".join(option for option in options if not option.startswith("client="))
+    return (f"{peer}?{others}" if others else peer), client
+
+
+def _store(target: str) -> Callable[[click.Context, click.Parameter, Any], Any]:
+    """A callback that stores an option in the :class:`Invocation`. If it is given twice, the last one counts."""
+
+    def callback(ctx: click.Context, param: click.Parameter, value: Any) -> Any:
+        source = ctx.get_parameter_source(param.name or "")
+        if source in (click.core.ParameterSource.COMMANDLINE, click.core.ParameterSource.ENVIRONMENT):
+            invocation = ctx.ensure_object(Invocation)
+            if target == "endpoints":
+                value = split_endpoints(value)
+                if not value:
+                    # Without this error the current context would be used, which may be another cluster.
+                    raise click.UsageError("-e names no node; is a variable empty?", ctx=ctx)
+            elif target in ("config_path", "token_file", "ca_file"):
+                from pathlib import Path  # not at the top, to keep --help fast
+
+                value = Path(value)
+            if target in ("context", "config_path"):
+                invocation.names_cluster |= source is click.core.ParameterSource.COMMANDLINE
+            owner = invocation.out if target in ("as_json", "quiet", "verbose", "color") else invocation
+            setattr(owner, target, value)
+        return value
+
+    return callback
+
+
+def split_endpoints(values: tuple[str, ...] | str) -> tuple[str, ...]:
+    """``("a,b", "c")`` as ``("a", "b", "c")``."""
+    texts = (values,) if isinstance(values, str) else values
+    return tuple(part.strip() for text in texts for part in text.split(",") if part.strip())
+
+
+def complete_context(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
+    """Shell completion for names of contexts."""
+    from raftkit_cli.invocation.contexts import all_contexts  # not at the top, to keep --help fast
+
+    try:
+        return sorted(name for name in all_contexts()[1] if name.startswith(incomplete))
+    except CliError:
+        return []
+
+
+def global_options(*, hidden: bool) -> list[click.Parameter]:
+    """New copies of the shared options. Only those of the root command are shown and read the environment."""
+
+    def option(*declarations: str, target: str, env: str | None = None, **attrs: Any) -> click.Option:
+        return click.Option(
+            list(declarations),
+            expose_value=False,
+            hidden=hidden,
+            callback=_store(target),
+            envvar=None if hidden else env,
+            **attrs,
+        )
+
+    path = click.Path(dir_okay=False)
+    return [
+        option(
+            "-e",
+            "--endpoints",
+            target="endpoints",
+            multiple=True,
+            metavar="URL[,URL]",
+            help="Nodes to ask; one is enough.",
+        ),
+        option(
+            "--context",
+            target="context",
+            metavar="NAME",
+            env="RAFTKIT_CONTEXT",
+            help="A cluster known by name.",
+            shell_complete=complete_context,
+        ),
+        option("-c", "--config", "config_file", target="config_path", type=path, help="A raftkit.toml to read."),
+        option(
+            "--token-file", target="token_file", type=path, env="RAFTKIT_TOKEN_FILE", help="File with the access token."
+        ),
+        option(
+            "--cacert",
+            "ca_file",
+            target="ca_file",
+            type=path,
+            env="RAFTKIT_CACERT",
+            help="Certificates of the CA that signed the nodes'.",
+        ),
+        option(
+            "--timeout", target="timeout_s", type=Duration(), metavar="TIME", help="Limit of one request. [default: 5s]"
+        ),
+        option("--json", target="as_json", is_flag=True, help="Exactly one JSON document on stdout."),
+        option("-q", "--quiet", target="quiet", is_flag=True, help="No progress or notes on stderr."),
+        option("-v", "--verbose", target="verbose", count=True, help="More detail; -vv for still more."),
+        option(
+            "--color",
+            target="color",
+            type=click.Choice(["auto", "always", "never"]),
+            env="RAFTKIT_COLOR",
+            help="When to use colours.",
+        ),
+        option("--no-input", target="no_input", is_flag=True, help="Never ask; fail instead."),
+        option("--yes", target="yes", is_flag=True, help="Answer yes to every question."),
+    ]
+
+
+_CONTEXT_SETTINGS: dict[str, Any] = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
+
+
+class Verb(click.Command):
+    """A command with the shared options."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        kwargs["context_settings"] = _CONTEXT_SETTINGS | (kwargs.get("context_settings") or {})
+        kwargs.setdefault("epilog", "Options of every verb (-e, --json, --timeout …): raftkit --help")
+        super().__init__(*args, **kwargs)
+        self.params.extend(global_options(hidden=True))
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        typed = list(args)
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            if error.possibilities or not any(isinstance(param, click.Argument) for param in self.params):
+                raise
+            # click reports only the first letter of -50.
+            word = next((word for word in typed if word.startswith(error.option_name)), error.option_name)
+            raise DashedValue(word, ctx) from error
+
+    def invoke(self, ctx: click.Context) -> Any:
+        invocation = ctx.ensure_object(Invocation)
+        invocation.verb = verb_name(ctx)
+        if not invocation.verb.startswith("kv."):  # a value may be any URL
+            self._refuse_secrets(ctx)
+        return super().invoke(ctx)
+
+    def _refuse_secrets(self, ctx: click.Context) -> None:
+        """Refuse passwords in arguments, which every user of the machine can read. Raises: UsageError."""
+        for param in self.params:
+            value = ctx.params.get(param.name or "")
+            if ctx.get_parameter_source(param.name or "") is not click.core.ParameterSource.COMMANDLINE:
+                continue
+            for text in _texts(value):
+                if ("@" in text or "=" in text) and _holds_secret(text):
+                    raise click.UsageError(_no_secret_here(text, param.opts[0]), ctx=ctx)
+
+
+def _texts(value: Any) -> list[str]:
+    if isinstance(value, str):
+        return [value]
+    if isinstance(value, dict):
+        return [text for item in value.values() for text in _texts(item)]
+    return [text for item in value for text in _texts(item)] if isinstance(value, tuple | list) else []
+
+
+def _holds_secret(text: str) -> bool:
+    from raftkit_core.plugins.url import holds_secret  # not at the top, to keep commands fast
+
+    return holds_secret(text)
+
+
+def _no_secret_here(text: str, option: str) -> str:
+    """The error message. It must not contain the secret."""
+    scheme = text.partition(":")[0].lower()
+    if scheme.startswith("redis"):
+        instead = f"{scheme}://USER@HOST:6379/0?password_env=VARIABLE, or …?password_file=FILE"
+    else:
+        instead = "the URL in a file: [storage] url and [network] url of -c raftkit.toml"
+    return f"a password in {option} is seen by everybody on this machine (ps); write {instead}"
+
+
+class VerbGroup(click.Group):
+    """A group of commands. An error for an unknown command suggests the most similar one."""
+
+    command_class = Verb
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        kwargs["context_settings"] = _CONTEXT_SETTINGS | (kwargs.get("context_settings") or {})
+        super().__init__(*args, **kwargs)
+        self.params.extend(global_options(hidden=True))
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        name = args[0]
+        if not name.startswith("-") and self.get_command(ctx, name) is None:
+            import difflib
+
+            near = difflib.get_close_matches(name, self.list_commands(ctx), n=1)
+            suffix = f" Did you mean {near[0]!r}?" if near else ""
+            raise click.UsageError(f"No such command {name!r}.{suffix}", ctx=ctx)
+        return super().resolve_command(ctx, args)
+
+
+class LazyGroup(VerbGroup):
+    """A group that imports its commands when they are used: ``name -> (module:attribute, one line of help)``.
+
+    The line of help is here, so that ``--help`` need not import the commands.
+    """
+
+    lazy: ClassVar[dict[str, tuple[str, str]]] = {}
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return [*self.lazy, *sorted(set(self.commands) - set(self.lazy))]
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        known = super().get_command(ctx, cmd_name)
+        if known is not None or cmd_name not in self.lazy:
+            return known
+        import importlib
+
+        module_name, _, attribute = self.lazy[cmd_name][0].partition(":")
+        command: click.Command = getattr(importlib.import_module(module_name), attribute)
+        self.commands[cmd_name] = command
+        return command
+
+    def add_command(self, cmd: click.Command, name: str | None = None) -> None:
+        """Add a command of a plugin, with the shared options.
+
+        Raises:
+            ValueError: the name is taken.
+        """
+        name = name or cmd.name or ""
+        if name in self.lazy or name in self.commands:
+            raise ValueError(f"there is a command {name!r} already")
+        taken = {text for param in cmd.params for text in (*param.opts, *param.secondary_opts)}
+        cmd.params.extend(param for param in global_options(hidden=True) if not taken.intersection(param.opts))
+        super().add_command(cmd, name)
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        rows = [(name, text) for name, (_, text) in self.lazy.items()]
+        rows += [
+            (name, command.get_short_help_str())
+            for name, command in sorted(self.commands.items())
+            if name not in self.lazy
+        ]
+        with formatter.section("Commands"):
+            formatter.write_dl(rows)
+
+
+def verb_name(ctx: click.Context) -> str:
+    """``kv.get`` for ``raftkit kv get``: the name in the JSON schema."""
+    return ".".join(ctx.command_path.split()[1:])

@@ -1,0 +1,214 @@
+"""Prints results on stdout, as a JSON document or as text, and everything else on stderr."""
+
+from __future__ import annotations
+
+import codecs
+import io
+import os
+import sys
+from collections.abc import Callable, Sequence
+from typing import Any, Final, TextIO
+
+import click
+
+from raftkit_cli.invocation.failures import Failure
+
+_ASCII: Final = {"…": "...", "→": "->"}
+
+
+class Output:
+    """Prints the results of a command as the shared options and the environment demand."""
+
+    def __init__(self, *, as_json: bool = False, quiet: bool = False, verbose: int = 0, color: str = "auto") -> None:
+        self.as_json = as_json
+        self.quiet = quiet
+        self.verbose = verbose
+        self.color = color
+
+    # --- results ------------------------------------------------------------------------------------------------
+
+    def result(self, verb: str, data: Any, human: Callable[[], None] | None = None) -> None:
+        """Print the result: with ``--json`` the document ``raftkit.<verb>/1`` with ``data``, else what ``human``
+        prints."""
+        if self.as_json:
+            self.document({"schema": f"raftkit.{verb}/1", "ok": True, "data": data})
+        elif human is not None:
+            human()
+
+    def streamed(self, verb: str, data: Any, human: Callable[[], None]) -> None:
+        """Print one of many results: with ``--json`` always as a document on one line."""
+        if self.as_json:
+            import json
+
+            click.echo(json.dumps({"schema": f"raftkit.{verb}/1", "ok": True, "data": data}))
+        else:
+            human()
+        sys.stdout.flush()
+
+    def document(self, document: dict[str, Any]) -> None:
+        """Print a JSON document: indented on a terminal, else on one line."""
+        import json
+
+        text = json.dumps(document, indent=2 if is_terminal(sys.stdout) else None)
+        click.echo(text)
+
+    def failure(self, verb: str, failure: Failure) -> None:
+        """Print an error and its hint: with ``--json`` on stdout, else on stderr."""
+        if self.as_json:
+            document: dict[str, Any] = {"schema": f"raftkit.{verb}/1", "ok": False, "error": failure.as_error()}
+            if failure.data is not None:
+                document["data"] = failure.data
+            self.document(document)
+            return
+        label = self.style("Error:", "red", sys.stderr)
+        self._echo(f"{label} {failure.message}", sys.stderr)
+        if failure.hint:
+            self._echo(f"Try:   {failure.hint}   [{failure.label}]", sys.stderr)
+        else:
+            self._echo(f"       [{failure.label}]", sys.stderr)
+
+    def line(self, text: str = "") -> None:
+        """Print a line of the result."""
+        self._echo(text, sys.stdout)
+
+    def _echo(self, text: str, stream: TextIO) -> None:
+        # click would remove colours in a pipe even with FORCE_COLOR or --color always.
+        click.echo(text, file=stream, color=self.is_coloured(stream))
+
+    # --- notes --------------------------------------------------------------------------------------------------
+
+    def note(self, text: str) -> None:
+        """Print progress or a remark on stderr; nothing with ``-q``."""
+        if not self.quiet:
+            self._echo(text, sys.stderr)
+
+    def warn(self, text: str) -> None:
+        """Print a warning on stderr, also with ``-q``."""
+        self._echo(f"{self.style('Warning:', 'yellow', sys.stderr)} {text}", sys.stderr)
+
+    # --- looks --------------------------------------------------------------------------------------------------
+
+    def is_coloured(self, stream: TextIO) -> bool:
+        """Decided by ``--color``, then NO_COLOR, FORCE_COLOR and TERM=dumb, then whether it is a terminal."""
+        if self.color != "auto":
+            return self.color == "always"
+        if os.environ.get("NO_COLOR"):
+            return False
+        if os.environ.get("FORCE_COLOR"):
+            return True
+        return is_terminal(stream) and os.environ.get("TERM") != "dumb"
+
+    def style(self, text: str, colour: str, stream: TextIO | None = None) -> str:
+        """``text`` in ``colour``, if colours are used. Never the only carrier of information."""
+        return click.style(text, fg=colour, bold=True) if self.is_coloured(stream or sys.stdout) else text
+
+    def table(self, headers: Sequence[str], rows: Sequence[Sequence[str]], *, spare: Sequence[str] = ()) -> None:
+        """Print a table. On a terminal that is too narrow, the columns in ``spare`` are left out, the first one first.
+        Files and pipes get all columns.
+        """
+        shown = list(range(len(headers)))
+        if is_terminal(sys.stdout):
+            from shutil import get_terminal_size
+
+            width = get_terminal_size().columns
+            widths = _widths(headers, rows)
+            for name in spare:
+                if sum(widths[column] + len(_GAP) for column in shown) - len(_GAP) <= width:
+                    break
+                shown.remove(headers.index(name))
+        for text in plain_table(
+            [headers[column] for column in shown], [[row[column] for column in shown] for row in rows]
+        ):
+            self.line(text)
+
+
+_GAP: Final = "  "
+
+
+def plain_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
+    """Format a table, with two spaces between columns."""
+    widths = _widths(headers, rows)
+    lines = []
+    for row in (headers, *rows):
+        cells = (cell + " " * (width - _width(cell)) for cell, width in zip(row, widths, strict=True))
+        lines.append(_GAP.join(cells).rstrip())
+    return lines
+
+
+def _widths(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> list[int]:
+    return [max(map(_width, column)) for column in zip(headers, *rows, strict=True)]
+
+
+def _width(cell: str) -> int:
+    """The width of ``cell`` on a terminal: colours and accents need none, wide characters two columns."""
+    text = click.unstyle(cell)
+    if text.isascii():
+        return len(text)
+    import unicodedata
+
+    wide = sum(unicodedata.east_asian_width(character) in "WF" for character in text)
+    return len(text) + wide - sum(unicodedata.combining(character) > 0 for character in text)
+
+
+def shortened(text: str, width: int) -> str:
+    """``text`` within ``width`` columns. The middle is left out, because names often differ at their end."""
+    short, kept = text, min(len(text), width)
+    while _width(short) > width:
+        kept -= 1
+        short = f"{text[: kept - kept // 3]}…{text[len(text) - kept // 3 :]}"
+    return short
+
+
+def printable(text: str) -> str:
+    """``text`` on one line with control characters escaped, so that data cannot control the terminal."""
+    return "".join(character if character.isprintable() else repr(character)[1:-1] for character in text)
+
+
+def never_fail_to_encode(stream: TextIO) -> None:
+    """Escape characters that the encoding of ``stream`` lacks, as Python does on standard error."""
+    if isinstance(stream, io.TextIOWrapper):
+        codecs.register_error("raftkit", _escaped)
+        stream.reconfigure(errors="raftkit")
+
+
+def _escaped(error: UnicodeError) -> tuple[str, int]:
+    if not isinstance(error, UnicodeEncodeError):
+        raise error
+    lacking = error.object[error.start : error.end]
+    return "".join(_ASCII.get(c) or c.encode("ascii", "backslashreplace").decode() for c in lacking), error.end
+
+
+def is_terminal(stream: TextIO | None) -> bool:
+    """Whether ``stream`` is a terminal."""
+    try:
+        return stream is not None and stream.isatty()
+    except ValueError:  # closed already
+        return False
+
+
+def human_bytes(count: int) -> str:
+    """``96 KiB``; ``-`` for nothing."""
+    from raftkit_core.types import units
+
+    return units.human_bytes(count) if count > 0 else "-"
+
+
+def human_ms(milliseconds: int | float | None) -> str:
+    """``41 ms``, ``2.4 s``, ``3 min``; ``-`` for None."""
+    if milliseconds is None:
+        return "-"
+    if milliseconds < 1000:
+        return f"{milliseconds:.0f} ms"
+    if milliseconds < 120_000:
+        return f"{milliseconds / 1000:.1f} s"
+    return f"{milliseconds / 60_000:.0f} min"
+
+
+def bytes_fields(value: bytes) -> dict[str, str]:
+    """``{"value": text}`` if the bytes are UTF-8, else ``{"value_b64": …}``."""
+    try:
+        return {"value": value.decode("utf-8")}
+    except UnicodeDecodeError:
+        import base64
+
+        return {"value_b64": base64.b64encode(value).decode("ascii")}

@@ -1,0 +1,91 @@
+"""Commands that plugins bring (hook ``raftkit_register_commands``), and the one way the command line loads plugins."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from raftkit_cli import hookspecs
+from raftkit_cli.invocation.options import Invocation
+
+if TYPE_CHECKING:
+    from raftkit_core.plugins import LoadedPlugins
+    from raftkit_core.plugins.registry import Kind
+    from raftkit_core.plugins.trace import Trace
+
+
+def loaded_plugins(invocation: Invocation, *, trace: Trace | None = None) -> LoadedPlugins:
+    """The installed plugins and those of the invocation, as ``[plugins]`` in the raftkit.toml of ``-c``, or in
+    ``./raftkit.toml``, allows.
+
+    Raises: ConfigError for a file that cannot be read.
+    """
+    from raftkit_cli.invocation.endpoints import DEFAULT_CONFIG_FILE
+
+    path = invocation.config_path or DEFAULT_CONFIG_FILE
+    if invocation.config_path is None and not path.is_file():
+        return load_chosen(invocation, None, [], trace=trace)
+    from raftkit_core.config_file import load_node_file
+
+    file = load_node_file(path)
+    return load_chosen(invocation, file.plugins_allow, file.plugins_disable, trace=trace)
+
+
+def load_chosen(
+    invocation: Invocation, allow: list[str] | None, disable: list[str], *, trace: Trace | None = None
+) -> LoadedPlugins:
+    """The installed plugins and those of the invocation, with the given lists."""
+    from raftkit_core import load_plugins
+
+    return load_plugins(invocation.plugins, hookspecs=[hookspecs], allow=allow, disable=disable, trace=trace)
+
+
+def register_plugin_commands(root: click.Group, invocation: Invocation) -> None:
+    """Let every plugin add its commands to ``root``. ``raftkit plugins list`` shows those that failed."""
+    loaded_plugins(invocation).call_each("raftkit_register_commands", cli=root)
+
+
+def check_schemes(invocation: Invocation, *, storage: str, network: str) -> bool:
+    """Check, before any process is started, that nodes can run with these adapters.
+
+    Returns whether the transport serves clients too. If not, raftkit-http serves them at the address in
+    ``?client=http://…``.
+
+    Raises:
+        PluginError: no plugin provides one of the schemes; the hint says what to install.
+    """
+    from raftkit_core.errors import ConfigError
+    from raftkit_core.plugins import AdapterUrl
+
+    plugins = loaded_plugins(invocation)
+    transport = AdapterUrl.parse(network).scheme
+    wanted: dict[Kind, str] = {"storage": AdapterUrl.parse(storage.replace("{id}", "n1")).scheme, "network": transport}
+    _find_all(plugins, wanted)
+    if transport == "memory":
+        raise ConfigError(
+            "the memory network does not reach other processes", hint="leave --network out, or take --network http:"
+        )
+    if plugins.try_find("clients", transport) is not None:
+        return True
+    plugins.find("clients", "http")
+    return False
+
+
+def _find_all(plugins: LoadedPlugins, wanted: dict[Kind, str]) -> None:
+    """Raises: PluginError; UnknownScheme that lists everything that is missing, with one command to install it."""
+    from raftkit_core.errors import UnknownScheme
+    from raftkit_core.plugins.install_hints import merged_install_hints
+
+    missing = []
+    for kind, scheme in wanted.items():
+        try:
+            plugins.find(kind, scheme)
+        except UnknownScheme as error:
+            missing.append(error)
+    if not missing:
+        return
+    hint = merged_install_hints([error.hint or "" for error in missing])
+    if len(missing) == 1 or hint is None:
+        raise missing[0]
+    raise UnknownScheme("; ".join(error.message for error in missing), hint=hint)

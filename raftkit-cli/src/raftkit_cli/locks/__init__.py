@@ -1,0 +1,1 @@
+"""Runs a command while a lock is held."""

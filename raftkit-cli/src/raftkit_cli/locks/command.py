@@ -1,0 +1,130 @@
+"""A command that never outlives its lock. :mod:`raftkit_cli.locks.supervisor` runs it; Windows has no supervisor."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+from raftkit_cli.locks import supervisor as lock_supervisor
+from raftkit_cli.locks.supervisor import HAS_PROC, KILLED_S, descendants, send
+
+STEP_S = 0.05
+"""The supervisor gets a new deadline if it is at least so much later."""
+
+
+class LockedCommand:
+    """Starts ``command``. It gets SIGTERM ``margin`` seconds before ``deadline``, a value of ``time.monotonic``, and
+    SIGKILL then. Raises: OSError, ValueError."""
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        output: int | None,
+        deadline: float,
+        margin: float = 0.0,
+        *,
+        waits_for_all: bool = True,
+    ) -> None:
+        self.deadline = deadline
+        self._reports = b""
+        self._channel: socket.socket | None = None
+        if os.name != "posix":
+            self._process = subprocess.Popen(command, env=environment, stdout=output)
+            return
+        self._channel, theirs = socket.socketpair()
+        self._channel.setblocking(False)
+        with theirs:
+            theirs.set_inheritable(True)
+            settings = map(str, (theirs.fileno(), deadline, margin, int(waits_for_all)))
+            try:
+                self._process = subprocess.Popen(
+                    [sys.executable, "-I", "-S", lock_supervisor.__file__, *settings, *command],
+                    env=environment,
+                    stdout=output,
+                    close_fds=False,  # only those that raftkit has inherited are inheritable
+                    start_new_session=not (HAS_PROC and _has_terminal()),
+                )
+            except BaseException:
+                self._channel.close()
+                raise
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the command or one of its descendants runs."""
+        if self._channel is None and time.monotonic() >= self.deadline - STEP_S:
+            self._process.kill()
+        return self._process.poll() is None
+
+    @property
+    def status(self) -> int | None:
+        """The exit status of the command itself; None while it runs. Raises: OSError if it could not be started."""
+        own = self._process.poll()
+        if (number := self._reported(b"failed")) is not None:
+            raise OSError(number, os.strerror(number))
+        status = self._reported(b"exited")
+        return own if status is None else status
+
+    @property
+    def was_ended(self) -> bool:
+        """Whether it got SIGTERM because its deadline was near."""
+        return self._reported(b"ending") is not None
+
+    def pids(self) -> list[int]:
+        """The processes that still run, where the system tells."""
+        return list(descendants(self._process.pid))
+
+    def allow(self, deadline: float) -> None:
+        """Let the command run until ``deadline``."""
+        if deadline >= self.deadline + STEP_S:
+            self.deadline = deadline
+            self._order("deadline", deadline)
+
+    def forward(self, number: int) -> None:
+        """Pass a signal on."""
+        self._order("signal", int(number))
+
+    def close(self, deadline: float) -> None:
+        """End the command and its descendants by ``deadline``, if they still run. Blocks."""
+        if self._channel is None:
+            self._process.kill()
+        self._order("deadline", deadline)
+        self._order("end", 0)
+        try:
+            self._process.wait(max(deadline - time.monotonic(), 0) + 2 * KILLED_S)
+        except subprocess.TimeoutExpired:
+            self._process.kill()
+            self._process.wait()
+        pid = self._reported(b"started")
+        if pid is not None and self._process.returncode:  # the supervisor was killed
+            alive = [pid, *descendants(pid)] if self._reported(b"exited") is None else []
+            for each in (*alive, -pid):
+                send(each, signal.SIGKILL)
+        if self._channel is not None:
+            self._channel.close()
+
+    def _order(self, word: str, value: float) -> None:
+        if self._channel is not None:
+            with suppress(OSError):  # the supervisor has ended
+                self._channel.send(f"{word} {value}\n".encode())
+
+    def _reported(self, word: bytes) -> int | None:
+        if self._channel is not None:
+            with suppress(OSError):  # nothing new
+                self._reports += self._channel.recv(4096)
+        words = self._reports.split()
+        return int(words[words.index(word) + 1]) if word in words else None
+
+
+def _has_terminal() -> bool:
+    try:
+        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK))
+    except OSError:
+        return False
+    return True

@@ -1,0 +1,144 @@
+"""Checks a ``raftkit.toml``: lists every setting of the node, its source, and what is wrong."""
+
+from __future__ import annotations
+
+import logging
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from raftkit_cli.node.log import bare_address
+from raftkit_core.config_file import raft_text
+from raftkit_core.errors import ConfigError
+
+if TYPE_CHECKING:
+    from raftkit_cli.node.settings import NodeSettings
+    from raftkit_core.config_file import NodeFile
+
+FILE, DEFAULT = "file", "default"
+
+
+class Setting(NamedTuple):
+    """``value`` as written in a file; None: not set. ``source``: file, default, or the name of a variable."""
+
+    key: str
+    value: Any
+    source: str
+
+    @property
+    def text(self) -> str:
+        """The value with units: ``100ms``, ``1MiB``."""
+        if self.value is None or self.value == []:
+            return "-"
+        if isinstance(self.value, list):
+            return ", ".join(self.value)
+        if isinstance(self.value, dict):
+            return ", ".join(f"{name}={address}" for name, address in self.value.items())
+        return raft_text(self.key, self.value) if not isinstance(self.value, str) else self.value
+
+
+def client_settings(file: NodeFile, written: frozenset[str]) -> list[Setting]:
+    """The settings in ``[client]``, which commands use."""
+    return _from(written, "client", endpoints=file.endpoints, token_file=file.token_file, ca=file.client_ca)
+
+
+def node_settings(settings: NodeSettings, written: frozenset[str]) -> list[Setting]:
+    """Everything ``raftkit node run`` would use, section by section."""
+    from msgspec.structs import asdict
+
+    config = asdict(settings.config)
+    cluster = config.pop("cluster")
+    config["snapshot_policy"] = raft_text("snapshot_policy", settings.config.snapshot_policy)
+    members = settings.initial_cluster
+    found = [
+        *_from(written, "node", id=settings.node_id, cluster=cluster, data_dir=settings.data_dir),
+        *_from(written, "storage", url=_masked(settings.storage), snapshots=_masked(settings.snapshots)),
+        *_from(written, "network", url=_masked(settings.network)),
+        *_from(written, "security", **asdict(settings.security)),
+        *_from(written, "state_machine", name=_masked(settings.state_machine)),
+        *_from(written, "raft", **config),
+        *_from(written, "bootstrap", initial_cluster=members and {name: node.peer for name, node in members.items()}),
+        *_from(written, "plugins", allow=settings.plugins_allow, disable=settings.plugins_disable),
+    ]
+    for key, variable in (("plugins.allow", "RAFTKIT_PLUGINS"), ("plugins.disable", "RAFTKIT_DISABLE_PLUGINS")):
+        if variable in os.environ:
+            found.append(Setting(key, os.environ[variable].split(","), variable))
+    return found
+
+
+def _from(written: frozenset[str], section: str, **values: Any) -> list[Setting]:
+    aliases = {"state_machine.name": "state_machine.plugin"}
+    return [
+        Setting(key, _plain(value), FILE if key in written or aliases.get(key) in written else DEFAULT)
+        for name, value in values.items()
+        for key in [f"{section}.{name}"]
+    ]
+
+
+def _plain(value: Any) -> Any:
+    return str(value) if isinstance(value, Path) else list(value) if isinstance(value, tuple) else value
+
+
+def _masked(url: str | None) -> str | None:
+    from raftkit_core.plugins.url import AdapterUrl
+
+    return None if url is None else AdapterUrl("", text=url).masked()
+
+
+def check_node(settings: NodeSettings) -> list[str]:
+    """Make the adapters of the node without opening a store or a port. Returns their warnings.
+
+    Raises: ConfigError, PluginError.
+    """
+    from raftkit_core.clock import SystemClock
+    from raftkit_core.node.open import snapshot_storage_of
+    from raftkit_core.types.adapter import AdapterContext
+
+    context = AdapterContext(
+        settings.node_id,
+        clock=SystemClock(),
+        cluster=settings.config.cluster,
+        data_dir=settings.data_dir,
+        security=settings.security,
+    )
+    plugins, members = settings.plugins, settings.initial_cluster or {}
+    with _Warnings() as warnings:
+        plugins.log_storage(settings.storage, context)
+        snapshot_storage_of(plugins, settings.storage, settings.snapshots, context)
+        plugins.state_machine(settings.state_machine, context)
+        network = plugins.network(settings.network, context)
+        for node_id, node in members.items():
+            try:
+                network.validate_address(node.peer)
+            except ConfigError as error:
+                raise ConfigError(f"[bootstrap] initial_cluster.{node_id}: {error.message}", hint=error.hint) from None
+    own = members.get(settings.node_id)
+    if own is not None and bare_address(own.peer) != bare_address(settings.network):
+        warnings.texts.append(
+            f"the initial cluster names {own.peer} for this node, which is reached at {bare_address(settings.network)}"
+        )
+    return warnings.texts
+
+
+def check_client(file: NodeFile) -> list[str]:
+    """Warnings about missing files in ``[client]``."""
+    named = {"token_file": file.token_file, "ca": file.client_ca}
+    return [f"[client] {key}: there is no file {path}" for key, path in named.items() if path and not path.is_file()]
+
+
+class _Warnings(logging.Handler):
+    """Collects logged warnings."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self.texts: list[str] = []
+
+    def __enter__(self) -> _Warnings:
+        logging.getLogger().addHandler(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        logging.getLogger().removeHandler(self)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.texts.append(record.getMessage())

@@ -1,0 +1,165 @@
+"""Writes the folders of ``raftkit node init``, one for each machine of a cluster."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.node.cert_files import Authority, is_host
+from raftkit_cli.node.settings import SHUTDOWN_LIMIT_S
+from raftkit_core.admin.tokens import new_token, read_tokens, write_private
+from raftkit_core.config_file import load_node_file
+from raftkit_core.errors import ConfigError
+from raftkit_core.util.text_files import read_text
+
+HOME = "/var/lib/raftkit"
+"""The folder on each machine. systemd makes the user of the service its owner."""
+USER = "raftkit"
+DEFAULT_PORT = 7401
+OPERATOR = "ops"
+STOP_SECONDS = round(2 * SHUTDOWN_LIMIT_S)
+"""Time until systemd kills a node, twice as long as the node needs."""
+
+_CONFIG = """\
+[node]
+id = {node_id}
+cluster = {cluster}
+data_dir = "data"
+
+[network]
+url = {network}
+
+[security]
+ca = "ca.pem"
+cert = "node.pem"
+key = "node.key"
+tokens = "tokens"
+"""
+_BOOTSTRAP = """
+[bootstrap]
+initial_cluster = {{ {members} }}
+"""
+_UNIT = """\
+# Copy this to /etc/systemd/system/raftkit.service
+[Unit]
+Description=raftkit node {node_id}
+Wants=network-online.target
+After=network-online.target
+
+[Service]
+Type=notify
+User={user}
+StateDirectory=raftkit
+StateDirectoryMode=0700
+WorkingDirectory={home}
+ExecStart={program} node run -c {home}/raftkit.toml
+ExecReload=/bin/kill -HUP $MAINPID
+# A long log is read before the node is ready.
+TimeoutStartSec=infinity
+TimeoutStopSec={stop_seconds}
+Restart=on-failure
+RestartSec=2
+NoNewPrivileges=yes
+PrivateTmp=yes
+ProtectSystem=full
+
+[Install]
+WantedBy=multi-user.target
+"""
+
+
+class Machine(NamedTuple):
+    """The address of a node."""
+
+    host: str
+    port: int
+
+    @property
+    def url(self) -> str:
+        return f"https://{self.shown_host}:{self.port}"
+
+    @property
+    def shown_host(self) -> str:
+        return f"[{self.host}]" if ":" in self.host else self.host
+
+    @property
+    def network(self) -> str:
+        """The network URL. It listens on all addresses of the machine, unless the address is a loopback address."""
+        if self.host in ("localhost", "::1") or self.host.startswith("127."):
+            return self.url
+        every = "[::]" if ":" in self.host else "0.0.0.0"
+        return f"https://{every}:{self.port}?advertise={self.url}"
+
+
+def parse_machine(text: str) -> Machine:
+    """``10.0.0.1``, ``n1.example:7401`` or a URL, ``https://n1.example:7401``. Raises: ConfigError."""
+    from urllib.parse import urlsplit
+
+    hint = "write ID=HOST or ID=HOST:PORT, for example n1=10.0.0.1"
+    address = text if "://" in text else f"https://{text}"
+    try:
+        parts = urlsplit(address)
+        host, port = parts.hostname, parts.port
+    except ValueError as error:
+        raise ConfigError(f"{text!r} is no address: {error}", hint=hint) from None
+    if parts.scheme != "https":
+        raise ConfigError(f"{text!r}: nodes in service talk over https://", hint=hint)
+    if not host or not is_host(host) or parts.path.strip("/") or parts.query or parts.username is not None:
+        raise ConfigError(f"{text!r} is no host", hint=hint)
+    return Machine(host, port or (443 if "://" in text else DEFAULT_PORT))
+
+
+def write_machines(
+    out: Path, machines: Mapping[str, Machine], *, cluster: str | None, program: str, join: bool
+) -> dict[str, Path]:
+    """Write a folder for each node below ``out``, and beside them the CA, the tokens and the token of the operator.
+
+    ``join``: the nodes do not start a cluster, but wait until they are added to one. ``cluster`` None: take the name
+    from the nodes that are in ``out`` already.
+
+    Raises: ConfigError; CliError if a folder exists already.
+    """
+    for node_id in machines:
+        if (out / node_id).exists():
+            raise CliError(
+                "FILE_EXISTS", f"{out / node_id} exists already: nothing is overwritten", hint="remove it, or use --out"
+            )
+    others = sorted(out.glob("*/raftkit.toml"))
+    if others and not join:
+        names = ", ".join(path.parent.name for path in others)
+        raise ConfigError(
+            f"{out} has the nodes of a cluster already: {names}",
+            hint="--join makes further nodes for it; --out names another folder",
+        )
+    cluster = cluster or (load_node_file(others[0]).cluster if others else None) or "default"
+    authority, _ = Authority.in_folder(out / "certs")
+    tokens = out / "tokens"
+    if not tokens.exists():
+        write_private(out / f"{OPERATOR}.token", new_token(tokens, OPERATOR, "admin") + "\n")
+    read_tokens(tokens)
+    members = "" if join else ", ".join(f"{json.dumps(name)} = {json.dumps(at.url)}" for name, at in machines.items())
+    written = {}
+    for node_id, machine in machines.items():
+        cert, key = authority.issue(out / "certs", node_id, (machine.host,))
+        texts = {
+            "raftkit.toml": _CONFIG.format(
+                node_id=json.dumps(node_id),
+                cluster=json.dumps(cluster, ensure_ascii=False),
+                network=json.dumps(machine.network),
+            )
+            + (_BOOTSTRAP.format(members=members) if members else ""),
+            "ca.pem": read_text(out / "certs/ca.pem"),
+            "node.pem": read_text(cert),
+            "node.key": read_text(key),
+            "tokens": read_text(tokens),
+        }
+        folder = written[node_id] = out / node_id
+        folder.mkdir(mode=0o700)
+        for name, text in texts.items():
+            write_private(folder / name, text)
+        unit = _UNIT.format(node_id=node_id, program=program, home=HOME, user=USER, stop_seconds=STOP_SECONDS)
+        (folder / "raftkit.service").write_text(unit)
+    return written

@@ -1,0 +1,188 @@
+"""The output of ``node run``: one line for each change of state.
+
+With ``--json`` each line is a JSON document (``raftkit.node.event/1``) on stdout. Otherwise they go to stderr.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import re
+import sys
+import time
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from raftkit_cli.invocation.output import Output, is_terminal
+from raftkit_cli.node.service_manager import ServiceManager
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from raftkit_core.types.metrics import RaftMetrics
+
+
+class NodeLog:
+    """The log of one node. It prints only what has changed."""
+
+    def __init__(self, node_id: str, out: Output) -> None:
+        self._node_id = node_id
+        self._out = out
+        self._before: dict[str, Any] = {}
+        self._manager = ServiceManager.from_environment()
+        self.address: str | None = None
+        """The address of this node for others, once it is known."""
+
+    def capture_warnings(self) -> None:
+        """Print log records on stderr: warnings, with -v also information, with -vv everything."""
+        level = {0: logging.WARNING, 1: logging.INFO}.get(self._out.verbose, logging.DEBUG)
+        handler = logging.StreamHandler()
+        handler.setFormatter(
+            logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s", "%Y-%m-%dT%H:%M:%S%z")
+        )
+        if level == logging.WARNING:
+            handler.addFilter(_without_known_traces)
+        logging.basicConfig(level=level, handlers=[handler], force=True)
+        if level > logging.DEBUG:
+            logging.getLogger("asyncio").setLevel(logging.ERROR)
+        logging.getLogger("raftkit.audit").setLevel(logging.INFO)  # always log who changes the cluster
+
+    def starting(self, data_dir: Path, storage: str, network: str, accelerators: Sequence[str] = ()) -> None:
+        """Printed on stderr even with ``--json``: if the start fails, its error must be the only document."""
+        text = f"starting: storage {_shown(storage)}, network {_shown(network)}, folder {data_dir}"
+        if accelerators:
+            text += f"; with {', '.join(accelerators)}"
+        self._line("starting", text)
+
+    def ready(self, network: str, cluster: str) -> None:
+        """The node listens. Printed exactly once, so that scripts can wait for it."""
+        shown = _shown(network)
+        self._event("ready", f"ready: cluster {cluster}, listening on {shown}", network=shown, cluster=cluster)
+        self._manager.ready()
+
+    def waiting(self, is_pristine: bool, initial_cluster: Mapping[str, object] | None) -> None:
+        """Explain what a node with an empty store waits for."""
+        if not is_pristine:
+            return
+        if not initial_cluster:
+            self.say("belongs to no cluster yet: raftkit cluster init …, or raftkit member add … on a member")
+        elif min(initial_cluster) == self._node_id:
+            others = [name for name in sorted(initial_cluster) if name != self._node_id]
+            self.say("begins the cluster" + (f" as soon as {', '.join(others)} answer" if others else ""))
+        else:
+            self.say(f"waits for {min(initial_cluster)} to begin the cluster, or to be added to one")
+
+    def elsewhere(self, listed: str) -> None:
+        """Warn that ``--initial-cluster`` has another address for this node than it listens on."""
+        self.say(f"WARNING: the initial cluster names {listed} for this node, which is reached at {self.address}")
+
+    def closing(self, reason: str) -> None:
+        self.say(f"{reason}: closing")
+        self._manager.stopping()
+
+    def stopped(self, reason: str) -> None:
+        self._event("stopped", f"stopped ({reason})" if reason else "stopped")
+
+    def say(self, text: str) -> None:
+        self._event("note", text)
+
+    def changed(self, metrics: RaftMetrics) -> None:
+        """Print changes in ``metrics``: role, leader, membership, snapshot and problems."""
+        now: dict[str, Any] = {
+            "role": metrics.state.value,
+            "term": metrics.current_term,
+            "leader": metrics.current_leader,
+            "members": _members(metrics),
+            "listed": self._listed(metrics),
+            "snapshot": metrics.snapshot.index if metrics.snapshot is not None else None,
+            "needs_rejoin": metrics.needs_rejoin,
+            "fatal": metrics.fatal,
+        }
+        before, self._before = self._before, now
+        if not before:
+            before = dict.fromkeys(now)
+        if now["role"] != before["role"]:
+            was = f"{before['role']} → " if before["role"] else ""
+            role = now["role"].upper() if now["role"] == "leader" else now["role"]
+            self._event("role", f"{was}{role}, term {now['term']}", role=now["role"], term=now["term"])
+        if now["leader"] != before["leader"] and (now["leader"] or before["leader"]):
+            text = f"leader is {now['leader']}" if now["leader"] else "no leader"
+            self._event("leader", f"{text}, term {now['term']}", leader=now["leader"], term=now["term"])
+        doing = f"{now['role']}, term {now['term']}, leader {now['leader'] or 'unknown'}"
+        parked = now["needs_rejoin"] and f"parked, needs to rejoin: {now['needs_rejoin']}"
+        self._manager.status(now["fatal"] or parked or doing)
+        if now["members"] != before["members"] and now["members"]:
+            is_member = self._node_id in metrics.membership.membership.nodes
+            stranger = "" if is_member else f"; {self._node_id} is not one of them"
+            self._event("membership", f"members: {now['members']}{stranger}", members=now["members"])
+        if now["listed"] != before["listed"] and now["listed"]:
+            here = f"it is at {self.address}; if only {self._node_id} has moved, from any node"
+            command = f"raftkit member rejoin {self._node_id} --url {self.address}"
+            self._event("moved", f"the members call this node at {now['listed']}, but {here}: {command}")
+        if now["snapshot"] != before["snapshot"] and now["snapshot"] is not None:
+            self._event("snapshot", f"snapshot up to {now['snapshot']}", index=now["snapshot"])
+        if now["needs_rejoin"] != before["needs_rejoin"] and now["needs_rejoin"]:
+            next_step = f"at a node that has the data: raftkit member rejoin {self._node_id}"
+            self._event("needs_rejoin", f"parked, needs to rejoin: {now['needs_rejoin']}; {next_step}")
+        if now["fatal"] != before["fatal"] and now["fatal"]:
+            self._event("fatal", f"fatal: {now['fatal']}")
+
+    def _listed(self, metrics: RaftMetrics) -> str | None:
+        """The address of this node in the membership, if it is wrong."""
+        node = metrics.membership.membership.nodes.get(self._node_id)
+        if node is None or self.address is None or bare_address(node.peer) == self.address:
+            return None
+        return node.peer
+
+    def _event(self, event: str, text: str, **fields: Any) -> None:
+        if self._out.as_json:
+            data = {"node": self._node_id, "event": event, "message": text, **fields}
+            with _unheard():
+                self._out.result("node.event", data)
+        else:
+            self._line(event, text)
+
+    def _line(self, event: str, text: str) -> None:
+        clock = time.strftime("%H:%M:%S") if is_terminal(sys.stderr) else time.strftime("%Y-%m-%dT%H:%M:%S%z")
+        if not self._out.quiet or event in ("fatal", "needs_rejoin"):
+            with _unheard():
+                self._out.note(f"{clock} {self._node_id} {text}")
+
+
+def bare_address(url: str) -> str:
+    """The address in a network URL, with its port, as it is written in a membership."""
+    from raftkit_cli.invocation.endpoints import advertised
+
+    address = advertised(url).rstrip("/").lower()
+    scheme, _, place = address.partition("://")
+    port = {"http": 80, "https": 443}.get(scheme)
+    return address if port is None or re.search(r":\d+$", place) else f"{address}:{port}"
+
+
+def _without_known_traces(record: logging.LogRecord) -> bool:
+    """A log filter that removes tracebacks of storage and identity errors, whose messages are sufficient."""
+    from raftkit_core.errors import IdentityError, StorageError
+
+    if record.exc_info and isinstance(record.exc_info[1], StorageError | IdentityError):
+        record.exc_info = record.exc_text = None
+    return True
+
+
+def _unheard() -> AbstractContextManager[None]:
+    """Ignore errors of the log, such as a full disk or a closed pipe: the node must go on."""
+    return contextlib.suppress(OSError)
+
+
+def _members(metrics: RaftMetrics) -> str:
+    membership = metrics.membership.membership
+    voters = " → ".join("{" + " ".join(config) + "}" for config in membership.configs)
+    learners = " ".join(membership.learner_ids)
+    return f"{voters} learners {learners}" if learners else voters
+
+
+def _shown(url: str) -> str:
+    """A URL with its passwords masked."""
+    from raftkit_core.plugins.url import AdapterUrl
+
+    return AdapterUrl("", text=url).masked()

@@ -1,0 +1,97 @@
+"""The settings of a node: flags override ``raftkit.toml``, which overrides the defaults."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from raftkit_cli.invocation.options import Invocation, check_node_id, split_client
+from raftkit_cli.invocation.plugins import load_chosen
+from raftkit_core.defaults import DEFAULT_DATA_DIR, DEFAULT_NETWORK, DEFAULT_STORAGE
+
+if TYPE_CHECKING:
+    from raftkit_core.config import Config
+    from raftkit_core.types.membership import Node
+    from raftkit_core.types.security import Security
+
+SHUTDOWN_LIMIT_S = 5.0
+"""Time for a graceful shutdown. Ending earlier loses nothing: every acknowledged write is durable."""
+
+
+class NodeSettings:
+    """The settings of ``node run``."""
+
+    def __init__(self, node_id: str, *, data_dir: Path, storage: str, network: str, state_machine: str) -> None:
+        self.node_id = node_id
+        self.data_dir = data_dir
+        self.storage = storage
+        self.network = network
+        self.state_machine = state_machine
+        self.config: Config
+        self.snapshots: str | None = None
+        self.initial_cluster: dict[str, Node] | None = None
+        self.plugins: Any = None
+        self.plugins_allow: list[str] | None = None
+        self.plugins_disable: list[str] = []
+        self.security: Security
+
+    @classmethod
+    def of(cls, invocation: Invocation, flags: dict[str, Any]) -> NodeSettings:
+        """Combine flags, file and defaults.
+
+        Raises:
+            ConfigError: a setting is missing or wrong.
+        """
+        from raftkit_cli.invocation.endpoints import DEFAULT_CONFIG_FILE
+        from raftkit_core.config_file import NodeFile, load_node_file, written_keys
+        from raftkit_core.errors import ConfigError
+        from raftkit_core.types.membership import Node
+
+        path = invocation.config_path
+        if path is None and DEFAULT_CONFIG_FILE.is_file():
+            if flags["node_id"] is None:
+                path = DEFAULT_CONFIG_FILE
+            else:  # it may be another node's
+                invocation.out.note(f"./{DEFAULT_CONFIG_FILE} is not read, because --id is given; to read it: -c FILE")
+        file = NodeFile() if path is None else load_node_file(path)
+        node_id = flags["node_id"] or file.node_id
+        if node_id is None:
+            verb = click.get_current_context().command_path
+            where = "" if path is None else f": {path} {'names none' if written_keys(path) else 'is empty'}"
+            raise ConfigError(
+                f"the node has no id{where}", hint=f"name it: {verb} --id n1, or [node] id in -c raftkit.toml"
+            )
+        check_node_id(node_id)
+        settings = cls(
+            node_id,
+            data_dir=flags["data_dir"] or file.data_dir or DEFAULT_DATA_DIR / node_id,
+            storage=flags["storage"] or file.storage or DEFAULT_STORAGE,
+            network=flags["network"] or file.network or DEFAULT_NETWORK,
+            state_machine=flags["state_machine"] or file.state_machine or "kv",
+        )
+        settings.config = file.config({} if flags["cluster"] is None else {"cluster": flags["cluster"]})
+        settings.snapshots = file.snapshots
+        settings.security = _security(file.security, flags)
+        settings.initial_cluster = file.initial_cluster
+        if flags["initial_cluster"]:
+            settings.initial_cluster = {
+                name: Node(*split_client(url)) for name, url in flags["initial_cluster"].items()
+            }
+        if settings.initial_cluster is not None and node_id not in settings.initial_cluster:
+            listed = ", ".join(sorted(settings.initial_cluster))
+            raise ConfigError(
+                f"the initial cluster ({listed}) does not list this node, {node_id}",
+                hint=f"list it: --initial-cluster {node_id}=URL,…; or leave it out and let a member add this node",
+            )
+        settings.plugins_allow, settings.plugins_disable = file.plugins_allow, file.plugins_disable
+        settings.plugins = load_chosen(invocation, file.plugins_allow, file.plugins_disable)
+        return settings
+
+
+def _security(file: Security, flags: dict[str, Any]) -> Security:
+    import msgspec
+
+    given = {name: flags[name] for name in ("ca", "cert", "key", "tokens") if flags[name] is not None}
+    return msgspec.structs.replace(file, insecure=bool(file.insecure or flags["insecure"]), **given)

@@ -1,0 +1,183 @@
+"""Runs the requests of a command: makes a client for the cluster, and turns its errors into messages."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any, TypeVar
+
+from raftkit_cli.invocation.contexts import remember_members
+from raftkit_cli.invocation.endpoints import Target, resolve
+from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.options import Invocation
+from raftkit_cli.invocation.plugins import loaded_plugins
+from raftkit_core.admin.client import ClusterClient
+from raftkit_core.errors import AccessDenied, ConfigError, OutcomeUnknown, RaftError, RPCError, Unreachable
+from raftkit_core.util.text_files import read_text
+
+T = TypeVar("T")
+
+GRACE_S = 2.0
+"""Seconds to wait for a request after its own timeout."""
+
+
+LOOK_S = 1.0
+"""Seconds for learning the addresses of the members, once for each context."""
+
+
+def make_client(
+    invocation: Invocation,
+    target: Target,
+    *,
+    timeout_s: float | None = None,
+    locks: bool = False,
+    lock_ttl: float | None = None,
+) -> ClusterClient:
+    """A client of ``target``, not yet opened; with ``locks``, one that can hold them.
+
+    ``--token-file`` and ``--cacert`` override the files of the target.
+
+    Raises:
+        ConfigError: a token file that cannot be read.
+        PluginError: no plugin provides the scheme of the endpoints, or they have several schemes.
+    """
+    options: dict[str, Any] = {"timeout": invocation.timeout_s if timeout_s is None else timeout_s}
+    if locks:
+        options["locks"] = True
+    if lock_ttl is not None:
+        options["lock_ttl"] = lock_ttl
+    token = read_token(invocation.token_file or target.token_file)
+    if token is not None:
+        options["token"] = token
+    ca = invocation.ca_file or target.ca
+    if ca is not None:
+        options["ca"] = ca
+    return loaded_plugins(invocation).client(target.endpoints, options)
+
+
+def read_token(path: Path | None) -> str | None:
+    """The access token in a file, without the newline at the end. None if ``path`` is None."""
+    if path is None:
+        return None
+    try:
+        token = read_text(path).strip()
+    except (OSError, ValueError) as error:
+        raise ConfigError(
+            f"the token file {path} cannot be read: {error}", hint="name a readable file: --token-file FILE"
+        ) from error
+    if not token:
+        raise AccessDenied(f"the token file {path} is empty", hint="put the token into it, on one line")
+    return token
+
+
+def with_client(
+    invocation: Invocation,
+    work: Callable[[ClusterClient], Awaitable[T]],
+    *,
+    changes: str | None = None,
+    hint: str | None = None,
+    limit_s: float | None = None,
+    locks: bool = False,
+    lock_ttl: float | None = None,
+) -> T:
+    """Run ``work`` with a client of the selected cluster, in a new event loop.
+
+    Args:
+        changes: What the work changes, such as ``"the write"``. A lost answer then is an unknown outcome. Do reads that
+            come before the change in a separate call: if they fail, nothing has changed.
+        hint: What to do after an unknown outcome.
+        limit_s: Deadline for work with several requests. Default: the timeout of one request.
+        locks: The work needs a client that can hold locks.
+        lock_ttl: Their time to live in seconds, if it is not the default.
+    """
+    target = resolve(invocation)
+
+    async def session() -> T:
+        limit = (invocation.timeout_s if limit_s is None else limit_s) + GRACE_S
+        try:
+            async with asyncio.timeout(limit), opened(invocation, target, locks=locks, lock_ttl=lock_ttl) as client:
+                return await work(client)
+        except TimeoutError as error:
+            if changes is None:
+                raise CliError("TIMEOUT", f"no answer within {limit:g} s") from error
+            raise OutcomeUnknown(
+                f"{changes} may or may not have happened: no answer within {limit:g} s", hint=hint
+            ) from error
+        except OutcomeUnknown as error:
+            raise OutcomeUnknown(error.message, hint=hint or error.hint) from error
+        except AccessDenied as error:
+            raise _told_whose(error, invocation, target) from error
+        except Unreachable as error:
+            raise told_where(error, target) from error
+        except RPCError as error:
+            if changes is None or error.outcome != "unknown":
+                raise
+            raise OutcomeUnknown(f"{changes} may or may not have happened: {error.message}", hint=hint) from error
+
+    return run(session())
+
+
+@asynccontextmanager
+async def opened(
+    invocation: Invocation, target: Target, *, locks: bool = False, lock_ttl: float | None = None
+) -> AsyncIterator[ClusterClient]:
+    """An open client of ``target``. At the end it stores the addresses of the members, if the target is a context."""
+    async with make_client(invocation, target, locks=locks, lock_ttl=lock_ttl) as client:
+        client.remember(target.members or ())
+        yield client
+        if target.context is not None:
+            await _remember_members(client, target.context, target)
+
+
+async def _remember_members(client: ClusterClient, context: str, target: Target) -> None:
+    """Store the members, so that the next command finds the cluster if the nodes of the context are gone."""
+    if target.members is None and not client.learned():
+        try:
+            async with asyncio.timeout(LOOK_S):
+                await client.status()
+        except (RaftError, TimeoutError):
+            return
+    learned = sorted(client.learned())
+    if learned != target.members:
+        remember_members(context, target.endpoints, learned)
+
+
+def _told_whose(error: AccessDenied, invocation: Invocation, target: Target) -> AccessDenied:
+    """Correct the hint if the node does not know the token, or if none was sent to these endpoints."""
+    path = invocation.token_file or target.token_file
+    if path is None and target.withheld is not None:
+        hint = f"if {target.endpoints[0]} belongs to the cluster in use, give it the same token: {target.withheld}"
+        return AccessDenied(error.message, hint=hint)
+    if path is None or "--token-file" not in (error.hint or ""):
+        return error
+    return AccessDenied(
+        f"the node does not know the token in {path}",
+        hint="raftkit token list --tokens FILE shows whose tokens a node knows; a new one: raftkit token new NAME",
+    )
+
+
+def told_where(error: Unreachable, target: Target) -> Unreachable:
+    """Add the addresses that were tried and where they came from. An answer of a node about another one is kept."""
+    if error.hint is not None and not error.message.startswith("no node "):
+        return error
+    tried = ", ".join(target.endpoints)
+    message = error.message
+    if any(endpoint not in message for endpoint in target.endpoints):
+        message = f"no node answers at {tried}: {message}"
+    hint = error.hint
+    if target.withheld is not None and "--cacert" in (hint or ""):
+        hint = f"{hint}, or that of the cluster in use: {target.withheld}"
+    if target.source.startswith("context "):
+        message += f" (addresses from {target.source})"
+        if target.is_local:
+            hint = "raftkit local ps shows what runs, raftkit local up starts it; other nodes: -e URL"
+        elif "--cacert" not in (hint or ""):
+            hint = "start a node there, or name others: -e URL, raftkit context use NAME (raftkit context list)"
+    return Unreachable(message, hint=hint, outcome="not_applied")
+
+
+def run(work: Coroutine[Any, Any, T]) -> T:
+    """Run ``work`` in a new event loop."""
+    return asyncio.run(work)

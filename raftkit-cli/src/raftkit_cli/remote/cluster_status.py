@@ -1,0 +1,256 @@
+"""Asks one node for the members of the cluster, then all members for their status.
+
+:mod:`raftkit_core.admin.health` interprets the answers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+from raftkit_cli.invocation.failures import CliError
+from raftkit_core.admin.client import ClusterClient
+from raftkit_core.admin.health import (
+    Survey,
+    contact_ms,
+    doubt_about,
+    first_step,
+    lag_entries,
+    lag_ms,
+    next_step,
+    split_sentence,
+    verdict,
+)
+from raftkit_core.admin.status import MemberStatus, NodeStatus
+from raftkit_core.errors import AccessDenied, RaftError
+
+PER_NODE_S = 2.0
+"""Default time to wait for the answer of a member."""
+
+
+async def take_survey(
+    client: ClusterClient, *, per_node_s: float, digest: bool = False, endpoints: Sequence[str] = ()
+) -> Survey:
+    """Ask one endpoint, then every member that it or the leader names, and the other ``endpoints``: the first node may
+    have been removed long ago, or belong to a second cluster.
+
+    Raises: Unreachable when no endpoint answers.
+    """
+    asked = await client.status(digest=digest)
+    answers: dict[str, NodeStatus | None] = {asked.id: asked}
+    errors: dict[str, str] = {}
+    refusing: set[str] = set()
+    survey = Survey(asked, answers, errors, refusing)
+
+    async def ask_members() -> None:
+        missing = [member for member in survey.members if member.id not in answers]
+        await asyncio.gather(
+            *(_ask(client, member, survey, refusing, per_node_s=per_node_s, digest=digest) for member in missing)
+        )
+
+    known = {member.node.client_address for member in asked.members}
+    further = [each for each in endpoints if each not in known] if len(endpoints) > 1 else []
+    found, _ = await asyncio.gather(
+        asyncio.gather(*(_status_at(client, each, per_node_s, digest) for each in further)), ask_members()
+    )
+    for answer in filter(None, found):
+        if _is_outsider(answer, asked):
+            survey.outsiders.append(answer)
+        elif answer.cluster_id == asked.cluster_id is not None and answers.get(answer.id) is None:
+            answers[answer.id] = answer
+            errors.pop(answer.id, None)
+    await ask_members()  # those that only the leader names
+    order = {member.id: position for position, member in enumerate(survey.members)}
+    survey.answers = dict(sorted(answers.items(), key=lambda item: (order.get(item[0], len(order)), item[0])))
+    return survey
+
+
+async def _status_at(client: ClusterClient, address: str, seconds: float, digest: bool) -> NodeStatus | None:
+    with suppress(RaftError, TimeoutError):
+        async with asyncio.timeout(seconds):
+            return await client.status_of(address, digest=digest)
+    return None
+
+
+def _is_outsider(answer: NodeStatus, asked: NodeStatus) -> bool:
+    """Whether the two belong to different clusters with one name."""
+    ids = (answer.cluster_id, asked.cluster_id)
+    return answer.cluster == asked.cluster and None not in ids and ids[0] != ids[1]
+
+
+async def find_leader(client: ClusterClient, endpoints: Sequence[str] = ()) -> tuple[NodeStatus, NodeStatus | None]:
+    """Return the status of the first node that answers, and that of the leader, or None if there is none.
+
+    The first node may be partitioned or removed. Unless it leads a quorum or names a node that does, all members that
+    it knows and all ``endpoints`` are asked.
+    """
+    status = await client.status()
+    if _leads_a_quorum(status):
+        return status, status
+    named = next((member for member in status.members if member.id == status.leader != status.id), None)
+    if named is not None:
+        answer = await _status_at(client, named.node.client_address, PER_NODE_S, False)
+        if answer is not None and _leads_a_quorum(answer) and not _is_outsider(answer, status):
+            return status, answer
+    if not status.members:
+        return status, None
+    return status, (await take_survey(client, per_node_s=PER_NODE_S, endpoints=endpoints)).leader_status
+
+
+def _leads_a_quorum(status: NodeStatus) -> bool:
+    return status.role == "leader" and doubt_about(status) is None
+
+
+def warn_about(status: NodeStatus, warn: Callable[[str], None]) -> None:
+    """Warn if what this node reports may not hold for the cluster."""
+    if (doubt := doubt_about(status)) is not None:
+        warn(f"{doubt}, so what it reports may be outdated")
+    if status.other_clusters:
+        warn(f"{split_sentence(status, status.other_clusters)}; look at: raftkit status")
+
+
+async def freshest_address(client: ClusterClient, endpoints: Sequence[str], warn: Callable[[str], None]) -> str | None:
+    """Where to ask for a list that a node answers from its own state: at the leader, or with None at the first node.
+    Warns if that node is out of contact."""
+    asked, leader = await find_leader(client, endpoints)
+    if leader is not None and leader.id != asked.id:
+        for address in (member.node.client_address for member in leader.members if member.id == leader.id):
+            if await _status_at(client, address, PER_NODE_S, False):  # else it is known here by another address
+                warn_about(leader, warn)
+                return address
+    warn_about(asked, warn)
+    return None
+
+
+async def leader_view(client: ClusterClient, endpoints: Sequence[str] = ()) -> NodeStatus:
+    """The leader's own status: the newest membership and the replication of every peer.
+
+    Raises: CliError if there is no leader.
+    """
+    status, leader = await find_leader(client, endpoints)
+    if leader is not None:
+        return leader
+    if not status.members:
+        raise CliError("NO_LEADER", f"{status.id} belongs to no cluster", hint=first_step(status))
+    raise CliError(
+        "NO_LEADER",
+        f"{status.id} knows no leader that answers (term {status.term})",
+        hint="an election may be under way: try again, or see who is missing: raftkit status",
+    )
+
+
+async def _ask(
+    client: ClusterClient,
+    member: MemberStatus,
+    survey: Survey,
+    refusing: set[str],
+    *,
+    per_node_s: float,
+    digest: bool,
+) -> None:
+    answers, errors = survey.answers, survey.errors
+    answers[member.id] = None
+    try:
+        async with asyncio.timeout(per_node_s):
+            answer = await client.status_of(member.node.client_address, digest=digest)
+    except RaftError as error:
+        errors[member.id] = error.message
+        # The node runs: it has sent a certificate, which is not trusted here.
+        if isinstance(error, AccessDenied) or "--cacert" in (error.hint or ""):
+            refusing.add(member.id)
+    except TimeoutError:
+        errors[member.id] = f"no answer within {per_node_s:g} s"
+    else:
+        if _is_outsider(answer, survey.asked):
+            survey.outsiders.append(answer)
+            errors[member.id] = f"{member.node.client_address} belongs to cluster {answer.cluster_id}"
+        elif answer.id == member.id:
+            answers[member.id] = answer
+        else:
+            errors[member.id] = f"{member.node.client_address} answers as {answer.id}"
+
+
+def as_data(survey: Survey) -> dict[str, Any]:
+    """The survey as JSON. The names are documented with ``raftkit status``."""
+    state, sentence = verdict(survey)
+    working, needed, voters = survey.quorum()
+    return {
+        "cluster": survey.asked.cluster,
+        "cluster_id": survey.asked.cluster_id,
+        "leader": survey.leader,
+        "term": survey.term,
+        "state": state,
+        "verdict": sentence,
+        "asked": survey.asked.id,
+        "joint": survey.is_joint,
+        "other_clusters": [{"node": each.node, "cluster_id": each.cluster_id} for each in survey.other_clusters],
+        "quorum": {"working": working, "needed": needed, "voters": voters},
+        "nodes": [_node_data(survey, node_id) for node_id in survey.answers],
+    }
+
+
+def _node_data(survey: Survey, node_id: str) -> dict[str, Any]:
+    answer = survey.answers[node_id]
+    member = next((member for member in survey.members if member.id == node_id), None)
+    leader = survey.leader_status
+    peer = None
+    if leader is not None and leader.replication is not None:
+        peer = leader.replication.get(node_id)
+    return {
+        "id": node_id,
+        "address": None if member is None else member.node.client_address,
+        "voter": None if member is None else member.voter,
+        "role": "unknown" if answer is None else answer.role,
+        "reachable": answer is not None,
+        "error": survey.errors.get(node_id),
+        "term": answer and answer.term,
+        "leader": answer and answer.leader,
+        "last_log_index": answer and answer.last_log_index,
+        "committed": answer and answer.committed,
+        "applied": answer and answer.applied,
+        "snapshot": answer and answer.snapshot,
+        "purged": answer and answer.purged,
+        "lag_entries": lag_entries(survey, node_id),
+        "lag_ms": lag_ms(survey, node_id),
+        "last_contact_ms": contact_ms(survey, node_id),
+        "replication": None if peer is None else peer.state,
+        "storage": None
+        if answer is None
+        else {
+            "adapter": answer.storage.adapter,
+            "location": answer.storage.location,
+            "size_bytes": answer.storage.size_bytes,
+            "durability": answer.storage.durability,
+        },
+        "snapshot_size_bytes": answer and answer.snapshot_size_bytes,
+        "state_machine": answer and answer.state_machine,
+        "store_id": answer and answer.store_id,
+        "version": answer and answer.version,
+        "levels": None
+        if answer is None
+        else {
+            name: {"level": level.level, "newest": level.newest, "held": level.held}
+            for name, level in answer.levels.items()
+        },
+        "uptime_ms": answer and answer.uptime_ms,
+        "pending_writes": answer and answer.pending_writes,
+        "fatal": answer and answer.fatal,
+        "needs_rejoin": answer and answer.needs_rejoin,
+        "digest": answer and answer.digest,
+    }
+
+
+__all__ = [
+    "Survey",
+    "as_data",
+    "contact_ms",
+    "find_leader",
+    "first_step",
+    "lag_entries",
+    "lag_ms",
+    "next_step",
+    "take_survey",
+    "verdict",
+]

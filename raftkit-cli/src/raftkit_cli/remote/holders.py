@@ -1,0 +1,90 @@
+"""Shows who holds locks, semaphores, elections and registrations, and who waits."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from raftkit_cli.invocation.output import Output, human_ms, printable, shortened
+
+if TYPE_CHECKING:
+    from raftkit_cli.remote.cluster_status import Survey
+    from raftkit_core.admin.client import ClusterClient
+    from raftkit_core.admin.status import PlacesStatus, PlaceStatus, SessionStatus
+
+HEADERS = ("NAME", "HELD BY", "WAITING")
+WIDTHS = (30, 24, 22)
+"""With the gaps 80 columns."""
+
+
+async def ask_places(client: ClusterClient, survey: Survey, seconds: float) -> PlacesStatus | None:
+    """Ask the member that has applied the most. None if it does not answer, or its release has no locks."""
+    from raftkit_core.errors import RaftError
+
+    addresses = {member.id: member.node.client_address for member in survey.members}
+    newest = max(survey.reachable, key=lambda status: (not status.fatal, status.applied or 0, status is survey.asked))
+    try:
+        async with asyncio.timeout(seconds):
+            # The address of the node that was asked first may not be reachable from here.
+            return await client.list_places(address=None if newest is survey.asked else addresses.get(newest.id))
+    except (RaftError, TimeoutError):
+        return None
+
+
+def show_holders(out: Output, places: PlacesStatus) -> None:
+    """Print a summary, and a row for each of the first holders and waiters of every name."""
+    _summary(out, places)
+    rows: list[Sequence[str]] = []
+    for line in places.lines:
+        for state, first, count in (("holds", line.holders, line.held), ("waits", line.waiters, line.waiting)):
+            rows += [
+                (
+                    printable(line.name),
+                    f"{state}, evicted" if each.evicted else state,
+                    str(each.session),
+                    *process_cells(each),
+                    printable(each.label),
+                )
+                for each in first
+            ]
+            if count > len(first):
+                rows.append((printable(line.name), state, f"+{count - len(first)} more", "", "", "", ""))
+    if rows:
+        out.table(("NAME", "STATE", "SESSION", "HOST", "PID", "AGE", "VALUE"), rows)
+
+
+def process_cells(status: PlaceStatus | SessionStatus) -> tuple[str, str, str]:
+    """Host, pid and age."""
+    hours = (status.age_ms or 0) / 3_600_000
+    age = human_ms(status.age_ms) if hours < 2 else f"{hours:.0f} h" if hours < 48 else f"{hours / 24:.0f} days"
+    return printable(status.host or "-"), str(status.pid or "-"), age
+
+
+def _summary(out: Output, places: PlacesStatus) -> None:
+    some = f"; {len(places.lines)} of {places.names} names shown" if len(places.lines) < places.names else ""
+    out.line(f"locks and registrations: {places.held} held, {places.waiting} waiting{some}")
+
+
+def show_places(out: Output, places: PlacesStatus) -> None:
+    """Print a summary, and a row for each name, within 80 columns."""
+    _summary(out, places)
+    name, holder, waiter = WIDTHS
+    rows = [
+        (_cell(line.name, "", name), _who(line.holders, line.held, holder), _who(line.waiters, line.waiting, waiter))
+        for line in places.lines
+    ]
+    if rows:
+        out.table(HEADERS, rows)
+
+
+def _who(first: list[PlaceStatus], count: int, width: int) -> str:
+    """The first by its value, process or session, and the number of others: ``session 17 +2``."""
+    if not first:
+        return "-"
+    who = f"{first[0].pid}@{first[0].host}" if first[0].pid else f"session {first[0].session}"
+    return _cell(first[0].label or who, f" +{count - 1}" if count > 1 else "", width)
+
+
+def _cell(text: str, end: str, width: int) -> str:
+    return shortened(printable(text), width - len(end)) + end

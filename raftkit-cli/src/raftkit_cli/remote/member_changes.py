@@ -1,0 +1,102 @@
+"""Membership changes of the ``member`` subcommands. Each is conditional on the members that the command has seen."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from raftkit_core.errors import LevelTooLow, MembershipChanged
+
+if TYPE_CHECKING:
+    from raftkit_core.admin.client import ClusterClient
+    from raftkit_core.admin.status import MembershipResult, MemberStatus, NodeStatus
+    from raftkit_core.types.membership import Node
+
+ATTEMPTS = 4
+"""How often a change is sent if the membership gets a new id but keeps its members."""
+PAUSE_S = 0.1
+
+
+class MemberChanges:
+    """Changes the members that ``seen``, a leader's status, lists. Each step goes on from the result of the one before.
+
+    ``look`` returns the leader's status. Every method raises ``MembershipChanged`` if somebody else has changed the
+    members. A client address that a member has added by itself is no such change.
+    """
+
+    def __init__(
+        self, seen: NodeStatus, look: Callable[[ClusterClient], Awaitable[NodeStatus]], warn: Callable[[str], None]
+    ) -> None:
+        self._members: Sequence[MemberStatus] = seen.members
+        self._membership_id = seen.membership_id
+        self._look = look
+        self._warn = warn
+        self._has_warned = False
+
+    @property
+    def voters(self) -> list[str]:
+        return sorted(member.id for member in self._members if member.voter)
+
+    async def add(self, client: ClusterClient, node_id: str, node: Node) -> MembershipResult:
+        return await self._change(client, client.add_learner, node_id, node, blocking=False)
+
+    async def promote(self, client: ClusterClient, node_ids: Sequence[str], *, force: bool = False) -> MembershipResult:
+        voters = sorted({*self.voters, *node_ids})
+        return await self._change(client, client.change_membership, voters, retain=True, force=force)
+
+    async def demote(self, client: ClusterClient, node_ids: Sequence[str], *, force: bool = False) -> MembershipResult:
+        voters = [voter for voter in self.voters if voter not in node_ids]
+        return await self._change(client, client.change_membership, voters, retain=True, force=force)
+
+    async def remove(self, client: ClusterClient, node_id: str, *, force: bool = False) -> MembershipResult:
+        if node_id not in self.voters:
+            return await self._change(client, client.remove_nodes, [node_id])
+        voters = [voter for voter in self.voters if voter != node_id]
+        return await self._change(client, client.change_membership, voters, retain=False, force=force)
+
+    async def move(self, client: ClusterClient, node_id: str, node: Node, *, address: str | None) -> MembershipResult:
+        return await self._change(client, client.move_member, node_id, node, address=address)
+
+    async def _change(
+        self, client: ClusterClient, call: Callable[..., Awaitable[MembershipResult]], *arguments: Any, **options: Any
+    ) -> MembershipResult:
+        result = None
+        attempts_left = ATTEMPTS
+        while result is None and client.supports_if_membership and self._membership_id is not None:
+            attempts_left -= 1
+            try:
+                result = await call(*arguments, **options, if_membership=self._membership_id)
+            except LevelTooLow:
+                break
+            except MembershipChanged:
+                if not attempts_left:
+                    raise
+                await asyncio.sleep(PAUSE_S)
+                await self._look_again(client)
+        if result is None:
+            await self._look_again(client)
+            if not self._has_warned:
+                self._has_warned = True
+                self._warn(
+                    "an older node or client plugin cannot make this change conditional: the members were compared"
+                    " just now, but a change by somebody else at this very moment could be undone"
+                )
+            result = await call(*arguments, **options)
+        self._members, self._membership_id = result.members, result.membership_id
+        return result
+
+    async def _look_again(self, client: ClusterClient) -> None:
+        """Take over the id of the current membership. Raises: MembershipChanged if it has other members."""
+        status = await self._look(client)
+        before, now = _by_id(self._members), _by_id(status.members)
+        changed = [node_id for node_id in sorted({*before, *now}) if before.get(node_id) != now.get(node_id)]
+        if changed:
+            raise MembershipChanged(
+                f"somebody else has changed the members meanwhile ({', '.join(changed)}); this change was not made"
+            )
+        self._members, self._membership_id = status.members, status.membership_id
+
+
+def _by_id(members: Sequence[MemberStatus]) -> dict[str, tuple[bool, str, str | None]]:
+    return {member.id: (member.voter, member.node.peer, member.node.store_id) for member in members}

@@ -1,0 +1,201 @@
+"""``raftkit member rejoin``: plans the remaining steps from the current state, and runs them.
+
+After an interruption, run it again: every step can be repeated. Only the address of a node that has been removed
+already is lost, and must be given by ``--url``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.remote.cluster_status import leader_view, warn_about
+from raftkit_cli.remote.member_changes import MemberChanges
+
+if TYPE_CHECKING:
+    from raftkit_core.admin.client import ClusterClient
+    from raftkit_core.admin.status import MemberStatus, NodeStatus
+    from raftkit_core.types.membership import Node
+
+
+class Rejoin:
+    """The plan. ``steps`` are ``move``, or ``remove`` and ``add``, then ``promote``; empty: nothing to do.
+
+    ``move`` changes only the address of a member that has kept its store. It keeps its vote, so this is safe even for
+    the leader and for the only voter.
+    """
+
+    def __init__(
+        self,
+        node_id: str,
+        node: Node,
+        *,
+        goal: str,
+        steps: list[str],
+        member: MemberStatus | None,
+        changes: MemberChanges,
+        leads: bool = False,
+    ) -> None:
+        self.node_id = node_id
+        self.node = node
+        self.goal = goal
+        self.steps = steps
+        self._member = member
+        self._changes = changes
+        self._leads = leads
+
+    @classmethod
+    async def plan(
+        cls,
+        client: ClusterClient,
+        node_id: str,
+        *,
+        url: str | None,
+        client_url: str | None,
+        as_learner: bool,
+        endpoints: Sequence[str],
+        warn: Callable[[str], None],
+    ) -> Rejoin:
+        """Raises: CliError if the address is unknown, or the node does not answer, or another node answers there."""
+        from raftkit_core.types.membership import Node
+
+        async def look(client: ClusterClient) -> NodeStatus:
+            return await _leader_view(client, endpoints, url if client_url is None else client_url)
+
+        status = await look(client)
+        warn_about(status, warn)
+        member = next((item for item in status.members if item.id == node_id), None)
+        if url is not None:
+            node = Node(url, client_url, None, {} if member is None else member.node.tags)
+        elif member is not None:
+            node = Node(
+                member.node.peer, member.node.client if client_url is None else client_url, None, member.node.tags
+            )
+        else:
+            raise CliError(
+                "UNKNOWN_NODE",
+                f"{node_id} is not a member, so nobody knows its address",
+                hint=f"say where it is: raftkit member rejoin {node_id} --url URL",
+            )
+        answer = await _ask(client, node_id, node)
+        goal = "learner" if as_learner else "voter"
+        steps: list[str] = []
+        if member is None:
+            steps.append("add")
+        elif member.node.store_id not in (None, answer.store_id) or answer.cluster_id is None:
+            steps += ["remove", "add"]
+        elif (member.node.peer, member.node.client_address) != (node.peer, node.client_address):
+            steps.append("move")
+        if not as_learner and (member is None or not member.voter or "add" in steps):
+            steps.append("promote")
+        _check_can_join(answer, status, steps)
+        changes = MemberChanges(status, look, warn)
+        return cls(node_id, node, goal=goal, steps=steps, member=member, changes=changes, leads=answer.role == "leader")
+
+    @property
+    def removes_voter(self) -> bool:
+        return "remove" in self.steps and self._member is not None and self._member.voter
+
+    @property
+    def words(self) -> str:
+        if not self.steps:
+            return f"{self.node_id}: the membership names the store it has, and its address"
+        return f"{self.node_id}: {', '.join(self.steps)}"
+
+    @property
+    def fields(self) -> dict[str, Any]:
+        return {"node": self.node_id, "address": self.node.peer, "goal": self.goal, "steps": self.steps}
+
+    async def carry_out(
+        self, client: ClusterClient, *, tell: Callable[[str], None], catch_up: Callable[[], Awaitable[None]]
+    ) -> None:
+        for step in self.steps:
+            if step == "remove":
+                tell(f"removing {self.node_id} as it was")
+                await self._remove(client)
+            elif step == "move":
+                tell(f"{self.node_id} is at {self.node.peer} from now on")
+                await self._move(client, catch_up)
+            elif step == "add":
+                tell(f"adding {self.node_id} as a learner")
+                await self._changes.add(client, self.node_id, self.node)
+                await catch_up()
+            else:
+                tell(f"making {self.node_id} a voter")
+                await catch_up()
+                await self._changes.promote(client, [self.node_id])
+
+    async def _move(self, client: ClusterClient, catch_up: Callable[[], Awaitable[None]]) -> None:
+        from raftkit_core.errors import BadRequest, ConfigError, NotFound
+
+        address = self.node.client_address if self._leads else None
+        try:
+            await self._changes.move(client, self.node_id, self.node, address=address)
+        except (BadRequest, ConfigError, NotFound):  # an older node, or a client of another transport
+            was_voter = self._member is not None and self._member.voter
+            await self._remove(client)
+            await self._changes.add(client, self.node_id, self.node)
+            await catch_up()
+            if was_voter:
+                await self._changes.promote(client, [self.node_id])
+
+    async def _remove(self, client: ClusterClient) -> None:
+        if self._changes.voters == [self.node_id]:
+            raise CliError(
+                "EMPTY_MEMBERSHIP",
+                f"{self.node_id} is the only voter: without its store there is no cluster to come back to",
+                hint="restore a backup: raftkit storage restore, then raftkit recover",
+            )
+        await self._changes.remove(client, self.node_id)
+
+
+async def _leader_view(client: ClusterClient, endpoints: Sequence[str], moved_to: str | None) -> NodeStatus:
+    """The leader's own status. The moved node may itself be the leader, at an address that no other member knows.
+
+    Raises: CliError if there is no leader.
+    """
+    from raftkit_core.errors import RPCError
+
+    try:
+        return await leader_view(client, endpoints)
+    except CliError as error:
+        if moved_to is None:
+            raise
+        error.hint = f"{error.hint}; if most nodes have moved: raftkit storage set-addresses --help"
+        with contextlib.suppress(RPCError):
+            answer = await client.status_of(moved_to)
+            if answer.role == "leader":
+                return answer
+        raise
+
+
+async def _ask(client: ClusterClient, node_id: str, node: Node) -> NodeStatus:
+    from raftkit_core.errors import RPCError
+
+    try:
+        answer = await client.status_of(node.client_address)
+    except RPCError as error:
+        raise CliError(
+            "UNREACHABLE",
+            f"{node_id} does not answer at {node.client_address}: {error.message}",
+            hint=f"start it first, with an empty folder; if it is elsewhere: raftkit member rejoin {node_id} --url URL",
+        ) from error
+    if answer.id != node_id:
+        raise CliError(
+            "IDENTITY",
+            f"at {node.client_address} there is {answer.id}, not {node_id}",
+            hint="check the addresses: raftkit member list",
+        )
+    return answer
+
+
+def _check_can_join(answer: NodeStatus, status: NodeStatus, steps: list[str]) -> None:
+    """Raises: CliError if the store belongs to another cluster, or to this one before ``raftkit recover``."""
+    if steps and answer.cluster_id not in (None, status.cluster_id):
+        raise CliError(
+            "IDENTITY",
+            f"the store of {answer.id} belongs to cluster {answer.cluster_id}, this is {status.cluster_id}",
+            hint=f"stop {answer.id}, start it with an empty folder, then: raftkit member rejoin {answer.id}",
+        )

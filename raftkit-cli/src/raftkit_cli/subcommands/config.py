@@ -1,0 +1,56 @@
+"""``raftkit config``: look at a ``raftkit.toml`` before a node starts with it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from raftkit_cli.invocation.options import Invocation, VerbGroup, pass_invocation
+
+
+@click.group(cls=VerbGroup, name="config", no_args_is_help=True)
+def config() -> None:
+    """Check a raftkit.toml."""
+
+
+@config.command("check")
+@click.argument("file", type=click.Path(path_type=Path, dir_okay=False), metavar="FILE")
+@click.option("--id", "node_id", metavar="ID", help="The node, where the file does not name one.")
+@pass_invocation
+def check_config(invocation: Invocation, /, file: Path, node_id: str | None) -> None:
+    """Whether a node can start with FILE, every setting it would have, and where each comes from.
+
+    Reads certificates and tokens too. Opens no store and no port. Exit 0 if the file is valid, also with warnings;
+    9 if it is not.
+
+    \b
+    raftkit config check raftkit.toml
+    """
+    from raftkit_cli.node.config_check import check_client, check_node, client_settings, node_settings
+    from raftkit_cli.node.offline import settings_of
+    from raftkit_core.config_file import load_node_file, written_keys
+
+    loaded, written = load_node_file(file), written_keys(file)
+    invocation.config_path = file
+    warnings, settings = check_client(loaded), client_settings(loaded, written)
+    if any(not key.startswith("client.") for key in written) or not written:
+        node = settings_of(invocation, {"node_id": node_id})
+        warnings = [*check_node(node), *warnings]
+        settings = [*node_settings(node, written), *settings]
+    data = {
+        "file": str(file),
+        "valid": True,
+        "warnings": warnings,
+        "settings": [setting._asdict() for setting in settings],
+    }
+
+    def tell() -> None:
+        out = invocation.out
+        out.note(f"{file} is valid" + (", with warnings" if warnings else ""))
+        for warning in warnings:
+            out.warn(warning)
+        rows = [[setting.key, setting.source, setting.text] for setting in settings]
+        out.table(["SETTING", "FROM", "VALUE"], rows)  # long values come last
+
+    invocation.out.result("config.check", data, tell)

@@ -1,0 +1,116 @@
+"""``raftkit context``: clusters known by name, with their CA and the file of the token. Holds no secret itself."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from raftkit_cli.invocation.options import Invocation, VerbGroup, complete_context, pass_invocation
+
+
+@click.group(cls=VerbGroup, name="context", no_args_is_help=True)
+def context() -> None:
+    """Clusters known by name."""
+
+
+@context.command("list")
+@pass_invocation
+def list_contexts(invocation: Invocation, /) -> None:
+    """Every context, and which one is used."""
+    from raftkit_cli.invocation.contexts import all_contexts
+
+    current, known = all_contexts()
+    data = {
+        "current": current,
+        "contexts": [
+            {
+                "name": name,
+                "endpoints": one["endpoints"],
+                "ca": one.get("ca"),
+                "token_file": one.get("token_file"),
+            }
+            for name, one in sorted(known.items())
+        ],
+    }
+
+    def tell() -> None:
+        if not known:
+            invocation.out.note("no contexts yet; remember a cluster: raftkit context set NAME -e URL")
+            return
+        rows = [
+            [
+                "*" if name == current else "",
+                name,
+                ",".join(one["endpoints"]),
+                one.get("ca") or "-",
+                one.get("token_file") or "-",
+            ]
+            for name, one in sorted(known.items())
+        ]
+        invocation.out.table(["", "NAME", "ENDPOINTS", "CA", "TOKEN FILE"], rows, spare=("TOKEN FILE", "CA"))
+
+    invocation.out.result("context.list", data, tell)
+
+
+@context.command("set")
+@click.argument("name")
+@pass_invocation
+def set_context(invocation: Invocation, /, name: str) -> None:
+    """Remember -e, --cacert and --token-file under NAME, and use it from now on.
+
+    Of a context that exists, what is not named stays as it is.
+
+    \b
+    raftkit context set prod -e https://n1:7501 --cacert certs/ca.pem --token-file ops.token
+    """
+    from raftkit_cli.invocation.contexts import all_contexts, save_context
+    from raftkit_cli.invocation.endpoints import with_scheme
+
+    before = all_contexts()[1].get(name, {})
+    endpoints = with_scheme(invocation.endpoints) or before.get("endpoints")
+    if not endpoints:
+        raise click.UsageError("name at least one node: -e https://HOST:PORT")
+    ca = _absolute(invocation.ca_file or before.get("ca"))
+    token_file = _absolute(invocation.token_file or before.get("token_file"))
+    directory = None if invocation.endpoints else before.get("dir")
+    save_context(name, endpoints=endpoints, directory=directory, ca=ca, token_file=token_file)
+    data = {"name": name, "endpoints": endpoints, "ca": ca and str(ca), "token_file": token_file and str(token_file)}
+
+    def tell() -> None:
+        files = [f"{what} {path}" for what, path in (("the CA", ca), ("the token in", token_file)) if path is not None]
+        invocation.out.line(f"{name} is used from now on" + (f", with {' and '.join(files)}" if files else ""))
+
+    invocation.out.result("context.set", data, tell)
+
+
+@context.command("use")
+@click.argument("name", shell_complete=complete_context)
+@pass_invocation
+def use(invocation: Invocation, /, name: str) -> None:
+    """Use NAME from now on."""
+    from raftkit_cli.invocation.contexts import use_context
+
+    use_context(name)
+    invocation.out.result("context.use", {"name": name}, lambda: invocation.out.line(f"{name} is used from now on"))
+
+
+@context.command("delete")
+@click.argument("name", shell_complete=complete_context)
+@pass_invocation
+def delete(invocation: Invocation, /, name: str) -> None:
+    """Forget NAME; the cluster itself is not touched."""
+    from raftkit_cli.invocation.contexts import delete_context
+
+    delete_context(name)
+    invocation.out.result("context.delete", {"name": name}, lambda: invocation.out.line(f"{name} is forgotten"))
+
+
+def _absolute(path: Path | str | None) -> Path | None:
+    """The absolute path. Expands ``~``, which shells do not do in ``--cacert=~/ca.pem``."""
+    if path is None:
+        return None
+    try:
+        return Path(path).expanduser().absolute()
+    except RuntimeError as error:
+        raise click.UsageError(f"{path}: this user has no home folder, write the whole path") from error

@@ -1,0 +1,76 @@
+"""``raftkit leader``: who leads, and handing it over."""
+
+from __future__ import annotations
+
+import click
+
+from raftkit_cli.completion import members
+from raftkit_cli.invocation.endpoints import resolve
+from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.options import Invocation, VerbGroup, pass_invocation
+from raftkit_cli.remote.client import with_client
+
+
+@click.group(cls=VerbGroup, name="leader", no_args_is_help=True)
+def leader() -> None:
+    """Show or hand over leadership."""
+
+
+@leader.command("show")
+@pass_invocation
+def show(invocation: Invocation) -> None:
+    """Say who leads, and in which term."""
+    from raftkit_cli.remote.cluster_status import PER_NODE_S, find_leader, warn_about
+    from raftkit_core.admin.client import ClusterClient
+    from raftkit_core.admin.health import doubt_about
+    from raftkit_core.admin.status import NodeStatus
+
+    async def work(client: ClusterClient) -> tuple[NodeStatus, NodeStatus | None]:
+        return await find_leader(client, resolve(invocation).endpoints)
+
+    asked, found = with_client(invocation, work, limit_s=2 * invocation.timeout_s + 3 * PER_NODE_S)
+    seen = found or asked  # the leader may not be reachable from here
+    doubt = doubt_about(asked) if found is None else None
+    if seen.leader is None or doubt is not None:
+        raise CliError(
+            "NO_LEADER",
+            f"{asked.id} knows no leader in term {asked.term}"
+            if seen.leader is None
+            else f"{doubt}; its last leader was {asked.leader}, in term {asked.term}",
+            hint="an election may be under way: try again, or see who is missing: raftkit status",
+            data={"leader": None, "term": asked.term, "asked": asked.id},
+        )
+    warn_about(seen, invocation.out.warn)
+    address = next((member.node.client_address for member in seen.members if member.id == seen.leader), None)
+    data = {"leader": seen.leader, "term": seen.term, "address": address, "asked": asked.id}
+    invocation.out.result(
+        "leader.show",
+        data,
+        lambda: invocation.out.line(f"{seen.leader}  term {seen.term}  {address or ''}".rstrip()),
+    )
+
+
+@leader.command("transfer")
+@click.argument("node", required=False, shell_complete=members)
+@pass_invocation
+def transfer(invocation: Invocation, node: str | None) -> None:
+    """Hand leadership to NODE, or to the voter that is furthest along."""
+    from raftkit_cli.remote.cluster_status import PER_NODE_S, find_leader
+    from raftkit_core.admin.client import ClusterClient
+
+    async def look(client: ClusterClient) -> str | None:
+        asked, found = await find_leader(client, resolve(invocation).endpoints)
+        return (found or asked).leader
+
+    async def work(client: ClusterClient) -> str:
+        return await client.transfer_leader(node)
+
+    before = with_client(invocation, look, limit_s=2 * invocation.timeout_s + 3 * PER_NODE_S)
+    after = with_client(invocation, work, changes="the transfer", hint="see who leads: raftkit leader show")
+    invocation.out.result(
+        "leader.transfer",
+        {"from": before, "to": after},
+        lambda: invocation.out.line(
+            f"{after} leads already" if before == after else f"{after} leads now (was {before or 'nobody'})"
+        ),
+    )

@@ -1,0 +1,407 @@
+"""``raftkit member``: shows and changes the membership of the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from raftkit_cli.completion import members
+from raftkit_cli.invocation.endpoints import resolve
+from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.options import Duration, Invocation, VerbGroup, check_node_id, pass_invocation
+from raftkit_cli.remote.client import with_client
+from raftkit_cli.remote.cluster_status import PER_NODE_S, leader_view, warn_about
+from raftkit_cli.remote.member_changes import MemberChanges
+from raftkit_core.errors import MembershipChanged, RPCError
+
+if TYPE_CHECKING:
+    from raftkit_core.admin.client import ClusterClient
+    from raftkit_core.admin.status import MembershipResult, MemberStatus, NodeStatus
+
+CAUGHT_UP_ENTRIES = 10
+"""A learner that is at most this many entries behind has caught up, so that a promotion causes no pause."""
+
+SEE = "see whether it did: raftkit member list"
+
+_dry_run = click.option("--dry-run", is_flag=True, help="Only say what it would do.")
+_force = click.option("--force", is_flag=True, help="Also if the running nodes would no longer be a majority.")
+
+
+@click.group(cls=VerbGroup, name="member", no_args_is_help=True)
+def member() -> None:
+    """List, add, promote, demote and remove members."""
+
+
+@member.command("list")
+@pass_invocation
+def list_members(invocation: Invocation) -> None:
+    """Every member, voter or learner, with its address."""
+    status = _look(invocation)
+    data = {
+        "members": [_fields(item) for item in status.members],
+        "joint": status.joint,
+        "leader": status.leader,
+        "membership_id": status.membership_id,
+    }
+
+    def human() -> None:
+        rows = [
+            (item.id, "voter" if item.voter else "learner", "leader" if item.id == status.leader else "", address(item))
+            for item in status.members
+        ]
+        invocation.out.table(("NODE", "MEMBER", "", "ADDRESS"), rows)
+        if status.joint:
+            invocation.out.note("a membership change is under way")
+
+    invocation.out.result("member.list", data, human)
+
+
+@member.command("add")
+@click.argument("node")
+@click.argument("url")
+@click.option("--client", "client_url", metavar="URL", help="Where clients reach it, if that is another address.")
+@click.option("--wait", type=Duration(), default="60s", show_default=True, help="How long it may take to catch up.")
+@click.option("--no-wait", is_flag=True, help="Return as soon as the learner is a member.")
+@click.option("--voter", is_flag=True, help="Make it a voter as soon as it has caught up.")
+@_dry_run
+@pass_invocation
+def add(
+    invocation: Invocation,
+    node: str,
+    url: str,
+    client_url: str | None,
+    wait: float,
+    no_wait: bool,
+    voter: bool,
+    dry_run: bool,
+) -> None:
+    """Add NODE at URL as a learner, and wait until it has caught up.
+
+    Start it first: raftkit node run --id NODE --network URL …   Make it a voter at once by --voter, or afterwards by
+    raftkit member promote.
+    """
+    from raftkit_core.types.membership import Node
+
+    check_node_id(node)
+    if voter and no_wait:
+        raise click.UsageError("a voter is made when it has caught up: leave out --no-wait, or --voter")
+
+    status = _look(invocation)
+    before = _voters(status)
+    change = _plan("add", node, before, sorted({*before, node}) if voter else before)
+    if node in before:
+        raise CliError("CHANGE_MEMBERSHIP", f"{node} is a voter already", hint="raftkit member list")
+    if voter:
+        _tell(invocation, change)
+    if dry_run:
+        _report(invocation, "member.add", change, None, "")
+        return
+
+    async def catch_up(client: ClusterClient) -> None:
+        await _catch_up(invocation, client, node, wait)
+
+    changes = _changes(invocation, status)
+    result = _make(invocation, "the addition", partial(changes.add, node_id=node, node=Node(url, client_url)))
+    if not no_wait:
+        with_client(invocation, catch_up, limit_s=wait + 2 * invocation.timeout_s)
+    if voter:
+        result = _promote_added(invocation, changes, node)
+    done = "is a learner" if no_wait else "is a learner and has caught up"
+    text = f"{node} {done}. Make it a voter: raftkit member promote {node}"
+    if voter:
+        text = f"{node} has caught up and is a voter"
+    _report(invocation, "member.add", change, result, text)
+
+
+def _promote_added(invocation: Invocation, changes: MemberChanges, node: str) -> MembershipResult:
+    try:
+        return _make(invocation, "the promotion", partial(changes.promote, node_ids=[node]))
+    except MembershipChanged as error:
+        hint = f"{node} was added as a learner; look at raftkit member list, then: raftkit member promote {node}"
+        raise MembershipChanged(error.message, hint=hint) from error
+
+
+def _look(invocation: Invocation) -> NodeStatus:
+    """The leader's status. Raises: CliError if there is no leader."""
+    look = partial(leader_view, endpoints=resolve(invocation).endpoints)
+    status = with_client(invocation, look, limit_s=2 * invocation.timeout_s + 3 * PER_NODE_S)
+    warn_about(status, invocation.out.warn)
+    return status
+
+
+def _changes(invocation: Invocation, seen: NodeStatus) -> MemberChanges:
+    return MemberChanges(seen, partial(leader_view, endpoints=resolve(invocation).endpoints), invocation.out.warn)
+
+
+def _make(
+    invocation: Invocation, what: str, work: Callable[[ClusterClient], Awaitable[MembershipResult]]
+) -> MembershipResult:
+    return with_client(invocation, work, changes=what, hint=SEE, limit_s=3 * invocation.timeout_s)
+
+
+async def _catch_up(invocation: Invocation, client: ClusterClient, node: str, wait_s: float) -> None:
+    """Wait until a learner has caught up, and print its progress."""
+    told: int | None = None
+    contact: str | None = None
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + wait_s
+    while True:
+        try:
+            status = await leader_view(client, resolve(invocation).endpoints)
+            peer = (status.replication or {}).get(node)
+            lost = None if peer is None else peer.last_error
+        except (CliError, RPCError) as error:  # there may be an election; the node is a member already
+            peer, lost = None, error.message
+        if peer is not None and peer.matching is not None:
+            behind = max(0, (status.last_log_index or 0) - peer.matching)
+            if behind != told:
+                invocation.out.note(f"{node}: {behind} entries behind {status.id} ({peer.state})")
+                told = behind
+            if behind <= CAUGHT_UP_ENTRIES:
+                return
+        elif lost != contact:
+            contact = lost
+            invocation.out.note(f"{node}: no contact yet" + (f" ({contact})" if contact else ""))
+        if loop.time() >= deadline:
+            behind_text = "was not reached" if told is None else f"is {told} entries behind"
+            raise CliError(
+                "TIMEOUT",
+                f"{node} is a learner, but {behind_text} after {wait_s:g} s",
+                hint=f"check that it runs and is reachable (raftkit status), then: raftkit member promote {node}",
+            )
+        await asyncio.sleep(0.1)
+
+
+@member.command("promote")
+@click.argument("nodes", nargs=-1, required=True, metavar="NODE…", shell_complete=members)
+@_force
+@_dry_run
+@pass_invocation
+def promote(invocation: Invocation, nodes: tuple[str, ...], force: bool, dry_run: bool) -> None:
+    """Make learners voters."""
+
+    status = _look(invocation)
+    known = {item.id for item in status.members}
+    for node in nodes:
+        if node not in known:
+            raise CliError(
+                "UNKNOWN_NODE", f"{node} is not a member", hint=f"add it first: raftkit member add {node} URL"
+            )
+    before = _voters(status)
+    after = sorted({*before, *nodes})
+    change = _plan("promote", ", ".join(nodes), before, after)
+    _tell(invocation, change)
+    result = None
+    if not dry_run:
+        if after == before and not status.joint:
+            invocation.out.note("voters already: nothing to do")
+        else:
+            result = _make(
+                invocation, "the promotion", partial(_changes(invocation, status).promote, node_ids=nodes, force=force)
+            )
+    _report(invocation, "member.promote", change, result, f"voters now: {', '.join(after)}")
+
+
+@member.command("demote")
+@click.argument("nodes", nargs=-1, required=True, metavar="NODE…", shell_complete=members)
+@_force
+@_dry_run
+@pass_invocation
+def demote(invocation: Invocation, nodes: tuple[str, ...], force: bool, dry_run: bool) -> None:
+    """Make voters learners: they keep getting the log, but no longer vote.
+
+    A demoted leader transfers its leadership to a voter.
+    """
+    status = _look(invocation)
+    for node in nodes:
+        if all(item.id != node for item in status.members):
+            raise CliError("UNKNOWN_NODE", f"{node} is not a member", hint="raftkit member list")
+    before = _voters(status)
+    after = [voter for voter in before if voter not in nodes]
+    if not after:
+        raise CliError("EMPTY_MEMBERSHIP", "no voter would be left", hint="promote another member first")
+    change = _plan("demote", ", ".join(nodes), before, after)
+    _tell(invocation, change)
+    result = None
+    if not dry_run:
+        if after == before and not status.joint:
+            invocation.out.note("learners already: nothing to do")
+        else:
+            work = partial(_changes(invocation, status).demote, node_ids=nodes, force=force)
+            result = _make(invocation, "the demotion", work)
+            if status.id in nodes and status.membership_id is None:  # a leader before 0.1.14 would go on leading
+                hint = "see who leads: raftkit leader show"
+                with_client(invocation, lambda client: client.transfer_leader(), changes="the transfer", hint=hint)
+    _report(invocation, "member.demote", change, result, f"voters now: {', '.join(after)}")
+
+
+@member.command("remove")
+@click.argument("node", shell_complete=members)
+@_force
+@_dry_run
+@pass_invocation
+def remove(invocation: Invocation, node: str, force: bool, dry_run: bool) -> None:
+    """Take NODE out of the cluster, voter or learner."""
+
+    status = _look(invocation)
+    if all(item.id != node for item in status.members):
+        raise CliError("UNKNOWN_NODE", f"{node} is not a member", hint="raftkit member list")
+    before = _voters(status)
+    after = [voter for voter in before if voter != node]
+    if not after:
+        raise CliError(
+            "EMPTY_MEMBERSHIP",
+            f"{node} is the last voter; without it there is no cluster",
+            hint="stop the node and delete its data folder if the cluster is no longer wanted",
+        )
+    change = _plan("remove", node, before, after)
+    _tell(invocation, change)
+    if dry_run:
+        _report(invocation, "member.remove", change, None, "")
+        return
+    invocation.confirm(f"Remove {node} from the cluster?")
+    result = _make(invocation, "the removal", partial(_changes(invocation, status).remove, node_id=node, force=force))
+    _report(
+        invocation,
+        "member.remove",
+        change,
+        result,
+        f"{node} is no longer a member; stop it and keep or delete its data",
+    )
+
+
+@member.command("rejoin")
+@click.argument("node", shell_complete=members)
+@click.option("--url", metavar="URL", help="Where it is reached. [default: the address it has as a member]")
+@click.option("--client", "client_url", metavar="URL", help="Where clients reach it, if that is another address.")
+@click.option("--learner", is_flag=True, help="Leave it a learner.")
+@click.option("--wait", type=Duration(), default="60s", show_default=True, help="How long it may take to catch up.")
+@_dry_run
+@pass_invocation
+def rejoin(
+    invocation: Invocation,
+    node: str,
+    url: str | None,
+    client_url: str | None,
+    learner: bool,
+    wait: float,
+    dry_run: bool,
+) -> None:
+    """Let NODE come back with an empty or restored store, or at another address: remove, add as a learner, promote.
+
+    Start it first. A node that lost its store has forgotten votes and entries, so its old membership must not count any
+    more. Interrupted, run it again: it goes on with what is left to do.
+    """
+    from raftkit_cli.remote.rejoin import Rejoin
+
+    check_node_id(node)
+
+    async def look(client: ClusterClient) -> Rejoin:
+        return await Rejoin.plan(
+            client,
+            node,
+            url=url,
+            client_url=client_url,
+            as_learner=learner,
+            endpoints=resolve(invocation).endpoints,
+            warn=invocation.out.warn,
+        )
+
+    plan = with_client(invocation, look, limit_s=3 * invocation.timeout_s)
+    invocation.out.note(plan.words)
+    if plan.steps and not dry_run:
+        if plan.removes_voter:
+            invocation.confirm(f"Remove {node} and add it again as it is now?")
+
+        async def work(client: ClusterClient) -> None:
+            await plan.carry_out(
+                client, tell=invocation.out.note, catch_up=lambda: _catch_up(invocation, client, node, wait)
+            )
+
+        with_client(
+            invocation,
+            work,
+            changes="the rejoin",
+            hint=f"run it again, it goes on with what is left: raftkit member rejoin {node}",
+            limit_s=wait + 8 * invocation.timeout_s,
+        )
+    data = {**plan.fields, "dry_run": dry_run, "done": bool(plan.steps) and not dry_run}
+
+    def human() -> None:
+        if not plan.steps:
+            invocation.out.line(f"{node} is a {plan.goal} with the store it has: nothing to do")
+        elif dry_run:
+            invocation.out.line("nothing was changed")
+        else:
+            invocation.out.line(f"{node} is a {plan.goal} again")
+
+    invocation.out.result("member.rejoin", data, human)
+
+
+def address(item: MemberStatus) -> str:
+    """The address of a member, or both if that for clients is different."""
+    if item.node.client_address == item.node.peer:
+        return item.node.peer
+    return f"{item.node.peer} (clients: {item.node.client_address})"
+
+
+def _fields(item: MemberStatus) -> dict[str, Any]:
+    return {
+        "id": item.id,
+        "voter": item.voter,
+        "peer": item.node.peer,
+        "client": item.node.client_address,
+        "store_id": item.node.store_id,
+    }
+
+
+def _voters(status: NodeStatus) -> list[str]:
+    return sorted(item.id for item in status.members if item.voter)
+
+
+def _plan(action: str, node: str, before: list[str], after: list[str]) -> dict[str, Any]:
+    return {
+        "action": action,
+        "node": node,
+        "voters_before": before,
+        "voters_after": after,
+        "quorum_before": len(before) // 2 + 1,
+        "quorum_after": len(after) // 2 + 1,
+        "tolerates_before": (len(before) - 1) // 2,
+        "tolerates_after": (len(after) - 1) // 2,
+    }
+
+
+def _tell(invocation: Invocation, change: dict[str, Any]) -> None:
+    """Print how the change will affect the quorum."""
+    for moment in ("before", "after"):
+        voters = change[f"voters_{moment}"]
+        invocation.out.note(
+            f"{moment:6}: {len(voters)} voters ({', '.join(voters)}), quorum {change[f'quorum_{moment}']},"
+            f" tolerates {change[f'tolerates_{moment}']} failed, counting those that are down now"
+        )
+    if change["voters_before"] != change["voters_after"] and len(change["voters_after"]) == 2:
+        invocation.out.warn("two voters tolerate no failure; three tolerate one")
+
+
+def _report(
+    invocation: Invocation, verb: str, change: dict[str, Any], result: MembershipResult | None, done: str
+) -> None:
+    data = {
+        **change,
+        "changed": result is not None,
+        "members": None if result is None else [_fields(item) for item in result.members],
+        "log_index": None if result is None else result.log_index,
+    }
+
+    def human() -> None:
+        if result is None:
+            invocation.out.line(f"nothing was changed ({change['action']} {change['node']})")
+        else:
+            invocation.out.line(done)
+
+    invocation.out.result(verb, data, human)

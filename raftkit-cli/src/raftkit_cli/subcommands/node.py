@@ -1,0 +1,329 @@
+"""``raftkit node``: runs a node in the foreground, and creates the folders for machines that run one."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import os
+import signal
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from raftkit_cli.invocation.options import Invocation, NodeAssignment, VerbGroup, check_node_id, pass_invocation
+from raftkit_cli.node import spare_memory
+from raftkit_cli.node.event_loop import CHOICES, INSTALL, LoopChoice, loop_factory
+from raftkit_cli.node.log import NodeLog, bare_address
+from raftkit_cli.node.settings import SHUTDOWN_LIMIT_S, NodeSettings
+from raftkit_core.defaults import DEFAULT_NETWORK, DEFAULT_STORAGE
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftkit_core import Raft
+
+LOOK_AGAIN_S = 0.02
+"""Minimum interval between two looks at the metrics, which change with every batch of writes."""
+
+
+_FILE = click.Path(path_type=Path, dir_okay=False)
+
+
+class _Members(NodeAssignment):
+    """``n1=URL,n2=URL``, as a dict."""
+
+    name = "ID=URL,…"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if isinstance(value, dict):
+            return value
+        pairs = [super(_Members, self).convert(part, param, ctx) for part in str(value).split(",") if part.strip()]
+        if len(dict(pairs)) != len(pairs):
+            self.fail("a node id is listed twice", param, ctx)
+        return dict(pairs)
+
+
+@click.group(cls=VerbGroup, name="node", no_args_is_help=True)
+def node() -> None:
+    """Run one node, or prepare machines for it."""
+
+
+@node.command("run")
+@click.option("--id", "node_id", metavar="ID", help="Name of this node in its cluster.")
+@click.option(
+    "--data-dir", type=click.Path(path_type=Path, file_okay=False), help="Its own folder. [default: raftkit-data/ID]"
+)
+@click.option("--storage", metavar="URL", help=f"Where its log lives. [default: {DEFAULT_STORAGE}, in the folder]")
+@click.option("--network", metavar="URL", help=f"Where it listens. [default: {DEFAULT_NETWORK}]")
+@click.option("--cluster", metavar="NAME", help="Name of the cluster. [default: default]")
+@click.option(
+    "--initial-cluster",
+    type=_Members(),
+    help="Every first member, this node too: the lowest id begins the cluster. Once it has begun, this matters only if"
+    " all nodes have moved: name every member at its new address, and they find each other.",
+)
+@click.option("--state-machine", metavar="NAME", help="What the log drives. [default: kv]")
+@click.option("--ca", type=_FILE, metavar="FILE", help="Certificates of the CA of peers, for https://.")
+@click.option("--cert", type=_FILE, metavar="FILE", help="This node's certificate; it must name the node's id.")
+@click.option("--key", type=_FILE, metavar="FILE", help="The key of the certificate.")
+@click.option("--tokens", type=_FILE, metavar="FILE", help="Hashes of clients' tokens: raftkit token new.")
+@click.option("--insecure", is_flag=True, help="Listen beyond this machine without TLS and tokens.")
+@click.option(
+    "--loop",
+    "loop_choice",
+    type=click.Choice(CHOICES),
+    default="auto",
+    help=f"The event loop. auto: uvloop where it is installed ({INSTALL}). [default: auto]",
+)
+@click.option("--tied", is_flag=True, hidden=True, help="End when standard input closes: when the parent is gone.")
+@pass_invocation
+def run_node(invocation: Invocation, /, tied: bool, loop_choice: LoopChoice, **flags: Any) -> int:
+    """Run a node until Ctrl-C or SIGTERM; a second one forces the end.
+
+    The same command serves the first start and every later one. Flags win over -c raftkit.toml.
+
+    \b
+    raftkit node run --id n1 --initial-cluster n1=http://127.0.0.1:7401
+    """
+    settings = NodeSettings.of(invocation, flags)
+    log = NodeLog(settings.node_id, invocation.out)
+    log.capture_warnings()
+    factory = loop_factory(loop_choice)
+    with contextlib.ExitStack() as stack, asyncio.Runner(loop_factory=factory) as runner:
+        return runner.run(_serve(settings, log, stack, tied=tied))
+
+
+@node.command("init")
+@click.argument("members", nargs=-1, required=True, type=NodeAssignment(), metavar="ID=HOST[:PORT]…")
+@click.option("--cluster", metavar="NAME", help="Name of the cluster. [default: default; with --join as before]")
+@click.option(
+    "--out", type=click.Path(path_type=Path, file_okay=False), default=".", help="Where the folders go. [default: .]"
+)
+@click.option("--join", is_flag=True, help="For nodes that raftkit member add brings into a running cluster.")
+@click.option("--program", metavar="PATH", help="raftkit on the machines. [default: where this one is]")
+@pass_invocation
+def init_nodes(
+    invocation: Invocation,
+    /,
+    members: tuple[tuple[str, str], ...],
+    cluster: str | None,
+    out: Path,
+    join: bool,
+    program: str | None,
+) -> None:
+    """Write a folder for each machine: raftkit.toml, certificates, tokens, and a unit for systemd.
+
+    Copy each to its machine as /var/lib/raftkit. What stays here can make members (certs/ca.key) and rules the cluster
+    (ops.token).
+
+    \b
+    raftkit node init n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3
+    """
+    from raftkit_cli.node.folders import HOME, parse_machine, write_machines
+
+    machines = {}
+    for node_id, address in members:
+        check_node_id(node_id)
+        if node_id in machines:
+            raise click.UsageError(f"{node_id} is listed twice")
+        machines[node_id] = parse_machine(address)
+    program = program or str(Path(sys.executable).with_name("raftkit"))
+    folders = write_machines(out, machines, cluster=cluster, program=program, join=join)
+    data = {
+        "nodes": {name: {"folder": str(folder), "url": machines[name].url} for name, folder in folders.items()},
+        "ca": str(out / "certs/ca.pem"),
+        "token_file": str(out / "ops.token"),
+    }
+
+    def tell() -> None:
+        for name, folder in folders.items():
+            invocation.out.line(f"{folder}  for {machines[name].host}: copy it there as {HOME}")
+        if join:
+            name, machine = next(iter(machines.items()))
+            invocation.out.note(f"When it runs: raftkit member add {name} {machine.url} --voter")
+        else:
+            urls = ",".join(machine.url for machine in machines.values())
+            access = f"--cacert {data['ca']} --token-file {data['token_file']}"
+            invocation.out.note(f"Use the cluster from here: raftkit context set prod -e {urls} {access}")
+
+    invocation.out.result("node.init", data, tell)
+
+
+async def _serve(settings: NodeSettings, log: NodeLog, stack: contextlib.ExitStack, *, tied: bool) -> int:
+    """Run the node until it must stop, and print what happens."""
+    from raftkit_cli.node.descriptors import raise_limit
+    from raftkit_core import open_raft
+
+    raise_limit()
+    stop = _StopSignal(log)
+    stop.install(stack)
+    if tied:
+        stop.follow_stdin(stack)
+    log.starting(settings.data_dir, settings.storage, settings.network, _accelerators())
+    settings.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
+    opened = open_raft(
+        settings.node_id,
+        storage=settings.storage,
+        network=settings.network,
+        state_machine=settings.state_machine,
+        config=settings.config,
+        data_dir=settings.data_dir,
+        snapshots=settings.snapshots,
+        initial_cluster=settings.initial_cluster,
+        plugins=settings.plugins,
+        security=settings.security,
+    )
+    try:
+        async with opened as raft:
+            stop.opened()
+            _reload_on_hangup(raft, log, stack)
+            log.ready(settings.network, settings.config.cluster)
+            own = bare_address(settings.network)
+            log.address = own if "://" in own and not own.endswith(":0") else None
+            log.waiting(raft.is_pristine, settings.initial_cluster)
+            if raft.is_pristine and settings.initial_cluster is not None:
+                listed = bare_address(settings.initial_cluster[raft.id].peer)
+                if log.address not in (None, listed):
+                    log.elsewhere(listed)
+            # Exclude existing objects from garbage collection: a full collection would block the event loop for 18 to
+            # 46 ms.
+            gc.collect()
+            gc.freeze()
+            raft.run_beside(spare_memory.when_quiet(spare_memory.release), "release memory")
+            await _until_stopped(raft, log, stop)
+            stop.begin_countdown()
+    except asyncio.CancelledError:
+        if not stop.reason:
+            raise  # not caused by a signal
+    stop.end_countdown()
+    log.stopped(stop.reason)
+    return 0
+
+
+def _accelerators() -> list[str]:
+    """The optional accelerators that are in use."""
+    from raftkit_core.engine import COMPILED
+
+    loop = type(asyncio.get_running_loop()).__module__.partition(".")[0]
+    return [name for name, is_on in (("uvloop", loop == "uvloop"), ("native engine", COMPILED)) if is_on]
+
+
+def _reload_on_hangup(raft: Raft, log: NodeLog, stack: contextlib.ExitStack) -> None:
+    """On SIGHUP read certificates and tokens again at once."""
+    if not hasattr(signal, "SIGHUP"):
+        return
+
+    def hung_up() -> None:
+        log.say("SIGHUP: reading certificates and tokens")
+        raft.reload()
+
+    loop = asyncio.get_running_loop()
+    loop.add_signal_handler(signal.SIGHUP, hung_up)
+    stack.callback(loop.remove_signal_handler, signal.SIGHUP)
+
+
+async def _until_stopped(raft: Raft, log: NodeLog, stop: _StopSignal) -> None:
+    """Print changes until the node must stop. Raises: Fatal if it fails."""
+    watcher = asyncio.ensure_future(_tell_changes(raft, log))
+    waiter = asyncio.ensure_future(stop.wait())
+    try:
+        await asyncio.wait((watcher, waiter), return_when=asyncio.FIRST_COMPLETED)
+        if watcher.done() and not waiter.done():
+            await watcher
+            await waiter  # the metrics have ended without an error: the node was shut down by the program
+    finally:
+        for task in (watcher, waiter):
+            task.cancel()
+        await asyncio.gather(watcher, waiter, return_exceptions=True)
+
+
+async def _tell_changes(raft: Raft, log: NodeLog) -> None:
+    from raftkit_core.errors import Fatal
+
+    async for value in raft.metrics():
+        log.changed(value)
+        if value.fatal is not None:
+            raise Fatal(f"node {raft.id} has stopped: {value.fatal}") from raft.fatal
+        await asyncio.sleep(LOOK_AGAIN_S)
+
+
+class _StopSignal:
+    """Handles SIGTERM, SIGINT and the end of standard input. The first one stops the node, the second one forces it."""
+
+    def __init__(self, log: NodeLog) -> None:
+        self._log = log
+        self._event = asyncio.Event()
+        self._timer: asyncio.TimerHandle | None = None
+        self._opening = asyncio.current_task()
+        """The task that opens the node, which a signal cancels; None once the node is open."""
+        self.reason = ""
+
+    def install(self, stack: contextlib.ExitStack) -> None:
+        loop = asyncio.get_running_loop()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            name = signal.Signals(number).name
+            # uvloop would leave its own handler, and the signal would be ignored from then on.
+            stack.callback(signal.signal, number, signal.getsignal(number) or signal.SIG_DFL)
+            try:
+                loop.add_signal_handler(number, self._asked, name)
+                stack.callback(loop.remove_signal_handler, number)
+            except NotImplementedError:  # Windows
+                signal.signal(number, self._from_another_thread(loop, name))
+
+    def _from_another_thread(self, loop: asyncio.AbstractEventLoop, name: str) -> Callable[[int, object], None]:
+        def handle(_number: int, _frame: object) -> None:
+            loop.call_soon_threadsafe(self._asked, name)
+
+        return handle
+
+    def follow_stdin(self, stack: contextlib.ExitStack) -> None:
+        """Stop when standard input ends: the parent process has ended."""
+        loop = asyncio.get_running_loop()
+        descriptor = sys.stdin.fileno()
+
+        def readable() -> None:
+            if not os.read(descriptor, 4096):
+                loop.remove_reader(descriptor)
+                self._asked("end of the parent process")
+
+        try:
+            loop.add_reader(descriptor, readable)
+        except (NotImplementedError, OSError):  # not possible with pipes on Windows
+            return
+        stack.callback(loop.remove_reader, descriptor)
+
+    def _asked(self, reason: str) -> None:
+        if self._event.is_set():
+            self._log.say(f"{reason} again: ending at once")
+            os._exit(1)
+        self.reason = reason
+        self._event.set()
+        if self._opening is not None:
+            self.begin_countdown()
+            self._opening.cancel()
+
+    def opened(self) -> None:
+        """The node is open: from here on a signal shuts it down gracefully."""
+        self._opening = None
+
+    async def wait(self) -> None:
+        await self._event.wait()
+
+    def begin_countdown(self) -> None:
+        """Force the end if closing takes too long, because of a disk or a plugin."""
+        if self._timer is not None:
+            return
+
+        def force() -> None:
+            self._log.say(f"closing took longer than {SHUTDOWN_LIMIT_S:g} s: ending at once")
+            os._exit(1)
+
+        self._log.closing(self.reason)
+        self._timer = asyncio.get_running_loop().call_later(SHUTDOWN_LIMIT_S, force)
+
+    def end_countdown(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()

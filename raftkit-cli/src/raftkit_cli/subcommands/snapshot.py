@@ -1,0 +1,243 @@
+"""``raftkit snapshot``: creates, saves, inspects and restores snapshots."""
+
+from __future__ import annotations
+
+import secrets
+import shlex
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from raftkit_cli.completion import members
+from raftkit_cli.invocation.options import Duration, Invocation, VerbGroup, pass_invocation, split_client
+from raftkit_cli.invocation.output import human_bytes
+from raftkit_cli.node.offline import (
+    Meter,
+    check_free,
+    log_id_fields,
+    parts_of,
+    run,
+    settings_of,
+    snapshot_fields,
+    store_options,
+)
+from raftkit_cli.remote.client import with_client
+from raftkit_core.defaults import DEFAULT_STORAGE
+
+if TYPE_CHECKING:
+    from raftkit_cli.node.settings import NodeSettings
+    from raftkit_core.admin.client import ClusterClient
+    from raftkit_core.admin.status import NodeStatus
+    from raftkit_core.offline.seed import SavedSnapshot
+
+_node = click.option(
+    "--node", metavar="ID", shell_complete=members, help="Of which member. [default: the one that answers]"
+)
+
+
+@click.group(cls=VerbGroup, name="snapshot", no_args_is_help=True)
+def snapshot() -> None:
+    """Make, save, look into and restore snapshots."""
+
+
+@snapshot.command("create")
+@_node
+@click.option("--wait", type=Duration(), default="60s", show_default=True, help="How long it may take.")
+@pass_invocation
+def create(invocation: Invocation, node: str | None, wait: float) -> None:
+    """Let a node write a snapshot of what it has applied."""
+    from raftkit_cli.remote.backups import Source
+
+    async def work(client: ClusterClient) -> NodeStatus:
+        source = await Source.named(client, await client.status(), node)
+        await source.build_snapshot(wait)
+        return source.status
+
+    status = with_client(invocation, work, limit_s=wait + 2 * invocation.timeout_s)
+    data = {"node": status.id, "snapshot": status.snapshot, "size_bytes": status.snapshot_size_bytes}
+    invocation.out.result(
+        "snapshot.create",
+        data,
+        lambda: invocation.out.line(
+            f"{status.id}: snapshot up to {status.snapshot}, {human_bytes(status.snapshot_size_bytes)}"
+        ),
+    )
+
+
+@snapshot.command("save")
+@click.argument("file", metavar="FILE|FOLDER", type=click.Path(path_type=Path))
+@click.option("--keep", type=click.IntRange(min=1), metavar="N", help="Keep only this many backups in FOLDER.")
+@click.option("--stale", is_flag=True, help="Save what one node has, also without a quorum. It may lack writes.")
+@click.option(
+    "--metrics-file",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Record the time of the last success there, for Prometheus.",
+)
+@_node
+@click.option("--wait", type=Duration(), default="10m", show_default=True, help="How long it may take.")
+@pass_invocation
+def save(
+    invocation: Invocation,
+    file: Path,
+    keep: int | None,
+    stale: bool,
+    metrics_file: Path | None,
+    node: str | None,
+    wait: float,
+) -> None:
+    """Save the running cluster to a new FILE, or to a new file in FOLDER.
+
+    The backup has every write that was acknowledged before the command began, or the command fails. It gets its name
+    only after every byte was checked. Older backups of the same cluster are deleted last.
+
+    \b
+    raftkit snapshot save state.snapshot
+    raftkit snapshot save /backup --keep 24
+    """
+    from raftkit_cli.remote.backups import BackupFolder, Source, record_success, up_to_date_source
+
+    is_folder = file.is_dir()
+    if not is_folder:
+        if keep is not None:
+            raise click.UsageError(f"--keep needs a folder that exists, and {file} is none")
+        check_free(file)
+
+    async def work(client: ClusterClient) -> tuple[NodeStatus, Path, SavedSnapshot]:
+        if stale:
+            source = await Source.named(client, await client.status(), node)
+        else:
+            source = await up_to_date_source(client, node, invocation.timeout_s)
+        await source.build_snapshot(wait)
+        new = BackupFolder(file, source.status.cluster_id or "").new_file() if is_folder else file
+        return source.status, new, await source.download(new, Meter(invocation.out))
+
+    status, new, saved = with_client(invocation, work, limit_s=wait + 3 * invocation.timeout_s)
+    deleted = [] if keep is None else BackupFolder(file, status.cluster_id or "").prune(keep)
+    if metrics_file is not None:
+        record_success(metrics_file, status.cluster, saved)
+
+    def human() -> None:
+        _show(invocation, new, saved)
+        for path in deleted:
+            invocation.out.line(f"deleted {path}")
+        if stale:
+            invocation.out.note(f"this is the state of {status.id} alone; it may lack acknowledged writes")
+
+    data = {"file": str(new), "node": status.id, "stale": stale, "deleted": [str(path) for path in deleted]}
+    invocation.out.result("snapshot.save", data | _saved_fields(saved), human)
+
+
+@snapshot.command("inspect")
+@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+@pass_invocation
+def inspect_file(invocation: Invocation, file: Path) -> None:
+    """Read a saved snapshot FILE whole: what it is of, and whether it is sound."""
+    from raftkit_core.offline.seed import inspect
+
+    saved = inspect(file, progress=Meter(invocation.out))
+    data = {"file": str(file), **_saved_fields(saved)}
+    invocation.out.result("snapshot.inspect", data, lambda: _show(invocation, file, saved))
+
+
+def _saved_fields(saved: SavedSnapshot) -> dict[str, Any]:
+    return {
+        "snapshot": snapshot_fields(saved.meta),
+        "cluster_id": saved.header.cluster_id,
+        "state_machine": saved.header.machine,
+        "system_bytes": saved.system_bytes,
+        "machine_bytes": saved.machine_bytes,
+        "machine_chunks": saved.machine_chunks,
+        "membership_log_id": log_id_fields(saved.meta.membership.log_id),
+    }
+
+
+def _show(invocation: Invocation, file: Path, saved: SavedSnapshot) -> None:
+    out = invocation.out
+    out.line(f"{file}: {saved.header.machine} up to {saved.meta.last_log_id}, cluster {saved.header.cluster_id}")
+    out.line(f"{human_bytes(saved.meta.size_bytes)}, {human_bytes(saved.machine_bytes)} of them the machine's")
+    out.line(f"members {', '.join(sorted(saved.meta.membership.membership.nodes))}")
+    out.line(f"sha256 {saved.meta.sha256}")
+
+
+@snapshot.command("restore")
+@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+@click.option("--network", metavar="URL", help="Where the node will be reached. [default: http://127.0.0.1:7401]")
+@store_options
+@pass_invocation
+def restore(invocation: Invocation, /, file: Path, network: str | None, **flags: Any) -> None:
+    """Begin a NEW cluster of one node from a saved snapshot FILE.
+
+    Without --yes it only says what it would do. The node's folder must hold no store. Nodes of the cluster the
+    snapshot was taken from are not harmed, and not admitted. Start the node, then add others: raftkit member add.
+
+    \b
+    raftkit snapshot restore state.snapshot --id n1 --cluster copy --yes
+    """
+    from raftkit_core.offline.seed import inspect, seed_cluster
+    from raftkit_core.types.membership import Node
+
+    settings = settings_of(invocation, {**flags, "network": network})
+    saved = inspect(file, progress=Meter(invocation.out))
+    from raftkit_cli.invocation.endpoints import advertised
+
+    peer, client = split_client(settings.network)
+    node = Node(advertised(peer), client)
+    data: dict[str, Any] = {
+        "file": str(file),
+        "node": settings.node_id,
+        "cluster": settings.config.cluster,
+        "address": node.peer,
+        "data_dir": str(settings.data_dir),
+        "cluster_id": None,
+        "applied": False,
+        "from": _saved_fields(saved),
+    }
+    if invocation.yes:
+        parts = parts_of(settings, make_folder=True)
+        identity = run(
+            seed_cluster(
+                file,
+                saved,
+                parts.log,
+                parts.snapshots,
+                parts.context,
+                node=node,
+                machine=parts.machine.name,
+                single_term_leader=settings.config.single_term_leader,
+                new_store_id=secrets.token_hex(16),
+                random_hex=secrets.token_hex(16),
+                progress=Meter(invocation.out),
+            )
+        )
+        data |= {"cluster_id": identity.cluster_id, "applied": True}
+
+    def human() -> None:
+        out = invocation.out
+        where = f"{settings.node_id} in {settings.data_dir}, at {node.peer}"
+        if not data["applied"]:
+            out.line(f"would make a new cluster {settings.config.cluster} of {where}; repeat it with --yes")
+            return
+        out.line(f"new cluster {data['cluster_id']}: {where}")
+        out.note(f"start it: {_start_command(invocation, settings)}")
+        out.note("then add members: raftkit member add ID URL --voter")
+
+    invocation.out.result("snapshot.restore", data, human)
+
+
+def _start_command(invocation: Invocation, settings: NodeSettings) -> str:
+    """The command that starts the node, without options that have their default."""
+    if invocation.config_path is not None:
+        return f"raftkit node run -c {invocation.config_path}"
+    given = {
+        "--id": settings.node_id,
+        "--cluster": settings.config.cluster,
+        "--data-dir": str(settings.data_dir),
+        "--storage": settings.storage,
+        "--network": settings.network,
+        "--state-machine": settings.state_machine,
+    }
+    usual = {"--cluster": "default", "--storage": DEFAULT_STORAGE, "--state-machine": "kv"}
+    return shlex.join(
+        ["raftkit", "node", "run", *(part for flag in given.items() if flag not in usual.items() for part in flag)]
+    )

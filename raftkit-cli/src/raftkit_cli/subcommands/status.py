@@ -1,0 +1,187 @@
+"""``raftkit status``: one table and one verdict."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import click
+
+from raftkit_cli.invocation.endpoints import resolve
+from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.options import Duration, Invocation, Verb, pass_invocation
+from raftkit_cli.invocation.output import Output, human_bytes, human_ms
+from raftkit_cli.remote.client import opened, run, told_where, with_client
+from raftkit_cli.remote.holders import ask_places, show_places
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from raftkit_cli.remote.cluster_status import Survey
+    from raftkit_core.admin.client import ClusterClient
+    from raftkit_core.admin.status import PlacesStatus
+
+    Seen = tuple[Survey, PlacesStatus | None]
+
+HEADERS = ("NODE", "ROLE", "UP", "TERM", "LAST", "COMMIT", "APPLIED", "BEHIND", "SEEN", "SNAP", "SIZE")
+SPARE = ("SNAP", "SIZE", "LAST", "COMMIT", "TERM", "APPLIED", "SEEN", "BEHIND", "ROLE")
+"""Columns that are left out on a narrow terminal, the first one first."""
+
+_COLOURS = {"healthy": "green", "degraded": "yellow"}
+
+
+@click.command(cls=Verb, name="status")
+@click.option("--watch", is_flag=True, help="Look again and again until Ctrl-C; with --json one document a line.")
+@click.option("--interval", type=Duration(), default="1s", show_default=True, help="How often --watch looks.")
+@click.option("--digest", is_flag=True, help="Also a digest of every node's state (reads all of it).")
+@pass_invocation
+def status(invocation: Invocation, watch: bool, interval: float, digest: bool) -> None:
+    """Who leads, who follows, who is missing, and what that means.
+
+    The endpoints are asked, and every member of their cluster. A node that does not answer stays in the list.
+    Locks, elections and registrations follow: the ten with the most waiters.
+    The exit status is 5 if the state of a node differs from that of the others, or if two clusters have one name.
+    """
+    from raftkit_cli.remote.cluster_status import take_survey
+
+    per_node_s = min(2.0, invocation.timeout_s)
+    endpoints = resolve(invocation).endpoints
+
+    async def once(client: ClusterClient) -> Seen:
+        survey = await take_survey(client, per_node_s=per_node_s, digest=digest, endpoints=endpoints)
+        return survey, await ask_places(client, survey, per_node_s)
+
+    if not watch:
+        survey, places = with_client(invocation, once, limit_s=invocation.timeout_s + 3 * per_node_s)
+        if survey.diverged or survey.other_clusters:
+            _fail(invocation, survey, places)
+        show(invocation, survey, places)
+        return
+    invocation.is_endless = True
+    run(_watch(invocation, once, interval))
+
+
+async def _watch(invocation: Invocation, once: Callable[[ClusterClient], Awaitable[Seen]], interval: float) -> None:
+    """Show the status repeatedly until interrupted, even if the cluster does not answer."""
+    from raftkit_cli.invocation.failures import failure_of
+    from raftkit_core.errors import RaftError, Unreachable
+
+    target = resolve(invocation)
+    out = invocation.out
+    async with opened(invocation, target) as client:
+        while True:
+            try:
+                seen = await once(client)
+            except RaftError as error:
+                told = told_where(error, target) if isinstance(error, Unreachable) else error
+                out.failure("status", failure_of(told))
+            else:
+                if out.is_coloured(sys.stdout):
+                    click.clear()
+                show(invocation, *seen)
+            await asyncio.sleep(interval)
+
+
+def show(invocation: Invocation, survey: Survey, places: PlacesStatus | None) -> None:
+    """Print a survey, as text or JSON."""
+    from raftkit_cli.remote.cluster_status import next_step
+
+    def human() -> None:
+        _show_human(invocation.out, survey, places)
+        if (step := next_step(survey)) is not None:
+            invocation.out.note(f"Try:   {step}")
+
+    invocation.out.result("status", _data(survey, places), human)
+
+
+def _fail(invocation: Invocation, survey: Survey, places: PlacesStatus | None) -> NoReturn:
+    from raftkit_cli.remote.cluster_status import next_step
+    from raftkit_core.admin.health import split_sentence
+
+    if not invocation.out.as_json:
+        _show_human(invocation.out, survey, places)
+    if others := survey.other_clusters:
+        raise CliError(
+            "SPLIT", split_sentence(survey.asked, others), hint=next_step(survey), data=_data(survey, places)
+        )
+    raise CliError("DIVERGED", "; ".join(map(str, survey.diverged)), hint=next_step(survey), data=_data(survey, places))
+
+
+def _data(survey: Survey, places: PlacesStatus | None) -> dict[str, Any]:
+    import msgspec
+
+    from raftkit_cli.remote.cluster_status import as_data
+
+    return {**as_data(survey), "places": msgspec.to_builtins(places)}
+
+
+def _show_human(out: Output, survey: Survey, places: PlacesStatus | None) -> None:
+    from raftkit_cli.remote.cluster_status import verdict
+    from raftkit_cli.remote.releases import release_lines
+
+    state, sentence = verdict(survey)
+    leader = f"leader {survey.leader}" if survey.leader else "no leader"
+    shown_state = out.style(state, _COLOURS.get(state, "red"))
+    head = [survey.asked.cluster, shown_state]
+    if state != "no leader":
+        head.append(leader)
+    out.line("  ".join([*head, f"term {survey.term}"]))
+    out.line(sentence)
+    out.table(HEADERS, [_row(out, survey, node_id) for node_id in survey.answers], spare=SPARE)
+    for text in release_lines(survey):
+        out.line(text)
+    for node_id, answer in survey.answers.items():
+        if answer is not None and answer.digest is not None:
+            out.line(f"{node_id}  state at {_index(answer.applied)}: {answer.digest}")
+    if places is not None and places.names:
+        out.line("")
+        show_places(out, places)
+    for node_id, error in survey.errors.items():
+        out.note(f"{node_id}: {error}")
+
+
+def _row(out: Output, survey: Survey, node_id: str) -> list[str]:
+    from raftkit_cli.remote.cluster_status import contact_ms, lag_entries, lag_ms
+
+    answer = survey.answers[node_id]
+    if answer is None:
+        behind = lag_entries(survey, node_id)
+        contact = human_ms(contact_ms(survey, node_id))
+        blank = ["-"] * 4
+        up = "ok" if survey.works_unseen(node_id) else out.style("NO", "red")
+        return [node_id, "?", up, *blank, "-" if behind is None else str(behind), contact, "-", "-"]
+    is_leader = node_id == survey.leader
+    role = out.style("LEADER", "green") if is_leader else answer.role
+    if all(member.id != node_id for member in survey.members):
+        role = "no member"
+    if answer.fatal:
+        role = out.style("stopped", "red")
+    elif answer.needs_rejoin:
+        role = out.style("parked", "red")
+    elif any(alarm.node == node_id for alarm in survey.diverged):
+        role = out.style("diverged", "red")
+    return [
+        node_id,
+        role,
+        "ok",
+        str(answer.term),
+        _index(answer.last_log_index),
+        _index(answer.committed),
+        _index(answer.applied),
+        "-" if is_leader else _behind(lag_entries(survey, node_id), lag_ms(survey, node_id)),
+        human_ms(contact_ms(survey, node_id)),
+        _index(answer.snapshot),
+        human_bytes(answer.storage.size_bytes),
+    ]
+
+
+def _index(index: int | None) -> str:
+    return "-" if index is None else str(index)
+
+
+def _behind(entries: int | None, milliseconds: int | None) -> str:
+    """``12 / 1.4 s``; ``0`` when nothing is missing."""
+    if entries is None:
+        return "-"
+    return f"{entries} / {human_ms(milliseconds)}" if entries and milliseconds else str(entries)

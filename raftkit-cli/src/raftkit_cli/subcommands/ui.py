@@ -1,0 +1,44 @@
+"""``raftkit ui``: shows the address of the web page of the cluster."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from raftkit_cli.invocation.options import Invocation, Verb, pass_invocation
+from raftkit_cli.remote.client import with_client
+
+if TYPE_CHECKING:
+    from raftkit_core.admin.client import ClusterClient
+    from raftkit_core.admin.status import NodeStatus
+
+
+@click.command(cls=Verb, name="ui")
+@click.option("--open", "opens", is_flag=True, help="Open it in the browser, too.")
+@pass_invocation
+def ui(invocation: Invocation, opens: bool) -> None:
+    """Where a page shows the cluster.
+
+    Prints the address of the page of a node that answers. With tokens the page asks for one; the role read is enough.
+    """
+
+    from raftkit_cli.remote.cluster_status import warn_about
+    from raftkit_core.errors import NotFound
+
+    async def work(client: ClusterClient) -> NodeStatus:
+        return await client.status()
+
+    status = with_client(invocation, work)
+    own = next((member.node.client_address for member in status.members if member.id == status.id), None)
+    if own is None:
+        raise NotFound(
+            f"{status.id} {'is no member' if status.members else 'belongs to no cluster yet'}, so it does not say its"
+            " address",
+            hint="open /ui at the address it listens on; or see what to do next: raftkit status",
+        )
+    warn_about(status, invocation.out.warn)
+    address = f"{own.rstrip('/')}/ui"
+    if opens:
+        click.launch(address)
+    invocation.out.result("ui", {"node": status.id, "url": address}, lambda: invocation.out.line(address))

@@ -1,0 +1,200 @@
+"""The interface of cluster clients, for tools and remote applications (hook ``raftkit_register_clients``)."""
+
+from __future__ import annotations
+
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import AsyncGenerator, Sequence
+from typing import Any, ClassVar, Literal
+
+from raftkit_core.admin.status import (
+    MembershipResult,
+    NodeReport,
+    NodeStatus,
+    PlacesStatus,
+    SessionsStatus,
+)
+from raftkit_core.errors import ConfigError, Fatal, NeedsRejoin, QuorumNotEnough
+from raftkit_core.locks.api import LockClient
+from raftkit_core.types.kv import KeyList, KeyValue, KvCommand, KvEvent, WriteResult
+from raftkit_core.types.membership import Node
+
+Consistency = Literal["linearizable", "lease", "stale"]
+
+SESSIONS_SHOWN = 1000
+LINES_SHOWN = 10
+"""Lines in an overview of the cluster."""
+
+
+class ClusterClient(LockClient, ABC):
+    """A client of one cluster, given one or more endpoints. Follows the leader; any node accepts any request.
+
+    Raises (every method): a typed ``RaftError``; ``Unreachable`` if no endpoint answers; ``OutcomeUnknown`` if a change
+    may have happened; ``AccessDenied``. Every call ends within its timeout.
+
+    The methods that change members take ``if_membership``, the ``membership_id`` of a status or of an earlier change.
+    They then raise ``MembershipChanged`` if the membership is another one by now, and ``LevelTooLow`` if a node is too
+    old to check that. In both cases nothing is changed.
+    """
+
+    supports_if_membership: ClassVar[bool] = False
+    """Whether the methods of this class take ``if_membership``; those of older plugins do not."""
+
+    @abstractmethod
+    async def __aenter__(self) -> ClusterClient: ...
+
+    @abstractmethod
+    async def __aexit__(self, *exc_info: object) -> None: ...
+
+    @abstractmethod
+    async def status(self, *, digest: bool = False) -> NodeStatus:
+        """Status of the first endpoint that answers."""
+
+    @abstractmethod
+    async def status_of(self, address: str, *, digest: bool = False) -> NodeStatus:
+        """Status of the node at ``address``, a client address from the membership."""
+
+    async def check_ready(self, address: str) -> str:
+        """Return the id of the node at ``address`` if it can serve requests now. Asks once. Raises: the reason why
+        not."""
+        status = await self.status_of(address)
+        if status.fatal is not None:
+            raise Fatal(f"{status.id} has stopped: {status.fatal}")
+        if status.needs_rejoin is not None:
+            raise NeedsRejoin(f"{status.id} must rejoin: {status.needs_rejoin}")
+        if status.leader is None:
+            raise QuorumNotEnough(f"{status.id} knows no leader")
+        if status.leader != status.id and status.millis_since_leader_contact is None:
+            raise QuorumNotEnough(f"{status.id} has not heard the leader {status.leader} since it started")
+        return status.id
+
+    @abstractmethod
+    async def initialize(self, members: dict[str, Node]) -> None: ...
+
+    @abstractmethod
+    async def add_learner(
+        self, node_id: str, node: Node, *, blocking: bool = True, if_membership: str | None = None
+    ) -> MembershipResult: ...
+
+    @abstractmethod
+    async def change_membership(
+        self, voters: list[str], *, retain: bool = False, force: bool = False, if_membership: str | None = None
+    ) -> MembershipResult:
+        """Make exactly ``voters`` the voters, through a joint configuration if needed."""
+
+    @abstractmethod
+    async def remove_nodes(self, node_ids: list[str], *, if_membership: str | None = None) -> MembershipResult:
+        """Remove learners."""
+
+    async def move_member(
+        self, node_id: str, node: Node, *, address: str | None = None, if_membership: str | None = None
+    ) -> MembershipResult:
+        """Change a member's address; its store and vote stay the same. ``address``: ask only this node, for a leader
+        that the other members cannot reach yet.
+
+        Raises: ConfigError if this client does not support it.
+        """
+        raise ConfigError(f"{type(self).__name__} cannot move a member", hint="remove the member and add it again")
+
+    @abstractmethod
+    async def transfer_leader(self, to: str | None = None) -> str:
+        """Transfer leadership to ``to`` (None: the most up-to-date voter). Returns the new leader's id."""
+
+    @abstractmethod
+    async def trigger_snapshot(self, address: str | None = None) -> None: ...
+
+    def read_snapshot(self, address: str | None = None) -> AsyncGenerator[bytes, None]:
+        """Read the newest snapshot container of the node at ``address`` (None: the first that answers).
+
+        Raises: NotFound if there is none; StorageCorrupt if the bytes end early.
+        """
+        raise ConfigError(
+            f"{type(self).__name__} cannot read snapshots", hint="take one offline: raftkit storage backup"
+        )
+
+    def learned(self) -> list[str]:
+        """Addresses of members named in answers. Pass them to ``remember`` of a later client."""
+        return []
+
+    def remember(self, addresses: Sequence[str]) -> None:
+        """Also try these addresses if the given endpoints do not answer."""
+
+    @abstractmethod
+    async def write(self, command: Any) -> Any:
+        """Write a command of the cluster's state machine, given as JSON-like data; returns its result in the same
+        form."""
+
+    @abstractmethod
+    async def kv_get(self, key: str, *, consistency: Consistency = "linearizable") -> KeyValue | None: ...
+
+    @abstractmethod
+    async def kv_put(self, key: str, value: bytes, *, if_revision: int | None = None) -> WriteResult:
+        """``if_revision`` must be the key's revision (0: it must not exist). Raises: PreconditionFailed."""
+
+    @abstractmethod
+    async def kv_delete(self, key: str, *, if_revision: int | None = None) -> WriteResult: ...
+
+    @abstractmethod
+    async def kv_cas(self, key: str, expected: bytes | None, value: bytes) -> WriteResult:
+        """Set ``value`` if the key holds ``expected`` (None: does not exist). Raises: PreconditionFailed."""
+
+    async def kv_transaction(self, commands: Sequence[KvCommand]) -> list[WriteResult]:
+        """Apply all of ``commands`` or none: 1 to 128, each for another key. Returns their results.
+
+        Raises: PreconditionFailed; LevelTooLow while a member has no transactions.
+        """
+        raise ConfigError(f"{type(self).__name__} has no transactions", hint="talk to the cluster over http")
+
+    @abstractmethod
+    async def kv_list(
+        self,
+        prefix: str = "",
+        *,
+        limit: int = 1000,
+        after: str | None = None,
+        consistency: Consistency = "linearizable",
+    ) -> list[KeyValue]:
+        """Keys with ``prefix`` in order, after ``after``, at most ``limit``."""
+
+    async def survey(self, events_after: dict[str, int] | None = None) -> list[NodeReport]:
+        """Reports of all members, collected by the node that answers; events only with a number above
+        ``events_after``."""
+        raise ConfigError(f"{type(self).__name__} cannot survey a cluster", hint="talk to the cluster over http")
+
+    async def list_places(
+        self, prefix: str = "", *, limit: int = LINES_SHOWN, address: str | None = None
+    ) -> PlacesStatus:
+        """Who holds and who waits, for at most ``limit`` (1 to 1,000) names with ``prefix``, such as ``lock/``. For
+        display only: the node at ``address`` (None: the first that answers) may lag."""
+        raise ConfigError(f"{type(self).__name__} cannot list locks", hint="talk to the cluster over http")
+
+    async def list_sessions(
+        self, *, after: int = 0, limit: int = SESSIONS_SHOWN, address: str | None = None
+    ) -> SessionsStatus:
+        """At most ``limit`` (1 to 1,000) open sessions with an id above ``after``. For display only: the node at
+        ``address`` (None: the first that answers) may lag."""
+        raise ConfigError(f"{type(self).__name__} cannot list sessions", hint="talk to the cluster over http")
+
+    async def evict_session(self, session: int) -> float:
+        """Refuse all further renewals of a session. Its locks become free when its time to live is over, which is
+        returned in seconds. Needs the role ``admin``.
+
+        Raises: NotFound; LevelTooLow during an upgrade.
+        """
+        raise ConfigError(f"{type(self).__name__} cannot evict sessions", hint="talk to the cluster over http")
+
+    async def list_and_watch(self, prefix: str = "") -> tuple[KeyList, AsyncGenerator[KvEvent, None]]:
+        """All keys with ``prefix``, and a :meth:`watch` of every change since. The first changes may be in the list
+        already."""
+        keys = await self.kv_list(prefix, limit=sys.maxsize)
+        if not isinstance(keys, KeyList):
+            raise ConfigError(f"lists of {type(self).__name__} have no revision", hint="talk to the cluster over http")
+        return keys, self.watch(prefix, from_revision=keys.revision + 1)
+
+    def watch(self, prefix: str = "", *, from_revision: int | None = None) -> AsyncGenerator[KvEvent, None]:
+        """Changes of the keys with ``prefix``, in log order and without gaps, from ``from_revision`` on (None: from now
+        on). It never ends by itself: leave it by ``break`` in an ``aclosing`` block.
+
+        Raises, also while iterating: Compacted (no reachable node keeps the revision any more), Unreachable.
+        """
+        raise ConfigError(f"{type(self).__name__} cannot watch", hint="talk to the cluster over http")

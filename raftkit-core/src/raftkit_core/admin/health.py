@@ -1,0 +1,366 @@
+"""Judges the health of a cluster from the status of its members, for ``raftkit status`` and ``/ui``.
+
+Pure functions over :class:`NodeStatus`; the caller collects the answers.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection
+
+from raftkit_core.admin.status import MemberStatus, NodeStatus, OtherCluster
+from raftkit_core.types.divergence import DIGEST, REPLAY, Divergence, one_for_each_node
+
+CONTACT_MS = 1000
+"""A node counts as running if another one had contact within this time."""
+OTHER_CLUSTER_MS = 10_000
+"""A node reports another cluster for this long after it has last met it."""
+
+
+class Survey:
+    """Status by node id; None for a member that gave none, with the reason in ``errors``.
+
+    ``refusing`` members answered, but denied access to their status: they use other tokens or another CA.
+    """
+
+    def __init__(
+        self,
+        asked: NodeStatus,
+        answers: dict[str, NodeStatus | None],
+        errors: dict[str, str],
+        refusing: Collection[str] = (),
+    ) -> None:
+        self.asked = asked
+        self.answers = answers
+        self.errors = errors
+        self.refusing = refusing
+        self.outsiders: list[NodeStatus] = []
+        """Nodes that answered for another cluster with the same name. They are not in ``answers``."""
+
+    @property
+    def reachable(self) -> list[NodeStatus]:
+        return [answer for answer in self.answers.values() if answer is not None]
+
+    @property
+    def leader(self) -> str | None:
+        """The leader named in the newest term; None if there is none.
+
+        It counts only if it confirms that it leads or cannot be asked, since a follower may name a leader that has
+        ended.
+        """
+        for answer in sorted(self.reachable, key=lambda status: status.term, reverse=True):
+            if answer.leader is None:
+                continue
+            named = self.answers.get(answer.leader)
+            if named is None or named.role == "leader":
+                return answer.leader
+        return None
+
+    @property
+    def term(self) -> int:
+        return max(answer.term for answer in self.reachable)
+
+    @property
+    def leader_status(self) -> NodeStatus | None:
+        """The leader's own status, if it answered."""
+        leader = self.leader
+        return self.answers.get(leader) if leader is not None else None
+
+    @property
+    def members(self) -> list[MemberStatus]:
+        """The membership as the leader reports it, else as the most advanced node does."""
+        source = self.leader_status
+        if source is None:
+            source = max(self.reachable, key=lambda status: (status.term, status.committed or -1))
+        return source.members
+
+    @property
+    def is_joint(self) -> bool:
+        source = self.leader_status or self.asked
+        return source.joint
+
+    def quorum(self) -> tuple[int, int, int]:
+        """(working voters, voters needed, all voters)."""
+        voters = [member.id for member in self.members if member.voter]
+        working = [node_id for node_id in voters if self.counts(node_id)]
+        return len(working), len(voters) // 2 + 1, len(voters)
+
+    def counts(self, node_id: str) -> bool:
+        """Whether a member answers, works, and has the store named in the membership."""
+        if self.works_unseen(node_id):
+            return True
+        return is_working(self.answers.get(node_id)) and node_id not in self.strangers
+
+    def works_unseen(self, node_id: str) -> bool:
+        """Whether a member that denied access to its status works, according to the others."""
+        heard_ms = contact_ms(self, node_id)
+        if heard_ms is None:
+            return node_id in self.refusing and self.leader_status is None
+        return node_id in self.refusing and heard_ms <= CONTACT_MS
+
+    @property
+    def leads_a_quorum(self) -> bool:
+        """Whether the leader reports recent contact with a quorum, even if other nodes cannot be reached from here."""
+        leader = self.leader_status
+        acked_ms = None if leader is None else leader.millis_since_quorum_ack
+        return acked_ms is not None and acked_ms <= CONTACT_MS
+
+    @property
+    def diverged(self) -> list[Divergence]:
+        """The alarms that the nodes report, and those for differing digests in this survey; one for each node."""
+        members = {member.id for member in self.members}
+        alarms = [each for answer in self.reachable for each in answer.diverged if each.node in members]
+        digested = [each for each in self.reachable if each.digest is not None and each.id in members]
+        voters = {member.id for member in self.members if member.voter}
+        for answer in digested if not alarms else ():
+            peers = [each for each in digested if each.applied == answer.applied]
+            votes = Counter(each.digest for each in peers if each.id in voters)
+            majority = next((digest for digest, count in votes.items() if 2 * count > len(voters)), None)
+            if answer.digest != majority and any(each.digest != answer.digest for each in peers):
+                alarms.append(Divergence(answer.id, DIGEST, 0, answer.applied or 0, majority is not None))
+        return one_for_each_node(alarms)
+
+    @property
+    def other_clusters(self) -> list[OtherCluster]:
+        """Nodes of other clusters with this name: those that answered here, and those that members have met. A node
+        that has been emptied or has rejoined since is left out."""
+        found = [OtherCluster(node=each.id, cluster_id=each.cluster_id or "") for each in self.outsiders]
+        for answer in self.reachable:
+            found += [other for other in answer.other_clusters if not self._has_come_back(other.node, answer)]
+        return sorted(set(found), key=lambda other: (other.cluster_id, other.node))
+
+    def _has_come_back(self, node_id: str, witness: NodeStatus) -> bool:
+        """Whether ``node_id`` has just started, for this cluster or none. If it has run for longer, ``witness`` has met
+        a second node with that id."""
+        answer = self.answers.get(node_id)
+        return answer is not None and answer is not witness and answer.uptime_ms < OTHER_CLUSTER_MS
+
+    @property
+    def cut_off(self) -> list[str]:
+        """Members that work and answer here, but that the leader cannot reach."""
+        leader = self.leader_status
+        peers = {} if leader is None else leader.replication or {}
+        return [
+            node_id
+            for node_id, peer in peers.items()
+            if self.counts(node_id)
+            and peer.last_error is not None
+            and (peer.last_contact_ms is None or peer.last_contact_ms > CONTACT_MS)
+        ]
+
+    @property
+    def strangers(self) -> list[str]:
+        """Members that have another store than the membership names, because they lost their data."""
+        found = []
+        for member in self.members:
+            answer = self.answers.get(member.id)
+            if answer is not None and answer.store_id and member.node.store_id not in (None, answer.store_id):
+                found.append(member.id)
+        return found
+
+
+def is_working(answer: NodeStatus | None) -> bool:
+    """Whether a node answers and has not failed."""
+    return answer is not None and not answer.fatal and not answer.needs_rejoin
+
+
+def doubt_about(status: NodeStatus) -> str | None:
+    """Why the view of this node may not be that of its cluster; None if it is in contact with a leader or a quorum."""
+    if not status.members:
+        return f"{status.id} belongs to no cluster"
+    if not is_working(status):
+        return f"{status.id} has stopped" if status.fatal else f"{status.id} must rejoin"
+    if status.role == "leader":
+        acked_ms = status.millis_since_quorum_ack or 0
+        return f"{status.id} has heard no quorum for {acked_ms / 1000:.1f} s" if acked_ms > CONTACT_MS else None
+    if all(member.id != status.id for member in status.members):
+        return f"{status.id} is no member"
+    heard_ms = status.millis_since_leader_contact
+    if status.leader is None or heard_ms is None:
+        return f"{status.id} hears no leader"
+    return f"{status.id} has heard no leader for {heard_ms / 1000:.1f} s" if heard_ms > CONTACT_MS else None
+
+
+def split_sentence(status: NodeStatus, others: list[OtherCluster]) -> str:
+    """The alarm about ``others``, as seen from the cluster of ``status``."""
+    nodes: dict[str, list[str]] = {}
+    for other in others:
+        nodes.setdefault(other.cluster_id, []).append(other.node)
+    theirs = ", ".join(f"{cluster_id} at {_listed(ids, 'and')}" for cluster_id, ids in nodes.items())
+    return f"more than one cluster is named {status.cluster}: {status.cluster_id} at {status.id}, {theirs}"
+
+
+def verdict(survey: Survey) -> tuple[str, str]:
+    """State (``healthy``, ``degraded``, ``diverged``, ``split``, ``no leader``, ``no quorum`` or ``not initialized``)
+    and a sentence about it."""
+    state, sentence = _availability(survey)
+    if alarms := survey.diverged:
+        state = "diverged" if state in ("healthy", "degraded") else state
+        sentence = "; ".join([*map(str, alarms), sentence])
+    if others := survey.other_clusters:
+        return "split", f"{split_sentence(survey.asked, others)}; in that of {survey.asked.id}, {sentence}"
+    return state, sentence
+
+
+def _availability(survey: Survey) -> tuple[str, str]:
+    if not survey.members:
+        asked = survey.asked
+        lost = f", but had data in one: {asked.needs_rejoin}" if asked.needs_rejoin else " yet"
+        return "not initialized", f"{asked.id} belongs to no cluster{lost}"
+    working, needed, voters = survey.quorum()
+    if working < needed:
+        gone = _listed([m.id for m in survey.members if m.voter and not survey.counts(m.id)])
+        if survey.leads_a_quorum:
+            return "degraded", f"{survey.leader} leads a quorum, but from here there is no answer from {gone}"
+        strange = "".join(f"; {node_id} lost its store" for node_id in survey.strangers)
+        if _is_outdated(survey):
+            strange += f"; {survey.asked.id} is no member, so its list of members may be outdated"
+        return "no quorum", f"{working} of {voters} voters answer, {needed} needed; missing: {gone}{strange}"
+    if survey.leader is None:
+        return "no leader", f"{working} of {voters} voters answer, an election is under way"
+    troubles = _troubles(survey)
+    spare = max(0, working - needed - sum(m.voter and m.id in survey.cut_off for m in survey.members))
+    tolerates = f"{working} of {voters} voters answer, tolerates {spare} more {'failure' if spare == 1 else 'failures'}"
+    unseen = [f"{m.id} works, but refuses to say more" for m in survey.members if survey.works_unseen(m.id)]
+    return "degraded" if troubles else "healthy", "; ".join([tolerates, *troubles, *unseen])
+
+
+def _is_outdated(survey: Survey) -> bool:
+    """Whether only removed nodes have answered."""
+    return all(member.id != answer.id for member in survey.members for answer in survey.reachable)
+
+
+def _troubles(survey: Survey) -> list[str]:
+    troubles = []
+    for member in survey.members:
+        answer = survey.answers.get(member.id)
+        if survey.works_unseen(member.id):
+            continue
+        if answer is None:
+            troubles.append(f"{member.id} does not answer")
+        elif answer.fatal:
+            troubles.append(f"{member.id} has stopped: {answer.fatal}")
+        elif answer.needs_rejoin:
+            troubles.append(f"{member.id} needs to rejoin: {answer.needs_rejoin}")
+        elif member.id in survey.strangers:
+            troubles.append(f"{member.id} lost its store and needs to rejoin: raftkit member rejoin {member.id}")
+        elif member.id in survey.cut_off:
+            troubles.append(f"{member.id} answers here, but the leader cannot reach it")
+        elif (warning := answer.space.warning()) is not None:
+            troubles.append(f"{member.id} {warning}")
+    if survey.leader_status is not None and survey.leader_status.refuses_writes:
+        troubles.append("writes are refused for lack of space")
+    if survey.is_joint:
+        troubles.append("a membership change is under way")
+    return troubles
+
+
+def _listed(names: list[str], word: str = "") -> str:
+    if word and len(names) > 1:
+        return f"{', '.join(names[:-1])} {word} {names[-1]}"
+    return ", ".join(names) or "none"
+
+
+def first_step(status: NodeStatus) -> str:
+    """Advice for a node that belongs to no cluster."""
+    if status.needs_rejoin:
+        return "see what is left of its cluster, at a node that has the data: raftkit -e URL status"
+    return (
+        "new nodes begin a cluster: raftkit cluster init ID=URL ID=URL ID=URL; if they had data before, start a node"
+        " that still has it first"
+    )
+
+
+def next_step(survey: Survey) -> str | None:
+    """Advice for the current state; None if nothing needs to be done."""
+    state, _ = verdict(survey)
+    if state == "not initialized":
+        return first_step(survey.asked)
+    if state == "split":
+        return (
+            "stop the nodes of the cluster that should not exist, save what was written to it, start them with empty"
+            ' folders, then: raftkit member rejoin NODE; see "Two clusters" in the manual'
+        )
+    if state == "no quorum" and _is_outdated(survey):
+        return "ask a current member: raftkit -e URL status"
+    if state == "diverged":
+        return _step_after_divergence(survey.diverged)
+    if state == "no leader":
+        return "look again in a second: raftkit status"
+    gone = [m.id for m in survey.members if survey.answers.get(m.id) is None and not survey.works_unseen(m.id)]
+    if gone and survey.leads_a_quorum and survey.quorum()[0] < survey.quorum()[1]:
+        return "see what the nodes say of each other: raftkit ui"
+    if state == "no quorum":
+        missing = [member.id for member in survey.members if member.voter and member.id in (*gone, *survey.strangers)]
+        kept = [member.id for member in survey.members if survey.counts(member.id)]
+        start = "repair the nodes that have stopped"
+        if missing:
+            start = f"start {_listed(missing, 'or')} with the data it had"
+        if gone and len(gone) == len(survey.members) - 1:
+            start += "; if all nodes have moved: raftkit storage set-addresses --help"
+        if not kept:
+            return start
+        stores = " ".join(f"{node_id}=FOLDER" for node_id in kept)
+        stop = f"stop {_listed(kept, 'and')}, then: raftkit recover {stores}"
+        return f"{start}; if a majority lost its data for good, {stop}"
+    rejoin = [status.id for status in survey.reachable if status.needs_rejoin or status.id in survey.strangers]
+    if rejoin:
+        return f"raftkit member rejoin {rejoin[0]}"
+    if gone:
+        return f"start {_listed(gone, 'and')}"
+    if survey.cut_off:
+        return f"check the network and the certificates between {survey.leader} and {_listed(survey.cut_off, 'and')}"
+    if any(status.space.is_disk_low for status in survey.reachable):
+        return "delete data or enlarge the disk"
+    if any(status.space.is_quota_low for status in survey.reachable):
+        return "delete data or raise max_state_bytes"
+    return None
+
+
+def _step_after_divergence(alarms: list[Divergence]) -> str:
+    page = 'see "Divergence" in the manual'
+    for alarm in alarms:
+        if alarm.is_minority:
+            return f"mend the cause, then replace the data of {alarm.node}: raftkit member rejoin {alarm.node}; {page}"
+    if all(alarm.check == REPLAY for alarm in alarms):
+        return f"a command depends on more than its arguments and the state; {page}"
+    return f"no majority agrees: start the missing nodes, or choose the node whose state shall stand; {page}"
+
+
+def lag_entries(survey: Survey, node_id: str) -> int | None:
+    """How many entries a node is behind the leader's log, from its own status or the leader's."""
+    leader, answer = survey.leader_status, survey.answers.get(node_id)
+    if leader is None:
+        return None
+    if node_id == leader.id:
+        return 0
+    if answer is not None:
+        return max(0, (leader.last_log_index or 0) - (answer.last_log_index or 0))
+    peer = (leader.replication or {}).get(node_id)
+    return (
+        peer.lag if peer is not None and peer.matching is not None else None
+    )  # unknown for a node that never answered
+
+
+def lag_ms(survey: Survey, node_id: str) -> int | None:
+    """Difference in applied cluster time between the leader and this node; None if one of them did not answer."""
+    leader, answer = survey.leader_status, survey.answers.get(node_id)
+    if leader is None or answer is None:
+        return None
+    return max(0, leader.applied_time_ms - answer.applied_time_ms)
+
+
+def contact_ms(survey: Survey, node_id: str) -> int | None:
+    """Time since the leader last heard from this node. If the leader did not answer, time since the last contact
+    between the node and a leader or follower."""
+    leader, answer = survey.leader_status, survey.answers.get(node_id)
+    if leader is not None and node_id == leader.id:
+        return None
+    peer = (leader.replication or {}).get(node_id) if leader is not None else None
+    if peer is not None:
+        return peer.last_contact_ms
+    if answer is not None:
+        return answer.millis_since_leader_contact
+    followers = [each for each in survey.reachable if each.leader == node_id]
+    heard = [each.millis_since_leader_contact for each in followers if each.millis_since_leader_contact is not None]
+    return min(heard, default=None)

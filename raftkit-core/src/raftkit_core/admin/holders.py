@@ -1,0 +1,97 @@
+"""Who holds what and who waits: a summary of bounded size, for status displays."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+
+from raftkit_core.admin.status import LineStatus, PlacesStatus, PlaceStatus, SessionsStatus, SessionStatus
+from raftkit_core.locks.state import Place, PlaceId
+from raftkit_core.sessions.state import Sessions
+from raftkit_core.system.machine import SystemMachine
+from raftkit_core.util.checkpoint import take_turn
+
+PLACES_SHOWN = 3
+LABEL_CHARS = 64
+STEP_NAMES = 2000
+STEP_LINES = 100
+
+
+async def places_status(node_id: str, system: SystemMachine, prefix: str, limit: int, wall: float) -> PlacesStatus:
+    """Summarise the lines with ``prefix``. Many names are read in steps, between which lines may change."""
+    places, sessions = system.places, system.sessions
+    await take_turn(len(places) / STEP_NAMES)
+    names = places.names(prefix)
+    await take_turn(len(places) / STEP_NAMES)  # sorting many names has used up a turn
+    held = 0
+    waiting: dict[str, int] = {}
+    for number, name in enumerate(names, start=1):
+        if (line := places.line(name)) is not None:
+            held += len(line.held)
+            waiting[name] = len(line.waiting)
+        if number % STEP_NAMES == 0:
+            await take_turn()
+    lines: list[LineStatus] = []
+    for number, name in enumerate(sorted(waiting, key=waiting.__getitem__, reverse=True)[:limit], start=1):
+        if (line := places.line(name)) is not None:
+            holders, waiters = _first(line.held.items(), sessions, wall), _first(line.waiting.items(), sessions, wall)
+            lines.append(
+                LineStatus(name=name, held=len(line.held), waiting=len(line.waiting), holders=holders, waiters=waiters)
+            )
+        if number % STEP_LINES == 0:
+            await take_turn()
+    return PlacesStatus(node=node_id, names=len(waiting), held=held, waiting=sum(waiting.values()), lines=lines)
+
+
+async def sessions_status(node_id: str, system: SystemMachine, after: int, limit: int, wall: float) -> SessionsStatus:
+    """Summarise the sessions with an id above ``after``, in steps."""
+    found: list[SessionStatus] = []
+    for session in system.sessions.newer_than(after):
+        await take_turn(1 / STEP_LINES)
+        if session not in system.sessions:
+            continue
+        details, places = system.sessions.details(session), system.places.of_session(session).values()
+        holds = [place.name for place in places if place.token]
+        waits_for = [place.name for place in places if not place.token]
+        found.append(
+            SessionStatus(
+                id=session,
+                host=details.owner.host or None,
+                pid=details.owner.pid or None,
+                age_ms=_age_ms(details.wall_ms, wall),
+                ttl_ms=system.sessions.ttl_ms(session),
+                evicted=details.is_evicted,
+                held=len(holds),
+                waiting=len(waits_for),
+                holds=holds[:PLACES_SHOWN],
+                waits_for=waits_for[:PLACES_SHOWN],
+            )
+        )
+        if len(found) == limit:
+            break
+    return SessionsStatus(node=node_id, total=len(system.sessions), sessions=found)
+
+
+def _first(places: Iterable[tuple[PlaceId, Place]], sessions: Sessions, wall: float) -> list[PlaceStatus]:
+    return [
+        PlaceStatus(
+            session=session,
+            token=place.token,
+            label=_label(place.value),
+            host=details.owner.host or None,
+            pid=details.owner.pid or None,
+            age_ms=_age_ms(place.wall_ms, wall),
+            evicted=details.is_evicted,
+        )
+        for (session, _), place in islice(places, PLACES_SHOWN)
+        for details in (sessions.details(session),)
+    ]
+
+
+def _age_ms(since_ms: int, wall: float) -> int | None:
+    return max(int(wall * 1000) - since_ms, 0) if since_ms else None
+
+
+def _label(value: bytes) -> str:
+    text = value.decode(errors="replace")
+    return text if len(text) <= LABEL_CHARS else f"{text[: LABEL_CHARS - 1]}…"

@@ -1,0 +1,172 @@
+"""What nodes report to operators: their status, their members, locks and sessions."""
+
+from __future__ import annotations
+
+import msgspec
+
+from raftkit_core.types.divergence import Divergence
+from raftkit_core.types.membership import Node
+from raftkit_core.types.metrics import NodeEvent
+from raftkit_core.types.space import Space
+
+
+class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The leader's view of one peer."""
+
+    matching: int | None = None
+    lag: int = 0
+    state: str = "probe"
+    last_contact_ms: int | None = None
+    last_error: str | None = None
+
+
+class StorageStatus(msgspec.Struct, frozen=True, kw_only=True):
+    adapter: str = ""
+    location: str = ""
+    size_bytes: int = 0
+    durability: str = ""
+
+
+class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """One member of the membership."""
+
+    id: str
+    node: Node
+    voter: bool
+
+
+class LevelStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """Level of a state machine: the cluster's, as far as the node has applied, and the highest its code knows.
+    ``held``: the node keeps it from rising. ``fingerprint`` is that of the highest level."""
+
+    level: int
+    newest: int
+    held: bool = False
+    fingerprint: str = ""
+
+
+class OtherCluster(msgspec.Struct, frozen=True, kw_only=True):
+    """``node`` belongs to a cluster with the same name but another id."""
+
+    node: str
+    cluster_id: str
+
+
+class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """Status of one node. Indexes are None if there is no such entry; times are in milliseconds.
+
+    ``membership_id`` identifies ``members``, for ``if_membership``; nodes before 0.1.14 report none.
+    ``other_clusters`` are those that this node has met in the last 10 seconds.
+    """
+
+    id: str
+    cluster: str
+    cluster_id: str | None = None
+    store_id: str = ""
+    version: str = ""
+    role: str = "learner"
+    term: int = 0
+    leader: str | None = None
+    last_log_index: int | None = None
+    committed: int | None = None
+    applied: int | None = None
+    applied_time_ms: int = 0
+    snapshot: int | None = None
+    purged: int | None = None
+    members: list[MemberStatus] = []
+    joint: bool = False
+    replication: dict[str, PeerStatus] | None = None
+    millis_since_quorum_ack: int | None = None
+    millis_since_leader_contact: int | None = None
+    storage: StorageStatus = StorageStatus()
+    snapshot_size_bytes: int = 0
+    state_machine: str = ""
+    levels: dict[str, LevelStatus] = {}
+    digest: str | None = None
+    diverged: list[Divergence] = []
+    space: Space = Space()
+    refuses_writes: str | None = None
+    fatal: str | None = None
+    needs_rejoin: str | None = None
+    pending_writes: int = 0
+    uptime_ms: int = 0
+    membership_id: str | None = None
+    other_clusters: list[OtherCluster] = []
+
+
+class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
+    """A member's status and events in a survey, or ``error`` if it did not answer."""
+
+    id: str
+    status: NodeStatus | None = None
+    events: list[NodeEvent] = []
+    error: str | None = None
+
+
+class PlaceStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """A holder or a waiter. ``token`` is 0 while it waits. ``label`` is the beginning of its value, as text.
+
+    ``host`` and ``pid`` name its process. ``age_ms`` is the time since its grant, or since its request while it waits.
+    These are None if an older client or node did not record them.
+    """
+
+    session: int
+    token: int
+    label: str
+    host: str | None = None
+    pid: int | None = None
+    age_ms: int | None = None
+    evicted: bool = False
+
+
+class SessionStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """An open session. ``held`` and ``waiting`` count its locks and registrations; ``holds`` and ``waits_for`` name the
+    first three of each. ``host``, ``pid`` and ``age_ms`` are None if an older client or node did not record them."""
+
+    id: int
+    host: str | None
+    pid: int | None
+    age_ms: int | None
+    ttl_ms: int
+    evicted: bool
+    held: int
+    waiting: int
+    holds: list[str]
+    waits_for: list[str]
+
+
+class SessionsStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """Open sessions, oldest first, as far as ``node`` has applied the log. ``total`` counts all of them."""
+
+    node: str
+    total: int
+    sessions: list[SessionStatus]
+
+
+class LineStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """How many hold a name and wait for it, and the first three of each."""
+
+    name: str
+    held: int
+    waiting: int
+    holders: list[PlaceStatus]
+    waiters: list[PlaceStatus]
+
+
+class PlacesStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """Locks, semaphores, elections and registrations, as far as ``node`` has applied the log. The numbers count all
+    names; ``lines`` may have fewer: those with the most waiters first, then by name."""
+
+    node: str
+    names: int
+    held: int
+    waiting: int
+    lines: list[LineStatus]
+
+
+class MembershipResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The membership after a change. ``membership_id`` identifies it, for ``if_membership``."""
+
+    members: list[MemberStatus]
+    log_index: int
+    membership_id: str | None = None

@@ -1,0 +1,25 @@
+"""Base class of the memory, SQLite and Redis machines for ``kv/1``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftkit_core.kv.rules import commands_in
+from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.types.kv import KV_MACHINE, Delete
+
+
+class KvMachineBase(RaftStateMachine):
+    """A subclass that overrides ``apply`` does not inherit ``new_in``: it may expect every command to have a ``key``,
+    and a transaction would stop all nodes. It gets transactions with ``new_in = KV_NEW_IN``."""
+
+    name = KV_MACHINE
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        nearest = next(vars(base) for base in cls.__mro__ if vars(base).keys() & {"apply", "new_in"})
+        if "new_in" not in nearest:
+            cls.new_in = {}
+
+    def frees_space(self, command: Any) -> bool:
+        return all(isinstance(each, Delete) for each in commands_in(command))

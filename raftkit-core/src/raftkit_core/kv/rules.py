@@ -1,0 +1,198 @@
+"""The rules of ``kv/1`` commands, shared by all machines that store its keys.
+
+The memory, SQLite and Redis machines store cells in different places, but must give the same results on every node,
+down to the error messages. So they look up cells, call this module, and store what it returns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import TypeAlias
+
+from raftkit_core.errors import CommandRejected, PreconditionFailed, StorageCorrupt
+from raftkit_core.state_machine.interface import AppliedEntry
+from raftkit_core.types.kv import (
+    KV_MACHINE,
+    CompareAndSet,
+    Delete,
+    Get,
+    KeyValue,
+    KvCommand,
+    ListKeys,
+    Put,
+    Transaction,
+    WriteResult,
+)
+
+Cell: TypeAlias = tuple[bytes, int]
+"""Value and revision of a key that exists."""
+
+KvResult: TypeAlias = WriteResult | PreconditionFailed
+TransactionResult: TypeAlias = tuple[WriteResult, ...] | PreconditionFailed
+
+
+def decide(command: KvCommand, index: int, cell: Cell | None) -> tuple[KvResult, Cell | None]:
+    """Return the result of ``command`` at log index ``index``, and the key's cell after it.
+
+    Returns the same ``cell`` object if nothing changes. Only ``CompareAndSet`` reads its value; for other commands any
+    value will do.
+    """
+    if type(command) is Put and command.if_revision is None:
+        return WriteResult(revision=index, previous_revision=0 if cell is None else cell[1]), (command.value, index)
+    value, revision = (b"", 0) if cell is None else cell
+    if isinstance(command, CompareAndSet):
+        if command.expected is None:
+            if revision:
+                return _refused(command.key, f"exists at revision {revision}, expected it absent"), cell
+        elif not revision or value != command.expected:
+            found = f"holds another value than expected, since revision {revision}" if revision else "does not exist"
+            return _refused(command.key, found), cell
+    elif command.if_revision is not None and command.if_revision != revision:
+        return _refused(command.key, f"is at revision {revision}, expected {command.if_revision} (0: absent)"), cell
+    if isinstance(command, Delete):
+        if cell is None:
+            return WriteResult(revision=index, changed=False), None
+        return WriteResult(revision=index, previous_revision=revision), None
+    return WriteResult(revision=index, previous_revision=revision), (command.value, index)
+
+
+def decide_all(
+    transaction: Transaction, index: int, cells: Mapping[str, Cell | None]
+) -> tuple[TransactionResult, dict[str, Cell | None]]:
+    """Return the result of ``transaction``, and the new cell of every key that it changes (None: deleted)."""
+    results: list[WriteResult] = []
+    changed: dict[str, Cell | None] = {}
+    for number, command in enumerate(transaction.commands, start=1):
+        before = cells.get(command.key)
+        result, after = decide(command, index, before)
+        if isinstance(result, PreconditionFailed):
+            where = f"command {number} of {len(transaction.commands)}"
+            return PreconditionFailed(f"{where}: {result.message}; nothing was changed"), {}
+        results.append(result)
+        if after is not before:
+            changed[command.key] = after
+    return tuple(results), changed
+
+
+def commands_in(command: KvCommand | Transaction) -> Sequence[KvCommand]:
+    """The commands of a transaction, or ``command`` itself."""
+    return command.commands if isinstance(command, Transaction) else (command,)
+
+
+def keys_of(entries: Iterable[AppliedEntry]) -> dict[str, bool]:
+    """The keys that ``entries`` touch; True if the value is needed, not just the revision."""
+    keys: dict[str, bool] = {}
+    for entry in entries:
+        for command in commands_in(entry.command):
+            keys[command.key] = keys.get(command.key, False) or isinstance(command, CompareAndSet)
+    return keys
+
+
+def apply_to_cells(
+    entries: Iterable[AppliedEntry], cells: dict[str, Cell | None]
+) -> tuple[list[KvResult | TransactionResult], dict[str, Cell | None]]:
+    """Return the results of ``entries``, and the new cell of every changed key (None: deleted).
+
+    ``cells`` must have an item for each of :func:`keys_of`, and is updated.
+    """
+    results: list[KvResult | TransactionResult] = []
+    changed: dict[str, Cell | None] = {}
+    for entry in entries:
+        if type(entry.command) is Transaction:
+            outcome, changes = decide_all(entry.command, entry.log_id.index, cells)
+            results.append(outcome)
+            cells.update(changes)
+            changed.update(changes)
+            continue
+        key = entry.command.key
+        before = cells[key]
+        result, after = decide(entry.command, entry.log_id.index, before)
+        results.append(result)
+        if after is not before:
+            cells[key] = changed[key] = after
+    return results, changed
+
+
+def check_query(query: object) -> Get | ListKeys:
+    """Raises: CommandRejected for a query that ``kv/1`` does not support."""
+    if isinstance(query, ListKeys):
+        if query.limit < 1:
+            raise CommandRejected(f"limit is {query.limit}", hint="ask for at least 1 key")
+        return query
+    if isinstance(query, Get):
+        return query
+    raise CommandRejected(f"{KV_MACHINE} answers Get and ListKeys, not {type(query).__name__}")
+
+
+def key_range(query: ListKeys) -> tuple[bytes, bool, bytes | None]:
+    """``query`` as a range of UTF-8 keys: start, whether the start is included, and end (excluded; None: no end)."""
+    prefix = query.prefix.encode()
+    # A UTF-8 byte is never 0xFF, so one more always fits.
+    end = prefix[:-1] + bytes([prefix[-1] + 1]) if prefix else None
+    if query.after is not None and query.after >= query.prefix:
+        return query.after.encode(), False, end
+    return prefix, True, end
+
+
+def cut(items: Iterable[KeyValue], query: ListKeys) -> list[KeyValue]:
+    """The first of ``items``, up to the limits of ``query``; consumes no more than these."""
+    return list(wanted(items, query))
+
+
+def wanted(items: Iterable[KeyValue], query: ListKeys) -> Iterator[KeyValue]:
+    """As :func:`cut`, one by one."""
+    size_bytes = 0
+    for count, item in enumerate(items, start=1):
+        yield item
+        size_bytes += bytes_of(item)
+        if count >= query.limit or (query.max_bytes is not None and size_bytes >= query.max_bytes):
+            return
+
+
+def is_enough(found: list[KeyValue], query: ListKeys) -> bool:
+    """Whether ``found`` has reached the limits of ``query``."""
+    if len(found) >= query.limit:
+        return True
+    return query.max_bytes is not None and sum(map(bytes_of, found)) >= query.max_bytes
+
+
+def bytes_of(item: KeyValue) -> int:
+    return len(item.key.encode()) + len(item.value)
+
+
+def check_revision(revision: int, last_index: int) -> None:
+    """Check that a snapshot's row belongs to an entry it covers. Raises: StorageCorrupt."""
+    if not 0 < revision <= last_index:
+        raise StorageCorrupt(
+            f"damaged kv/1 state: revision {revision} in a snapshot at index {last_index}",
+            subject="state machine",
+            verb="restore",
+        )
+
+
+def _refused(key: str, what: str) -> PreconditionFailed:
+    return PreconditionFailed(f"key {_shown(key)} {what}")
+
+
+def _shown(key: str) -> str:
+    """``key`` for an error message. ``ascii`` gives the same text on every node, whatever its Unicode version."""
+    return ascii(key if len(key) <= 60 else key[:60] + "...")
+
+
+__all__ = [
+    "Cell",
+    "KvResult",
+    "TransactionResult",
+    "apply_to_cells",
+    "bytes_of",
+    "check_query",
+    "check_revision",
+    "commands_in",
+    "cut",
+    "decide",
+    "decide_all",
+    "is_enough",
+    "key_range",
+    "keys_of",
+    "wanted",
+]

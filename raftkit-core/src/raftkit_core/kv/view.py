@@ -1,0 +1,46 @@
+"""A consistent view of the memory machine, from which a snapshot is written while entries are applied."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
+from itertools import chain, dropwhile
+from operator import itemgetter
+
+from raftkit_core.kv.format import Row
+from raftkit_core.kv.rules import Cell
+
+Cells = dict[str, Cell]
+"""Value and revision by key."""
+
+
+class KvView:
+    """Keys and cells as they were when the view was created.
+
+    Nothing is copied; instead the machine calls :meth:`keep` before it changes a cell. A copy of a million references
+    would block the event loop, now and at later garbage collections.
+    """
+
+    __slots__ = ("__weakref__", "_before", "_cells", "_parts")
+
+    def __init__(self, cells: Cells, parts: list[list[str]]) -> None:
+        self._cells = cells
+        self._parts = parts
+        self._before: Cells = {}
+        """Cells changed since then, with their old content."""
+
+    def keep(self, cells: Cells, keys: Iterable[str]) -> None:
+        """Save the cells of ``keys``, which are about to change."""
+        if cells is not self._cells:
+            return  # the machine was restored and no longer changes these cells
+        before = self._before
+        for key in keys:
+            if key not in before and (cell := cells.get(key)) is not None:
+                before[key] = cell
+
+    def rows(self, start: str = "") -> Iterator[Row]:
+        """The rows from the key ``start`` on, in the order of keys."""
+        before, cells = self._before, self._cells
+        first = bisect_left(self._parts, start, key=itemgetter(-1))
+        for key in dropwhile(start.__gt__, chain.from_iterable(self._parts[first:])):
+            yield key, *(before.get(key) or cells[key])

@@ -1,0 +1,257 @@
+"""Locks, semaphores, elections and registries, with the same calls for every client of a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncGenerator, Iterable
+from functools import partial
+from math import isnan
+from types import TracebackType
+from typing import Literal, Self, TypeVar, overload
+
+from raftkit_core.errors import BadRequest, ConfigError, RaftError, WaitTimeout
+from raftkit_core.locks.client import PAUSE_SECONDS, Held, LockRequest, PlaceKeeper
+from raftkit_core.locks.exit_guard import guard, guarded_exit
+from raftkit_core.types.locks import MAX_CAPACITY, MAX_NAME_CHARS, MAX_VALUE_BYTES, Enter, Holder
+from raftkit_core.util.cancel_scope import Interruption
+from raftkit_core.util.lasting_watch import LastingWatch
+
+LOCK = "lock/"
+SEMAPHORE = "semaphore/"
+ELECTION = "elect/"
+REGISTRY = "register/"
+
+WATCH_SECONDS = 10.0
+"""A watcher asks again after so long, so that it leaves a node that is silent or cut off."""
+
+
+class Use(LockRequest):
+    """A request made through a lock object, which any number of tasks or threads may share."""
+
+    is_block = False
+    guard: object = None
+    """See :func:`guard`."""
+    interruption: Interruption | None = None
+
+    def raise_if_lost(self, cause: BaseException | None = None) -> None:
+        """Raises: LockLost."""
+        if self.held is not None and self.held.is_lost and not self.is_registration:
+            raise self.held.lost("was lost before it was released") from cause
+
+
+UseT = TypeVar("UseT", bound=Use)
+
+
+def use_of(uses: Iterable[UseT], caller: object, *, is_block: bool) -> UseT | None:
+    """The granted request of ``caller``, or else the oldest: one task or thread may release what another acquired.
+    Only its own end releases a block."""
+    granted = [
+        use for use in list(uses) if use.is_block == is_block and use.held is not None and use.process == os.getpid()
+    ]
+    return next((use for use in reversed(granted) if use.caller is caller), granted[0] if granted else None)
+
+
+def wait_of(blocking: object, timeout: float | None, default: float | None) -> float | None:
+    """The seconds that ``acquire`` may wait. Raises: BadRequest."""
+    if type(blocking) is not bool or (timeout is not None and not (blocking and _is_seconds(timeout) and timeout >= 0)):
+        raise BadRequest(f"acquire takes blocking=False or timeout=SECONDS, not {blocking=}, {timeout=}")
+    return (default if timeout is None else timeout) if blocking else 0
+
+
+class Requests:
+    """Makes and releases the requests of a lock or a registration."""
+
+    def __init__(self, keeper: PlaceKeeper, enter: Enter, wait: float | None = None) -> None:
+        if wait is not None and not _is_seconds(wait):
+            raise BadRequest(f"wait is a number of seconds or None, not {wait!r}")
+        self._keeper = keeper
+        self._enter = enter
+        self._wait = wait
+        self._uses: dict[Use, None] = {}
+
+    async def _acquire(self, wait: float | None, *, is_block: bool) -> Held:
+        use = Use(self._keeper, self._enter, wait, asyncio.current_task())
+        try:
+            self._uses[use] = None
+            if is_block:
+                use.is_block = True
+                use.interruption = Interruption()
+                use.on_lost = use.interruption.request
+                use.guard = guard(self, use, partial(self._end_soon, asyncio.get_running_loop(), use))
+            return await self._keeper.enter(use)
+        except BaseException:
+            self._end(use)
+            raise
+
+    def _end_soon(self, loop: asyncio.AbstractEventLoop, use: Use) -> None:
+        use.is_ended = True
+        if use.process == os.getpid() and not loop.is_closed():
+            schedule = loop.call_soon if asyncio._get_running_loop() is loop else loop.call_soon_threadsafe
+            schedule(self._end, use)
+
+    def _end(self, use: Use) -> bool:
+        """Begin the release. Returns whether only the loss of the lock has cancelled its block."""
+        self._keeper.release(use)
+        self._uses.pop(use, None)
+        use.guard = None
+        return use.interruption is not None and use.interruption.withdraw()
+
+    async def _release(self, use: Use | None, error: BaseException | None) -> bool:
+        if use is None or use.process != os.getpid():
+            return False
+        try:
+            is_ours = self._end(use)
+        except BaseException:
+            self._end(use)
+            raise
+        await self._keeper.leave(use)
+        if error is None or (is_ours and isinstance(error, asyncio.CancelledError)):
+            use.raise_if_lost(error)
+        return True
+
+    @guarded_exit
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None = None,
+        error: BaseException | None = None,
+        trace: TracebackType | None = None,
+        *,
+        use: Use | None = None,
+    ) -> None:
+        await self._release(use or use_of(self._uses, asyncio.current_task(), is_block=True), error)
+
+
+class Lock(Requests):
+    """A lock, a slot of a semaphore, or an elected role: ``async with client.lock("report") as held``.
+
+    The block is cancelled before anybody else can be granted, and then raises ``LockLost``. The object may be used
+    again, and by several tasks.
+    """
+
+    async def __aenter__(self) -> Held:
+        """Raises: WaitTimeout, LockHeld, TooManyPlaces, LevelTooLow, Unreachable."""
+        return await self._acquire(self._wait, is_block=True)
+
+    @overload
+    async def acquire(self, blocking: Literal[True] = ..., timeout: float | None = ...) -> Held: ...
+    @overload
+    async def acquire(self, blocking: bool, timeout: float | None = ...) -> Held | None: ...
+    async def acquire(self, blocking: bool = True, timeout: float | None = None) -> Held | None:
+        """Acquire without a block. A loss cancels nothing then: call ``held.raise_if_lost()`` before each step.
+
+        ``timeout`` replaces the lock's ``wait``. ``blocking=False`` tries once, and returns None if the lock is taken.
+
+        Raises: WaitTimeout, LockHeld, TooManyPlaces, LevelTooLow, Unreachable.
+        """
+        try:
+            return await self._acquire(wait_of(blocking, timeout, self._wait), is_block=False)
+        except WaitTimeout:
+            if blocking:
+                raise
+            return None
+
+    async def release(self) -> bool:
+        """Release what :meth:`acquire` gave. Returns False if this object holds nothing.
+
+        Raises: LockLost if the lock was lost meanwhile.
+        """
+        return await self._release(use_of(self._uses, asyncio.current_task(), is_block=False), None)
+
+
+class Registration(Requests):
+    """A value in a registry. It vanishes with its owner, and comes back by itself after a loss."""
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether the value is certainly in the registry."""
+        return any(use.held is not None and use.held.is_valid for use in list(self._uses))
+
+    async def __aenter__(self) -> Self:
+        """Raises: TooManyPlaces, LevelTooLow, Unreachable."""
+        await self._acquire(None, is_block=True)
+        return self
+
+
+class LockClient:
+    """Locks, elections and registries. They work beside any state machine. All places of one client end with it, or
+    ``lock_ttl`` seconds (default: 15) after the leader last heard it."""
+
+    def _place_keeper(self) -> PlaceKeeper:
+        """Raises: ConfigError."""
+        raise ConfigError(f"{type(self).__name__} has no locks", hint="talk to the cluster over http")
+
+    def lock(self, name: str, *, wait: float | None = None) -> Lock:
+        """``async with client.lock("report", wait=60) as held``: a block that runs in one client at a time.
+
+        ``wait`` (seconds) is the longest time to wait for it; None waits for ever, 0 tries once. Raises on entering:
+        WaitTimeout; LockHeld if the same task holds it already; LevelTooLow during an upgrade; Unreachable. Raises
+        LockLost after the block if the lock was lost; the block is cancelled then, before anybody else gets the lock.
+        """
+        return Lock(self._place_keeper(), _enter(LOCK, name), wait)
+
+    def semaphore(self, name: str, limit: int, *, wait: float | None = None) -> Lock:
+        """As :meth:`lock` for at most ``limit`` holders. If clients give different limits, the smallest one of those
+        that hold it counts. ``held.slot`` is a number below ``limit`` that no other holder has."""
+        if type(limit) is not int or not 1 <= limit <= MAX_CAPACITY:
+            raise BadRequest(f"a semaphore has a limit of 1 to {MAX_CAPACITY}, not {limit!r}")
+        return Lock(self._place_keeper(), _enter(SEMAPHORE, name, capacity=limit), wait)
+
+    def elect(self, name: str, value: bytes = b"", *, wait: float | None = None) -> Lock:
+        """As :meth:`lock`; others find the holder and its ``value`` (an address, say) by :meth:`elected`. This elects
+        among clients and has nothing to do with the leader of the Raft cluster."""
+        return Lock(self._place_keeper(), _enter(ELECTION, name, value), wait)
+
+    async def elected(self, name: str) -> Holder | None:
+        """Who is elected, with its value; None if nobody is."""
+        keeper = self._place_keeper()
+        line = await keeper.calls.line(_enter(ELECTION, name).name, None, keeper.timeout)
+        return line.holders[0] if line.holders else None
+
+    def register(self, name: str, value: bytes) -> Registration:
+        """``async with client.register("web", b"10.0.0.5:80")``: ``value`` is among :meth:`members` during the block.
+        It vanishes with its owner, and comes back by itself after a loss."""
+        return Registration(self._place_keeper(), _enter(REGISTRY, name, value, capacity=0))
+
+    async def members(self, name: str) -> list[Holder]:
+        """The registered values, in the order in which they came."""
+        keeper = self._place_keeper()
+        line = await keeper.calls.line(_enter(REGISTRY, name).name, None, keeper.timeout)
+        return line.holders
+
+    def watch_members(self, name: str) -> AsyncGenerator[list[Holder], None]:
+        """The list of :meth:`members`, now and after each change; never an older one after a newer. Fast changes may be
+        skipped. After the first list it outlasts times in which no node answers. It never ends by itself: leave it by
+        ``break`` in an ``aclosing`` block."""
+        return LastingWatch(partial(self._member_lists, name))
+
+    async def _member_lists(self, name: str) -> AsyncGenerator[list[list[Holder]], None]:
+        keeper = self._place_keeper()
+        known = _enter(REGISTRY, name).name
+        line = await keeper.calls.line(known, None, keeper.timeout)
+        yield [list(line.holders)]
+        while True:
+            former = line
+            try:
+                # Each answer is linearizable. Revisions are not compared: they fall when a backup is restored.
+                line = await self._place_keeper().calls.line(known, former.revision, WATCH_SECONDS)
+            except RaftError as error:
+                if keeper.calls.is_final(error):
+                    raise
+                await asyncio.sleep(PAUSE_SECONDS)
+            if line.holders != former.holders:
+                yield [list(line.holders)]
+
+
+def _is_seconds(wait: object) -> bool:
+    return isinstance(wait, int | float) and not isinstance(wait, bool) and not isnan(wait)
+
+
+def _enter(prefix: str, name: str, value: bytes = b"", *, capacity: int = 1) -> Enter:
+    """Raises: BadRequest."""
+    most = MAX_NAME_CHARS - len(prefix)
+    if type(name) is not str or not 1 <= len(name) <= most or not name.isprintable():
+        raise BadRequest(f"a name is printable text of 1 to {most} characters, not {name!r:.80}")
+    if type(value) is not bytes or len(value) > MAX_VALUE_BYTES:
+        raise BadRequest(f"a value is bytes, {MAX_VALUE_BYTES} at most")
+    return Enter(prefix + name, value, capacity)

@@ -1,0 +1,273 @@
+"""Locks, elections and registries for programs without an event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import threading
+from collections.abc import Callable, Generator, Iterator
+from contextlib import ContextDecorator, contextmanager, suppress
+from contextvars import ContextVar
+from functools import partial
+from types import TracebackType
+from typing import Any, Literal, cast, overload
+
+from raftkit_core.errors import LockHeld, WaitTimeout
+from raftkit_core.locks.api import LockClient, Registration, Requests, Use, use_of, wait_of
+from raftkit_core.locks.client import Held, PlaceKeeper
+from raftkit_core.locks.exit_guard import guard, guarded_exit
+from raftkit_core.types.locks import Holder
+from raftkit_core.util.loop_thread import BlockingIterator, LoopEnded, LoopThread, is_exiting
+
+log = logging.getLogger("raftkit")
+
+
+class SyncHeld:
+    """A lock, a slot of a semaphore or an elected role that this thread holds.
+
+    Nothing can interrupt a thread: call :meth:`raise_if_lost` before each step that needs the lock.
+    """
+
+    def __init__(self, thread: LoopThread, held: Held) -> None:
+        self._thread = thread
+        self._held = held
+
+    @property
+    def token(self) -> int:
+        """See ``Held.token``."""
+        return self._held.token
+
+    @property
+    def slot(self) -> int:
+        """See ``Held.slot``."""
+        return self._held.slot
+
+    @property
+    def seconds_left(self) -> float:
+        """For how long it is certainly held if the cluster cannot be reached from now on; 0 if it is lost. A forked
+        process holds nothing."""
+        return 0.0 if self._thread.is_stopped else self._held.seconds_left
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether it is certainly still held."""
+        return self.seconds_left > 0
+
+    def raise_if_lost(self) -> None:
+        """Raises: LockLost."""
+        if self._thread.is_stopped:
+            self._held.is_lost = True
+        self._held.raise_if_lost()
+
+    def write(self, command: Any) -> Any:
+        """See ``Held.write``."""
+        if self._thread.is_stopped:
+            raise self._held.not_written()
+        return self._thread.run(self._held.write(command))
+
+
+class _SyncUse(Use):
+    """A request of a thread. ``made`` is the asynchronous lock or registration that describes it."""
+
+    def __init__(self, thread: LoopThread, made: Requests, wait: float | None) -> None:
+        super().__init__(made._keeper, made._enter, wait, threading.current_thread())
+        self.thread = thread
+        self.made = made
+        made._uses[self] = None
+        # A thread of a pool may hold a lock for one request while it waits for another. One that runs an event loop
+        # cannot: it would block the task that holds it.
+        self.checks_caller = self.checks_caller and asyncio._get_running_loop() is not None
+
+    def check_reentry(self) -> None:
+        """Raises: LockHeld if this thread holds the name in the current context."""
+        others = [use for use in _in_context.get() if not use.is_ended]
+        key = self.keeper, self.enter.name, self.caller
+        if not self.is_registration and any((use.keeper, use.enter.name, use.caller) == key for use in others):
+            raise LockHeld(f"this thread holds {self.enter.name} already, and would wait for itself")
+        _in_context.set((*others, self))
+
+
+_in_context: ContextVar[tuple[_SyncUse, ...]] = ContextVar("locks", default=())
+
+
+class _SyncRequests(ContextDecorator):
+    """Makes and releases the requests of a blocking lock or registration. A signal handler may raise anywhere."""
+
+    def __init__(
+        self,
+        client: SyncLockClient,
+        make: Callable[[LockClient], Requests],
+        on_lost: Callable[[], object] | None = None,
+    ) -> None:
+        self._client = client
+        self._make = make
+        self._on_lost = on_lost
+        self._uses: dict[_SyncUse, None] = {}
+
+    def _acquire(self, blocking: bool = True, timeout: float | None = None, *, is_block: bool) -> _SyncUse:
+        use = None
+        try:
+            with self._client._running() as (client, thread):
+                made = self._make(client)
+                use = _SyncUse(thread, made, wait_of(blocking, timeout, made._wait))
+                use.on_lost = partial(self._tell_loss, use.enter.name)
+                self._uses[use] = None
+                if is_block:
+                    use.is_block = True
+                    use.guard = guard(self, use, partial(self._end, use))
+                use.check_reentry()
+                thread.run(use.keeper.enter(use))
+            return use
+        except BaseException:
+            if use is not None:
+                self._end(use)
+            raise
+
+    def _tell_loss(self, name: str) -> None:
+        try:
+            if self._on_lost is not None:
+                self._on_lost()
+        except (Exception, SystemExit):
+            log.exception("on_lost of %s failed", name)
+
+    def _end(self, use: _SyncUse) -> None:
+        """Release without waiting."""
+        use.is_ended = True
+        if not use.released.is_set():
+            use.thread.call_soon(partial(use.keeper.release, use))
+        self._uses.pop(use, None)
+        use.guard, use.on_lost = None, lambda: None
+
+    def _release(self, use: _SyncUse | None, error: BaseException | None) -> bool:
+        if use is None or use.process != os.getpid():
+            return False
+        try:
+            self._uses.pop(use, None)
+            with suppress(LoopEnded):  # closing has marked the lock as lost
+                use.thread.run(use.keeper.leave(use))
+        finally:
+            self._end(use)
+        if error is None:
+            use.raise_if_lost()
+        return True
+
+    @guarded_exit
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+        *,
+        use: _SyncUse | None = None,
+    ) -> None:
+        self._release(use or use_of(self._uses, threading.current_thread(), is_block=True), error)
+
+
+class SyncLock(_SyncRequests):
+    """A lock, a slot of a semaphore, or an elected role: ``with client.lock("import") as held``.
+
+    The object may be used again, by several threads, and as a decorator.
+    """
+
+    def __enter__(self) -> SyncHeld:
+        """Raises: WaitTimeout, LockHeld, TooManyPlaces, LevelTooLow, Unreachable."""
+        return _held_by(self._acquire(is_block=True))
+
+    @overload
+    def acquire(self, blocking: Literal[True] = ..., timeout: float | None = ...) -> SyncHeld: ...
+    @overload
+    def acquire(self, blocking: bool, timeout: float | None = ...) -> SyncHeld | None: ...
+    def acquire(self, blocking: bool = True, timeout: float | None = None) -> SyncHeld | None:
+        """See ``Lock.acquire``."""
+        use = None
+        try:
+            use = self._acquire(blocking, timeout, is_block=False)
+            return _held_by(use)
+        except BaseException as error:
+            if use is not None:
+                self._end(use)
+            if blocking or not isinstance(error, WaitTimeout):
+                raise
+            return None
+
+    def release(self) -> bool:
+        """See ``Lock.release``. Any thread may call it."""
+        return self._release(use_of(self._uses, threading.current_thread(), is_block=False), None)
+
+
+def _held_by(use: _SyncUse) -> SyncHeld:
+    assert use.held is not None, "it was granted"
+    return SyncHeld(use.thread, use.held)
+
+
+class SyncRegistration(_SyncRequests):
+    """``with client.register("web", b"10.0.0.5:80") as registration``."""
+
+    def __enter__(self) -> Registration:
+        return cast(Registration, self._acquire(is_block=True).made)
+
+
+def close_locks(thread: LoopThread, keeper: PlaceKeeper) -> None:
+    """Tell other threads that their locks are lost, and wait for their blocks: see :meth:`PlaceKeeper.close`."""
+    closer = threading.current_thread()
+
+    def waits_for(caller: object) -> bool:
+        if is_exiting() and isinstance(caller, threading.Thread) and (caller.daemon or not caller.is_alive()):
+            return False
+        return caller is not closer
+
+    with suppress(LoopEnded):
+        thread.run(keeper.close(waits_for))
+
+
+class SyncLockClient:
+    """The calls of ``LockClient``, blocking."""
+
+    @contextmanager
+    def _running(self) -> Iterator[tuple[LockClient, LoopThread]]:
+        """What is connected to the cluster, and its thread, during a call. Raises: ConfigError, Stopped."""
+        raise NotImplementedError
+
+    def lock(self, name: str, *, wait: float | None = None, on_lost: Callable[[], object] | None = None) -> SyncLock:
+        """``with client.lock("import") as held``: a block that runs in one client at a time. See ``Client.lock``.
+
+        ``on_lost`` is called in the client's thread as soon as the lock is lost; it must not block or use the client.
+        The block goes on then, and raises LockLost at its end.
+        """
+        return SyncLock(self, lambda client: client.lock(name, wait=wait), on_lost)
+
+    def semaphore(
+        self, name: str, limit: int, *, wait: float | None = None, on_lost: Callable[[], object] | None = None
+    ) -> SyncLock:
+        """See ``Client.semaphore`` and :meth:`lock`."""
+        return SyncLock(self, lambda client: client.semaphore(name, limit, wait=wait), on_lost)
+
+    def elect(
+        self,
+        name: str,
+        value: bytes = b"",
+        *,
+        wait: float | None = None,
+        on_lost: Callable[[], object] | None = None,
+    ) -> SyncLock:
+        """See ``Client.elect`` and :meth:`lock`."""
+        return SyncLock(self, lambda client: client.elect(name, value, wait=wait), on_lost)
+
+    def elected(self, name: str) -> Holder | None:
+        """See ``Client.elected``."""
+        with self._running() as (client, thread):
+            return thread.run(client.elected(name))
+
+    def register(self, name: str, value: bytes) -> SyncRegistration:
+        """See ``Client.register``."""
+        return SyncRegistration(self, lambda client: client.register(name, value))
+
+    def members(self, name: str) -> list[Holder]:
+        """See ``Client.members``."""
+        with self._running() as (client, thread):
+            return thread.run(client.members(name))
+
+    def watch_members(self, name: str) -> Generator[list[Holder], None, None]:
+        """See ``Client.watch_members``."""
+        return BlockingIterator(self._running, lambda client: client.watch_members(name))

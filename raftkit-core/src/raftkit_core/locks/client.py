@@ -1,0 +1,537 @@
+"""The places of one client in the lines of names, and the session that they share.
+
+While the session lives, nobody else can be granted what the client holds. The client counts less than the session's
+time to live, so that it knows of a loss before the cluster grants anybody else.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from math import inf
+from typing import Any, TypeVar
+
+import msgspec
+
+from raftkit_core.errors import (
+    ConfigError,
+    LevelTooLow,
+    LockHeld,
+    LockLost,
+    OutcomeUnknown,
+    RaftError,
+    SessionExpired,
+    Stopped,
+    Unreachable,
+    WaitTimeout,
+)
+from raftkit_core.sessions.client import ClientSession
+from raftkit_core.types.locks import Enter, Entered, Granted, Line
+from raftkit_core.types.session import MAX_TTL_MS, MIN_TTL_MS, SessionRef
+
+T = TypeVar("T")
+log = logging.getLogger("raftkit")
+
+SESSION_SECONDS = 15.0
+"""Default time to live of a client's session: so long its places may outlive it."""
+WAIT_SECONDS = 25.0
+"""A client that waits asks again after so long: sooner than proxies close a silent connection."""
+PAUSE_SECONDS = 0.2
+"""Pause after a failed request."""
+SETTLE_SECONDS = 0.005
+"""Interval at which a holder that leaves checks whether its writes have finished."""
+LOOK_SECONDS = 1.0
+"""Longest time until a client notices that the cluster has ended its session early."""
+CLOSE_SECONDS = 10.0
+"""A client that closes waits so long for its blocks to end. The locks of unfinished ones expire."""
+RETRY_SECONDS = 1.0
+"""Pause before a session that an outage left behind is closed again."""
+
+
+def check_lock_ttl(ttl: float) -> None:
+    """Raises: ConfigError."""
+    if type(ttl) not in (int, float) or not MIN_TTL_MS <= ttl * 1000 <= MAX_TTL_MS:
+        raise ConfigError(
+            f"the time to live of locks is {MIN_TTL_MS // 1000} to {MAX_TTL_MS // 1000} seconds, not {ttl!r}"
+        )
+
+
+class PlaceCalls(ABC):
+    """How one kind of client talks to the cluster about places."""
+
+    @abstractmethod
+    async def open_session(self, ttl: float) -> ClientSession:
+        """Open a session whose ``write`` accepts :class:`Enter` and returns :class:`Entered`."""
+
+    @abstractmethod
+    async def leave(self, session: SessionRef, place: int, acknowledged_floor: int) -> None:
+        """Leave a place. May be repeated."""
+
+    @abstractmethod
+    async def granted(self, session: SessionRef, after: int, timeout: float) -> list[Granted]:
+        """Return the session's places with a token above ``after``, as soon as there is one; none after ``timeout``.
+
+        Raises: SessionExpired.
+        """
+
+    @abstractmethod
+    async def line(self, name: str, after: int | None, timeout: float) -> Line:
+        """Return the line of ``name``; with ``after``, once its revision is greater, or as it is after ``timeout``."""
+
+    def is_final(self, error: RaftError) -> bool:
+        """Whether asking again cannot help."""
+        return not error.retryable and error.outcome != "unknown"
+
+
+class Held:
+    """A place that was granted."""
+
+    def __init__(self, name: str, session: ClientSession, place: int, token: int, slot: int) -> None:
+        self.name = name
+        self.token = token
+        """Fencing token: grows with every holder of the name, also after a backup was restored. Send it with each
+        request to other systems, and let them refuse smaller ones."""
+        self.slot = slot
+        """The smallest number that no other holder has; below the limit of a semaphore."""
+        self.session = session
+        self.place = place
+        self.is_lost = False
+        """Whether the session ended, or may have ended, while the place was held."""
+        self.is_left = False
+        self.last_write = 0
+        """Serial of the last :meth:`write`."""
+        self._process = os.getpid()
+
+    @property
+    def seconds_left(self) -> float:
+        """For how long it is certainly held if the cluster cannot be reached from now on; 0 if it is lost or left.
+        A forked process holds nothing."""
+        return 0.0 if self.is_lost or self.is_left or os.getpid() != self._process else self.session.seconds_left
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether it is certainly still held."""
+        return self.seconds_left > 0
+
+    def raise_if_lost(self) -> None:
+        """Raises: LockLost."""
+        if not self.is_valid:
+            raise self.lost("is no longer held")
+
+    def lost(self, what: str) -> LockLost:
+        """The error for a loss; it names an eviction as the cause."""
+        why = f": its session {self.session.id} was evicted" if self.session.is_evicted else ""
+        return LockLost(f"{self.name} {what}{why}")
+
+    async def write(self, command: Any) -> Any:
+        """Write to the cluster's state machine. The command never takes effect after the place was lost or left.
+
+        Raises: LockLost if nothing was written because of that; and what a write in a session raises.
+        """
+        try:
+            return await self.session.write(command, on_serial=self._before_write)
+        except SessionExpired as error:
+            raise self.not_written() from error
+
+    def _before_write(self, serial: int) -> None:
+        if not self.is_valid:
+            raise self.not_written()
+        self.last_write = serial
+
+    def not_written(self) -> LockLost:
+        """The error for a write after the end."""
+        return LockLost(f"{self.name} is no longer held; nothing was written", outcome="not_applied")
+
+    def __repr__(self) -> str:
+        return f"<{self.name}, token {self.token}, {self.seconds_left:.1f} s left>"
+
+
+class LockRequest:
+    """One acquisition, from the request to the release. It exists before anything is sent, so that it can be released
+    wherever its caller is interrupted. A request with capacity 0 is a registration, which comes back after a loss."""
+
+    def __init__(self, keeper: PlaceKeeper, enter: Enter, wait: float | None, caller: object) -> None:
+        self.keeper = keeper
+        self.enter = enter
+        self.wait = wait
+        self.caller = caller
+        """The task or thread that asked."""
+        self.is_registration = enter.capacity == 0
+        self.checks_caller = not self.is_registration
+        """Whether a second request of the same caller for the same name is refused."""
+        self.on_lost: Callable[[], None] = lambda: None
+        self.held: Held | None = None
+        self.place: tuple[ClientSession, int] | None = None
+        """Session and serial of what may be in the wait queue."""
+        self.is_ended = False
+        """Whether the caller has finished its work. Any thread may set it."""
+        self.released = asyncio.Event()
+        self.entering: asyncio.Task[Any] | None = None
+        """A task that acquires on behalf of the caller. A release cancels it."""
+        self.leaving: asyncio.Task[None] | None = None
+        self.process = os.getpid()
+
+
+class _Hearing:
+    """The places of a session that wait, and the grants that were heard while any of them did."""
+
+    def __init__(self, session: ClientSession) -> None:
+        self.session = session
+        self.was_late = False
+        """That of the session when the current request was sent."""
+        self.after = 0
+        """The greatest token heard."""
+        self.waiting: dict[int, asyncio.Future[Granted | RaftError]] = {}
+        self.task: asyncio.Task[None] | None = None
+        self._heard: dict[int, Granted] = {}
+        """Of places whose own answer may still be on its way."""
+
+    @property
+    def is_needed(self) -> bool:
+        return not all(waiter.done() for waiter in self.waiting.values())
+
+    async def of(self, place: int, timeout: float) -> Granted | None:
+        """Wait for the grant of ``place``; None after ``timeout``. Raises: the error that :meth:`end` got."""
+        if place in self._heard:
+            return self._heard[place]
+        waiter = self.waiting[place] = asyncio.get_running_loop().create_future()
+        try:
+            await asyncio.wait([waiter], timeout=None if timeout == inf else max(timeout, 0))
+        finally:
+            del self.waiting[place]
+        if not waiter.done():
+            return None
+        granted: Granted | RaftError = waiter.result()
+        if isinstance(granted, RaftError):
+            raise type(granted)(granted.message, hint=granted.hint)
+        return granted
+
+    def hear(self, grants: list[Granted]) -> None:
+        floor = self.session.acknowledged_floor
+        self._heard = {place: granted for place, granted in self._heard.items() if place > floor}
+        for granted in grants:
+            self.after = max(self.after, granted.token)
+            self._heard[granted.place] = granted
+            waiter = self.waiting.get(granted.place)
+            if waiter is not None and not waiter.done():
+                waiter.set_result(granted)
+
+    def end(self, error: RaftError) -> None:
+        """No more grants will be heard."""
+        for waiter in self.waiting.values():
+            if not waiter.done():
+                waiter.set_result(error)
+
+
+class PlaceKeeper:
+    """Enters and leaves places for one client, and tells their holders of a loss."""
+
+    def __init__(self, calls: PlaceCalls, *, timeout: float, ttl: float = SESSION_SECONDS) -> None:
+        self.calls = calls
+        self.timeout = timeout
+        """Seconds for one request."""
+        self._ttl = ttl
+        self._session: ClientSession | None = None
+        self._opening: asyncio.Task[RaftError | None] | None = None
+        self._requests: dict[LockRequest, None] = {}
+        self._by_caller: dict[tuple[str, object], LockRequest] = {}
+        self._retired: dict[ClientSession, asyncio.Task[None]] = {}
+        """Sessions that are closed once their blocks have ended."""
+        self._has_connected = False
+        self._hearing: _Hearing | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._tasks: dict[asyncio.Task[Any], None] = {}
+        self._is_closed = False
+
+    async def enter(self, request: LockRequest) -> Held:
+        """Wait until ``request`` is granted. The caller must :meth:`release` it, also after an error.
+
+        If the session ends meanwhile, it queues again, at the end. It retries through outages for as long as it may
+        wait; without a limit only if this client has had a session before, so that a wrong address is reported.
+
+        Raises: WaitTimeout, LockHeld, TooManyPlaces, TooManySessions, LevelTooLow, Unreachable, Stopped.
+        """
+        self._admit(request)
+        now, wait = asyncio.get_running_loop().time, request.wait
+        until = inf if wait is None else now() + wait
+        enter = msgspec.structs.replace(request.enter, now_or_never=wait is not None and wait <= 0)
+        # Even the shortest wait leaves time to open a session and to ask.
+        limit = max(until, now() + 2 * self.timeout)
+        while not request.is_ended:
+            session = None
+            try:
+                session = await self._valid_session(limit)
+                entered = await self._granted(session, enter, request, until, limit)
+                if session is self._session and session.is_valid and request.place is not None:
+                    assert entered.token, "it was granted"
+                    request.held = Held(enter.name, session, request.place[1], entered.token, entered.slot)
+                    return request.held
+                self._retire(session)
+            except SessionExpired:
+                if session is not None:
+                    self._retire(session)
+            except RaftError as error:
+                may_retry = now() < until and (wait is not None or self._has_connected)
+                if not may_retry or self._is_closed or self.calls.is_final(error) or isinstance(error, LevelTooLow):
+                    if isinstance(error, OutcomeUnknown):
+                        raise self._unreachable() from error
+                    raise
+                await asyncio.sleep(min(PAUSE_SECONDS, until - now()))
+            self._withdraw(request)
+        raise Stopped(f"the request for {enter.name} was withdrawn", outcome="not_applied")
+
+    def _admit(self, request: LockRequest) -> None:
+        """Raises: LockHeld."""
+        if request.is_ended:
+            return
+        if request.checks_caller:
+            key = request.enter.name, request.caller
+            if key in self._by_caller and not self._by_caller[key].is_ended:
+                raise LockHeld(f"{request.enter.name} is held by this task or thread already: it would wait for itself")
+            self._by_caller[key] = request
+        self._requests[request] = None
+
+    def _unreachable(self) -> Unreachable:
+        return Unreachable(f"no node has answered within {self.timeout:g} s", outcome="not_applied")
+
+    async def _granted(
+        self, session: ClientSession, enter: Enter, request: LockRequest, until: float, limit: float
+    ) -> Entered:
+        def sending(serial: int) -> None:
+            request.place = session, serial
+
+        timeout = min(self.timeout, max(limit - asyncio.get_running_loop().time(), PAUSE_SECONDS))
+        entered: Entered = await session.write(enter, timeout=timeout, on_serial=sending)
+        if entered.token is None or request.place is None:
+            request.place = None  # there is nothing to leave
+            raise self._too_late(enter)
+        if entered.token:
+            return entered
+        left = until - asyncio.get_running_loop().time()
+        if session is not self._session:
+            raise SessionExpired(f"the session {session.id} may have ended")
+        hearing = self._hearing
+        if hearing is None:
+            hearing = _Hearing(session)
+            self._ask_anew(hearing)
+            self._hearing = hearing
+        granted = await hearing.of(request.place[1], left)
+        if granted is None:
+            raise self._too_late(enter)
+        return Entered(granted.token, granted.slot)
+
+    @staticmethod
+    def _too_late(enter: Enter) -> WaitTimeout:
+        return WaitTimeout(f"{enter.name} is held by another client", hint="try again later, or wait longer")
+
+    def _ask_anew(self, hearing: _Hearing) -> None:
+        if hearing.task is not None:
+            hearing.task.cancel()
+        hearing.task = self._spawn(self._hear(hearing))
+
+    async def _hear(self, hearing: _Hearing) -> None:
+        """Ask for grants, one request for all places of the session, while one of them waits."""
+        while hearing.is_needed:
+            hearing.was_late = hearing.session.was_late
+            seconds = hearing.session.coalesced(WAIT_SECONDS)
+            try:
+                hearing.hear(await self.calls.granted(hearing.session.ref, hearing.after, seconds))
+            except RaftError as error:
+                if self.calls.is_final(error):
+                    hearing.end(error)
+                else:
+                    await asyncio.sleep(PAUSE_SECONDS)
+        if self._hearing is hearing:
+            self._hearing = None
+
+    def release(self, request: LockRequest) -> None:
+        """Begin to release a request, granted or not. May be repeated, also after it was interrupted. Sets
+        ``held.is_lost`` if the session ran out unnoticed, as it does while the event loop is blocked."""
+        request.is_ended = True
+        if request.entering is not None:
+            request.entering.cancel()
+        if (held := request.held) is not None and not held.is_left:
+            held.is_lost = held.is_lost or not held.session.is_valid
+            held.is_left = True
+            if held.is_lost:
+                self._retire(held.session)
+        self._withdraw(request)
+        key = request.enter.name, request.caller
+        if self._by_caller.get(key) is request:
+            del self._by_caller[key]
+        self._requests.pop(request, None)
+        request.released.set()
+
+    async def leave(self, request: LockRequest) -> None:
+        """Release a request, and wait until the cluster knows it, if that can be reached."""
+        self.release(request)
+        if request.leaving is not None and request.held is not None and not request.held.is_lost:
+            await asyncio.wait([request.leaving], timeout=self.timeout)
+
+    def _withdraw(self, request: LockRequest) -> None:
+        if request.place is not None and not request.place[0].is_closed:
+            last_write = 0 if request.held is None else request.held.last_write
+            request.leaving = self._spawn(self._leave(*request.place, last_write))
+        request.place = None
+
+    async def _leave(self, session: ClientSession, place: int, last_write: int = 0) -> None:
+        """Repeat it until it is known or the session is over: a forgotten place would block its line."""
+        # The floor makes the cluster refuse a write of the holder that arrives after this. Each write has a timeout.
+        while session.acknowledged_floor < last_write and not session.is_closed:  # noqa: ASYNC110
+            await asyncio.sleep(SETTLE_SECONDS)
+        while not session.is_closed and not session.is_expired:
+            try:
+                return await self.calls.leave(session.ref, place, session.acknowledged_floor)
+            except RaftError as error:
+                if self.calls.is_final(error):
+                    return self._retire(session)
+                await asyncio.sleep(PAUSE_SECONDS)
+
+    async def _register_again(self, request: LockRequest) -> None:
+        while not request.is_ended and not self._is_closed:
+            with suppress(RaftError):
+                await self.enter(request)
+                return
+            self._withdraw(request)
+            await asyncio.sleep(PAUSE_SECONDS)
+
+    async def close(self, waits_for: Callable[[object], bool] | None = None) -> None:
+        """Tell all blocks of their loss, wait until they have ended, then close the session. If one does not end within
+        ``CLOSE_SECONDS``, the session expires instead.
+
+        ``waits_for`` says whether the block of a task or thread can end meanwhile; by default, all but the current
+        task's can.
+        """
+        closer = asyncio.current_task()
+        self._is_closed = True
+        awaited = []
+        for request in list(self._requests):
+            if request.is_registration:
+                if request.held is not None:
+                    self.release(request)
+            elif request.caller is not closer if waits_for is None else waits_for(request.caller):
+                awaited.append(request)
+            elif isinstance(request.caller, asyncio.Task):
+                request.on_lost = lambda: None  # it would cancel this call
+        if self._opening is not None:
+            self._opening.cancel()
+        if self._session is not None:
+            self._retire(self._session)
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CLOSE_SECONDS):
+                    for request in awaited:
+                        await request.released.wait()
+            for session, closing in self._retired.items():
+                if self._holders_in(session):
+                    closing.cancel()
+            if self._tasks:
+                await asyncio.wait(list(self._tasks), timeout=self.timeout)
+        finally:
+            self._requests.clear()
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.gather(*(session.abandon() for session in self._retired))
+            if self._tasks:
+                await asyncio.wait(list(self._tasks))
+
+    # --- the session ------------------------------------------------------------------------------------------------
+
+    async def _valid_session(self, limit: float) -> ClientSession:
+        """The session. Callers share one attempt to open it, so that none waits for the timeouts of others."""
+        while not self._is_closed:
+            if self._session is not None:
+                if self._session.is_valid:
+                    return self._session
+                self._retire(self._session)
+            if self._opening is None or self._opening.done():
+                self._opening = self._spawn(self._open_session())
+            opening = self._opening
+            left = max(limit - asyncio.get_running_loop().time(), PAUSE_SECONDS)
+            await asyncio.wait([opening], timeout=None if left == inf else left)
+            if not opening.done():
+                raise self._unreachable()
+            error = None if opening.cancelled() else opening.result()
+            if isinstance(error, OutcomeUnknown):
+                raise self._unreachable() from error
+            if error is not None:
+                raise error.with_traceback(None)
+        raise Stopped("the client is closed", outcome="not_applied")
+
+    async def _open_session(self) -> RaftError | None:
+        try:
+            self._session = await self.calls.open_session(self._ttl)
+        except RaftError as error:
+            return error
+        self._has_connected = True
+        self._look()
+        return None
+
+    def _look(self) -> None:
+        """Check the session now, and again before it can end."""
+        session = self._session
+        if session is None:
+            return
+        left = session.seconds_left
+        if left <= 0:
+            self._retire(session)
+            return
+        self._timer = asyncio.get_running_loop().call_later(min(left, session.coalesced(LOOK_SECONDS)), self._look)
+        # The node that was asked may never answer, and the whole line would wait. Only a change counts: an overloaded
+        # cluster, where every keep-alive is late, must not get more requests.
+        if self._hearing is not None and self._hearing.was_late != session.was_late:
+            self._ask_anew(self._hearing)
+
+    def _retire(self, session: ClientSession) -> None:
+        """The session may have ended: tell its holders, and close it when their work has ended."""
+        if session is not self._session:
+            return
+        self._session = None
+        if self._timer is not None:
+            self._timer.cancel()
+        for request in self._holders_in(session):
+            assert request.held is not None, "it is a holder"
+            request.held.is_lost = True
+            if request.is_registration:
+                self._withdraw(request)
+                request.entering = self._spawn(self._register_again(request))
+            elif not request.is_ended:
+                request.on_lost()
+        hearing, self._hearing = self._hearing, None
+        if hearing is not None and hearing.task is not None:
+            hearing.task.cancel()
+            hearing.end(SessionExpired(f"the session {session.id} may have ended"))
+        self._retired[session] = self._spawn(self._close_session(session))
+
+    def _holders_in(self, session: ClientSession) -> list[LockRequest]:
+        return [each for each in self._requests if each.held is not None and each.held.session is session]
+
+    async def _close_session(self, session: ClientSession) -> None:
+        """Keep-alives go on until the blocks have ended: the cluster may still have the session."""
+        for request in self._holders_in(session):
+            if not request.is_registration:
+                await request.released.wait()
+        await session.close(timeout=self.timeout)
+        while session.is_close_pending and not self._is_closed:
+            await asyncio.sleep(RETRY_SECONDS)
+            await session.send_close(self.timeout)
+        del self._retired[session]
+
+    def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        task = asyncio.create_task(work)
+        self._tasks[task] = None
+        task.add_done_callback(self._forget)
+        return task
+
+    def _forget(self, task: asyncio.Task[Any]) -> None:
+        """A task that a signal handler has ended may not have released its lock; closing the session does."""
+        del self._tasks[task]
+        if not task.cancelled() and (error := task.exception()) is not None:
+            if not isinstance(error, SystemExit | KeyboardInterrupt):
+                log.error("a lock request was interrupted; its session is given up", exc_info=error)
+            if self._session is not None:
+                self._retire(self._session)

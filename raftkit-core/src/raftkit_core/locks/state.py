@@ -1,0 +1,285 @@
+"""Places in the lines of names, as replicated state: locks, semaphores, elections and registries are made of them.
+
+A session enters the line of a name and keeps its place until it leaves or the session ends. The first in line is
+granted when the capacity allows it, never out of order. Pure and deterministic.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter, OrderedDict
+from collections.abc import Iterable, Iterator, Mapping
+from heapq import heapify, heappop, heappush
+
+import msgspec
+
+from raftkit_core.errors import StorageCorrupt, TooManyPlaces
+from raftkit_core.types.locks import Capacity, PlaceName, PlaceValue
+
+MAX_SESSION_PLACES = 1024
+MAX_PLACES = 20_000
+
+PLACE_RECORD = b"place/"
+
+Change = tuple[bytes, bytes | None]
+PlaceId = tuple[int, int]
+"""Session and serial of the ``Enter``."""
+
+
+class Limits(msgspec.Struct, frozen=True):
+    """Part of ``system/1``: they must be the same on all nodes. Tests use lower ones."""
+
+    session_places: int = MAX_SESSION_PLACES
+    places: int = MAX_PLACES
+
+
+class Place(msgspec.Struct, array_like=True):
+    """One place. ``token`` is 0 while it waits."""
+
+    name: PlaceName
+    value: PlaceValue
+    capacity: Capacity
+    """The holder accepts at most so many holders, itself included; 0: any number."""
+    since: int
+    """Index of the entry that made it: its order in line."""
+    token: int = 0
+    slot: int = 0
+    wall_ms: int = 0
+    """Wall-clock time of its grant, or of its request while it waits; 0 if unknown. For display only."""
+
+
+class Line:
+    """The places of one name."""
+
+    __slots__ = ("capacities", "free_slots", "held", "waiting")
+
+    def __init__(self) -> None:
+        self.waiting: OrderedDict[PlaceId, Place] = OrderedDict()
+        self.held: OrderedDict[PlaceId, Place] = OrderedDict()
+        """In the order in which they were granted."""
+        self.capacities: Counter[int] = Counter()
+        """How many holders asked for each capacity, without 0."""
+        self.free_slots: list[int] = []
+        """A heap of the slots below the number of slots in use, plus its own length."""
+
+    def has_room_for(self, place: Place) -> bool:
+        smallest = min(self.capacities, default=sys.maxsize)
+        return len(self.held) < min(smallest, place.capacity or sys.maxsize)
+
+    def grant(self, place_id: PlaceId, place: Place, token: int) -> None:
+        place.token = token
+        place.slot = heappop(self.free_slots) if self.free_slots else len(self.held)
+        self._hold(place_id, place)
+
+    def _hold(self, place_id: PlaceId, place: Place) -> None:
+        self.held[place_id] = place
+        if place.capacity:
+            self.capacities[place.capacity] += 1
+
+    def restore(self, place_id: PlaceId, place: Place) -> None:
+        if place.token:
+            self._hold(place_id, place)
+        else:
+            self.waiting[place_id] = place
+
+    def restore_slots(self) -> None:
+        used = {place.slot for place in self.held.values()}
+        if not all(0 <= slot <= MAX_PLACES for slot in used):
+            raise ValueError("its slot is out of range")
+        self.free_slots = [slot for slot in range(max(used, default=0)) if slot not in used]
+        heapify(self.free_slots)
+
+    def remove(self, place_id: PlaceId, place: Place) -> None:
+        if not place.token:
+            del self.waiting[place_id]
+            return
+        del self.held[place_id]
+        heappush(self.free_slots, place.slot)
+        if place.capacity:
+            self.capacities[place.capacity] -= 1
+            if not self.capacities[place.capacity]:
+                del self.capacities[place.capacity]
+
+
+class News:
+    """What changed since it was last cleared, for those who wait for it."""
+
+    __slots__ = ("names", "sessions")
+
+    def __init__(self) -> None:
+        self.names: dict[str, None] = {}
+        """Names whose line changed."""
+        self.sessions: dict[int, None] = {}
+        """Sessions of which a place was granted or ended."""
+
+    def clear(self) -> None:
+        self.names.clear()
+        self.sessions.clear()
+
+
+class Places:
+    """All places of the cluster.
+
+    After each change, :meth:`grant` must be called for the names it touched. Ends come before grants in an entry, so
+    that the tokens of a slot always grow.
+    """
+
+    def __init__(self, limits: Limits | None = None) -> None:
+        self.limits = Limits() if limits is None else limits
+        self._lines: dict[str, Line] = {}
+        self._by_session: dict[int, dict[int, Place]] = {}
+        self._count = 0
+        self._changed: set[PlaceId] = set()
+        self.news = News()
+        self.wall_ms = 0
+        """Wall-clock time of the entry that is being applied; 0 if unknown."""
+        self.revision = 0
+        """Index of an entry at or after the last change, and before the next one. Of two states the one with the
+        greater revision is not older, on any nodes."""
+
+    def __len__(self) -> int:
+        return self._count
+
+    # --- looking ----------------------------------------------------------------------------------------------------
+
+    def get(self, session: int, serial: int) -> Place | None:
+        return self._by_session.get(session, {}).get(serial)
+
+    def of_session(self, session: int) -> Mapping[int, Place]:
+        """The session's places by serial."""
+        return self._by_session.get(session, {})
+
+    def line(self, name: str) -> Line | None:
+        return self._lines.get(name)
+
+    def names(self, prefix: str = "") -> Iterator[str]:
+        """Names with a place, sorted."""
+        return iter(sorted(name for name in self._lines if name.startswith(prefix)))
+
+    def is_free(self, place: Place) -> bool:
+        """Whether ``place`` would be granted at once."""
+        line = self._lines.get(place.name)
+        return line is None or (not line.waiting and line.has_room_for(place))
+
+    # --- changes ----------------------------------------------------------------------------------------------------
+
+    def enter(self, place_id: PlaceId, place: Place) -> TooManyPlaces | None:
+        """Put ``place`` at the end of its line."""
+        session = place_id[0]
+        if len(self._by_session.get(session, ())) >= self.limits.session_places:
+            return TooManyPlaces(f"the session {session} has {self.limits.session_places} places, the most it may have")
+        if self._count >= self.limits.places:
+            return TooManyPlaces(f"the cluster has {self.limits.places} places, the most it may have")
+        place.wall_ms = self.wall_ms
+        self._add(place_id, place)
+        self._lines[place.name].waiting[place_id] = place
+        self._changed.add(place_id)
+        self.news.names[place.name] = None
+        return None
+
+    def _add(self, place_id: PlaceId, place: Place) -> None:
+        session, serial = place_id
+        self._by_session.setdefault(session, {})[serial] = place
+        self._count += 1
+        if place.name not in self._lines:
+            self._lines[place.name] = Line()
+
+    def leave(self, place_id: PlaceId) -> Place | None:
+        """Remove a place; return it if it existed."""
+        session, serial = place_id
+        places = self._by_session.get(session, {})
+        place = places.pop(serial, None)
+        if place is None:
+            return None
+        if not places:
+            del self._by_session[session]
+        self._lines[place.name].remove(place_id, place)
+        self._count -= 1
+        self._changed.add(place_id)
+        self.news.sessions[place_id[0]] = None
+        self.news.names[place.name] = None
+        return place
+
+    def end(self, session: int) -> list[str]:
+        """Remove all places of a session; return their names."""
+        places = [self.leave((session, serial)) for serial in list(self.of_session(session))]
+        return [place.name for place in places if place is not None]
+
+    def grant(self, names: Iterable[str], token: int) -> None:
+        """Grant whoever is first in these lines, while there is room."""
+        for name in dict.fromkeys(names):
+            line = self._lines.get(name)
+            if line is None:
+                continue
+            while line.waiting:
+                place_id, place = next(iter(line.waiting.items()))
+                if not line.has_room_for(place):
+                    break
+                del line.waiting[place_id]
+                line.grant(place_id, place, token)
+                place.wall_ms = self.wall_ms
+                self._changed.add(place_id)
+                self.news.sessions[place_id[0]] = None
+            if not line.waiting and not line.held:
+                del self._lines[name]
+
+    # --- as records -------------------------------------------------------------------------------------------------
+
+    def take_changes(self) -> list[Change]:
+        """Changed and deleted records since the last call."""
+        changes: list[Change] = []
+        for session, serial in sorted(self._changed):
+            place = self.get(session, serial)
+            changes.append((_key((session, serial)), None if place is None else _encode(place)))
+        self._changed.clear()
+        return changes
+
+    def drop_changes(self) -> None:
+        """Forget which records changed, if no durable machine stores them."""
+        self._changed.clear()
+
+    def records(self) -> dict[bytes, bytes]:
+        """All records, sorted by key: equal states give equal records."""
+        return {
+            _key((session, serial)): _encode(self._by_session[session][serial])
+            for session in sorted(self._by_session)
+            for serial in sorted(self._by_session[session])
+        }
+
+    @classmethod
+    def from_records(cls, records: Mapping[bytes, bytes], limits: Limits | None = None) -> Places:
+        """Restore from the result of :meth:`records`, or from all changes together. Raises: StorageCorrupt."""
+        places = cls(limits)
+        try:
+            found = [(_place_id(key), _decoder.decode(value)) for key, value in records.items()]
+            # Places that one entry granted were granted in the order in which they had entered.
+            for place_id, place in sorted(found, key=lambda each: (each[1].token, each[1].since)):
+                places._add(place_id, place)
+                places._lines[place.name].restore(place_id, place)
+            for line in places._lines.values():
+                line.restore_slots()
+        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+            raise StorageCorrupt(
+                f"damaged record of a place: {error}", subject="state machine", verb="restore"
+            ) from error
+        return places
+
+
+def _encode(place: Place) -> bytes:
+    """Omits an unknown time, so that the bytes are the same as on older nodes."""
+    return _encoder.encode(place if place.wall_ms else msgspec.structs.astuple(place)[:-1])
+
+
+def _key(place_id: PlaceId) -> bytes:
+    return PLACE_RECORD + b"".join(number.to_bytes(8, "big") for number in place_id)
+
+
+def _place_id(key: bytes) -> PlaceId:
+    rest = key[len(PLACE_RECORD) :]
+    if len(rest) != 16:
+        raise ValueError(f"record key {key!r}")
+    return int.from_bytes(rest[:8], "big"), int.from_bytes(rest[8:], "big")
+
+
+_encoder = msgspec.msgpack.Encoder()
+_decoder = msgspec.msgpack.Decoder(Place)

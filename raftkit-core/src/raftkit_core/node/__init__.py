@@ -1,0 +1,1 @@
+"""The handle of a node: how an application opens, calls and closes it."""

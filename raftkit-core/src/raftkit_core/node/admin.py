@@ -1,0 +1,165 @@
+"""The calls of ``Raft`` that administer a node: members, triggers, snapshots, and the RPCs for transports."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+
+from raftkit_core.node.observer import RaftObserver
+from raftkit_core.node.parts import Adapters, NodeParts
+from raftkit_core.services.controls import FullSnapshots, RuntimeConfig, Trigger
+from raftkit_core.services.membership import MEMBERSHIP_TIMEOUT, MembershipChanges
+from raftkit_core.services.moved_cluster import MovedCluster
+from raftkit_core.sessions.client import WRITE_TIMEOUT
+from raftkit_core.types.identity import PeerIdentity
+from raftkit_core.types.ids import NodeId
+from raftkit_core.types.log_id import LogId
+from raftkit_core.types.membership import ChangeMembers, Node
+from raftkit_core.types.messages import (
+    AppendEntriesRequest,
+    AppendEntriesResponse,
+    InstallSnapshotResponse,
+    VoteRequest,
+    VoteResponse,
+)
+from raftkit_core.types.response import ClientWriteResponse
+from raftkit_core.types.snapshot import SnapshotSource
+from raftkit_core.types.vote import Vote
+
+
+class RaftAdmin(RaftObserver):
+    """Base class of :class:`~raftkit_core.node.raft.Raft`. No call here is forwarded to the leader."""
+
+    def __init__(self, parts: NodeParts, adapters: Adapters) -> None:
+        super().__init__(parts, adapters)
+        core, identity, service = self._core, self._identity, self._service
+        self._members = MembershipChanges(core, identity, service, adapters.network, self.wait)
+        self._moved_cluster = MovedCluster(core, identity, adapters.network.canonical)
+        self._full_snapshots = FullSnapshots(core, adapters.snapshots, service)
+
+    # --- the cluster ------------------------------------------------------------------------------------------------
+
+    async def initialize(self, members: Mapping[NodeId, Node] | Iterable[NodeId]) -> None:
+        """Make a cluster of ``members``, all voters, on pristine nodes. Asks every member for its store id first.
+
+        Simultaneous calls with the same list create one cluster; calls with different lists cannot both succeed.
+        Returns when the first entry and this node's vote for itself are durable, which may be before a leader exists.
+
+        Raises: NotAllowed, NotInMembers, Unreachable (a member does not answer), ConfigError; NeedsRejoin if a member
+        has lost its data of an existing cluster.
+        """
+        await self._members.initialize(members)
+
+    async def find_members(self, nodes: Mapping[NodeId, Node]) -> None:
+        """If all nodes of the cluster have moved, call them at ``nodes``: all members must be named there with other
+        addresses than before, a quorum must answer there, and nobody at the former ones. Returns when the members are
+        found, or if this node has not moved.
+
+        Raises: StoreInUse if another process of this store answers at this node's former address.
+        """
+        await self._moved_cluster.find(nodes)
+
+    async def add_learner(
+        self,
+        node_id: NodeId,
+        node: Node,
+        *,
+        blocking: bool = True,
+        bind: bool = True,
+        if_membership: LogId | None = None,
+        timeout: float = MEMBERSHIP_TIMEOUT,
+    ) -> ClientWriteResponse:
+        """Leader only: add ``node_id`` as a learner; ``blocking`` waits until it lags at most
+        ``Config.replication_lag_threshold`` entries. ``bind=False`` accepts any store at that address.
+        ``if_membership`` is as in :meth:`change_membership`.
+
+        Raises: as change_membership; Unreachable if the node does not answer with its store id.
+        """
+        return await self._members.add_learner(
+            node_id, node, blocking=blocking, bind=bind, if_membership=if_membership, timeout=timeout
+        )
+
+    async def change_membership(
+        self,
+        change: ChangeMembers | Iterable[NodeId],
+        *,
+        retain: bool = False,
+        force: bool = False,
+        if_membership: LogId | None = None,
+        timeout: float = MEMBERSHIP_TIMEOUT,
+    ) -> ClientWriteResponse:
+        """Leader only: change voters or nodes, through a joint configuration if needed. A plain collection of ids
+        replaces all voters. ``retain`` keeps removed voters as learners; ``force`` allows a change whose voters mostly
+        do not answer now. A leader that loses its vote transfers its leadership.
+
+        With ``if_membership``, the change is made only if that is the log id of the current membership:
+        ``metrics().value.membership.log_id``, or ``log_id`` in the result of the previous change.
+
+        Raises: ForwardToLeader, InProgress, MembershipChanged, EmptyMembership, LearnerNotFound, QuorumWouldBeLost,
+        StoreIdChange, OutcomeUnknown.
+        """
+        return await self._members.change_membership(
+            change, retain=retain, force=force, if_membership=if_membership, timeout=timeout
+        )
+
+    async def set_members(
+        self,
+        goal: Mapping[NodeId, Node] | Iterable[NodeId],
+        *,
+        if_membership: LogId | None = None,
+        timeout: float = MEMBERSHIP_TIMEOUT,
+        on_step: Callable[[str], None] | None = None,
+    ) -> ClientWriteResponse:
+        """Leader only: make exactly ``goal`` the voters: add missing nodes, let them catch up, change the voters,
+        remove the rest.
+
+        Can be repeated after a failure at any step. ``on_step`` gets a description of each step. ``timeout`` is for
+        each step. With ``if_membership``, the first step needs that membership, and each later step the result of the
+        one before.
+
+        Raises: ChangeMembershipError if ``goal`` has another address for a member; as change_membership.
+        """
+        return await self._members.set_members(goal, if_membership=if_membership, timeout=timeout, on_step=on_step)
+
+    async def transfer_leader(self, to: NodeId | None = None, *, timeout: float = WRITE_TIMEOUT) -> NodeId:
+        """Leader only: transfer leadership to ``to``; None: to the most up-to-date voter that answers, then to the next
+        one if it does not take over. Returns the new leader's id.
+
+        Raises: ForwardToLeader; TransferFailed (this node keeps leading).
+        """
+        return await self._members.transfer_leader(to, timeout=timeout)
+
+    def trigger(self) -> Trigger:
+        """Start actions now, such as a snapshot. The calls return before the action is done."""
+        return Trigger(self._core)
+
+    def runtime_config(self) -> RuntimeConfig:
+        """Settings that may change while the node runs."""
+        return RuntimeConfig(self._core)
+
+    # --- snapshots --------------------------------------------------------------------------------------------------
+
+    async def get_snapshot(self) -> SnapshotSource | None:
+        """The published snapshot, readable until it is closed; None if there is none."""
+        return await self._full_snapshots.published()
+
+    async def install_full_snapshot(
+        self, vote: Vote, snapshot: SnapshotSource, *, timeout: float = MEMBERSHIP_TIMEOUT
+    ) -> InstallSnapshotResponse:
+        """Install a complete snapshot under a leader's ``vote``. If the answer has another vote, this node follows that
+        one and has refused; a snapshot with nothing new is not installed.
+
+        Raises: StorageCorrupt if the bytes are damaged; PeerBusy while another one is installed; OutcomeUnknown after
+        ``timeout`` seconds.
+        """
+        return await self._full_snapshots.install(vote, snapshot, timeout)
+
+    # --- server side of the RPCs, for transports --------------------------------------------------------------------
+
+    async def append_entries(self, request: AppendEntriesRequest, peer: PeerIdentity) -> AppendEntriesResponse:
+        return await self._service.append_entries(request, peer)
+
+    async def vote(self, request: VoteRequest, peer: PeerIdentity) -> VoteResponse:
+        return await self._service.vote(request, peer)
+
+    async def pre_vote(self, request: VoteRequest, peer: PeerIdentity) -> VoteResponse:
+        return await self._service.pre_vote(request, peer)

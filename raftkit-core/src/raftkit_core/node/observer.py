@@ -1,0 +1,223 @@
+"""The calls of ``Raft`` that observe a node: identity, metrics, status and events."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TypeVar
+
+from raftkit_core.admin.client import LINES_SHOWN, SESSIONS_SHOWN
+from raftkit_core.admin.holders import places_status, sessions_status
+from raftkit_core.admin.status import NodeReport, NodeStatus, PlacesStatus, SessionsStatus
+from raftkit_core.config import Config
+from raftkit_core.engine.engine import Engine
+from raftkit_core.engine.raft_state import RaftState
+from raftkit_core.errors import BadRequest
+from raftkit_core.node.parts import Adapters, NodeParts
+from raftkit_core.runtime.events import EVENTS_KEPT
+from raftkit_core.runtime.metrics import Wait, Watch
+from raftkit_core.runtime.stats import NodeFigures
+from raftkit_core.services.divergence.member import Member
+from raftkit_core.services.space import SpaceMonitor
+from raftkit_core.services.status import NodeView, node_status
+from raftkit_core.types.divergence import one_for_each_node
+from raftkit_core.types.ids import NodeId
+from raftkit_core.types.log_id import LogId, index_of, log_id_le
+from raftkit_core.types.membership import Node
+from raftkit_core.types.metrics import NodeCounters, NodeEvent, RaftDataMetrics, RaftMetrics, RaftServerMetrics
+
+T = TypeVar("T")
+
+
+class RaftObserver:
+    """Base class of :class:`~raftkit_core.node.raft.Raft`. No call here asks another node."""
+
+    def __init__(self, parts: NodeParts, adapters: Adapters) -> None:
+        core, identity, levels, service, self._events = parts
+        self._levels = levels
+        self._core = core
+        self._identity = identity
+        self._service = service
+        self._adapters = adapters
+        self.machine = adapters.machine
+        """The state machine; use :meth:`read` to query it."""
+        self._started_at = core.clock.monotonic()
+        self._recovered_tail = core.engine.state.log.last
+        self._view = NodeView(core, identity)
+        self._metrics: Watch[RaftMetrics] = Watch(self._view.metrics, core.watchers)
+        self._data_metrics: Watch[RaftDataMetrics] = Watch(self._view.data_metrics, core.watchers)
+        self._server_metrics: Watch[RaftServerMetrics] = Watch(self._view.server_metrics, core.watchers)
+        self._member = Member(core, self._events)
+        self._space = SpaceMonitor(core, (adapters.storage, adapters.snapshots, adapters.machine), self._events)
+        service.other_clusters.on_alarm = lambda message: self._events.add("split", message)
+        self._has_stopped = asyncio.Event()
+
+    def _ended(self) -> None:
+        self._metrics.close(self._view.metrics())
+        self._data_metrics.close(self._view.data_metrics())
+        self._server_metrics.close(self._view.server_metrics())
+        self._has_stopped.set()
+
+    @property
+    def id(self) -> NodeId:
+        return self._core.engine.config.id
+
+    @property
+    def config(self) -> Config:
+        return self._core.config
+
+    @property
+    def store_id(self) -> str:
+        """Id of this node's store."""
+        return self._identity.current.store_id
+
+    @property
+    def cluster_id(self) -> str | None:
+        """Id of the cluster this node belongs to; None if it belongs to none yet."""
+        return self._identity.current.cluster_id
+
+    @property
+    def is_pristine(self) -> bool:
+        """Whether this node has no vote and no entry, and so was never part of a cluster."""
+        return self._core.engine.state.is_pristine
+
+    @property
+    def given_addresses(self) -> dict[NodeId, Node]:
+        """Member addresses that were set while the node was stopped; empty once the log has them."""
+        given, logged = self._identity.current.addresses, self._core.engine.state.membership.committed
+        return given.membership.nodes if given and log_id_le(logged.log_id, given.log_id) else {}
+
+    @property
+    def group(self) -> str:
+        return self._service.group
+
+    @property
+    def fatal(self) -> BaseException | None:
+        """Why the node has stopped; None while it runs."""
+        return self._core.fatal
+
+    def check_readable(self) -> None:
+        """For transports that read the machine or its snapshots themselves. Raises: Diverged if this node must not
+        answer from its state; Fatal."""
+        self._core.check_readable()
+
+    async def stopped(self) -> BaseException:
+        """Wait until this node has stopped, and return why: ``Stopped`` after a shutdown, else what has failed."""
+        await self._has_stopped.wait()
+        assert self.fatal is not None, "a node stops for a reason"
+        return self.fatal
+
+    def metrics(self) -> Watch[RaftMetrics]:
+        """All metrics."""
+        return self._metrics
+
+    def data_metrics(self) -> Watch[RaftDataMetrics]:
+        """The metrics that change with every write."""
+        return self._data_metrics
+
+    def server_metrics(self) -> Watch[RaftServerMetrics]:
+        """The metrics that change with elections and membership changes."""
+        return self._server_metrics
+
+    def wait(self, timeout: float) -> Wait:
+        """Wait for conditions on the metrics: ``await raft.wait(5).current_leader("n1")``."""
+        return Wait(self._metrics, timeout)
+
+    async def wait_for_recovery(self, timeout: float) -> LogId | None:
+        """Wait until everything that was in this node's log at its start is applied, or replaced by applied entries.
+
+        Before that, a local read may miss writes that this node acknowledged before its restart. Returns the committed
+        position. Raises: WaitTimeout, Stopped.
+        """
+        tail = self._recovered_tail
+
+        def is_recovered(m: RaftMetrics) -> bool:
+            # An entry of a later leader replaces the tail even if it has a lower index.
+            return index_of(m.last_applied) >= index_of(tail) or log_id_le(tail, m.last_applied)
+
+        done = await self.wait(timeout).metrics(is_recovered, f"everything up to {index_of(tail)} to be applied")
+        return done.committed
+
+    def current_leader(self) -> NodeId | None:
+        """The leader, as far as this node knows; may be outdated."""
+        return self._metrics.value.current_leader
+
+    async def is_initialized(self) -> bool:
+        """Whether this node has ever voted or held an entry."""
+        self._core.check_running()
+        return not self._core.engine.state.is_pristine
+
+    async def status(self, *, digest: bool = False) -> NodeStatus:
+        """Status of this node, without waiting for its queue or disk; ``digest`` reads the machine's whole state."""
+        self._core.check_loop()
+        return await node_status(
+            view=self._view,
+            core=self._core,
+            levels=self._levels,
+            identity=self._identity.current,
+            storage=self._adapters.storage,
+            machine=self.machine,
+            started_at=self._started_at,
+            digest=digest,
+            digesting=self._member.digesting,
+            diverged=one_for_each_node(self._member.alarms),
+            space=self._space.latest,
+            other_clusters=self._service.other_clusters.current(),
+        )
+
+    def events(self, after: int = 0, limit: int = EVENTS_KEPT) -> list[NodeEvent]:
+        """Recent events of this node: role changes, elections, membership, snapshots, stalls."""
+        return self._events.since(after, limit)
+
+    def counters(self) -> NodeCounters:
+        """Event counts since the process started."""
+        return self._events.counters
+
+    def figures(self) -> NodeFigures:
+        """Durations of flushes, snapshots, calls and reads."""
+        return self._core.stalls.figures
+
+    @property
+    def is_storage_stalled(self) -> bool:
+        """Whether the storage has finished no log write for ``storage_stall_timeout_ms``, with one in progress."""
+        since = self._core.engine.state.io.idle_since()
+        return since is not None and self._core.clock.monotonic() - since >= self.config.storage_stall_timeout_ms / 1000
+
+    @property
+    def session_count(self) -> int:
+        """Number of open client sessions, as far as this node has applied the log."""
+        return len(self._core.worker.system.sessions)
+
+    async def list_places(self, prefix: str = "", *, limit: int = LINES_SHOWN) -> PlacesStatus:
+        """Who holds and who waits, for at most ``limit`` names with ``prefix``, such as ``lock/``. For display only:
+        this node may lag. Raises: BadRequest."""
+        self._core.check_running()
+        if limit < 1:
+            raise BadRequest(f"limit is {limit}", hint="ask for at least 1 name")
+        return await places_status(self.id, self._core.worker.system, prefix, limit, self._core.clock.wall())
+
+    async def list_sessions(self, *, after: int = 0, limit: int = SESSIONS_SHOWN) -> SessionsStatus:
+        """At most ``limit`` open sessions with an id above ``after``. For display only: this node may lag.
+
+        Raises: BadRequest.
+        """
+        self._core.check_running()
+        if limit < 1:
+            raise BadRequest(f"limit is {limit}", hint="ask for at least 1 session")
+        return await sessions_status(self.id, self._core.worker.system, after, limit, self._core.clock.wall())
+
+    def check_contact(self) -> None:
+        """For transports. Raises: QuorumNotEnough if this node has heard no leader for so long that watches end."""
+        self._core.contact.check()
+
+    async def report(self, events_after: int = 0) -> NodeReport:
+        """Status and events of this node, for a survey."""
+        return NodeReport(id=self.id, status=await self.status(), events=self.events(events_after))
+
+    async def with_raft_state(self, function: Callable[[RaftState], T]) -> T:
+        """Run ``function`` on the engine's state, in the event loop, between two events."""
+        return await self._core.external(lambda engine, now: function(engine.state))
+
+    async def external_request(self, function: Callable[[Engine, float], T]) -> T:
+        """Run ``function(engine, now)`` in the event loop."""
+        return await self._core.external(function)

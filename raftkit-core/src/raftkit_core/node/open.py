@@ -1,0 +1,256 @@
+"""``open_raft()``: starts a node from names and URLs."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from random import Random
+from typing import Any
+
+from raftkit_core.clock import Clock, SystemClock
+from raftkit_core.config import Config
+from raftkit_core.config_file import NodeFile, load_node_file
+from raftkit_core.defaults import DEFAULT_DATA_DIR, DEFAULT_NETWORK, DEFAULT_STORAGE
+from raftkit_core.errors import ConfigError, Fatal, LevelMismatch, NeedsRejoin, NotAllowed, RaftError, rejoin_hint
+from raftkit_core.instrument import Instrument
+from raftkit_core.locks.client import SESSION_SECONDS
+from raftkit_core.network.interface import RaftNetworkFactory
+from raftkit_core.network.shared import shared_networks
+from raftkit_core.node.opening import opening
+from raftkit_core.node.raft import Raft
+from raftkit_core.plugins import load_plugins
+from raftkit_core.plugins.manager import LoadedPlugins
+from raftkit_core.plugins.registry import AdapterChoice
+from raftkit_core.replicated.base import Replicated
+from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
+from raftkit_core.types.adapter import AdapterContext
+from raftkit_core.types.ids import DEFAULT_GROUP, NodeId
+from raftkit_core.types.membership import Node, SetNodes
+from raftkit_core.types.security import Security
+from raftkit_core.util.durable_files import write_durably
+
+log = logging.getLogger("raftkit")
+
+BOOTSTRAP_MARKER = "bootstrap-store-id"
+MARKER_CHARACTERS_MAX = 256
+BOOTSTRAP_RETRY_SECONDS = 0.1
+
+
+@opening
+async def open_raft(
+    node_id: NodeId | None = None,
+    *,
+    storage: AdapterChoice[RaftLogStorage] | None = None,
+    network: AdapterChoice[RaftNetworkFactory] | None = None,
+    state_machine: AdapterChoice[RaftStateMachine] | type[Replicated] | None = None,
+    snapshots: AdapterChoice[RaftSnapshotStorage] | None = None,
+    config: Config | None = None,
+    data_dir: Path | str | None = None,
+    initial_cluster: Mapping[NodeId, Node] | None = None,
+    plugins: LoadedPlugins | Sequence[object] | None = None,
+    config_file: Path | str | None = None,
+    group: str = DEFAULT_GROUP,
+    clock: Clock | None = None,
+    entropy: Random | None = None,
+    instruments: Sequence[Instrument] = (),
+    security: Security | None = None,
+    lock_ttl: float = SESSION_SECONDS,
+) -> Raft:
+    """A node to start: ``async with open_raft(…) as raft``, ``await`` in a notebook, ``with`` in a program without an
+    event loop. See :class:`OpeningRaft`.
+
+    ``storage``, ``network``, ``state_machine`` and ``snapshots`` are adapter URLs or names, found through plugins, or
+    your own objects and classes. ``config_file`` is a ``raftkit.toml``. Its values, and then the defaults of
+    ``raftkit node run``, are used for whatever is not given here. By default snapshots are kept by the storage, or as
+    files in ``data_dir`` (default ``raftkit-data/ID``). With a pristine store, the lowest id of ``initial_cluster``
+    initializes the cluster and the others wait for it; later it is read only if all nodes have moved, see
+    :meth:`Raft.find_members`. ``plugins`` are further plugin objects, or an already loaded set. ``security`` names
+    certificates and tokens. ``lock_ttl`` is the number of seconds for which this program's locks outlive it.
+
+    Raises, when it is started: ConfigError, PluginError, StorageError, IdentityError, NeedsRejoin, AddressInUse.
+    """
+    file = NodeFile() if config_file is None else load_node_file(config_file)
+    node_id = node_id or file.node_id
+    storage = _first(storage, file.storage)
+    network = _first(network, file.network)
+    if config_file is not None:  # as for raftkit node run -c
+        storage, network = _first(storage, DEFAULT_STORAGE), _first(network, DEFAULT_NETWORK)
+    if node_id is None or storage is None or network is None:
+        missing = [
+            name for name, value in (("id", node_id), ("storage", storage), ("network", network)) if value is None
+        ]
+        raise ConfigError(
+            f"a node needs {', '.join(missing)}", hint="give it as an argument, or in raftkit.toml (config_file=…)"
+        )
+    members = initial_cluster or file.initial_cluster
+    if members:
+        _check_members(node_id, members)
+    config = config or file.config()
+    folder = Path(data_dir) if data_dir is not None else file.data_dir
+    clock = SystemClock() if clock is None else clock
+    if isinstance(plugins, LoadedPlugins):
+        loaded = plugins
+    else:
+        loaded = load_plugins(plugins or (), allow=file.plugins_allow, disable=file.plugins_disable)
+    snapshot_url = _first(snapshots, file.snapshots)
+    context = AdapterContext(node_id, clock=clock, cluster=config.cluster, group=group, data_dir=folder)
+    paired = None if snapshot_url is not None else loaded.paired_snapshot_storage(storage, context)
+    if folder is None and snapshot_url is None and paired is None:
+        # The log storage keeps no snapshots, so the node needs a folder for them.
+        folder = DEFAULT_DATA_DIR / node_id
+        context = AdapterContext(node_id, clock=clock, cluster=config.cluster, group=group, data_dir=folder)
+    observers = loaded.instruments(node_id, config)
+    for instrument in instruments:
+        observers.add(instrument)
+    log_storage = loaded.log_storage(storage, context)
+    snapshot_storage = paired
+    if snapshot_storage is None:
+        snapshot_storage = snapshot_storage_of(loaded, storage, snapshot_url, context)
+    machine = loaded.state_machine(_first(state_machine, file.state_machine, "kv"), context)
+    context.security = security or file.security
+    transport = shared_networks().at(
+        (node_id, network if isinstance(network, str) else id(network), context.security),
+        lambda: loaded.network(network, context),
+    )
+    raft = await Raft.start(
+        node_id,
+        storage=log_storage,
+        snapshots=snapshot_storage,
+        state_machine=machine,
+        network=transport,
+        config=config,
+        group=group,
+        data_dir=folder,
+        clock=clock,
+        entropy=entropy,
+        instruments=observers,
+        lock_ttl=lock_ttl,
+    )
+    try:
+        if members:
+            check_bootstrap_marker(raft, folder)
+            raft.run_beside(_bootstrap(raft, dict(members)), f"bootstrap-{node_id}")
+            raft.run_beside(_find_members(raft, dict(members)), f"members-{node_id}")
+        if raft.given_addresses:
+            raft.run_beside(_log_addresses(raft), f"addresses-{node_id}")
+    except BaseException:
+        await raft.shutdown()
+        raise
+    return raft
+
+
+def _first(*choices: Any) -> Any:
+    """The first one that is given. An adapter object may be false, such as an empty collection."""
+    return next((choice for choice in choices if choice is not None and choice != ""), None)
+
+
+def _check_members(node_id: NodeId, members: object) -> None:
+    """Raises: ConfigError if it is no mapping of ids to nodes, or misses this node, which would then wait forever."""
+    if not isinstance(members, Mapping) or not all(isinstance(node, Node) for node in members.values()):
+        raise ConfigError(
+            f"initial_cluster must map ids to nodes, not {members!r}",
+            hint='write it like {"n1": Node("http://127.0.0.1:7401"), "n2": Node("http://127.0.0.1:7402")}',
+        )
+    if node_id not in members:
+        raise ConfigError(
+            f"the initial cluster ({', '.join(sorted(members))}) does not list this node, {node_id}",
+            hint="list it too; or leave initial_cluster out and let a member add this node",
+        )
+
+
+def snapshot_storage_of(
+    loaded: LoadedPlugins,
+    storage: AdapterChoice[RaftLogStorage],
+    snapshots: AdapterChoice[RaftSnapshotStorage] | None,
+    context: AdapterContext,
+) -> RaftSnapshotStorage:
+    """The node's snapshot storage: the given one, else the log storage's own, else files in the node's folder. Raises:
+    PluginError."""
+    if snapshots is not None:
+        return loaded.snapshot_storage(snapshots, context)
+    paired = loaded.paired_snapshot_storage(storage, context)
+    if paired is not None:
+        return paired
+    assert context.data_dir is not None, "a node without a place for snapshots is given a folder"
+    return loaded.snapshot_storage(f"file:{(context.data_dir / 'snapshots').resolve()}", context)
+
+
+def check_bootstrap_marker(raft: Raft, folder: Path | None) -> None:
+    """Save the store id in the data folder, outside the store, so that a wiped store cannot initialize a second
+    cluster.
+
+    Raises: NeedsRejoin if the store is pristine but the folder has another store id.
+    """
+    if folder is None:
+        return
+    marker = folder / BOOTSTRAP_MARKER
+    known = None
+    if marker.exists():
+        with marker.open(errors="replace") as file:
+            known = file.read(MARKER_CHARACTERS_MAX).strip()
+    if known == raft.store_id:
+        return
+    if known is not None and raft.is_pristine:
+        raise NeedsRejoin(
+            f"{raft.id} was bootstrapped with store {known}, but its store is empty and new ({raft.store_id})",
+            hint=("" if raft.group == DEFAULT_GROUP else "give each group a data_dir of its own; or ")
+            + f"put the store back; or {rejoin_hint(raft.id)}",
+        )
+    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+    write_durably(marker, raft.store_id.encode())
+
+
+async def _bootstrap(raft: Raft, members: dict[NodeId, Node]) -> None:
+    """Initialize the cluster if this node has the lowest id, as soon as every member answers. Other nodes only wait.
+
+    First waits for an election timeout: if this node has lost its data, members of its cluster contact it within that
+    time.
+    """
+    first = min(members)
+    if not raft.is_pristine:
+        return
+    if raft.id != first:
+        log.info("node %s waits for %s to initialize the cluster", raft.id, first)
+        return
+    await asyncio.sleep(raft.config.election_timeout_max_ms / 1000)
+    said: str | None = None
+    while raft.is_pristine:
+        try:
+            await raft.initialize(members)
+        except NotAllowed as error:
+            if not raft.is_pristine:
+                return
+            said = _say_once(said, f"node {raft.id} cannot initialize the cluster: {error.message}")
+        except Fatal:
+            return
+        except LevelMismatch as error:
+            raft.fail(error)
+            return
+        except RaftError as error:
+            said = _say_once(said, f"node {raft.id} waits to initialize the cluster: {error.message}")
+        await asyncio.sleep(BOOTSTRAP_RETRY_SECONDS)
+
+
+async def _find_members(raft: Raft, members: dict[NodeId, Node]) -> None:
+    await raft.find_members(members)
+    await _log_addresses(raft)
+
+
+async def _log_addresses(raft: Raft) -> None:
+    """While this node leads, write the addresses that were set offline into the log, for new members and clients."""
+    while nodes := raft.given_addresses:
+        try:
+            await raft.change_membership(SetNodes(nodes), retain=True)
+        except Fatal:
+            return
+        except RaftError:  # this node does not lead
+            await asyncio.sleep(BOOTSTRAP_RETRY_SECONDS)
+
+
+def _say_once(said: str | None, text: str) -> str:
+    if text != said:
+        log.info("%s", text)
+    return text

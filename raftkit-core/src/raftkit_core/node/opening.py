@@ -1,0 +1,140 @@
+"""What ``open_raft`` returns: a node that is started with ``async with``, ``await`` or ``with``."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import Callable, Coroutine, Generator
+from contextlib import ExitStack
+from types import TracebackType
+from typing import Any, ParamSpec
+
+from raftkit_core.errors import ConfigError, Fatal
+from raftkit_core.node.blocking import SyncRaft
+from raftkit_core.node.raft import Raft
+from raftkit_core.node.sigterm import exit_if_last, handled_by
+from raftkit_core.util.cancel_scope import Interruption
+
+GRACE_SECONDS = 1.0
+"""Time for a block to handle the failure of its node by itself, before it is cancelled."""
+
+
+P = ParamSpec("P")
+
+
+def opening(start: Callable[P, Coroutine[Any, Any, Raft]]) -> Callable[P, OpeningRaft]:
+    """Decorator for a function that starts a node."""
+
+    @functools.wraps(start)
+    def opened(*args: P.args, **kwargs: P.kwargs) -> OpeningRaft:
+        return OpeningRaft(lambda: start(*args, **kwargs))
+
+    opened.__annotations__ = start.__annotations__ | {"return": "OpeningRaft"}
+    return opened
+
+
+class OpeningRaft:
+    """A node to start.
+
+    - ``async with open_raft(…) as raft``: shut down at the end of the block. If the node fails, the block is cancelled
+      one second later, and the error is raised.
+    - ``raft = await open_raft(…)``: runs until ``await raft.shutdown()``, for notebooks.
+    - ``with open_raft(…) as raft``: for programs without an event loop; see :class:`SyncRaft`. ``.result()`` does the
+      same without a block; the node is shut down when the program ends.
+
+    Each of them hands leadership over if the program gets SIGTERM, unless the program handles that itself.
+    """
+
+    def __init__(self, start: Callable[[], Coroutine[Any, Any, Raft]]) -> None:
+        self._start = start
+        self._block: _Block | None = None
+        self._sync: SyncRaft | None = None
+
+    def __await__(self) -> Generator[Any, None, Raft]:
+        return self._run_until_shutdown().__await__()
+
+    async def _run_until_shutdown(self) -> Raft:
+        raft = await self._start()
+        raft.run_beside(_exit_at_sigterm(raft), f"sigterm-{raft.id}")
+        return raft
+
+    async def __aenter__(self) -> Raft:
+        raft = await self._start()
+        self._block = _Block(raft)
+        return raft
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        assert self._block is not None, "async with enters first"
+        await self._block.leave(error)
+
+    # --- without an event loop --------------------------------------------------------------------------------------
+
+    def result(self) -> SyncRaft:
+        """Start the node in a thread, and wait until it runs."""
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            return SyncRaft(self._start)
+        raise ConfigError("this program has an event loop", hint="async with open_raft(…) as raft: …")
+
+    def __enter__(self) -> SyncRaft:
+        self._sync = self.result()
+        return self._sync.__enter__()
+
+    def __exit__(self, *exc_info: object) -> None:
+        assert self._sync is not None, "with enters first"
+        self._sync.__exit__(*exc_info)
+
+
+class _Block:
+    """The ``async with`` block around a node. Ends it if the node fails, or the program gets SIGTERM."""
+
+    def __init__(self, raft: Raft) -> None:
+        self._raft = raft
+        self._interruption = Interruption()
+        self._failure: Fatal | None = None
+        self._is_terminated = False
+        self._sigterm = ExitStack()
+        loop = asyncio.get_running_loop()
+        self._sigterm.enter_context(handled_by(lambda: loop.call_soon_threadsafe(self._terminate)))
+        raft.run_beside(self._watch(), f"block-{raft.id}")
+
+    async def _watch(self) -> None:
+        cause = await self._raft.stopped()
+        await asyncio.sleep(GRACE_SECONDS)
+        if not self._raft.is_stopping:
+            self._failure = Fatal(f"node {self._raft.id} has stopped: {cause}", hint=getattr(cause, "hint", None))
+            self._failure.__cause__ = cause
+            self._interruption.request()
+
+    def _terminate(self) -> None:
+        self._is_terminated = True
+        self._interruption.request()
+
+    async def leave(self, error: BaseException | None) -> None:
+        """Raises: why this object has cancelled the block, if it has."""
+        is_ours = self._interruption.withdraw() and isinstance(error, asyncio.CancelledError)
+        with self._sigterm:
+            await self._raft.shutdown()
+        if is_ours and self._is_terminated:
+            exit_if_last()
+        elif is_ours and self._failure is not None:
+            raise self._failure
+
+
+async def _exit_at_sigterm(raft: Raft) -> None:
+    """Runs beside a node without a block."""
+    loop = asyncio.get_running_loop()
+    asked = asyncio.Event()
+    with ExitStack() as sigterm:
+        sigterm.enter_context(handled_by(lambda: loop.call_soon_threadsafe(asked.set)))
+        await asked.wait()
+        closing = sigterm.pop_all()
+
+    def closed(_: asyncio.Task[None]) -> None:
+        closing.close()
+        exit_if_last()
+
+    loop.create_task(raft.shutdown()).add_done_callback(closed)

@@ -1,0 +1,312 @@
+"""Opens the adapters of a node, creates and connects its other parts, and closes all of them in order."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from random import Random
+from typing import Any, NamedTuple, TypeVar
+
+from raftkit_core.clock import Clock
+from raftkit_core.config import Config
+from raftkit_core.engine.engine import Engine
+from raftkit_core.engine.engine_config import EngineConfig
+from raftkit_core.errors import IdentityError, NeedsRejoin, PluginError, RaftError, rejoin_hint
+from raftkit_core.instrument import Instruments
+from raftkit_core.network.interface import RaftNetworkFactory
+from raftkit_core.network.shared import shared_networks
+from raftkit_core.runtime.events import EventLog
+from raftkit_core.runtime.index_jump import may_jump, publish_ahead
+from raftkit_core.runtime.log_writer import LogWriter
+from raftkit_core.runtime.peers import PeerTable
+from raftkit_core.runtime.pending import WaitingClients
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.recovery import recover
+from raftkit_core.runtime.replay_check import ReplayCheck
+from raftkit_core.runtime.stalls import StallDetector
+from raftkit_core.runtime.state_machine_worker import StateMachineWorker
+from raftkit_core.services.forwarding import Forwarder
+from raftkit_core.services.membership import MembershipChanges
+from raftkit_core.services.peer_rpc import PeerService
+from raftkit_core.services.reads import LinearizableReads
+from raftkit_core.services.store_identity import Identity
+from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
+from raftkit_core.storage.receipts import ReceiptFile
+from raftkit_core.system.levels import ClusterLevels, check_stored_levels
+from raftkit_core.system.machine import SystemMachine
+from raftkit_core.types.adapter import AdapterContext
+from raftkit_core.types.identity import STORE_FORMAT, StoreIdentity
+from raftkit_core.types.ids import NodeId
+from raftkit_core.types.log_id import index_of
+from raftkit_core.types.membership import StoredMembership
+from raftkit_core.types.messages import ForwardRequest, ForwardResponse, ReadIndexRequest, ReadIndexResponse
+from raftkit_core.util.timeouts import CLOSE_SECONDS, bounded, within
+
+T = TypeVar("T")
+
+OPEN_SECONDS = 60.0
+"""Maximum time for each part of a node to open."""
+
+
+@dataclass(frozen=True, slots=True)
+class Adapters:
+    """The adapters that a node runs on."""
+
+    storage: RaftLogStorage
+    snapshots: RaftSnapshotStorage
+    machine: RaftStateMachine
+    network: RaftNetworkFactory
+    owns_network: bool
+
+    def answer_probes(self, node_id: NodeId) -> AbstractAsyncContextManager[None]:
+        """See ``RaftNetworkFactory.answer_probes``. A transport that is no subclass may lack the method."""
+        return self.network.answer_probes(node_id) if hasattr(self.network, "answer_probes") else nullcontext()
+
+    async def open(
+        self, context: AdapterContext, config: Config, entropy: Random, closers: AsyncExitStack
+    ) -> StoreIdentity:
+        """Open all adapters except the network, which opens when it serves. Registers their close functions in
+        ``closers``, before each opens.
+
+        Raises: as open_identity; PluginError.
+        """
+
+        def closing(close: Callable[[], Awaitable[Any]]) -> None:
+            closers.push_async_callback(_close, close, context.node_id)
+
+        if self.owns_network:
+            shared_networks().use(self.network)
+            closing(lambda: shared_networks().leave(self.network))
+        closing(self.storage.close)
+        identity = await opened(self.storage, open_identity(self.storage, context, config, self.machine, entropy))
+        closing(self.snapshots.close)
+        await opened(self.snapshots, self.snapshots.open(context))
+        closing(self.machine.close)
+        await opened(self.machine, self.machine.open(context))
+        return identity
+
+
+async def _close(close: Callable[[], Awaitable[Any]], node_id: NodeId) -> None:
+    with suppress(Exception):
+        await bounded(close(), CLOSE_SECONDS, f"node {node_id}: what it had opened")
+
+
+async def opened(plugin: object, opening: Awaitable[T]) -> T:
+    """Await ``opening``. Raises: PluginError after 60 s; what ``opening`` raises."""
+    name = type(plugin).__name__
+    try:
+        return await within(opening, OPEN_SECONDS, f"opening {name}")
+    except TimeoutError as error:
+        raise PluginError(str(error), hint=f"look at what {name} waits for") from None
+
+
+async def open_identity(
+    storage: RaftLogStorage, context: AdapterContext, config: Config, machine: RaftStateMachine, entropy: Random
+) -> StoreIdentity:
+    """Open the store and check that it belongs to this node; a new store gets a new identity.
+
+    Raises: IdentityError, LevelMismatch, NeedsRejoin, StorageError.
+    """
+    identity = await storage.open(context)
+    if identity is None:
+        identity = StoreIdentity(
+            node_id=context.node_id,
+            store_id=f"{entropy.getrandbits(128):032x}",
+            cluster=config.cluster,
+            group=context.group,
+            single_term_leader=config.single_term_leader,
+            machine=machine.name,
+            format=STORE_FORMAT if machine.oldest_level > 1 else 1,
+        )
+        await storage.save_identity(identity)
+        return identity
+    expected = {
+        "node id": (identity.node_id, context.node_id),
+        "cluster": (identity.cluster, config.cluster),
+        "group": (identity.group, context.group),
+        "single_term_leader": (identity.single_term_leader, config.single_term_leader),
+        "state machine": (identity.machine, machine.name),
+    }
+    for what, (stored, wanted) in expected.items():
+        if stored != wanted:
+            raise IdentityError(
+                f"this store has {what} {stored!r}, the node was started with {wanted!r}; nothing was changed",
+                hint=f"start it with {what} {stored!r}, or give the node a data folder of its own",
+            )
+    if identity.retired:
+        raise NeedsRejoin(f"this store is retired: {identity.retired}", hint=_way_on(identity.retired, context.node_id))
+    check_stored_levels(identity, machine)
+    return identity
+
+
+def _moved_to(retired: str) -> str:
+    return retired.removeprefix("migrated to ").partition(" at ")[0]
+
+
+def _way_on(retired: str, node_id: str) -> str:
+    """Hint for a retired store."""
+    if retired.startswith("not finished: "):
+        return "the command that fills this store was interrupted: run it again"
+    if retired.startswith("migrated to "):
+        return f"start the node on the store it was moved to: --storage {_moved_to(retired)}"
+    return rejoin_hint(node_id)
+
+
+ANSWER_SECONDS = 0.01
+"""How often a stopping node checks whether all callers have their answer."""
+
+
+async def close_node(
+    core: RaftCore,
+    *,
+    group: str,
+    adapters: Adapters,
+    identity: Identity,
+    members: MembershipChanges,
+    forwarder: Forwarder,
+    reads: LinearizableReads,
+) -> None:
+    node = f"node {core.engine.config.id}"
+    if await _hand_over(core, members) and forwarder.is_asked:
+        # Other nodes forward writes to this one until they hear from the new leader. Until then refuse them, which is
+        # definite; a broken connection would leave their outcome unknown.
+        await asyncio.sleep(core.config.heartbeat_interval_ms / 1000)
+    forwarder.stop()
+    await _answer_writers(core, forwarder)
+    await bounded(adapters.network.stop_serving(group), CLOSE_SECONDS, f"{node}: its listener")
+    await core.shutdown()
+    await reads.close()
+    if adapters.owns_network:
+        await bounded(shared_networks().leave(adapters.network), CLOSE_SECONDS, f"{node}: its network")
+    await bounded(adapters.machine.close(), CLOSE_SECONDS, f"{node}: its state machine")
+    await bounded(adapters.snapshots.close(), CLOSE_SECONDS, f"{node}: its snapshots")
+    await bounded(identity.close(), CLOSE_SECONDS, f"{node}: its identity")
+    await bounded(adapters.storage.close(), CLOSE_SECONDS, f"{node}: its log")
+
+
+async def _hand_over(core: RaftCore, members: MembershipChanges) -> bool:
+    """Transfer leadership if another voter can take it. Returns whether this node gave it up."""
+    with suppress(RaftError):
+        others = [voter for voter in core.engine.effective.voter_ids if voter != core.engine.config.id]
+        if others and core.fatal is None and core.engine.is_leader:
+            await members.transfer_leader(timeout=core.config.election_timeout_max_ms / 1000)
+            return True
+    return False
+
+
+async def _answer_writers(core: RaftCore, forwarder: Forwarder) -> None:
+    """Wait for answers before the connections close: the next leader commits this node's entries within moments, so
+    that callers get a result instead of an unknown outcome."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + core.config.election_timeout_max_ms / 1000
+    waited = False
+    while (len(core.waiting) > 0 or forwarder.under_way > 0) and core.fatal is None and loop.time() < deadline:
+        waited = True
+        await asyncio.sleep(ANSWER_SECONDS)
+    if waited and core.fatal is None:
+        await asyncio.sleep(ANSWER_SECONDS)  # let the answers be sent
+
+
+class NodeParts(NamedTuple):
+    """The parts that a ``Raft`` handle needs."""
+
+    core: RaftCore
+    identity: Identity
+    levels: ClusterLevels
+    service: PeerService
+    events: EventLog
+
+
+async def assemble(
+    *,
+    identity: StoreIdentity,
+    storage: RaftLogStorage,
+    snapshots: RaftSnapshotStorage,
+    machine: RaftStateMachine,
+    network: RaftNetworkFactory,
+    config: Config,
+    clock: Clock,
+    entropy: Random,
+    instruments: Instruments,
+    read_index: Callable[[ReadIndexRequest], Awaitable[ReadIndexResponse]],
+    forward: Callable[[ForwardRequest], Awaitable[ForwardResponse]],
+    ended: Callable[[], None],
+    data_dir: Path | None = None,
+) -> NodeParts:
+    """Recover the state and create all parts of a running node. Raises: StorageError, Fatal (``StoreLostWrites``)."""
+    stalls = instruments.timer = StallDetector(identity.node_id, clock, instruments)
+    events = EventLog(identity.node_id, clock)
+    instruments.add(events)
+    held = Identity(storage, identity, start=f"{entropy.getrandbits(64):016x}")
+    writer = LogWriter(storage, held.save_lease, stalls)
+    system = SystemMachine()
+    replay_check = None
+    if data_dir is not None:
+        replay_check = ReplayCheck(
+            identity.node_id,
+            ReceiptFile(data_dir, lambda: held.current),
+            machine,
+            accepted=config.accept_replay,
+            last_index=index_of((await storage.read_state()).last_log_id),
+        )
+    worker = StateMachineWorker(
+        machine=machine,
+        system=system,
+        snapshots=snapshots,
+        writer=writer,
+        applied=None,
+        membership=StoredMembership(),
+        new_snapshot_id=lambda applied: f"{applied.term:x}-{applied.index:x}-{entropy.getrandbits(64):016x}",
+        cluster_id=lambda: held.current.cluster_id,
+        stalls=stalls,
+        replay_check=replay_check,
+        skipped=lambda: held.current.skipped or (),
+    )
+    try:
+        state = await recover(storage, snapshots, worker, identity)
+        if identity.needs_index_jump:
+            if may_jump(identity, state):
+                await publish_ahead(worker, snapshots, identity, clock.wall())
+                state = await recover(storage, snapshots, worker, identity)
+            await held.index_has_jumped()
+    finally:
+        if replay_check is not None:
+            replay_check.close()  # the start may still fail
+    writer.start_at(state.log.first_index, state.log.last_index + 1)
+    engine_config = EngineConfig(identity.node_id, identity.store_id, config, machine_is_durable=machine.durable)
+    engine = events.engine = Engine(engine_config, state, entropy)
+    levels = ClusterLevels(
+        identity.node_id,
+        machine,
+        system,
+        identity.levels or {},
+        lambda: engine.effective.nodes,
+        is_held=config.hold_levels,
+    )
+    service = PeerService(
+        identity=held,
+        levels=levels,
+        snapshots=snapshots,
+        read_index=read_index,
+        forward=forward,
+    )
+    core = RaftCore(
+        config=config,
+        engine=engine,
+        clock=clock,
+        writer=writer,
+        worker=worker,
+        peers=PeerTable(network, service),
+        waiting=WaitingClients(),
+        snapshots=snapshots,
+        instruments=instruments,
+        stalls=stalls,
+        retire=held.retire,
+        ended=ended,
+    )
+    service.attach(core)
+    return NodeParts(core, held, levels, service, events)

@@ -1,0 +1,524 @@
+"""``Raft``: an application's handle to one running node. Every call ends, at the latest by its timeout.
+
+Start, writes, reads and the end are here. Its base classes have the calls that observe and administer the node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Coroutine, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from pathlib import Path
+from random import Random
+from typing import Any, overload
+
+from raftkit_core.admin.status import NodeReport
+from raftkit_core.clock import Clock, SystemClock
+from raftkit_core.config import AnyReadPolicy, Config, ReadPolicy, read_policy
+from raftkit_core.errors import CommandRejected, ConfigError, RaftError, WaitTimeout
+from raftkit_core.instrument import Instruments
+from raftkit_core.kv.watch import KvWatch
+from raftkit_core.locks.api import LockClient
+from raftkit_core.locks.client import SESSION_SECONDS, PlaceKeeper, check_lock_ttl
+from raftkit_core.network.interface import RaftNetworkFactory
+from raftkit_core.node.admin import RaftAdmin
+from raftkit_core.node.parts import Adapters, NodeParts, assemble, close_node, opened
+from raftkit_core.services.client_address import ClientAddress
+from raftkit_core.services.controls import LeadershipTerm, RuntimeConfig, Trigger, hold_leadership
+from raftkit_core.services.dispatch import OperationRunner
+from raftkit_core.services.divergence.comparison import Comparison
+from raftkit_core.services.divergence.confirmation import Confirmation
+from raftkit_core.services.forwarding import Forwarder
+from raftkit_core.services.level_raising import LevelRaising
+from raftkit_core.services.local_locks import OwnPlaces
+from raftkit_core.services.locks import PlaceService
+from raftkit_core.services.membership import MEMBERSHIP_TIMEOUT
+from raftkit_core.services.query_watch import QueryWatch
+from raftkit_core.services.reads import LinearizableReads
+from raftkit_core.services.sessions import SessionService
+from raftkit_core.services.status import SURVEY_SECONDS, Surveyor
+from raftkit_core.services.watch_resume import skip_unchanged
+from raftkit_core.services.writes import Envelopes, HeldSessions, Session, Writes
+from raftkit_core.sessions.client import WRITE_TIMEOUT, ClientSession, OpeningSession
+from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
+from raftkit_core.types.adapter import AdapterContext
+from raftkit_core.types.condition import WriteCondition
+from raftkit_core.types.ids import DEFAULT_GROUP, NodeId, is_node_id
+from raftkit_core.types.kv import KV_MACHINE, Get, KeyList, KeyValue, KvCommand, ListKeys, Transaction, WriteResult
+from raftkit_core.types.locks import Granted, Line
+from raftkit_core.types.log_id import LogId
+from raftkit_core.types.operations import Evict, Evicted, Operation
+from raftkit_core.types.response import ClientWriteResponse
+from raftkit_core.types.session import DEFAULT_TTL_MS, SessionRef, SessionSerial
+from raftkit_core.util.timeouts import within
+
+
+class Raft(RaftAdmin, LockClient):
+    """One running node. Created by :func:`raftkit_core.open_raft`, or by :meth:`Raft.start` from adapter objects.
+
+    Timeouts are in seconds. Every method may raise ``Fatal`` (``Stopped`` after a shutdown).
+    """
+
+    def __init__(
+        self, parts: NodeParts, adapters: Adapters, data_dir: Path | None, lock_ttl: float = SESSION_SECONDS
+    ) -> None:
+        super().__init__(parts, adapters)
+        core, identity, levels = self._core, self._identity, self._levels
+        self.data_dir = data_dir
+        self._reads = LinearizableReads(core)
+        self._sessions = SessionService(core, self._reads, lambda: identity.current.cluster_id)
+        envelopes = self._envelopes = Envelopes(
+            self.machine, levels, self._sessions, max_entry_bytes=core.config.max_entry_bytes
+        )
+        self._place_service = PlaceService(
+            core,
+            self._reads,
+            self._sessions,
+            levels,
+            lambda timeout, level: raising.reach_places(timeout, level),
+            lambda: identity.current.cluster_id,
+        )
+        self._operations = OperationRunner(
+            core,
+            self.machine,
+            envelopes,
+            self._members,
+            self._sessions,
+            self._place_service,
+            self.report,
+            lambda order: raising.prepare(order),
+            self._member,
+            self._space,
+        )
+        self._forwarder = Forwarder(core, self._operations.run)
+        raising = self._raising = LevelRaising(core, levels, identity, self._forwarder, self._events)
+        self._comparison = Comparison(core, self._member, self._forwarder, self._members)
+        self._confirmation = Confirmation(core, self._comparison.ask)
+        core.waiting.hold = self._confirmation.hold
+        self._client_address = ClientAddress(core, self._forwarder)
+        self._surveyor = Surveyor(core, self._forwarder, self.report)
+        self._writes = Writes(core, self.machine, envelopes, self._forwarder)
+        self._held_sessions = HeldSessions(core, self._forwarder, self._writes)
+        own_places = OwnPlaces(self._place_service, self._forwarder, self._held_sessions, WRITE_TIMEOUT)
+        self._places = PlaceKeeper(own_places, timeout=WRITE_TIMEOUT, ttl=lock_ttl)
+        self._beside: list[asyncio.Task[None]] = []
+        self._closing: asyncio.Task[None] | None = None
+
+    # --- start ------------------------------------------------------------------------------------------------------
+
+    @classmethod
+    async def start(
+        cls,
+        node_id: NodeId,
+        *,
+        storage: RaftLogStorage,
+        snapshots: RaftSnapshotStorage,
+        state_machine: RaftStateMachine,
+        network: RaftNetworkFactory,
+        config: Config | None = None,
+        group: str = DEFAULT_GROUP,
+        data_dir: Path | None = None,
+        clock: Clock | None = None,
+        entropy: Random | None = None,
+        instruments: Instruments | None = None,
+        owns_network: bool = True,
+        lock_ttl: float = SESSION_SECONDS,
+    ) -> Raft:
+        """Open the adapters, recover, serve peers and run. If anything fails, all adapters are closed again.
+
+        Each adapter has 60 seconds to open. Recovery takes as long as the log needs; limit it with ``asyncio.timeout``.
+
+        Raises: StorageError, IdentityError, NeedsRejoin, AddressInUse, PluginError, Fatal.
+        """
+        if not is_node_id(node_id):
+            raise ConfigError(
+                f"{node_id!r} is not a node id", hint="use 1 to 63 of [A-Za-z0-9._-], first a letter or digit"
+            )
+        check_lock_ttl(lock_ttl)
+        config = Config() if config is None else config
+        clock = SystemClock() if clock is None else clock
+        entropy = Random() if entropy is None else entropy
+        context = AdapterContext(node_id, clock=clock, cluster=config.cluster, group=group, data_dir=data_dir)
+        adapters = Adapters(storage, snapshots, state_machine, network, owns_network)
+        handle: list[Raft] = []
+        async with AsyncExitStack() as closers:
+            async with adapters.answer_probes(node_id):
+                identity = await adapters.open(context, config, entropy, closers)
+                parts = await assemble(
+                    identity=identity,
+                    storage=storage,
+                    snapshots=snapshots,
+                    machine=state_machine,
+                    network=network,
+                    config=config,
+                    clock=clock,
+                    entropy=entropy,
+                    instruments=Instruments() if instruments is None else instruments,
+                    read_index=lambda request: handle[0]._reads.serve_read_index(request),
+                    forward=lambda request: handle[0]._forwarder.serve(request),
+                    ended=lambda: handle[0]._ended(),
+                    data_dir=data_dir,
+                )
+            raft = cls(parts, adapters, data_dir, lock_ttl)
+            handle.append(raft)
+            raft._core.prepare()
+            await raft._service.processes.check_own_address()
+            network.attach(raft)
+            await opened(network, network.serve(group, raft._service))
+            client_address = network.advertised().client
+            closers.pop_all()  # keep the adapters open while the node runs
+        raft._core.start()
+        raft._raising.start()
+        raft._comparison.start()
+        raft._space.start(raft._forwarder)
+        raft._client_address.announce(client_address)
+        return raft
+
+    def run_beside(self, job: Coroutine[Any, Any, None], name: str) -> None:
+        """Run ``job`` until it ends or the node is shut down. If it fails, the node stops with its error."""
+        task = asyncio.get_running_loop().create_task(job, name=name)
+        task.add_done_callback(self.supervise)
+        self._beside.append(task)
+
+    def fail(self, error: BaseException) -> None:
+        """Stop this node at once because of ``error``: nothing more is written, answered or sent. Call ``shutdown`` to
+        close the adapters."""
+        self._core.fail(error)
+
+    def supervise(self, task: asyncio.Task[Any]) -> None:
+        """Done callback for a task that this node depends on: if the task fails, the node stops with its error."""
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.fail(error)
+
+    async def __aenter__(self) -> Raft:
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        await self.shutdown()
+
+    # --- writes -----------------------------------------------------------------------------------------------------
+
+    @overload
+    async def client_write(
+        self, command: KvCommand, *, timeout: float = WRITE_TIMEOUT, condition: WriteCondition | None = None
+    ) -> ClientWriteResponse[WriteResult]: ...
+    @overload
+    async def client_write(
+        self, command: Transaction, *, timeout: float = WRITE_TIMEOUT, condition: WriteCondition | None = None
+    ) -> ClientWriteResponse[tuple[WriteResult, ...]]: ...
+    @overload
+    async def client_write(
+        self, command: Any, *, timeout: float = WRITE_TIMEOUT, condition: WriteCondition | None = None
+    ) -> ClientWriteResponse: ...
+    async def client_write(
+        self, command: Any, *, timeout: float = WRITE_TIMEOUT, condition: WriteCondition | None = None
+    ) -> ClientWriteResponse:
+        """Propose ``command`` here and wait until it is applied. ``condition`` must hold when it enters the log.
+
+        Raises: ForwardToLeader, QuorumNotEnough, Overloaded, NoSpace, BadCommand, ConditionFailed (nothing entered the
+        log); CommandRejected (the machine refused it); NotApplied; OutcomeUnknown (deadline, shutdown).
+        """
+        if type(command) is Transaction:
+            timeout = await self._writes.reach_transactions(timeout)
+        payload, decoded = self._envelopes.of(command)
+        return await self._core.propose(payload, timeout, condition, decoded)
+
+    def client_write_ff(
+        self, command: Any, *, timeout: float = WRITE_TIMEOUT, condition: WriteCondition | None = None
+    ) -> asyncio.Future[ClientWriteResponse]:
+        """Propose ``command`` and return the future of its result at once."""
+        payload, decoded = self._envelopes.of(command)
+        return self._core.propose(payload, timeout, condition, decoded)
+
+    async def client_write_many(
+        self, commands: Iterable[Any], *, timeout: float = WRITE_TIMEOUT
+    ) -> list[ClientWriteResponse | RaftError]:
+        """Propose ``commands`` in one append, in order; returns each one's result or error."""
+        return await self._writes.append_commands(commands, timeout)
+
+    async def write_many(
+        self, commands: Sequence[Any], serials: Sequence[SessionSerial] | None = None, *, timeout: float = WRITE_TIMEOUT
+    ) -> list[ClientWriteResponse | RaftError]:
+        """As :meth:`write` for several commands, in one append if this node leads. Returns each one's result or error,
+        in order. ``serials`` are the commands' numbers in sessions that the caller keeps; a write with unknown outcome
+        is not repeated here."""
+        return await self._writes.write_many(commands, serials, timeout)
+
+    def decode_command(self, body: bytes) -> Any:
+        """Decode what a client wrote. Raises: BadCommand; during an upgrade it says that newer nodes may know more."""
+        return self._levels.decode(body)
+
+    @overload
+    async def write(
+        self,
+        command: KvCommand,
+        *,
+        session: ClientSession | SessionSerial | None = None,
+        timeout: float = WRITE_TIMEOUT,
+    ) -> ClientWriteResponse[WriteResult]: ...
+    @overload
+    async def write(
+        self, command: Transaction, *, session: ClientSession | SessionSerial | None = None, timeout: float = ...
+    ) -> ClientWriteResponse[tuple[WriteResult, ...]]: ...
+    @overload
+    async def write(
+        self, command: Any, *, session: ClientSession | SessionSerial | None = None, timeout: float = WRITE_TIMEOUT
+    ) -> ClientWriteResponse: ...
+    async def write(
+        self, command: Any, *, session: ClientSession | SessionSerial | None = None, timeout: float = WRITE_TIMEOUT
+    ) -> ClientWriteResponse:
+        """As :meth:`client_write`, from any node: forwards to the leader, and waits for one until the deadline.
+
+        With a ``session`` (from :meth:`open_session`) the write is repeated after a lost answer, but takes effect only
+        once. Callers that keep their own serials pass a :class:`SessionSerial`.
+
+        Raises: as client_write; QuorumNotEnough if no leader was found in time; OutcomeUnknown if an answer was lost;
+        SessionExpired, SerialReused, SessionFull, ResultForgotten in a session.
+        """
+        return await self._writes.write(command, session, timeout)
+
+    async def kv_transaction(
+        self,
+        commands: Sequence[KvCommand],
+        *,
+        session: ClientSession | SessionSerial | None = None,
+        timeout: float = WRITE_TIMEOUT,
+    ) -> list[WriteResult]:
+        """Apply all of ``commands`` or none, from any node: 1 to 128, each for another key. Returns their results.
+
+        Raises: PreconditionFailed; LevelTooLow while a member has no transactions; CommandRejected for another machine
+        than ``kv/1``; as :meth:`write`.
+        """
+        if self.machine.name != KV_MACHINE:
+            raise CommandRejected(f"the machine {self.machine.name} has no keys", hint="use raft.write(command)")
+        return list((await self.write(Transaction(commands), session=session, timeout=timeout)).data)
+
+    def open_session(
+        self, ttl: float = DEFAULT_TTL_MS / 1000, *, timeout: float = WRITE_TIMEOUT
+    ) -> OpeningSession[Session]:
+        """A client session that lasts until it is closed, or ``ttl`` seconds after its last keep-alive.
+
+        ``async with raft.open_session() as session: await session.write(command)``; or await it, and close it yourself.
+
+        Raises: TooManySessions, BadRequest, and what a write raises.
+        """
+        return self._held_sessions.open(ttl, timeout)
+
+    # --- reads ------------------------------------------------------------------------------------------------------
+
+    async def get_read_log_id(
+        self, policy: AnyReadPolicy = ReadPolicy.READ_INDEX, *, timeout: float = WRITE_TIMEOUT
+    ) -> tuple[LogId, LogId | None]:
+        """Leader only: the log id after which a read is linearizable, and the last applied one.
+
+        Raises: ForwardToLeader, QuorumNotEnough.
+        """
+        return await self._reads.read_log_id(read_policy(policy), timeout)
+
+    async def ensure_linearizable(
+        self, policy: AnyReadPolicy = ReadPolicy.READ_INDEX, *, timeout: float = WRITE_TIMEOUT
+    ) -> LogId:
+        """Leader only: return once a local read is linearizable. Raises: as get_read_log_id."""
+        self._core.check_readable()
+        return await self._reads.ensure(read_policy(policy), timeout)
+
+    @overload
+    async def read(self, fn_or_query: Get, policy: AnyReadPolicy = ..., *, timeout: float = ...) -> KeyValue | None: ...
+    @overload
+    async def read(
+        self, fn_or_query: ListKeys, policy: AnyReadPolicy = ..., *, timeout: float = ...
+    ) -> list[KeyValue]: ...
+    @overload
+    async def read(self, fn_or_query: Any, policy: AnyReadPolicy = ..., *, timeout: float = ...) -> Any: ...
+    async def read(
+        self,
+        fn_or_query: Any,
+        policy: AnyReadPolicy = ReadPolicy.READ_INDEX,
+        *,
+        timeout: float = WRITE_TIMEOUT,
+    ) -> Any:
+        """Read from the local machine with the consistency of ``policy``, on any node.
+
+        A callable gets the machine; anything else goes to ``machine.query``. A follower asks the leader for a read
+        position and waits until it has applied it.
+
+        Raises: QuorumNotEnough if the leader could not be confirmed in time; WaitTimeout if the machine was too slow;
+        ConfigError for an unknown policy.
+        """
+        policy = read_policy(policy)
+        self._core.check_running()
+        deadline = asyncio.get_running_loop().time() + timeout
+        if policy is not ReadPolicy.STALE:
+            await self._reads.confirm(policy, timeout)
+        self._core.check_readable()
+        if callable(fn_or_query):
+            found = self._core.stalls.run(fn_or_query, self.machine)
+        else:
+            found = self._core.stalls.timed(self.machine, "query", self.machine.query_in_steps, fn_or_query)
+        if not isinstance(found, Awaitable):
+            return found
+        try:
+            left = max(deadline - asyncio.get_running_loop().time(), 0.001)
+            return await within(found, left, f"a query of the machine {self.machine.name}")
+        except TimeoutError:
+            self._core.check_running()
+            raise WaitTimeout(f"the machine {self.machine.name} gave no answer within {timeout} s") from None
+
+    async def kv_list(
+        self,
+        prefix: str = "",
+        *,
+        limit: int = 1000,
+        after: str | None = None,
+        consistency: AnyReadPolicy = ReadPolicy.READ_INDEX,
+        timeout: float = WRITE_TIMEOUT,
+    ) -> KeyList:
+        """At most ``limit`` keys with ``prefix`` after ``after``, in order, with the revision of the list.
+
+        Raises: CommandRejected for another machine than ``kv/1``; as :meth:`read`.
+        """
+        if self.machine.name != KV_MACHINE:
+            raise CommandRejected(f"the machine {self.machine.name} has no keys", hint="use raft.read(query)")
+        revision = await self.read(lambda _: max(self._core.worker.applied_index, 0), consistency, timeout=timeout)
+        return KeyList(await self.read(ListKeys(prefix, limit, after), ReadPolicy.STALE, timeout=timeout), revision)
+
+    async def list_and_watch(self, prefix: str = "") -> tuple[KeyList, KvWatch]:
+        """All keys with ``prefix``, and a :meth:`watch` of every change since. The first changes may be in the list
+        already."""
+        keys = await self.kv_list(prefix, limit=2**31 - 1)
+        return keys, self.watch(prefix, keys.revision + 1)
+
+    async def resume_watch(self, prefix: str, from_revision: int) -> KvWatch:
+        """As :meth:`watch`. If the changes from ``from_revision`` on are no longer kept, as after a restart, it still
+        continues if the log shows that none of them concerned ``prefix``."""
+        self._core.check_running()
+        return self.watch(prefix, await skip_unchanged(self._core, prefix, from_revision))
+
+    def watch(self, prefix: str = "", from_revision: int | None = None) -> KvWatch:
+        """Changes of the keys with ``prefix``, in log order and without gaps, from ``from_revision`` on (None: from now
+        on). Works on any node; one that lags shows changes later.
+
+        Raises: CommandRejected for another machine than ``kv/1``. Also while iterating: Compacted (the revision is no
+        longer kept, or the reader was too slow); QuorumNotEnough if this node has lost contact with its cluster;
+        Stopped or Fatal with the node.
+        """
+        self._core.check_loop()
+        self._core.check_running()
+        changes = self._core.worker.changes
+        if changes is None:
+            raise CommandRejected(
+                f"the machine {self.machine.name} has no keys to watch", hint="watch a query: raft.watch_query(…)"
+            )
+        return KvWatch(changes, prefix, from_revision, self._core.check_readable, self._core.contact.check_once_joined)
+
+    def watch_query(
+        self, query: Any, policy: AnyReadPolicy = ReadPolicy.READ_INDEX, *, from_revision: int = 0
+    ) -> QueryWatch:
+        """The answer to ``query``, and again each time it has changed. Works on any node and with any machine that
+        answers queries. ``policy`` is for the first answer, which holds at least for the log index ``from_revision``.
+
+        Raises: ConfigError. While iterating: as :meth:`read`; Stopped or Fatal with the node.
+        """
+        self._core.check_loop()
+        return QueryWatch(
+            lambda how: self.read(query, how),
+            self._core.worker,
+            read_policy(policy),
+            from_revision,
+            self._core.contact.check_once_joined,
+        )
+
+    # --- locks, elections, registries (see LockClient) --------------------------------------------------------------
+
+    def _place_keeper(self) -> PlaceKeeper:
+        if self._core.fatal is not None:  # a blocking lock is made outside the event loop
+            self._core.check_running()
+        return self._places
+
+    async def evict_session(self, session: int, *, timeout: float = WRITE_TIMEOUT) -> float:
+        """Refuse all further renewals of a session. Its locks become free when its time to live is over, which is
+        returned in seconds. Raises: NotFound; LevelTooLow during an upgrade; what a write raises."""
+        evicted: Evicted = await self.call(Evict(session), timeout=timeout)
+        return evicted.ttl_ms / 1000
+
+    async def granted_places(self, session: SessionRef, *, after: int = 0, timeout: float) -> list[Granted]:
+        """For transports: the places of a client's session with a token above ``after``, as soon as there is one; none
+        after ``timeout``. Works on any node. Raises: SessionExpired, QuorumNotEnough."""
+        self._core.check_running()
+        return await self._place_service.granted(session, after, timeout)
+
+    async def line(self, name: str, *, after: int | None = None, timeout: float = WRITE_TIMEOUT) -> Line:
+        """For transports: who holds ``name`` and how many wait; with ``after``, once the line's revision is greater, or
+        as it is after ``timeout``. Works on any node. Raises: QuorumNotEnough."""
+        self._core.check_running()
+        return await self._place_service.line(name, after, timeout)
+
+    # --- other nodes and the leadership -------------------------------------------------------------------------------
+
+    async def call(self, operation: Operation, *, timeout: float = MEMBERSHIP_TIMEOUT) -> Any:
+        """Run an operation of :mod:`raftkit_core.types.operations` here, or forward it to the leader.
+
+        Raises: the operation's own errors; QuorumNotEnough without a leader; OutcomeUnknown after a lost answer.
+        """
+        return await self._forwarder.call(operation, timeout)
+
+    async def survey(
+        self, events_after: dict[NodeId, int] | None = None, *, timeout: float = SURVEY_SECONDS
+    ) -> list[NodeReport]:
+        """Reports of all members, requested over peer connections; for one that does not answer, the error."""
+        self._core.check_running()
+        return await self._surveyor.survey(events_after or {}, timeout)
+
+    def leadership(self, *, timeout: float = 365 * 86400.0) -> AbstractAsyncContextManager[LeadershipTerm]:
+        """``async with raft.leadership() as term``: a block that runs only while this node leads.
+
+        Waits up to ``timeout`` seconds until this node leads. When the *read lease* ends, the block is cancelled and
+        ``LeadershipLost`` is raised. ``term.write`` writes only within this leadership; ``term.token`` is a fencing
+        token for writes to other systems.
+        """
+        return hold_leadership(self._core, self.wait(timeout), self, self._place_service.raise_tokens)
+
+    # --- the end ----------------------------------------------------------------------------------------------------
+
+    def reload(self) -> None:
+        """Let the transport read its certificates and tokens again, as after SIGHUP. Connections stay open."""
+        self._adapters.network.reload()
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether a shutdown has begun: running requests are finished, and no new ones should be sent here."""
+        return self._closing is not None
+
+    async def shutdown(self) -> None:
+        """Transfer leadership if possible, stop, and close everything. Idempotent; ends within a bounded time."""
+        self._core.check_loop()
+        if self._closing is None:
+            self._closing = asyncio.ensure_future(self._close(asyncio.current_task()))
+        await asyncio.shield(self._closing)
+
+    async def _close(self, closer: object) -> None:
+        for task in self._beside:
+            task.cancel()
+        if self._beside:
+            await asyncio.wait(self._beside)
+        self._raising.stop()
+        await self._comparison.close()
+        await self._space.close()
+        await self._member.close()
+        self._client_address.stop()
+        await self._places.close(lambda caller: caller is not closer)
+        await self._held_sessions.abandon()
+        await close_node(
+            self._core,
+            group=self.group,
+            adapters=self._adapters,
+            identity=self._identity,
+            members=self._members,
+            forwarder=self._forwarder,
+            reads=self._reads,
+        )
+        await self._confirmation.close()
+
+
+__all__ = ["Raft", "RuntimeConfig", "Trigger"]

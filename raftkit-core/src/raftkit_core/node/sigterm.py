@@ -1,0 +1,121 @@
+"""SIGTERM ends the blocks around nodes first, so that leaders hand over, and then the program.
+
+By default Python ends the process at once. Programs that handle SIGTERM themselves, such as web servers, keep their own
+way.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from types import FrameType
+
+from raftkit_core.util.loop_thread import close_all, do_other_threads_run
+
+EXIT_STATUS = 128 + signal.SIGTERM
+LIMIT_SECONDS = 20.0
+"""The process ends so long after SIGTERM, whatever it does."""
+THREADS_SECONDS = 2.0
+"""Time for other threads, once the main thread has ended and all nodes are closed."""
+
+
+class _Sigterm:
+    """The handler of this process."""
+
+    def __init__(self) -> None:
+        self._ends: list[Callable[[], object] | None] = []
+        self._is_received = False
+        self._process = os.getpid()
+        """A forked child has none of the nodes: SIGTERM ends it at once."""
+
+    @contextmanager
+    def handled_by(self, end: Callable[[], object] | None) -> Iterator[None]:
+        """Within the block SIGTERM calls ``end`` in the main thread, or raises SystemExit there if all are None."""
+        if self._process != os.getpid():  # a forked child opens a node of its own
+            self._process, self._ends, self._is_received = os.getpid(), [], False
+        if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+            signal.signal(signal.SIGTERM, self._handle)
+        ends = self._ends
+        ends.append(end)
+        try:
+            yield
+        finally:
+            ends.remove(end)
+            if not self._ends:
+                self._restore()
+
+    def exit_if_last(self) -> None:
+        """End the program if nothing else handles SIGTERM: other nodes may still hand over. Raises: SystemExit."""
+        if not any(self._ends):
+            sys.exit(EXIT_STATUS)
+
+    def _handle(self, _number: int, _frame: FrameType | None) -> None:
+        self._restore()  # a second SIGTERM ends the process at once
+        if not self._ends or os.getpid() != self._process:
+            signal.raise_signal(signal.SIGTERM)
+        self._is_received = True
+        _end_after(LIMIT_SECONDS)
+        if not threading.main_thread().is_alive():  # Python waits for the other threads
+            self.main_thread_ended()
+            return
+        for end in list(self._ends):
+            if end is not None:
+                end()
+        self.exit_if_last()
+
+    def _restore(self) -> None:
+        if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) == self._handle:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+    def main_thread_ended(self) -> None:
+        """Python would wait for all other threads, which may never end."""
+        if self._is_received and os.getpid() == self._process and do_other_threads_run():
+            close_all()
+            _flush()
+            if not _end_after(THREADS_SECONDS):
+                threading.Event().wait(THREADS_SECONDS)
+                _end()
+
+    def end_process(self) -> None:
+        """End as SIGTERM ends a process, for those who look at the exit status (service managers, jobs)."""
+        if self._is_received and os.getpid() == self._process:
+            close_all()
+            _flush()
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            signal.raise_signal(signal.SIGTERM)
+
+
+def _flush() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(Exception):
+            stream.flush()
+
+
+def _end() -> None:
+    signal.raise_signal(signal.SIGTERM)
+    os._exit(EXIT_STATUS)  # the first process of a container ignores the signal
+
+
+def _end_after(seconds: float) -> bool:
+    """Returns False if no timer can be started, as in Python 3.12.0 to 3.12.2 once the main thread has ended."""
+    timer = threading.Timer(seconds, _end)
+    timer.daemon = True
+    try:
+        timer.start()
+    except RuntimeError:
+        return False
+    return True
+
+
+_sigterm = _Sigterm()
+with suppress(RuntimeError):  # the main thread has ended already
+    threading._register_atexit(_sigterm.main_thread_ended)  # type: ignore[attr-defined]
+atexit.register(_sigterm.end_process)
+
+handled_by = _sigterm.handled_by
+exit_if_last = _sigterm.exit_if_last

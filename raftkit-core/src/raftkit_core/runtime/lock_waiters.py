@@ -1,0 +1,83 @@
+"""Wakes those who wait for a session's places, or for a change of a line, on this node.
+
+Every node applies every grant, so a client waits at the node that it talks to. A wake-up costs the same however many
+others wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from raftkit_core.errors import Stopped
+from raftkit_core.system.machine import SystemMachine
+
+CHANGES_KEPT = 50_000
+"""Names whose last change is remembered. Of others it is only known that it was earlier."""
+
+
+class PlaceWaits:
+    """The worker calls :meth:`feed` after each batch that may have changed places."""
+
+    def __init__(self, system: SystemMachine) -> None:
+        self._system = system
+        self._waiters: dict[str | int, dict[asyncio.Future[None], None]] = {}
+        """By name for changes of a line, by session for grants and ends of its places."""
+        self._changed_at: dict[str, int] = {}
+        self._known_since = 0
+        """Names without an entry have not changed since this index."""
+        self._is_closed = False
+
+    def changed_at(self, name: str) -> int:
+        """Index after which the line has not changed."""
+        return self._changed_at.get(name, self._known_since)
+
+    def feed(self) -> None:
+        """A batch is applied."""
+        news, revision = self._system.places.news, self._system.places.revision
+        for name in news.names:
+            self._changed_at.pop(name, None)  # the latest stand last
+            self._changed_at[name] = revision
+            self._wake(name)
+        for session in news.sessions:
+            self._wake(session)
+        news.clear()
+        while len(self._changed_at) > CHANGES_KEPT:
+            name = next(iter(self._changed_at))
+            self._known_since = max(self._known_since, self._changed_at.pop(name))
+
+    def continue_after(self, index: int) -> None:
+        """The whole state was replaced by that at ``index``."""
+        self._system.places.revision = index
+        self._changed_at.clear()
+        self._known_since = index
+        self.wake_all()
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.wake_all()
+
+    def wake_all(self) -> None:
+        for key in list(self._waiters):
+            self._wake(key)
+
+    def _wake(self, key: str | int) -> None:
+        for waiter in self._waiters.pop(key, ()):
+            if not waiter.done():
+                waiter.set_result(None)
+
+    async def changed(self, key: str | int, timeout: float) -> None:
+        """Wait until the line of a name, or a place of a session, may have changed, at most ``timeout`` seconds.
+
+        Raises: Stopped.
+        """
+        if self._is_closed:
+            raise Stopped("the node has stopped")
+        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        waiters = self._waiters.setdefault(key, {})
+        waiters[waiter] = None
+        try:
+            await asyncio.wait([waiter], timeout=timeout)
+        finally:
+            waiters.pop(waiter, None)
+            if not waiters and self._waiters.get(key) is waiters:
+                del self._waiters[key]

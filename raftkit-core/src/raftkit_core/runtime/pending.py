@@ -1,0 +1,295 @@
+"""Callers waiting for an answer: writers by log id, other requests by request id.
+
+A writer is told *applied*, *not applied* (another entry was committed in its place) or *unknown* (timeout, shutdown, or
+superseded by a snapshot). Truncation answers no writer, because a truncated entry can still commit later. The tick
+checks all timeouts, so that a call needs no timer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from asyncio import InvalidStateError
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from itertools import repeat
+from operator import is_not
+from typing import Any
+
+from raftkit_core.errors import NotApplied, OutcomeUnknown, RaftError, RPCTimeout
+from raftkit_core.network.reply import Reply
+from raftkit_core.runtime.inbox import ClientWrite
+from raftkit_core.state_machine.interface import NoneRefused
+from raftkit_core.system.outcomes import MAY_BE_LOCAL
+from raftkit_core.types.entry import Entries
+from raftkit_core.types.ids import RequestId
+from raftkit_core.types.log_id import LogId
+from raftkit_core.types.response import ClientWriteResponse
+from raftkit_core.types.vote import LeaderId
+
+SWEEP_SECONDS = 0.05
+
+
+class _Writers:
+    """Callers that wait for consecutive entries of one append."""
+
+    __slots__ = ("commands", "first", "futures", "leader_id", "since", "timeouts")
+
+    def __init__(
+        self,
+        leader_id: LeaderId,
+        first: int,
+        commands: list[Any],
+        futures: list[asyncio.Future[Any]],
+        timeouts: list[float],
+        since: float,
+    ) -> None:
+        self.leader_id = leader_id
+        self.first = first
+        self.commands = commands
+        self.futures = futures
+        self.timeouts = timeouts
+        self.since = since
+
+    def waiting(self) -> Iterator[tuple[int, asyncio.Future[Any], float]]:
+        """Index, future and deadline of each caller that has no answer yet."""
+        since = self.since
+        for index, (future, timeout) in enumerate(zip(self.futures, self.timeouts, strict=True), self.first):
+            if not future.done():
+                yield index, future, since + timeout
+
+
+def _cut(queue: deque[_Writers], stop: int) -> _Writers:
+    """Remove the writers below index ``stop`` from the head of ``queue`` and return them."""
+    head = queue[0]
+    count = stop - head.first
+    if count >= len(head.futures):
+        return queue.popleft()
+    cut = _Writers(
+        head.leader_id, head.first, head.commands[:count], head.futures[:count], head.timeouts[:count], head.since
+    )
+    head.first, head.commands = stop, head.commands[count:]
+    head.futures, head.timeouts = head.futures[count:], head.timeouts[count:]
+    return cut
+
+
+class WaitingClients:
+    """Answers each future once; cancelled ones are skipped."""
+
+    def __init__(self) -> None:
+        self.writers: dict[LeaderId, deque[_Writers]] = {}
+        """Waiting writers by leader id, in log order. Entries of an earlier leader may still be undecided while later
+        entries have the same indexes."""
+        self._requests: dict[RequestId, tuple[Reply[Any], float]] = {}
+        self._request_id = 0
+        self._swept_at = float("-inf")
+        self.hold: Callable[[asyncio.Future[Any], RaftError, float], None] | None = None
+        """Takes a caller, a refusal that a majority must confirm first, and the caller's deadline."""
+
+    def __len__(self) -> int:
+        return sum(len(writers.futures) for queue in self.writers.values() for writers in queue)
+
+    # --- writes -----------------------------------------------------------------------------------------------------
+
+    def wait_for_all(self, first: LogId, writes: Sequence[ClientWrite]) -> None:
+        """Register the callers of ``writes`` for consecutive entries from ``first`` on."""
+        leader_id, index = first.leader_id, first.index
+        queue = self.writers.get(leader_id)
+        if queue is None:
+            queue = self.writers[leader_id] = deque()
+        for write in writes:
+            queue.append(_Writers(leader_id, index, write.commands, write.futures, write.timeouts, write.since))
+            index += len(write.futures)
+
+    def commands_of(self, first: LogId, last: LogId) -> list[Any] | None:
+        """The decoded commands of the entries ``first`` to ``last``, if all were proposed here and still have waiting
+        callers. Log ids are unique, so no other entry can be meant."""
+        if not self.writers or first.leader_id != last.leader_id:
+            return None
+        queue = self.writers.get(first.leader_id)
+        if queue is None:
+            return None
+        start, stop = first.index, last.index + 1
+        commands: list[Any] = []
+        for writers in queue:
+            if writers.first > start + len(commands) or writers.first >= stop:
+                break
+            skipped = start + len(commands) - writers.first
+            if not commands and not skipped and len(writers.commands) == stop - start:
+                commands = writers.commands
+                break
+            commands += writers.commands[skipped : stop - writers.first]
+        return commands if len(commands) == stop - start and all(map(is_not, commands, repeat(None))) else None
+
+    def resolve_all(self, log: Entries, results: Sequence[Any]) -> None:
+        """Answer the callers for ``log``, which was applied with ``results``; a ``RaftError`` is a refusal."""
+        first, last = log.first, log.last
+        all_done = isinstance(results, NoneRefused)
+        taken = self._take(first.index, last.index)
+        if len(taken) > 1:
+            results = list(results)  # to slice it
+        for writers in taken:
+            futures, leader_id = writers.futures, writers.leader_id
+            count = len(futures)
+            start, stop = writers.first - first.index, writers.first - first.index + count
+            their_results = results if count == len(results) else results[start:stop]
+            assert len(their_results) == count, "one result for each entry"
+            # Leader ids never decrease along the log: if both ends are equal, so are all between.
+            if not (first.leader_id == leader_id == last.leader_id):
+                for entry, result in zip(log[start:stop], their_results, strict=True):
+                    response = result if isinstance(result, RaftError) else ClientWriteResponse(entry.log_id, result)
+                    self._answer(writers, entry.log_id, response)
+                continue
+            log_ids = map(LogId, repeat(leader_id), range(writers.first, writers.first + count))
+            if all_done:
+                _set_results(futures, map(ClientWriteResponse, log_ids, their_results))
+                continue
+            for future, log_id, result in zip(futures, log_ids, their_results, strict=True):
+                if not future.done():
+                    if isinstance(result, RaftError):
+                        self._answer(writers, log_id, result)
+                    else:
+                        future.set_result(ClientWriteResponse(log_id, result))
+
+    def resolve(self, log_id: LogId, response: ClientWriteResponse | RaftError) -> None:
+        """Answer the caller for the applied entry ``log_id``; a ``RaftError`` is a refusal."""
+        for writers in self._take(log_id.index, log_id.index):
+            self._answer(writers, log_id, response)
+
+    def _take(self, first: int, last: int) -> list[_Writers]:
+        """Remove and return the writers that wait for indexes ``first`` to ``last``. Writers with lower indexes get the
+        error that a snapshot has replaced their entry."""
+        taken: list[_Writers] = []
+        for leader_id, queue in list(self.writers.items()):
+            while queue and queue[0].first <= last:
+                if queue[0].first < first:
+                    self._supersede(_cut(queue, first))
+                else:
+                    taken.append(_cut(queue, last + 1))
+            if not queue:
+                del self.writers[leader_id]
+        return taken
+
+    def _answer(self, writers: _Writers, log_id: LogId, response: ClientWriteResponse | RaftError) -> None:
+        """Answer the one of ``writers`` that waits for the index at which ``log_id`` is committed."""
+        position = log_id.index - writers.first
+        future, leader_id = writers.futures[position], writers.leader_id
+        if future.done():
+            return
+        if leader_id != log_id.leader_id:
+            future.set_exception(
+                NotApplied(
+                    f"{LogId(leader_id, log_id.index)} was replaced by {log_id}, which is committed",
+                    hint="write it again",
+                )
+            )
+        elif not isinstance(response, RaftError):
+            future.set_result(response)
+        elif response.hint == MAY_BE_LOCAL and self.hold is not None:
+            self.hold(future, response, writers.since + writers.timeouts[position])
+        else:
+            future.set_exception(response)
+
+    def superseded(self, upto: int) -> None:
+        """A snapshot replaced all entries up to ``upto``: their outcome is unknown here."""
+        self._take(upto + 1, upto)
+
+    def _supersede(self, writers: _Writers) -> None:
+        for index, future, _ in writers.waiting():
+            future.set_exception(
+                OutcomeUnknown(
+                    f"{LogId(writers.leader_id, index)} was superseded by a snapshot; it may have been applied",
+                    hint="read the key back",
+                )
+            )
+
+    # --- requests ---------------------------------------------------------------------------------------------------
+
+    def new_request(self, deadline: float) -> tuple[RequestId, Reply[Any]]:
+        """Return a new request id and its reply, which fails with ``RPCTimeout`` after ``deadline``."""
+        self._request_id += 1
+        reply: Reply[Any] = Reply()
+        self._requests[self._request_id] = (reply, deadline)
+        return self._request_id, reply
+
+    def waits(self, request_id: RequestId) -> bool:
+        """Whether the request has no answer yet and was not given up."""
+        return request_id in self._requests
+
+    def respond(self, request_id: RequestId, response: Any) -> None:
+        """Answer a request; an exception is raised at the caller. Unknown ids are ignored."""
+        waiting = self._requests.pop(request_id, None)
+        if waiting is None:
+            return
+        if isinstance(response, BaseException):
+            waiting[0].set_exception(response)
+        else:
+            waiting[0].set_result(response)
+
+    def sweep(self, now: float) -> None:
+        """Fail all expired callers. A scan a few times a second is cheaper than a timer per call."""
+        if now - self._swept_at < SWEEP_SECONDS:
+            return
+        self._swept_at = now
+        for request_id in [key for key, (reply, due) in self._requests.items() if due <= now or reply.done()]:
+            self._requests.pop(request_id)[0].set_exception(RPCTimeout("no answer within the deadline"))
+        for leader_id, queue in list(self.writers.items()):
+            left = [writers for writers in queue if not self._are_over(writers, now)]
+            if not left:
+                del self.writers[leader_id]
+            elif len(left) < len(queue):
+                self.writers[leader_id] = deque(left)
+
+    def overdue(self, now: float) -> int:
+        """Number of callers that should have got their timeout before ``now`` and did not."""
+        late = sum(due < now and not reply.done() for reply, due in self._requests.values())
+        for queue in self.writers.values():
+            for writers in queue:
+                late += sum(due < now for _, _, due in writers.waiting())
+        return late
+
+    def _are_over(self, writers: _Writers, now: float) -> bool:
+        """Fail the expired writers; return whether no others are left."""
+        over = True
+        for index, future, deadline in writers.waiting():
+            if deadline > now:
+                over = False
+                continue
+            future.set_exception(
+                OutcomeUnknown(
+                    f"{LogId(writers.leader_id, index)} was not answered within its deadline; it may still be applied",
+                    hint="read the key back, or repeat the write with a precondition",
+                )
+            )
+        return over
+
+    # --- the end ----------------------------------------------------------------------------------------------------
+
+    def fail_all(self, make_error: Callable[[], RaftError]) -> None:
+        """The node has stopped: requests get its error. The outcome of writes in the log is unknown, because they may
+        still be applied, here after a restart or by other nodes."""
+        requests = [reply for reply, _ in self._requests.values()]
+        waiting = [writers for queue in self.writers.values() for writers in queue]
+        self._requests.clear()
+        self.writers.clear()
+        for reply in requests:
+            reply.set_exception(make_error())
+        for writers in waiting:
+            for index, future, _ in writers.waiting():
+                stopped = make_error()
+                error = OutcomeUnknown(
+                    f"{LogId(writers.leader_id, index)} may or may not be applied: {stopped.message}",
+                    hint="read the key back",
+                )
+                error.__cause__ = stopped
+                future.set_exception(error)
+
+
+def _set_results(futures: Sequence[asyncio.Future[Any]], results: Iterator[Any]) -> None:
+    """Set each future's result; skip finished ones."""
+    told = map(asyncio.Future.set_result, futures, results)
+    while True:
+        try:
+            deque(told, maxlen=0)
+        except InvalidStateError:
+            continue
+        return

@@ -1,0 +1,152 @@
+"""Appends client writes to the log and answers them once they are applied."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import chain, compress, islice
+from operator import not_
+from typing import Any
+
+from raftkit_core.engine.engine import Engine
+from raftkit_core.errors import OutcomeUnknown, Overloaded, RaftError
+from raftkit_core.runtime.batches import Batch, Duplicate
+from raftkit_core.runtime.inbox import ClientWrite, Inbox, refuse
+from raftkit_core.runtime.pending import WaitingClients
+from raftkit_core.runtime.write_limit import WriteLimit
+from raftkit_core.types.log_id import LogId
+from raftkit_core.types.response import ClientWriteResponse
+
+LATE_SECONDS = 0.05
+"""Look at the deadlines of writes that have waited longer than this to be proposed."""
+AFTER_ONE_AT_ONCE = -1000
+"""Value of ``_alone`` after a write that was answered within the call."""
+
+
+class ClientWrites:
+    """The loop's part for client writes."""
+
+    def __init__(self, engine: Engine, inbox: Inbox, waiting: WaitingClients, limit: WriteLimit) -> None:
+        self._engine = engine
+        self._inbox = inbox
+        self._waiting = waiting
+        self._limit = limit
+        self._alone = 0
+        """Number of consecutive single writes that arrived while no other write was waiting."""
+
+    def come_alone(self) -> bool:
+        """Whether writes come one at a time, so that waiting for more to join is useless."""
+        return self._alone > 1 and not self._waiting.writers
+
+    def was_answered_at_once(self) -> None:
+        """Batch the next 1000 writes: a caller whose writes never wait would leave no time to other tasks."""
+        self._alone = AFTER_ONE_AT_ONCE
+
+    def append(self, writes: Sequence[ClientWrite], now: float) -> None:
+        """Propose ``writes`` as one append. If that is ``Overloaded``, try them one by one; other errors refuse all."""
+        if now - writes[0].since > LATE_SECONDS:
+            writes = [timely for write in writes if (timely := _in_time(write, now)) is not None]
+            if not writes:
+                return
+        payloads = writes[0].payloads
+        if len(writes) > 1:
+            payloads = list(chain.from_iterable([write.payloads for write in writes]))
+        if (refused := self._limit.refused(payloads)) is not None:
+            self._append_without(writes, refused, now)
+            return
+        self._alone = self._alone + 1 if len(payloads) == 1 and not self._waiting.writers else 0
+        first = self._engine.handle_client_write(payloads, now, writes[0].condition)
+        if isinstance(first, LogId):
+            self._waiting.wait_for_all(first, writes)
+            return
+        refusal = first
+        parts = _parts(writes) if isinstance(refusal, Overloaded) else []
+        if not parts:
+            for write in writes:
+                refuse(write.futures, lambda: refusal)
+            return
+        self._inbox.put_back(parts)
+        for part in parts:
+            self._inbox.take()
+            self.append([part], now)
+
+    def _append_without(self, writes: Sequence[ClientWrite], refused: list[bool], now: float) -> None:
+        """Refuse the commands for which there is no space, and append the others."""
+        marks = iter(refused)
+        rests = [_without(write, list(islice(marks, len(write.payloads))), self._limit.error) for write in writes]
+        if rest := [write for write in rests if write is not None]:
+            self.append(rest, now)
+
+    def withhold(self, batch: Batch, reason: str) -> None:
+        """Answer the callers of ``batch`` without the machine's results, which cannot be trusted."""
+        commands = {entry.log_id.index for entry in batch.entries}
+        for entry in batch.log:
+            if entry.index in commands or isinstance(batch.refused.get(entry.index), Duplicate):
+                unknown = OutcomeUnknown(f"{entry.log_id} is committed, but {reason}", hint="read it at another node")
+                self._waiting.resolve(entry.log_id, unknown)
+            else:
+                self._answer_other(batch, entry.log_id)
+
+    def answer(self, batch: Batch, results: Sequence[Any]) -> None:
+        """Answer the callers that wait for entries of ``batch``, which the state machine has applied."""
+        entries = batch.entries
+        if batch.is_alike or len(entries) == len(batch.log):
+            self._waiting.resolve_all(batch.log, results)
+            return
+        resolve = self._waiting.resolve
+        normal = 0
+        for entry in batch.log:
+            log_id = entry.log_id
+            if normal < len(entries) and entries[normal].log_id.index == log_id.index:
+                result = results[normal]
+                normal += 1
+                resolve(log_id, result if isinstance(result, RaftError) else ClientWriteResponse(log_id, result))
+            else:
+                self._answer_other(batch, log_id)
+
+    def _answer_other(self, batch: Batch, log_id: LogId) -> None:
+        """Answer the caller of an entry that did not reach the machine."""
+        resolve = self._waiting.resolve
+        if log_id.index in batch.refused:
+            result = batch.refused[log_id.index]
+            first, result = result.outcome() if isinstance(result, Duplicate) else (log_id, result)
+            resolve(log_id, result if isinstance(result, RaftError) else ClientWriteResponse(first, result))
+        else:
+            resolve(log_id, ClientWriteResponse(log_id, None, batch.memberships.get(log_id.index)))
+
+
+def _in_time(write: ClientWrite, now: float) -> ClientWrite | None:
+    """Refuse what has waited here until its deadline, and drop what was given up; return the rest."""
+    late = [
+        future.done() or now >= write.since + due for future, due in zip(write.futures, write.timeouts, strict=True)
+    ]
+    if not any(late):
+        return write
+    if not write.is_joined and not all(late):
+        return write  # one request, accepted or refused as a whole
+    return _without(write, late, lambda: Overloaded("its turn did not come within its deadline; nothing was written"))
+
+
+def _without(write: ClientWrite, refused: list[bool], make_error: Callable[[], RaftError]) -> ClientWrite | None:
+    """Refuse the marked commands of ``write``; return the rest."""
+    refuse(compress(write.futures, refused), make_error)
+    kept = list(map(not_, refused))
+    if not any(kept):
+        return None
+    return ClientWrite(
+        list(compress(write.payloads, kept)),
+        list(compress(write.commands, kept)),
+        list(compress(write.futures, kept)),
+        list(compress(write.timeouts, kept)),
+        write.since,
+        write.condition,
+        write.is_joined,
+    )
+
+
+def _parts(writes: Sequence[ClientWrite]) -> list[ClientWrite]:
+    """Split ``writes`` into requests that can be accepted one by one; empty if there is only one."""
+    parts: list[ClientWrite] = []
+    for write in writes:
+        count = len(write.payloads)
+        parts += [write.part(at, at + 1) for at in range(count)] if write.is_joined else [write]
+    return parts if len(parts) > 1 else []

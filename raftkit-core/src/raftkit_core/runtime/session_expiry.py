@@ -1,0 +1,183 @@
+"""Expires client sessions, on the leader. A session never expires before its time to live is over.
+
+A new leader gives every session its full time to live, from when its own first entry is applied. So does a leader whose
+quorum lease was interrupted: a paused process cannot know which clients are alive. Sessions expire by a log entry,
+proposed under a valid quorum lease; while it is in the log, keep-alives of its sessions wait.
+
+A leadership transfer is the exception: the old leader passes on the remaining times. They count only if the new
+leader's first entry directly follows the log that they were sent with. Whoever renews a session afterwards commits an
+entry first, which makes them void.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from heapq import heappop, heappush, nsmallest
+from math import ceil
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from raftkit_core.engine.engine import Engine
+from raftkit_core.system.commands import ExpireSessions, NoteWallClock
+from raftkit_core.system.machine import EVICTION_LEVEL, SYSTEM_MACHINE, SystemMachine, system_payload
+from raftkit_core.types.log_id import LogId, index_of
+from raftkit_core.types.messages import TransferLeaderRequest
+
+PASSED_ON_MAX = 240
+"""A transfer request must fit a frame of 4 KiB. It names the sessions that have used up most of their time."""
+EXPIRED_AT_ONCE = 1000
+"""Maximum number of sessions in one expiry entry."""
+
+
+class _Inherited(NamedTuple):
+    """A transfer request, and when it arrived."""
+
+    request: TransferLeaderRequest
+    at: float
+
+
+class SessionKeeper:
+    """Session deadlines on the leader; does nothing on other nodes."""
+
+    def __init__(self, system: SystemMachine) -> None:
+        self._system = system
+        self._leadership = 0
+        self._is_granted = False
+        self._looked_at = float("-inf")
+        self._newest = 0
+        self._deadlines: dict[int, float] = {}
+        self._order: list[tuple[float, int]] = []
+        """A heap of the deadlines when they were pushed; each session is in it once."""
+        self._expiring: dict[int, LogId] = {}
+        self._inherited: _Inherited | None = None
+        self._passed_on = (0, -1)
+        """The leadership and the last log index with which remaining times were passed on."""
+        self._noted = 0
+        """The last leadership that wrote its wall clock into the log."""
+
+    def pass_on(self, leadership: int, request: TransferLeaderRequest, now: float) -> TransferLeaderRequest:
+        """Add the remaining times to a transfer request."""
+        if leadership != self._leadership or not self._is_granted:
+            return request
+        self._passed_on = leadership, index_of(request.last_log_id)
+        sessions = self._system.sessions
+        left = {known: max(ceil((at - now) * 1000), 0) for known, at in self._deadlines.items() if known in sessions}
+        silent = nsmallest(PASSED_ON_MAX, left, key=lambda known: left[known] / sessions.ttl_ms(known))
+        return replace(request, sessions_left_ms={known: left[known] for known in silent})
+
+    def has_passed_on(self, applied: LogId | None) -> bool:
+        """Whether another node may still use times that this leader passed on. Then no renewal may be confirmed."""
+        leadership, last_index = self._passed_on
+        return leadership == self._leadership and index_of(applied) <= last_index
+
+    def inherit(self, request: TransferLeaderRequest, now: float) -> None:
+        """Keep the remaining times of a transfer request for the election that it starts."""
+        self._inherited = _Inherited(request, now)
+
+    def _inherited_deadlines(self, engine: Engine, noop: LogId, now: float) -> dict[int, float]:
+        inherited, self._inherited = self._inherited, None
+        if inherited is None:
+            return {}
+        request, at = inherited
+        is_that_election = noop.term == request.vote.term + 1 and now - at < engine.config.election_timeout_max
+        if not is_that_election or engine.log_id_at(noop.index - 1) != request.last_log_id:
+            return {}
+        return {known: at + left_ms / 1000 for known, left_ms in request.sessions_left_ms.items()}
+
+    def needs_wall_clock(self, engine: Engine) -> bool:
+        return engine.session not in (0, self._noted) and self._system.level(SYSTEM_MACHINE) >= EVICTION_LEVEL
+
+    def note_wall_clock(self, engine: Engine, wall: Callable[[], float], now: float) -> None:
+        """Write the wall clock into the log, once in each leadership."""
+        if self.needs_wall_clock(engine):
+            payload = system_payload(NoteWallClock(int(wall() * 1000)))
+            if isinstance(engine.handle_client_write([payload], now), LogId):
+                self._noted = engine.session
+
+    def expiry_of(self, session_id: int) -> LogId | None:
+        """The entry in this leader's log that expires the session; None if there is none."""
+        return self._expiring.get(session_id)
+
+    def follow(self, engine: Engine, applied: LogId | None, now: float) -> bool:
+        """Follow changes of the role and of open sessions. Returns whether this node may expire sessions now."""
+        looked_at, self._looked_at = self._looked_at, now
+        if engine.session != self._leadership:
+            self._leadership = engine.session
+            self._is_granted = False
+            self._expiring.clear()
+        noop = engine.noop_log_id
+        if noop is None or index_of(applied) < noop.index:
+            return False
+        if now >= engine.quorum_lease_until(now):
+            self._is_granted = False
+            return False
+        inherited: dict[int, float] = {}
+        if not self._is_granted or now - looked_at >= engine.config.leader_lease:
+            # The lease of a single voter is valid even after its process was paused.
+            self._is_granted = True
+            self._newest = 0
+            inherited = self._inherited_deadlines(engine, noop, now)
+            self._deadlines.clear()
+            self._order.clear()
+            self._forget_expired()
+        for session_id in self._system.sessions.newer_than(self._newest):
+            self._newest = session_id
+            deadline = inherited.get(session_id, now + self._system.sessions.ttl_ms(session_id) / 1000)
+            self._deadlines[session_id] = deadline
+            heappush(self._order, (deadline, session_id))
+        return True
+
+    def is_evicted(self, session_id: int) -> bool:
+        return self._system.sessions.details(session_id).is_evicted
+
+    def renew(self, session_id: int, now: float) -> None:
+        """The client is alive: restart the session's time to live. An expiry that is already proposed stays."""
+        if self._inherited is not None:
+            self._inherited.request.sessions_left_ms.pop(session_id, None)
+        if session_id in self._deadlines and session_id in self._system.sessions and not self.is_evicted(session_id):
+            self._deadlines[session_id] = now + self._system.sessions.ttl_ms(session_id) / 1000
+
+    def expire(self, engine: Engine, applied: LogId | None, now: float) -> None:
+        """Propose the expiry of sessions whose clients were silent for their time to live."""
+        due = self.due(engine, applied, now)
+        if due:
+            first = engine.handle_client_write([system_payload(ExpireSessions(due))], now)
+            if isinstance(first, LogId):
+                self.proposed(due, first)
+
+    def due(self, engine: Engine, applied: LogId | None, now: float) -> tuple[int, ...]:
+        """Sessions to expire now. They are returned again until :meth:`proposed` or :meth:`renew`."""
+        if not self.follow(engine, applied, now):
+            return ()
+        sessions, order = self._system.sessions, self._order
+        if len(order) > 2 * len(sessions) + 64:
+            # Drop closed sessions, which would otherwise stay in memory until their deadline.
+            self._deadlines = {known: at for known, at in self._deadlines.items() if known in sessions}
+            order[:] = sorted((at, known) for known, at in self._deadlines.items())
+            self._forget_expired()
+        due: list[int] = []
+        while order and order[0][0] <= now and len(due) < EXPIRED_AT_ONCE:
+            _, session_id = heappop(order)
+            deadline = self._deadlines[session_id]
+            if session_id not in sessions:
+                del self._deadlines[session_id]
+                self._expiring.pop(session_id, None)
+            elif session_id in self._expiring:
+                heappush(order, (now + 1.0, session_id))
+            elif deadline > now:
+                heappush(order, (deadline, session_id))
+            else:
+                due.append(session_id)
+        for session_id in due:
+            heappush(order, (now, session_id))
+        return tuple(due)
+
+    def _forget_expired(self) -> None:
+        sessions = self._system.sessions
+        self._expiring = {known: at for known, at in self._expiring.items() if known in sessions}
+
+    def proposed(self, session_ids: tuple[int, ...], log_id: LogId) -> None:
+        """The expiry entry of these sessions is in this leader's log."""
+        for session_id in session_ids:
+            self._expiring[session_id] = log_id

@@ -1,0 +1,74 @@
+"""Adds this node's client address to the membership if it has none, as in clusters initialized with peer addresses."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from raftkit_core.errors import Fatal, RaftError
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.forwarding import Forwarder
+from raftkit_core.types.operations import SetClientAddress
+
+log = logging.getLogger("raftkit.runtime")
+
+ASK_SECONDS = 5.0
+"""Timeout of a request to the leader, and pause after a refusal: leaders of older releases do not support it."""
+
+
+class ClientAddress:
+    """Writes the client address of this node into the membership, through the leader, whenever none is there."""
+
+    def __init__(self, core: RaftCore, forwarder: Forwarder) -> None:
+        self._core = core
+        self._forwarder = forwarder
+        self._task: asyncio.Task[None] | None = None
+
+    def announce(self, address: str | None) -> None:
+        """Start the task; with ``address`` None clients use the peer address, and there is nothing to do."""
+        if address is not None:
+            self._task = asyncio.ensure_future(self._run(address))
+
+    def stop(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _run(self, address: str) -> None:
+        told: str | None = None
+        try:
+            while True:
+                self._core.check_running()
+                known = self._known()
+                if known is None:
+                    await asyncio.sleep(await self._ask(address))
+                    continue
+                if known not in (address, told):
+                    node_id = self._core.engine.config.id
+                    log.info(
+                        "clients of %s are sent to %s, its own setting is %s; to change that: raftkit member rejoin %s"
+                        " --client %s",
+                        *(node_id, known, address, node_id, address),
+                    )
+                told = known
+                await asyncio.sleep(ASK_SECONDS)  # a member that moves may lose the address
+        except Fatal:
+            pass  # the node has stopped
+        except Exception as error:
+            self._core.fail(error)
+
+    def _known(self) -> str | None:
+        """The client address in the committed membership."""
+        node = self._core.engine.state.membership.committed.membership.nodes.get(self._core.engine.config.id)
+        return None if node is None else node.client
+
+    async def _ask(self, address: str) -> float:
+        """Ask the leader, if this node is a member. Returns the seconds until the next attempt."""
+        engine = self._core.engine
+        if engine.known_leader is not None and engine.config.id in engine.effective.nodes:
+            try:
+                await self._forwarder.call(SetClientAddress(engine.config.id, address), ASK_SECONDS)
+            except RaftError as error:
+                log.debug("the address for clients of %s is not in the membership yet: %s", engine.config.id, error)
+                if not error.retryable:
+                    return ASK_SECONDS
+        return self._core.config.heartbeat_interval_ms / 1000

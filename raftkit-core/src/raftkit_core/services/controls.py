@@ -1,0 +1,272 @@
+"""Controls of a running node beside reads and writes: triggers, runtime switches, held leadership, full snapshots."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from typing import Any, Protocol, overload
+
+from raftkit_core.config import AnyReadPolicy, ReadPolicy
+from raftkit_core.errors import (
+    ConditionFailed,
+    ForwardToLeader,
+    LeadershipLost,
+    NotApplied,
+    OutcomeUnknown,
+    QuorumNotEnough,
+    WaitTimeout,
+)
+from raftkit_core.runtime.metrics import Wait
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.peer_rpc import PeerService
+from raftkit_core.sessions.client import WRITE_TIMEOUT
+from raftkit_core.storage.interface import RaftSnapshotStorage
+from raftkit_core.types.condition import WriteCondition
+from raftkit_core.types.identity import PeerIdentity
+from raftkit_core.types.ids import NodeId
+from raftkit_core.types.kv import KvCommand, Transaction, WriteResult
+from raftkit_core.types.log_id import LogId, index_of
+from raftkit_core.types.messages import InstallSnapshotRequest, InstallSnapshotResponse
+from raftkit_core.types.metrics import RaftMetrics
+from raftkit_core.types.response import ClientWriteResponse
+from raftkit_core.types.snapshot import SnapshotSource
+from raftkit_core.types.vote import Vote
+from raftkit_core.util.cancel_scope import Interruption
+from raftkit_core.util.timeouts import seconds_for_bytes, within
+
+TRANSFER_TIMEOUT = 5.0
+
+
+class Trigger:
+    """Starts actions now instead of on schedule."""
+
+    def __init__(self, core: RaftCore) -> None:
+        self._core = core
+
+    def elect(self) -> None:
+        """Campaign. Has no effect on a leader, a learner, or while votes are withheld."""
+        self._core.call(self._core.engine.handle_elect)
+
+    def heartbeat(self) -> None:
+        self._core.call(self._core.engine.handle_trigger_heartbeat)
+
+    def snapshot(self) -> None:
+        self._core.call(lambda now: self._core.engine.handle_trigger_snapshot())
+
+    def purge_log(self, upto: int) -> None:
+        """Purge up to index ``upto``, never beyond the snapshot, or what a durable machine has applied."""
+        self._core.call(self._core.engine.handle_trigger_purge, upto)
+
+    def transfer_leader(self, to: NodeId | None = None) -> None:
+        self._core.ask(TRANSFER_TIMEOUT, self._core.engine.handle_transfer_leader, to)
+
+
+class RuntimeConfig:
+    """Settings that may change while the node runs."""
+
+    def __init__(self, core: RaftCore) -> None:
+        self._core = core
+
+    def tick(self, on: bool) -> None:
+        """If off, no elections and no heartbeats."""
+        self._core.check_running()
+        self._core.tick_enabled = on
+
+    def heartbeat(self, on: bool) -> None:
+        self._core.check_running()
+        self._core.engine.config.enable_heartbeat = on
+
+    def elect(self, on: bool) -> None:
+        """Does not affect ``initialize`` and ``trigger().elect()``."""
+        self._core.check_running()
+        self._core.engine.config.enable_elect = on
+
+
+class ReadsAndWrites(Protocol):
+    """What a held leadership needs of its :class:`~raftkit_core.node.raft.Raft`."""
+
+    @property
+    def client_write(self) -> Callable[..., Awaitable[ClientWriteResponse]]: ...
+
+    @property
+    def read(self) -> Callable[..., Awaitable[Any]]: ...
+
+
+class LeadershipTerm:
+    """One leadership of this node. ``token`` is a fencing token that grows with every leadership of the cluster: send
+    it with each request to other systems and let them refuse smaller ones."""
+
+    __slots__ = ("_core", "_raft", "_session", "condition", "leader_id", "term", "token")
+
+    def __init__(self, core: RaftCore, session: int, noop: LogId, raft: ReadsAndWrites) -> None:
+        self._core = core
+        self._session = session
+        self._raft = raft
+        self.condition = WriteCondition(leader_id=noop.leader_id)
+        """Holds for writes within this leadership."""
+        self.leader_id: NodeId = noop.leader_id.node_id
+        self.term = noop.term
+        self.token = core.worker.system.tokens.base + noop.index
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether this leadership has a valid read lease."""
+        return self.seconds_left > 0
+
+    @property
+    def seconds_left(self) -> float:
+        """Remaining time of the read lease if no peer answers; 0 or less if it has expired."""
+        core = self._core
+        if core.fatal is not None or core.engine.session != self._session:
+            return 0.0
+        now = core.clock.monotonic()
+        return core.engine.read_lease_until(now) - now
+
+    def raise_if_lost(self) -> None:
+        """Raises: LeadershipLost."""
+        if not self.is_valid:
+            raise LeadershipLost(
+                f"{self.leader_id} no longer leads in term {self.term}", hint="another node may lead already"
+            )
+
+    @overload
+    async def write(self, command: KvCommand, *, timeout: float = ...) -> ClientWriteResponse[WriteResult]: ...
+    @overload
+    async def write(
+        self, command: Transaction, *, timeout: float = ...
+    ) -> ClientWriteResponse[tuple[WriteResult, ...]]: ...
+    @overload
+    async def write(self, command: Any, *, timeout: float = ...) -> ClientWriteResponse: ...
+    async def write(self, command: Any, *, timeout: float = WRITE_TIMEOUT) -> ClientWriteResponse:
+        """Write ``command`` within this leadership: no other leader has decided anything since it began.
+
+        Raises: LeadershipLost if it is over, and nothing was written; else as ``Raft.client_write``.
+        """
+        try:
+            return await self._raft.client_write(command, timeout=timeout, condition=self.condition)
+        except (ForwardToLeader, ConditionFailed) as error:
+            raise LeadershipLost(
+                f"{self.leader_id} no longer leads in term {self.term}; nothing was written",
+                hint="another node may lead already",
+            ) from error
+
+    async def read(
+        self, fn_or_query: Any, policy: AnyReadPolicy = ReadPolicy.READ_INDEX, *, timeout: float = WRITE_TIMEOUT
+    ) -> Any:
+        """As ``Raft.read``."""
+        return await self._raft.read(fn_or_query, policy, timeout=timeout)
+
+
+class _Watcher:
+    """Cancels the block when the lease expires, or before a message is sent that ends it."""
+
+    def __init__(self, core: RaftCore, held: LeadershipTerm) -> None:
+        self._core = core
+        self._held = held
+        self._interruption = Interruption()
+        self._timer: asyncio.TimerHandle | None = None
+        self.lost = False
+        core.lease_watchers[self.check] = None
+        self.check()
+
+    def check(self) -> None:
+        if self.lost:
+            return
+        left = self._held.seconds_left
+        if left <= 0:
+            self.lost = True
+            self._interruption.request()
+            self._forget()
+        elif self._timer is None or self._timer.cancelled() or self._timer.when() <= asyncio.get_running_loop().time():
+            self._timer = asyncio.get_running_loop().call_later(left, self.check)
+
+    def stop(self) -> bool:
+        """Call at the end of the block. Returns whether only this watcher cancelled it."""
+        self._forget()
+        return self._interruption.withdraw()
+
+    def _forget(self) -> None:
+        self._core.lease_watchers.pop(self.check, None)
+        if self._timer is not None:
+            self._timer.cancel()
+
+
+TOKENS_TIMEOUT = 5.0
+PAUSE_SECONDS = 0.05
+
+
+@asynccontextmanager
+async def hold_leadership(
+    core: RaftCore, wait: Wait, raft: ReadsAndWrites, are_tokens_raised: Callable[[float], Awaitable[bool]]
+) -> AsyncIterator[LeadershipTerm]:
+    """Enter when this node leads, has applied its own first entry and has a valid read lease; cancel the block when the
+    lease ends.
+
+    ``are_tokens_raised`` does so if they were not; it returns at once if they were.
+
+    Raises: LeadershipLost if the lease ended inside the block; WaitTimeout if this node does not become leader in time.
+    """
+
+    def leads(m: RaftMetrics) -> bool:
+        noop = core.engine.noop_log_id
+        now = core.clock.monotonic()
+        return noop is not None and index_of(m.last_applied) >= noop.index and core.engine.read_lease_until(now) > now
+
+    while True:
+        await wait.metrics(leads, "leadership")
+        try:
+            if await are_tokens_raised(TOKENS_TIMEOUT):
+                break
+        except (ForwardToLeader, QuorumNotEnough, NotApplied, OutcomeUnknown):
+            await asyncio.sleep(PAUSE_SECONDS)  # this node may lead no more: wait again
+    noop = core.engine.noop_log_id
+    assert noop is not None, "wait.metrics() checked this, and nothing ran since"
+    held = LeadershipTerm(core, core.engine.session, noop, raft)
+    watcher = _Watcher(core, held)
+    cancelled: asyncio.CancelledError | None = None
+    try:
+        yield held
+    except asyncio.CancelledError as error:
+        cancelled = error
+    finally:
+        is_ours = watcher.stop()
+    if cancelled is not None and not is_ours:
+        raise cancelled
+    if watcher.lost:
+        raise LeadershipLost(
+            f"{held.leader_id} lost its read lease in term {held.term}; the block was cancelled",
+            hint="enter again: it waits until this node leads",
+        ) from cancelled
+
+
+OPEN_TIMEOUT = 5.0
+
+
+class FullSnapshots:
+    """Implements ``Raft.get_snapshot`` and ``Raft.install_full_snapshot``, which have the contracts."""
+
+    def __init__(self, core: RaftCore, snapshots: RaftSnapshotStorage, service: PeerService) -> None:
+        self._core = core
+        self._snapshots = snapshots
+        self._service = service
+
+    async def published(self) -> SnapshotSource | None:
+        self._core.check_running()
+        held = self._core.engine.state.snapshot
+        seconds = seconds_for_bytes(OPEN_TIMEOUT, 0 if held is None else held.size_bytes)  # opening reads it completely
+        try:
+            return await within(self._snapshots.source(), seconds, "opening the snapshot")
+        except TimeoutError as error:
+            raise WaitTimeout(str(error), hint="look at the disk of the snapshots") from None
+
+    async def install(self, vote: Vote, snapshot: SnapshotSource, timeout: float) -> InstallSnapshotResponse:
+        self._core.check_running()
+        request = InstallSnapshotRequest(vote, snapshot.meta)
+        node = self._core.engine.effective.nodes.get(vote.node_id)
+        peer = PeerIdentity(vote.node_id, "" if node is None or node.store_id is None else node.store_id)
+        installing = self._service.install_snapshot(request, 0, snapshot.open(0), peer)
+        try:
+            return await within(installing, timeout, "installing the snapshot")
+        except TimeoutError as error:
+            raise OutcomeUnknown(str(error), hint="look at: raftkit status") from None

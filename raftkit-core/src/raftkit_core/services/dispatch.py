@@ -1,0 +1,146 @@
+"""Runs an operation on this node, by its type. The module ``operations`` finds the node."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from raftkit_core.admin.status import NodeReport
+from raftkit_core.errors import ForwardToLeader
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.divergence.member import Member
+from raftkit_core.services.locks import PlaceService
+from raftkit_core.services.membership import MembershipChanges
+from raftkit_core.services.sessions import SessionService
+from raftkit_core.services.space import SpaceMonitor
+from raftkit_core.services.writes import Envelopes
+from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.types.log_id import LogId
+from raftkit_core.types.operations import (
+    AddLearner,
+    ChangeMembership,
+    ClientAddressSet,
+    CloseSession,
+    CompareState,
+    EnterPlace,
+    Evict,
+    IfMembership,
+    KeepSession,
+    LeavePlace,
+    LevelReached,
+    LevelsPrepared,
+    LookAt,
+    MeasureSpace,
+    MembershipDone,
+    OpenSession,
+    Operation,
+    PrepareLevels,
+    RequestLevel,
+    SetClientAddress,
+    TransferDone,
+    TransferLeader,
+    Write,
+    WriteDone,
+)
+
+
+class OperationRunner:
+    """Runs operations here and returns their results as sent over the network. Raises: ForwardToLeader if this node
+    does not lead."""
+
+    def __init__(
+        self,
+        core: RaftCore,
+        machine: RaftStateMachine,
+        envelopes: Envelopes,
+        members: MembershipChanges,
+        sessions: SessionService,
+        places: PlaceService,
+        report: Callable[[int], Awaitable[NodeReport]],
+        prepare_levels: Callable[[PrepareLevels], Awaitable[LevelsPrepared]],
+        member: Member,
+        space: SpaceMonitor,
+    ) -> None:
+        self._core = core
+        self._machine = machine
+        self._envelopes = envelopes
+        self._members = members
+        self._sessions = sessions
+        self._places = places
+        self._report = report
+        self._prepare_levels = prepare_levels
+        self._member = member
+        self._space = space
+
+    async def run(self, operation: Operation, timeout: float) -> Any:
+        match operation:
+            case Write():
+                return await self._write(operation, timeout)
+            case AddLearner() | ChangeMembership():
+                return await self._change_members(operation, None, timeout)
+            case IfMembership():
+                return await self._change_members(operation.operation, operation.log_id, timeout)
+            case CompareState():
+                return await self._member.report(operation, timeout)
+            case MeasureSpace():
+                return await self._space.measure()
+            case LookAt():
+                return await self._report(operation.events_after)
+            case TransferLeader():
+                return TransferDone(await self._members.transfer_leader(operation.to, timeout=timeout))
+            case OpenSession():
+                return await self._sessions.open(operation, timeout)
+            case KeepSession():
+                return await self._sessions.keep(operation, timeout)
+            case CloseSession():
+                return await self._sessions.close(operation, timeout)
+            case EnterPlace():
+                return await self._places.enter(operation, timeout)
+            case LeavePlace():
+                return await self._places.leave(operation, timeout)
+            case Evict():
+                return await self._places.evict(operation, timeout)
+            case PrepareLevels():
+                return await self._prepare_levels(operation)
+            case RequestLevel():
+                return self._request_level(operation)
+            case SetClientAddress():
+                await self._members.set_client_address(operation.node_id, operation.address, timeout=timeout)
+                return ClientAddressSet()
+
+    async def _change_members(
+        self, operation: AddLearner | ChangeMembership, if_membership: LogId | None, timeout: float
+    ) -> MembershipDone:
+        if isinstance(operation, AddLearner):
+            done = await self._members.add_learner(
+                operation.node_id,
+                operation.node,
+                blocking=operation.blocking,
+                bind=operation.bind,
+                if_membership=if_membership,
+                timeout=timeout,
+            )
+        else:
+            done = await self._members.change_membership(
+                operation.change,
+                retain=operation.retain,
+                force=operation.force,
+                if_membership=if_membership,
+                timeout=timeout,
+            )
+        assert done.membership is not None, "a membership entry answers with its membership"
+        return MembershipDone(done.log_id, done.membership)
+
+    def _request_level(self, operation: RequestLevel) -> LevelReached:
+        engine = self._core.engine
+        if not engine.is_leader:
+            raise ForwardToLeader(f"{engine.config.id} does not lead", leader=engine.known_leader)
+        self._envelopes.encode(self._envelopes.decode(operation.body))  # checks the level
+        return LevelReached(self._core.worker.system.raised_at(self._machine.name))
+
+    async def _write(self, operation: Write, timeout: float) -> WriteDone:
+        command = self._envelopes.decode(operation.body)  # raises for a bad command
+        body = self._envelopes.as_read_here(operation.body, command, is_once=operation.once is not None)
+        payload = self._envelopes.around(body, operation.once)
+        done = await self._core.propose(payload, timeout, command=command if operation.once is None else None)
+        return WriteDone(done.log_id, self._machine.codec.encode_result(done.data))

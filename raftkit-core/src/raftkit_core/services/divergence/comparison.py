@@ -1,0 +1,155 @@
+"""The leader compares the states of all members every second, and tells them the alarms.
+
+The hash of outcomes shows a command that nodes applied differently. A digest of the whole state also shows data that
+changed without a command; it costs more, so it is taken less often.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from raftkit_core.errors import Fatal, RaftError
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.divergence.member import Member
+from raftkit_core.services.divergence.verdicts import Alarms, judge
+from raftkit_core.services.forwarding import Forwarder
+from raftkit_core.services.membership import MembershipChanges
+from raftkit_core.types.divergence import DIGEST, OUTCOMES, Divergence
+from raftkit_core.types.ids import NodeId
+from raftkit_core.types.operations import CompareState, StateReport
+from raftkit_core.util.timeouts import cancelled
+
+PAUSE_SECONDS = 1.0
+ASK_SECONDS = 1.0
+SEARCH_SECONDS = 0.5
+"""Time for finding the first entry that differs."""
+
+
+class Comparison:
+    """A background task of each node; it works while the node leads."""
+
+    def __init__(self, core: RaftCore, member: Member, forwarder: Forwarder, members: MembershipChanges) -> None:
+        self._core = core
+        self._member = member
+        self._forwarder = forwarder
+        self._members = members
+        self._id = core.engine.config.id
+        self._equal_digests: dict[NodeId, int] = {}
+        """The last index at which the digest of each node raised no alarm."""
+        self._needs_digest = False
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        self._task = asyncio.ensure_future(self._run())
+
+    async def close(self) -> None:
+        await cancelled(self._task)
+
+    async def ask(self, node: NodeId, request: CompareState) -> StateReport | None:
+        """The report of ``node``; None if it gives none. Raises: Fatal if this node has stopped."""
+        self._core.check_running()
+        if node == self._id:
+            return await self._member.report(request, ASK_SECONDS)
+        try:
+            report: StateReport = await self._forwarder.ask(node, request, ASK_SECONDS)
+        except Exception:  # whatever the transport raises, a check must not stop the node
+            return None
+        return report
+
+    async def _ask_all(self, nodes: Iterable[NodeId], request: CompareState) -> dict[NodeId, StateReport]:
+        asked = list(nodes)
+        reports = await asyncio.gather(*(self.ask(node, request) for node in asked))
+        return {node: report for node, report in zip(asked, reports, strict=True) if report is not None}
+
+    async def _run(self) -> None:
+        core = self._core
+        try:
+            while core.fatal is None:
+                self._member.announce()
+                await asyncio.sleep(PAUSE_SECONDS if core.isolated is None else core.engine.config.heartbeat_interval)
+                if core.engine.is_leader and core.worker.system.hashes_outcomes:
+                    await self._compare()
+                    if core.isolated is not None:
+                        await self._give_up_the_lead()
+        except Fatal:
+            pass  # the node has stopped
+        except Exception as error:
+            core.fail(error)
+
+    async def _compare(self) -> None:
+        engine, nodes = self._core.engine, self._core.in_contact()
+        if len(nodes) == 1 and not self._member.alarms:
+            return
+        # No node has applied more than the leader's log, so all can stop at its end for the digest.
+        digest_index = engine.state.log.last_index if self._member.is_digest_due or self._needs_digest else None
+        reports = await self._ask_all(nodes, CompareState(self._core.worker.applied_index, digest_index))
+        # A node knows best what it was told about itself, also by an earlier leader.
+        known = [each for node, report in reports.items() for each in report.alarms if node in (self._id, each.node)]
+        alarms = {(each.node, each.check): each for each in known if each.node in engine.effective.nodes}
+        alarms = self._judge_digests(await self._judge_outcomes(alarms, reports), reports)
+        verdict = [alarms[key] for key in sorted(alarms)]
+        if engine.is_leader:
+            untold = [node for node, report in reports.items() if report.alarms != verdict]
+            await self._ask_all(untold, CompareState(-1, alarms=verdict))
+
+    async def _judge_outcomes(self, alarms: Alarms, reports: Mapping[NodeId, StateReport]) -> Alarms:
+        for index in sorted({each.index for each in reports.values() if each.outcome_hash is not None}):
+            hashes = _hashes_at(index, reports)
+            if ahead := [node for node, each in reports.items() if each.index > index]:
+                hashes |= _hashes_at(index, await self._ask_all(ahead, CompareState(index)))
+            before, alarms = alarms, judge(alarms, OUTCOMES, index, hashes, self._core.engine.effective)
+            for key in sorted(alarms.keys() - before.keys()):
+                others = [node for node in hashes if hashes[node] != hashes[key[0]]]
+                alarms[key] = await self._narrowed(
+                    alarms[key], min(others, key=lambda node: (node, OUTCOMES) in alarms)
+                )
+        return alarms
+
+    async def _narrowed(self, alarm: Divergence, other: NodeId) -> Divergence:
+        """Search for the first entry at which the node differs from ``other``, as far back as both remember."""
+        low, high = -1, alarm.last_index
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SEARCH_SECONDS):
+                while high - low > 1:
+                    middle = (low + high) // 2
+                    hashes = _hashes_at(middle, await self._ask_all((alarm.node, other), CompareState(middle)))
+                    if len(set(hashes.values())) == 2:
+                        high = middle
+                        continue
+                    low = middle
+                    if len(hashes) == 2:
+                        alarm = replace(alarm, first_index=middle + 1)
+        return alarm
+
+    def _judge_digests(self, alarms: Alarms, reports: Mapping[NodeId, StateReport]) -> Alarms:
+        taken = {node: each.digest for node, each in reports.items() if each.digest is not None}
+        index = max((at for at, _ in taken.values()), default=0)
+        digests = {node: digest for node, (at, digest) in taken.items() if at == index}
+        before, alarms = alarms, judge(alarms, DIGEST, index, digests, self._core.engine.effective)
+        for node in digests:
+            if (node, DIGEST) not in alarms and len(digests) > 1:
+                self._equal_digests[node] = index
+            elif (node, DIGEST) in alarms.keys() - before.keys():
+                first = min(self._equal_digests.get(node, -1) + 1, index)
+                alarms[node, DIGEST] = replace(alarms[node, DIGEST], first_index=first)
+        # A node that was restarted or replaced should not wait long for the end of its alarm.
+        is_waited_for = any((node, DIGEST) in alarms and node not in digests for node in reports)
+        self._needs_digest = is_waited_for and self._id in digests
+        return alarms
+
+    async def _give_up_the_lead(self) -> None:
+        """An isolated node still campaigns, because it may have the longest log. So this may happen again."""
+        engine, named = self._core.engine, {each.node for each in self._member.alarms}
+        for node in self._core.in_contact():
+            if engine.is_leader and engine.effective.is_voter(node) and node not in named:
+                with suppress(RaftError):
+                    await self._members.transfer_leader(node, timeout=2 * engine.config.election_timeout_max)
+
+
+def _hashes_at(index: int, reports: Mapping[NodeId, StateReport]) -> dict[NodeId, int]:
+    found = {node: each.outcome_hash for node, each in reports.items() if each.index == index}
+    return {node: each for node, each in found.items() if each is not None}

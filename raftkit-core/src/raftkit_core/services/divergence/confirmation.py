@@ -1,0 +1,102 @@
+"""Holds back a refusal that may be local, such as an ``OSError``, until a majority has had the same outcomes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from raftkit_core.errors import Fatal, OutcomeUnknown, RaftError
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.divergence.verdicts import majority_value
+from raftkit_core.types.ids import NodeId
+from raftkit_core.types.operations import CompareState, StateReport
+from raftkit_core.util.timeouts import cancelled
+
+HELD_MAX = 10_000
+RETRY_SECONDS = 0.05
+
+
+class _Held(NamedTuple):
+    future: asyncio.Future[Any]
+    refusal: RaftError
+    timer: asyncio.TimerHandle
+
+
+class Confirmation:
+    def __init__(self, core: RaftCore, ask: Callable[[NodeId, CompareState], Awaitable[StateReport | None]]) -> None:
+        self._core = core
+        self._ask = ask
+        self._held: deque[_Held] = deque()
+        self._history = core.worker.history
+        self._task: asyncio.Task[None] | None = None
+
+    def hold(self, future: asyncio.Future[Any], refusal: RaftError, deadline: float) -> None:
+        """Give ``future`` the refusal of an applied entry once a majority agrees; else OutcomeUnknown."""
+        if len(self._held) >= HELD_MAX:
+            _answer(future, refusal, False)
+            return
+        left = deadline - self._core.clock.monotonic()
+        timer = asyncio.get_running_loop().call_later(left, _answer, future, refusal, False)
+        self._held.append(_Held(future, refusal, timer))
+        if self._task is None or self._task.done():
+            self._history = self._core.worker.history
+            self._task = asyncio.ensure_future(self._run())
+
+    async def _run(self) -> None:
+        with suppress(Fatal):
+            while count := len(self._held):
+                agrees = await self._majority_agrees()
+                if agrees is not None:
+                    self._release(count, agrees)
+                else:
+                    await asyncio.sleep(RETRY_SECONDS)
+                    self._held = deque(each for each in self._held if not each.future.done())
+        self._release(len(self._held), False)
+
+    async def _majority_agrees(self) -> bool | None:
+        """Whether a majority has this node's hash at its applied index; None while too few have answered."""
+        core = self._core
+        core.check_running()
+        index, membership, own_id = core.worker.applied_index, core.engine.effective, core.engine.config.id
+        if core.worker.history is not self._history:
+            return False  # a snapshot has replaced the state that the refusals came from
+        hashes = {own_id: core.worker.history.hash_at(index)}
+        core.notify(core.engine.handle_tell_committed)
+
+        async def ask(node: NodeId) -> None:
+            with suppress(Fatal):
+                report = await self._ask(node, CompareState(index))
+                if report is not None and report.index == index and report.outcome_hash is not None:
+                    hashes[node] = report.outcome_hash
+
+        asking = [asyncio.ensure_future(ask(node)) for node in membership.voter_ids if node != own_id]
+        try:
+            while (majority := majority_value(hashes, membership)) is None:
+                if not (pending := [task for task in asking if not task.done()]):
+                    return False if hashes.keys() >= set(membership.voter_ids) else None
+                await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            await cancelled(*asking)
+        return majority == hashes[own_id]
+
+    def _release(self, count: int, is_confirmed: bool) -> None:
+        for _ in range(count):
+            future, refusal, timer = self._held.popleft()
+            timer.cancel()
+            _answer(future, refusal, is_confirmed)
+
+    async def close(self) -> None:
+        await cancelled(self._task)
+        self._release(len(self._held), False)
+
+
+def _answer(future: asyncio.Future[Any], refusal: RaftError, is_confirmed: bool) -> None:
+    if not future.done():
+        unknown = OutcomeUnknown(
+            f"the command failed on this node, but no majority has confirmed that: {refusal.message}",
+            hint="it may have taken effect on other nodes; read the state back, and look at: raftkit status",
+        )
+        future.set_exception(refusal if is_confirmed else unknown)

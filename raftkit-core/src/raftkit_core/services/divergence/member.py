@@ -1,0 +1,119 @@
+"""A node's own part in comparisons: it reports its hash and digest, and acts on the alarms that it is told."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable
+from contextlib import suppress
+from typing import Any
+
+from raftkit_core.runtime.events import EventLog
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.system.outcomes import HashingMachine
+from raftkit_core.types.divergence import Divergence, one_for_each_node
+from raftkit_core.types.kv import KV_MACHINE
+from raftkit_core.types.operations import CompareState, StateReport
+from raftkit_core.util.timeouts import cancelled, within
+
+log = logging.getLogger("raftkit.runtime")
+
+DIGEST_SHARE = 1 / 500
+"""Digests take at most this share of a node's time, within the limits below."""
+DIGEST_PAUSE_MIN, DIGEST_PAUSE_MAX = 1.5, 3600.0
+DIGEST_SECONDS = 600.0
+REACH_SECONDS = 2.0
+"""A node that takes longer to reach the index of a digest takes none."""
+
+
+class Member:
+    def __init__(self, core: RaftCore, events: EventLog) -> None:
+        self._core = core
+        self._events = events
+        self._id = core.engine.config.id
+        self._told: list[Divergence] = []
+        self._announced: list[Divergence] = []
+        self._digest: tuple[int, str] | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._digest_due = 0.0
+        self._is_closed = False
+        self.digesting = asyncio.Lock()
+        """Held while the machine computes a digest."""
+
+    @property
+    def alarms(self) -> list[Divergence]:
+        """The alarms of the cluster as this node was told them, and that of its own replay."""
+        replay = self._core.worker.replay_check
+        return self._told if replay is None or replay.alarm is None else [*self._told, replay.alarm]
+
+    @property
+    def is_digest_due(self) -> bool:
+        return self._core.clock.monotonic() >= self._digest_due
+
+    async def report(self, request: CompareState, timeout: float) -> StateReport:
+        """Answer a node that compares. Waits half of ``timeout`` for its index. Raises: Fatal."""
+        self._core.check_running()
+        worker = self._core.worker
+        if request.alarms is not None:
+            self._take(request.alarms)
+        if request.digest_index is not None and not self._is_closed and (self._task is None or self._task.done()):
+            self._digest_due = float("inf")
+            self._task = asyncio.ensure_future(self._take_digest(request.digest_index))
+        if worker.applied_index < request.index:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout / 2):
+                    await worker.wait_applied(request.index)
+        index = min(request.index, worker.applied_index)
+        return StateReport(index, worker.history.hash_at(index), self._digest, self._told)
+
+    async def _take_digest(self, index: int) -> None:
+        core, machine = self._core, self._core.worker.machine
+        began: float | None = None
+
+        def begin() -> Any:
+            nonlocal began
+            if core.worker.applied_index != index:
+                return None
+            began = core.clock.monotonic()
+            return core.stalls.timed(machine, "digest", machine.digest_in_steps)
+
+        try:
+            async with self.digesting:
+                async with asyncio.timeout(REACH_SECONDS):
+                    taken = await core.worker.between_batches(begin, after=index)
+                digest = await within(taken, DIGEST_SECONDS, "a digest") if isinstance(taken, Awaitable) else taken
+            if isinstance(digest, str):
+                self._digest = index, digest
+        except Exception as error:  # a check must not stop the node
+            log.debug("node %s has no digest at %d: %r", self._id, index, error)
+        now = core.clock.monotonic()
+        pause = 0.0 if began is None else (now - began) / DIGEST_SHARE
+        self._digest_due = now + min(max(pause, DIGEST_PAUSE_MIN), DIGEST_PAUSE_MAX)
+
+    def _take(self, alarms: list[Divergence]) -> None:
+        core, worker = self._core, self._core.worker
+        self._told = alarms
+        own = one_for_each_node(each for each in alarms if each.node == self._id)
+        outvoted = [each for each in own if each.is_minority]
+        is_trusted = worker.machine.name == KV_MACHINE or isinstance(worker.machine, HashingMachine)
+        reasons = {"auto": outvoted * is_trusted, "alarm": [], "isolate": own}[core.config.on_divergence]
+        core.isolated = reasons[0] if reasons else None
+        if worker.replay_check is not None:
+            worker.replay_check.set_outvoted(bool(outvoted))
+        self.announce()
+
+    def announce(self) -> None:
+        """Log the alarms that have begun or ended, and add events for them."""
+        alarms = one_for_each_node(self.alarms)
+        for alarm in alarms:
+            if alarm not in self._announced:
+                log.error("node %s: %s", self._id, alarm)
+                self._events.add("divergence", f"sees that {alarm}")
+        for node in sorted({each.node for each in self._announced} - {each.node for each in alarms}):
+            log.warning("node %s: the alarm about the state of %s has ended", self._id, node)
+            self._events.add("divergence", f"sees that the alarm about the state of {node} has ended")
+        self._announced = alarms
+
+    async def close(self) -> None:
+        self._is_closed = True
+        await cancelled(self._task)

@@ -1,0 +1,394 @@
+"""Operations that any node accepts: it runs them if it leads, else forwards them to the leader, one hop at most."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import msgspec
+
+from raftkit_core.admin.status import NodeReport
+from raftkit_core.errors import (
+    BadRequest,
+    ForwardToLeader,
+    NetworkError,
+    OutcomeUnknown,
+    Overloaded,
+    QuorumNotEnough,
+    RaftError,
+    RemoteError,
+    RPCError,
+    RPCTimeout,
+    Stopped,
+    Unreachable,
+)
+from raftkit_core.runtime.leader_contact import can_fail_over
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.sessions.retry import Attempts
+from raftkit_core.types.ids import NodeId
+from raftkit_core.types.locks import Entered
+from raftkit_core.types.messages import ForwardRequest, ForwardResponse
+from raftkit_core.types.operations import (
+    AddLearner,
+    ChangeMembership,
+    ClientAddressSet,
+    CloseSession,
+    CompareState,
+    EnterPlace,
+    Evict,
+    Evicted,
+    IfMembership,
+    KeepSession,
+    LeavePlace,
+    LevelReached,
+    LevelsPrepared,
+    LookAt,
+    MeasureSpace,
+    MembershipDone,
+    OpenSession,
+    Operation,
+    PlaceLeft,
+    PrepareLevels,
+    RequestLevel,
+    SessionClosed,
+    SessionKept,
+    SessionOpened,
+    SetClientAddress,
+    SpaceReport,
+    StateReport,
+    TransferDone,
+    TransferLeader,
+    Write,
+    WriteDone,
+)
+from raftkit_core.types.vote import Vote
+from raftkit_core.util.checkpoint import take_turn
+from raftkit_core.util.timeouts import within
+
+RESULTS: dict[type[Any], type[Any]] = {
+    Write: WriteDone,
+    AddLearner: MembershipDone,
+    ChangeMembership: MembershipDone,
+    IfMembership: MembershipDone,
+    TransferLeader: TransferDone,
+    LookAt: NodeReport,
+    CompareState: StateReport,
+    MeasureSpace: SpaceReport,
+    OpenSession: SessionOpened,
+    KeepSession: SessionKept,
+    CloseSession: SessionClosed,
+    PrepareLevels: LevelsPrepared,
+    RequestLevel: LevelReached,
+    SetClientAddress: ClientAddressSet,
+    EnterPlace: Entered,
+    LeavePlace: PlaceLeft,
+    Evict: Evicted,
+}
+NAMES: dict[str, type[Any]] = {
+    "write": Write,
+    "add_learner": AddLearner,
+    "change_membership": ChangeMembership,
+    "if_membership": IfMembership,
+    "transfer": TransferLeader,
+    "open_session": OpenSession,
+    "keep_session": KeepSession,
+    "close_session": CloseSession,
+    "look_at": LookAt,
+    "compare_state": CompareState,
+    "measure_space": MeasureSpace,
+    "prepare_levels": PrepareLevels,
+    "request_level": RequestLevel,
+    "set_client_address": SetClientAddress,
+    "enter_place": EnterPlace,
+    "leave_place": LeavePlace,
+    "evict": Evict,
+}
+_NAME_OF = {operation: name for name, operation in NAMES.items()}
+_encoder = msgspec.msgpack.Encoder()
+
+RETRY_SECONDS = 0.05
+OVERDUE_SECONDS = 0.1
+"""Grace period after the deadline in which a transport may end a call by itself."""
+ASKED_SECONDS = 5.0
+PATIENCE_SECONDS = 1.0
+"""Timeout of the first attempt at a repeatable operation; it doubles with each further one."""
+PATIENCE_SECONDS_MAX = 4.0
+OPERATION_SHARE = 1 / 64
+"""What sending an operation takes of a turn of the event loop."""
+PAUSE_SECONDS_MAX = 0.4
+"""Longest pause before the same leader is asked again."""
+
+
+class LeaderWatch:
+    """Tells waiting operations when a leader can be asked, with one timer for all of them."""
+
+    def __init__(self, core: RaftCore) -> None:
+        self._core = core
+        self._waiting: dict[Vote | None, asyncio.Future[None]] = {}
+        """By the leader that was asked last."""
+        self._count = 0
+        self._seen: Vote | None = None
+        self._is_looking = False
+
+    def leader(self) -> Vote | None:
+        """The vote of the leader that can be asked, as far as this node knows; None if there is none."""
+        engine, now = self._core.engine, self._core.clock.monotonic()
+        can_lead = now < engine.quorum_lease_until(now) if engine.is_leader else engine.known_leader is not None
+        return engine.vote if can_lead else None
+
+    async def changed(self, asked: Vote | None, seconds: float) -> None:
+        """Wait until another leader than ``asked`` can be asked, or that one again; at most ``seconds``."""
+        loop = asyncio.get_running_loop()
+        future = self._waiting.get(asked)
+        if future is None:
+            future = self._waiting[asked] = loop.create_future()
+        if not self._is_looking:
+            self._is_looking = True
+            self._seen = self.leader()
+            loop.call_later(RETRY_SECONDS, self._look, loop)
+        self._count += 1
+        try:
+            await asyncio.wait([future], timeout=seconds)
+        finally:
+            self._count -= 1
+
+    def _look(self, loop: asyncio.AbstractEventLoop) -> None:
+        if not self._count:
+            self._is_looking = False
+            self._waiting.clear()
+            return
+        before, leader = self._seen, self.leader()
+        self._seen = leader
+        is_over = self._core.fatal is not None
+        for asked in list(self._waiting):
+            if is_over or (leader is not None and (leader != asked or before is None)):
+                self._waiting.pop(asked).set_result(None)
+        loop.call_later(RETRY_SECONDS, self._look, loop)
+
+
+class Pauses:
+    """The pauses between attempts at one operation. Each attempt encodes it, so there is none while nobody leads, and
+    the same leader is asked less and less often. A new leader ends a pause."""
+
+    def __init__(self, core: RaftCore, leaders: LeaderWatch, deadline: float) -> None:
+        self._core = core
+        self._leaders = leaders
+        self._deadline = deadline
+        self._seconds = RETRY_SECONDS
+        self._asked: Vote | None = None
+
+    def attempt(self) -> None:
+        """An attempt begins."""
+        self._asked = self._leaders.leader()
+
+    async def wait(self) -> None:
+        """Wait until the next attempt makes sense, or the deadline is near."""
+        loop = asyncio.get_running_loop()
+        until, end = loop.time() + self._seconds, self._deadline - 2 * RETRY_SECONDS
+        await asyncio.sleep(RETRY_SECONDS)
+        while True:
+            now, leader = loop.time(), self._leaders.leader()
+            if self._core.fatal is not None or now >= end or self._core.contact.should_fail_over:
+                return
+            if leader is not None and (leader != self._asked or now >= until):
+                break
+            seconds = (end if leader is None else min(until, end)) - now
+            await self._leaders.changed(
+                self._asked, min(seconds, PAUSE_SECONDS_MAX) if can_fail_over.get() else seconds
+            )
+        self._seconds = RETRY_SECONDS if leader != self._asked else min(2 * self._seconds, PAUSE_SECONDS_MAX)
+        await take_turn(OPERATION_SHARE)  # thousands may have waited for the same leader
+
+
+class Forwarder:
+    """Runs an operation on the leader; retries until the deadline while there is none."""
+
+    def __init__(self, core: RaftCore, run: Callable[[Operation, float], Awaitable[Any]]) -> None:
+        self._core = core
+        self._leaders = LeaderWatch(core)
+        self._run = run
+        self._is_stopping = False
+        self.under_way = 0
+        """Number of forwarded operations without an answer."""
+        self._held_bytes = 0
+        """Bytes of the writes that wait here for a leader or its answer."""
+        self._served_at = float("-inf")
+
+    @property
+    def is_asked(self) -> bool:
+        """Whether another node has forwarded an operation to this one in the last 5 s."""
+        return asyncio.get_running_loop().time() - self._served_at < ASKED_SECONDS
+
+    def stop(self) -> None:
+        """Forward nothing more: callers get a definite error and can ask another node."""
+        self._is_stopping = True
+
+    async def call(self, operation: Operation, timeout: float) -> Any:
+        """Return the operation's result.
+
+        Raises: OutcomeUnknown if an answer was lost; the leader's own error; ForwardToLeader or QuorumNotEnough if no
+        leader was found before the deadline.
+        """
+        if isinstance(operation, OpenSession | KeepSession | CloseSession | LeavePlace | Evict):
+            return await self.call_again(lambda: operation, timeout)
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout
+        pauses = Pauses(self._core, self._leaders, deadline)
+        with self._room_for(operation):
+            while True:
+                began = loop.time()
+                pauses.attempt()
+                try:
+                    return await self._once(operation, max(deadline - began, 0.001), self._run)
+                except (ForwardToLeader, QuorumNotEnough, Unreachable) as error:
+                    # Nothing entered a log, and a new leader may be elected soon. Retry only if an attempt of the same
+                    # length fits: one cut off by the deadline would make the outcome unknown.
+                    if 2 * loop.time() - began + RETRY_SECONDS >= deadline or self._core.contact.should_fail_over:
+                        raise self._no_leader(error) from error
+                await pauses.wait()
+
+    @contextmanager
+    def _room_for(self, operation: Operation) -> Iterator[None]:
+        """Count the bytes of a write that is held here. Raises: Overloaded, before anything is sent."""
+        size_bytes = len(operation.body) if isinstance(operation, Write) else 0
+        most = self._core.config.max_uncommitted_bytes
+        if size_bytes and self._held_bytes and self._held_bytes + size_bytes > most:
+            raise Overloaded(
+                f"{self._held_bytes} bytes of writes wait for the leader; max_uncommitted_bytes is {most}",
+                hint="wait for earlier writes before sending more",
+            )
+        self._held_bytes += size_bytes
+        try:
+            yield
+        finally:
+            self._held_bytes -= size_bytes
+
+    async def call_again(
+        self,
+        make: Callable[[], Operation],
+        timeout: float,
+        run: Callable[[Any, float], Awaitable[Any]] | None = None,
+        attempts: Attempts | None = None,
+    ) -> Any:
+        """As :meth:`call`, for operations that may be sent again after a lost answer. ``make`` gives the operation for
+        each attempt; ``run`` runs it if this node leads. With ``attempts`` (a session write), a refusal is definite
+        only if every attempt was refused."""
+        with self._room_for(make()):
+            return await self._call_again(make, timeout, run or self._run, attempts)
+
+    async def _call_again(
+        self,
+        make: Callable[[], Operation],
+        timeout: float,
+        run: Callable[[Any, float], Awaitable[Any]],
+        attempts: Attempts | None,
+    ) -> Any:
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout
+        patience = PATIENCE_SECONDS
+        pauses = Pauses(self._core, self._leaders, deadline)
+        while True:
+            left = deadline - loop.time()
+            pauses.attempt()
+            try:
+                return await self._once(make(), max(min(left, patience), 0.001), run)
+            except RaftError as error:
+                if attempts is not None:
+                    told = attempts.failed(error)
+                else:
+                    told = None if error.retryable or error.outcome == "unknown" else error
+                if told is error:
+                    raise
+                if told is not None:
+                    raise told from error
+                if loop.time() + RETRY_SECONDS >= deadline or self._core.contact.should_fail_over:
+                    if isinstance(error, ForwardToLeader | QuorumNotEnough | Unreachable):
+                        error = self._no_leader(error)
+                    raise error if attempts is None else attempts.given_up(error)  # noqa: B904 - it has its own cause
+                patience = min(2 * patience, PATIENCE_SECONDS_MAX)
+            await pauses.wait()
+
+    async def _once(self, operation: Operation, timeout: float, run: Callable[[Any, float], Awaitable[Any]]) -> Any:
+        """Run the operation here, or once on the node named as leader."""
+        try:
+            return await run(operation, timeout)
+        except ForwardToLeader as error:
+            if error.leader is None or self._core.contact.should_fail_over:
+                raise
+            return await self.ask(error.leader, operation, timeout)
+
+    def _no_leader(self, error: RaftError) -> RaftError:
+        if isinstance(error, QuorumNotEnough) or (isinstance(error, Unreachable) and error.hint is not None):
+            return error  # a hint means that the unreachable node is a new member, not the leader
+        nodes = self._core.engine.effective
+        if not nodes.configs:
+            return ForwardToLeader(
+                f"{self._core.engine.config.id} belongs to no cluster yet",
+                hint="initialize() begins one; see what to do next: raftkit status",
+            )
+        return QuorumNotEnough(
+            f"no leader was found in time; {error.message}; nothing was written",
+            hint="start the missing nodes, or look at: raftkit status",
+        )
+
+    async def ask(self, leader: NodeId, operation: Operation, timeout: float) -> Any:
+        """Send ``operation`` to ``leader``, once. Raises: OutcomeUnknown; Unreachable; Stopped; the operation's own
+        error."""
+        if self._is_stopping:
+            raise Stopped(
+                f"{self._core.engine.config.id} is shutting down; nothing was sent",
+                hint="ask another node",
+                retryable=True,
+                outcome="not_applied",
+            )
+        self.under_way += 1
+        try:
+            return await self._ask(leader, operation, timeout)
+        finally:
+            self.under_way -= 1
+
+    async def _ask(self, leader: NodeId, operation: Operation, timeout: float) -> Any:
+        node = self._core.engine.effective.nodes.get(leader)
+        if node is None or leader == self._core.engine.config.id:
+            raise ForwardToLeader("the leader is changing")
+        client = self._core.peers.get(leader, node)
+        request = ForwardRequest(_NAME_OF[type(operation)], _encoder.encode(operation), max(1, int(timeout * 1000)))
+        try:
+            sent: Awaitable[ForwardResponse] = self._core.stalls.call(client, "forward", request, timeout)
+            answer = await within(sent, timeout + OVERDUE_SECONDS, f"a call to {leader}")
+        except TimeoutError as error:
+            raise OutcomeUnknown(
+                f"{leader} did not answer in time", hint="check first: the change may have happened"
+            ) from error
+        except (NetworkError, RPCTimeout) as error:
+            raise OutcomeUnknown(
+                f"{leader} did not answer: {error.message}", hint="check first: the change may have happened"
+            ) from error
+        except RemoteError as error:
+            if error.info is not None and error.info.outcome == "not_applied":
+                raise Unreachable(f"{leader} refused: {error.message}", outcome="not_applied") from error
+            raise OutcomeUnknown(f"{leader} failed: {error.message}") from error
+        except Unreachable:
+            raise
+        except RPCError as error:
+            raise Unreachable(f"{leader} cannot accept it: {error.message}", outcome="not_applied") from error
+        try:
+            return msgspec.msgpack.decode(answer.body, type=RESULTS[type(operation)])
+        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+            raise OutcomeUnknown(f"{leader} sent an answer that cannot be decoded: {error}") from error
+
+    async def serve(self, request: ForwardRequest) -> ForwardResponse:
+        """Run an operation that another node forwarded; it is never forwarded again."""
+        operation_type = NAMES.get(request.operation)
+        if operation_type not in (CompareState, MeasureSpace):
+            self._served_at = asyncio.get_running_loop().time()
+        if operation_type is None:
+            raise BadRequest(f"unknown operation {request.operation!r}", hint="upgrade the older node")
+        try:
+            operation = msgspec.msgpack.decode(request.body, type=operation_type)
+        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+            raise BadRequest(f"operation {request.operation!r} cannot be decoded: {error}") from error
+        result = await self._run(operation, request.timeout_ms / 1000)
+        return ForwardResponse(_encoder.encode(result))

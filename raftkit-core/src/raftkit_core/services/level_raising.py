@@ -1,0 +1,162 @@
+"""Raises the cluster's level automatically once every member runs code that knows the next one.
+
+First every member marks its store so that older releases, which would ignore the new level, refuse to open it. Then the
+leader proposes the new level. Once that is applied, each node builds a snapshot and purges older entries, so that later
+releases need not support them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from raftkit_core.engine.engine import Engine
+from raftkit_core.errors import Fatal, RaftError
+from raftkit_core.runtime.events import EventLog
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.controls import Trigger
+from raftkit_core.services.forwarding import Forwarder
+from raftkit_core.services.store_identity import Identity
+from raftkit_core.system.commands import RaiseLevel
+from raftkit_core.system.levels import ClusterLevels
+from raftkit_core.system.machine import PLACES_LEVEL, SYSTEM_MACHINE, system_payload
+from raftkit_core.types.ids import NodeId
+from raftkit_core.types.log_id import LogId, index_of, next_index
+from raftkit_core.types.operations import LevelsPrepared, PrepareLevels
+from raftkit_core.util.timeouts import within
+
+log = logging.getLogger("raftkit.runtime")
+
+SETTLING_SECONDS = 60.0
+"""The level of a built-in machine rises so long after every member knows the next one, or as soon as it is needed:
+until then a node that fails after its upgrade can run its former release again."""
+RAISE_SECONDS = 5.0
+"""Timeout for each step of a raise; a failed one is repeated."""
+WAIT_SECONDS = 0.02
+
+
+class LevelRaising:
+    """A background task that ends when the cluster has reached the newest level of this node's code."""
+
+    def __init__(
+        self, core: RaftCore, levels: ClusterLevels, identity: Identity, forwarder: Forwarder, events: EventLog
+    ) -> None:
+        self._core = core
+        self._levels = levels
+        self._identity = identity
+        self._forwarder = forwarder
+        self._events = events
+        self._trigger = Trigger(core)
+        self._task: asyncio.Task[None] | None = None
+        self._found = core.engine.state.committed
+        """Commit index at the start of this process."""
+        self._known_since: dict[str, float] = {}
+        """Since when this leader knows that the level of a built-in machine may rise."""
+        self._asked = 0
+        """Index of the raise for which a snapshot was last requested."""
+
+    def start(self) -> None:
+        self._task = asyncio.ensure_future(self._run())
+
+    def stop(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _run(self) -> None:
+        """Check once per heartbeat until done."""
+        try:
+            while True:
+                if await self._is_done():
+                    return
+                await asyncio.sleep(self._core.config.heartbeat_interval_ms / 1000)
+        except Fatal:
+            pass  # the node has stopped
+        except Exception as error:
+            self._core.fail(error)
+
+    async def _is_done(self) -> bool:
+        levels, engine = self._levels, self._core.engine
+        if not levels.are_stored and index_of(engine.state.committed) > index_of(self._found):
+            # A commit since the start shows that a quorum works with this code.
+            stored = levels.to_store()
+            await self._core.writer.in_turn(lambda: self._identity.save_levels(stored))
+            for name, level in levels.stored(stored).items():
+                levels.needed.discard(name)
+                if not self._core.worker.system.raised_at(name):
+                    continue  # the cluster began at it
+                text = f"{name} has risen to level {level}; older releases no longer start on this data"
+                log.warning("node %s: %s", engine.config.id, text)
+                self._events.add("level", f"sees that {text}")
+        if engine.is_leader and (raised := self._due(levels.next())):
+            await self._raise(raised)
+        return self._is_compacted() and levels.are_stored and levels.are_newest
+
+    def _due(self, raised: dict[str, int]) -> dict[str, int]:
+        """``raised`` without the built-in machines that still settle."""
+        levels, now = self._levels, self._core.clock.monotonic()
+        self._known_since = {name: self._known_since.get(name, now) for name in raised if name in levels.built_in}
+        settling = {name for name, since in self._known_since.items() if now - since < SETTLING_SECONDS} - levels.needed
+        return {name: level for name, level in raised.items() if name not in settling}
+
+    async def reach_places(self, timeout: float, level: int = PLACES_LEVEL) -> None:
+        """Leader only: raise the system machine to ``level``, unless it is there.
+
+        Raises: LevelTooLow if a member does not know it, or ``timeout`` is over.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout
+        while self._core.worker.system.level(SYSTEM_MACHINE) < level:
+            self._levels.check_places(level, is_last_word=loop.time() >= deadline)
+            self._levels.needed.add(SYSTEM_MACHINE)
+            await asyncio.sleep(WAIT_SECONDS)
+            self._core.check_running()
+
+    async def _raise(self, raised: dict[str, int]) -> None:
+        members = tuple(self._core.engine.effective.nodes)
+        try:
+            await asyncio.gather(*(self._prepare(member, raised) for member in members))
+            proposed = await self._core.external(lambda engine, now: self._propose(engine, members, raised, now))
+            if proposed is not None:
+                applied = self._core.worker.wait_applied(proposed.index)
+                await within(applied, RAISE_SECONDS, "the raise of a level")
+        except Fatal:
+            raise
+        except (RaftError, TimeoutError) as error:
+            log.info("the cluster's level cannot rise yet: %s", error)
+
+    async def _prepare(self, member: NodeId, raised: dict[str, int]) -> None:
+        order = PrepareLevels(raised)
+        if member == self._core.engine.config.id:
+            await self.prepare(order)
+        else:
+            self._levels.unprepared.add(member)
+            await self._forwarder.ask(member, order, RAISE_SECONDS)
+            self._levels.unprepared.discard(member)
+
+    async def prepare(self, order: PrepareLevels) -> LevelsPrepared:
+        """Prepare the store for a raise to these levels. Raises: LevelMismatch if this code does not know them."""
+        self._levels.check_known(order.levels)
+        await self._core.writer.in_turn(self._identity.save_format)
+        return LevelsPrepared()
+
+    def _propose(self, engine: Engine, members: tuple[NodeId, ...], raised: dict[str, int], now: float) -> LogId | None:
+        """Propose the raise, unless a new member is not prepared yet. Returns the first log id."""
+        if members != tuple(engine.effective.nodes):
+            return None
+        payloads = [system_payload(RaiseLevel(name, level)) for name, level in raised.items()]
+        proposed = engine.handle_client_write(payloads, now)
+        return proposed if isinstance(proposed, LogId) else None
+
+    def _is_compacted(self) -> bool:
+        """Whether the log begins after the last raise; if not, take the next step towards that."""
+        worker, log = self._core.worker, self._core.engine.state.log
+        raised = max(worker.system.raised_at(name) for name in self._levels.names)
+        if not raised or raised < next_index(log.purged):
+            return True
+        snapshot = self._core.engine.state.snapshot
+        if worker.machine.durable or (snapshot is not None and index_of(snapshot.last_log_id) >= raised):
+            self._trigger.purge_log(raised)
+        elif self._asked < raised:
+            self._asked = raised
+            self._trigger.snapshot()
+        return False

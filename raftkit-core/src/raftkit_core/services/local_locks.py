@@ -1,0 +1,34 @@
+"""Locks, elections and registrations of the program that runs this node."""
+
+from __future__ import annotations
+
+from raftkit_core.locks.client import PlaceCalls
+from raftkit_core.services.forwarding import Forwarder
+from raftkit_core.services.locks import PlaceService
+from raftkit_core.services.writes import HeldSessions
+from raftkit_core.sessions.client import ClientSession
+from raftkit_core.types.locks import Granted, Line
+from raftkit_core.types.operations import LeavePlace
+from raftkit_core.types.session import SessionRef
+
+
+class OwnPlaces(PlaceCalls):
+    """Talks to the own node, which forwards to the leader."""
+
+    def __init__(self, service: PlaceService, forwarder: Forwarder, sessions: HeldSessions, timeout: float) -> None:
+        self._service = service
+        self._forwarder = forwarder
+        self._sessions = sessions
+        self._timeout = timeout
+
+    async def open_session(self, ttl: float) -> ClientSession:
+        return await self._sessions.open(ttl, self._timeout)
+
+    async def leave(self, session: SessionRef, place: int, acknowledged_floor: int) -> None:
+        await self._forwarder.call(LeavePlace(session, place, acknowledged_floor), self._timeout)
+
+    async def granted(self, session: SessionRef, after: int, timeout: float) -> list[Granted]:
+        return await self._service.granted(session, after, timeout)
+
+    async def line(self, name: str, after: int | None, timeout: float) -> Line:
+        return await self._service.line(name, after, timeout)

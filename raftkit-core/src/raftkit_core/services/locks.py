@@ -1,0 +1,176 @@
+"""Places in the lines of names on this node: the leader enters and leaves them, any node tells who holds one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from raftkit_core.config import ReadPolicy
+from raftkit_core.errors import BadRequest, NotFound, Overloaded, SessionExpired
+from raftkit_core.locks.client import SESSION_SECONDS
+from raftkit_core.runtime.index_jump import jumped_at
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.reads import LinearizableReads
+from raftkit_core.services.sessions import SessionService
+from raftkit_core.system.commands import EvictSession, Leave, RaiseTokens
+from raftkit_core.system.levels import ClusterLevels
+from raftkit_core.system.machine import EVICTION_LEVEL, PLACES_LEVEL, SYSTEM_MACHINE, system_payload
+from raftkit_core.types.locks import Entered, Granted, Holder, Line
+from raftkit_core.types.operations import EnterPlace, Evict, Evicted, LeavePlace, PlaceLeft
+from raftkit_core.types.session import MAX_SERIAL, SessionRef
+
+TOKENS_PER_SECOND = 2**20
+"""A cluster made from a backup begins with tokens above those that the former one can have given out since."""
+WITHOUT_CLOCK = 2**40
+"""The base of tokens rises by this much if the wall clock is behind the former base."""
+MAX_BASE = 2**52
+CONFIRM_SECONDS = 5.0
+"""Time to confirm that this node belongs to the cluster's majority side."""
+
+
+class PlaceService:
+    """Entering and leaving raise ForwardToLeader if this node does not lead."""
+
+    def __init__(
+        self,
+        core: RaftCore,
+        reads: LinearizableReads,
+        sessions: SessionService,
+        levels: ClusterLevels,
+        reach_places: Callable[[float, int], Awaitable[None]],
+        cluster_id: Callable[[], str | None],
+    ) -> None:
+        self._core = core
+        self._reads = reads
+        self._sessions = sessions
+        self._levels = levels
+        self._reach_places = reach_places
+        self._cluster_id = cluster_id
+        self._first_request_at: float | None = None
+
+    async def enter(self, operation: EnterPlace, timeout: float) -> Entered:
+        """Raises: LevelTooLow, TooManyPlaces, SessionExpired, and what a write raises."""
+        deadline = asyncio.get_running_loop().time() + timeout
+        await self._prepare(deadline)
+        self._sessions.heard(operation.once)
+        if operation.enter.capacity and (seconds := self._former_holders_seconds()) > 0:
+            if operation.enter.now_or_never:
+                return Entered(None)
+            await asyncio.sleep(min(seconds, self._left(deadline) / 2))
+            if (seconds := self._former_holders_seconds()) > 0:
+                raise Overloaded(f"the cluster was restored or recovered; it grants locks again in {seconds:.0f} s")
+        done = await self._core.propose(system_payload(operation.enter, operation.once), self._left(deadline))
+        return Entered(None) if done.data is None else Entered(*done.data)
+
+    def _former_holders_seconds(self) -> float:
+        """For how long clients of the cluster that this one was restored or recovered from may still hold locks that
+        its data lacks. If the wall clock is wrong, this is one lifetime from the first request at this node."""
+        clock, began = self._core.clock, jumped_at(self._core.worker.applied_index)
+        if began is None:
+            return 0.0
+        if self._first_request_at is None:
+            self._first_request_at = clock.monotonic()
+        return SESSION_SECONDS - max(clock.wall() - began, clock.monotonic() - self._first_request_at)
+
+    async def _prepare(self, deadline: float) -> None:
+        """Reach the level that has places, and raise tokens above those of earlier clusters with this data."""
+        if not self._are_tokens_raised():
+            await self._reach(PLACES_LEVEL, deadline)
+            await self.raise_tokens(self._left(deadline))
+        core = self._core
+        if core.sessions.needs_wall_clock(core.engine):
+            core.notify(core.sessions.note_wall_clock, core.engine, core.clock.wall)
+
+    async def _reach(self, level: int, deadline: float) -> None:
+        engine = self._core.engine
+        # A follower may remember an old hello of another follower, so it refuses only for a leader that could not.
+        if engine.is_leader or self._levels.lacks_system_level(engine.known_leader, level):
+            self._levels.check_places(level, is_last_word=False)
+        await self._reads.ensure(ReadPolicy.LEASE, self._left(deadline))
+        await self._reach_places(self._left(deadline), level)
+
+    async def evict(self, operation: Evict, timeout: float) -> Evicted:
+        """Raises: BadRequest, NotFound, LevelTooLow, and what a write raises."""
+        if type(operation.session) is not int or not 1 <= operation.session <= MAX_SERIAL:
+            raise BadRequest(f"the id of a session is a positive integer, not {operation.session!r}")
+        deadline = asyncio.get_running_loop().time() + timeout
+        await self._reach(EVICTION_LEVEL, deadline)
+        done = await self._core.propose(system_payload(EvictSession(operation.session)), self._left(deadline))
+        if done.data is None:
+            raise NotFound(f"the session {operation.session} is not open", hint="look at: raftkit session list")
+        return Evicted(done.data)
+
+    async def raise_tokens(self, timeout: float) -> bool:
+        """Raise fencing tokens above those of an earlier cluster with this data. Returns True at once if that was done
+        before, or the cluster's level has no such tokens yet. Raises: what a write raises."""
+        system, core = self._core.worker.system, self._core
+        if self._are_tokens_raised() or system.level(SYSTEM_MACHINE) < PLACES_LEVEL:
+            return True
+        base = min(int(core.clock.wall() * TOKENS_PER_SECOND), MAX_BASE)
+        if base <= system.tokens.base:
+            base = system.tokens.base + WITHOUT_CLOCK
+        raising = RaiseTokens(self._cluster_id() or "", base)
+        await core.propose(system_payload(raising), timeout)
+        return False
+
+    def _are_tokens_raised(self) -> bool:
+        return self._core.worker.system.tokens.cluster == self._cluster_id()
+
+    async def leave(self, operation: LeavePlace, timeout: float) -> PlaceLeft:
+        """Raises: SessionExpired for another cluster's session, LevelTooLow, SessionFull, and what a write raises."""
+        deadline = asyncio.get_running_loop().time() + timeout
+        self._sessions.check(operation.session)
+        await self._prepare(deadline)
+        leave = Leave(operation.session.id, operation.place, operation.acknowledged_floor)
+        done = await self._core.propose(system_payload(leave), self._left(deadline))
+        return PlaceLeft(bool(done.data[0]))
+
+    async def granted(self, session: SessionRef, after: int, timeout: float) -> list[Granted]:
+        """Return the session's places with a token above ``after``, as soon as there is one; none after ``timeout``.
+
+        Raises: SessionExpired, QuorumNotEnough.
+        """
+        self._sessions.check(session)
+        deadline = asyncio.get_running_loop().time() + timeout
+        await self._reads.confirm(ReadPolicy.LEASE, CONFIRM_SECONDS)
+        worker = self._core.worker
+        while True:
+            if session.id not in worker.system.sessions:
+                raise SessionExpired(f"the session {session.id} is not open")
+            places = worker.system.places.of_session(session.id)
+            found = [
+                Granted(serial, place.token, place.slot) for serial, place in places.items() if place.token > after
+            ]
+            left = deadline - asyncio.get_running_loop().time()
+            if found or left <= 0:
+                return found
+            self._core.contact.check()
+            await worker.place_waits.changed(session.id, left)
+
+    async def line(self, name: str, after: int | None, timeout: float) -> Line:
+        """Return the line of ``name``; with ``after``, once its revision is greater, or as it is after ``timeout``.
+
+        Raises: QuorumNotEnough.
+        """
+        deadline = asyncio.get_running_loop().time() + timeout
+        await self._reads.confirm(ReadPolicy.READ_INDEX, CONFIRM_SECONDS)
+        worker = self._core.worker
+        while after is not None and worker.place_waits.changed_at(name) <= after:
+            left = deadline - asyncio.get_running_loop().time()
+            if left <= 0:
+                break
+            self._core.contact.check()
+            await worker.place_waits.changed(name, left)
+        places = worker.system.places
+        line = places.line(name)
+        held = {} if line is None else line.held
+        return Line(
+            name=name,
+            revision=places.revision,
+            holders=[Holder(place.value, session, place.token) for (session, _), place in held.items()],
+            waiting=0 if line is None else len(line.waiting),
+        )
+
+    @staticmethod
+    def _left(deadline: float) -> float:
+        return max(deadline - asyncio.get_running_loop().time(), 0.001)

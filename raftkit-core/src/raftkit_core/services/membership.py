@@ -1,0 +1,466 @@
+"""Membership changes and leadership transfer: the steps around the engine's own."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+
+import msgspec
+from msgspec.structs import replace
+
+from raftkit_core.engine.engine import Engine
+from raftkit_core.errors import (
+    ChangeMembershipError,
+    ConfigError,
+    ForwardToLeader,
+    IdentityError,
+    NotAllowed,
+    OutcomeUnknown,
+    QuorumNotEnough,
+    RPCError,
+    RPCTimeout,
+    StorageError,
+    TransferFailed,
+    Unreachable,
+    WaitTimeout,
+)
+from raftkit_core.network.interface import RaftNetworkFactory
+from raftkit_core.runtime.inbox import ClientWrite
+from raftkit_core.runtime.metrics import Wait
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.forwarding import OVERDUE_SECONDS
+from raftkit_core.services.peer_rpc import PeerService
+from raftkit_core.services.store_identity import Identity
+from raftkit_core.system.levels import first_payloads
+from raftkit_core.types.ids import NodeId, RequestId, is_node_id
+from raftkit_core.types.log_id import LogId, log_id_lt
+from raftkit_core.types.membership import (
+    AddNodes,
+    AddVoterIds,
+    AddVoters,
+    ChangeMembers,
+    Membership,
+    Node,
+    RemoveNodes,
+    ReplaceAllNodes,
+    ReplaceAllVoters,
+    SetNodes,
+)
+from raftkit_core.types.messages import HelloResponse
+from raftkit_core.types.metrics import RaftMetrics, ServerState
+from raftkit_core.types.response import ClientWriteResponse
+from raftkit_core.util.timeouts import CLOSE_SECONDS, bounded, within
+
+MEMBERSHIP_TIMEOUT = 60.0
+HELLO_TIMEOUT = 2.0
+
+
+class MembershipChanges:
+    """Asks new members for their store ids, then lets the engine change the membership."""
+
+    def __init__(
+        self,
+        core: RaftCore,
+        identity: Identity,
+        service: PeerService,
+        network: RaftNetworkFactory,
+        wait: Callable[[float], Wait],
+    ) -> None:
+        self._core = core
+        self._identity = identity
+        self._service = service
+        self._network = network
+        self._wait = wait
+
+    @property
+    def _id(self) -> NodeId:
+        return self._core.engine.config.id
+
+    async def initialize(self, members: Mapping[NodeId, Node] | Iterable[NodeId]) -> None:
+        """Make a cluster of ``members``, all voters, on pristine nodes. Asks every member for its store id first.
+
+        Simultaneous calls with the same list create one cluster; calls with different lists cannot both succeed.
+        Returns when the first entry and this node's vote for itself are durable, which may be before a leader exists.
+
+        Raises: NotAllowed, NotInMembers, Unreachable (a member does not answer), ConfigError; NeedsRejoin if a member
+        has lost its data of an existing cluster.
+        """
+        self._core.check_running()
+        nodes = dict(members) if isinstance(members, Mapping) else {self._id: self._network.advertised()}
+        if not isinstance(members, Mapping) and set(members) != {self._id}:
+            raise ConfigError("initialize needs the address of every other member", hint="pass {id: Node(address)}")
+        await self._core.external(lambda engine, now: self._check_pristine(engine))
+        self._service.check_may_begin()
+        bound, answers = await self._bind_members(nodes)
+        try:
+            membership = Membership.of([tuple(bound)], bound)
+        except ValueError as error:
+            raise ConfigError(str(error)) from error
+        levels = self._service.levels.to_begin_at([answer.levels for answer in answers.values()])
+        cluster_id = new_cluster_id(self._core.config.cluster, membership, levels)
+        for node_id, answer in answers.items():
+            if answer.cluster_id not in (None, cluster_id):
+                raise NotAllowed(
+                    f"{node_id} belongs to cluster {answer.cluster_id} already", hint="look at it: raftkit status"
+                )
+        if self._id in bound:
+            try:
+                adopting = self._identity.adopt_cluster(cluster_id)
+                await within(adopting, MEMBERSHIP_TIMEOUT, "saving the identity")
+            except TimeoutError:
+                raise OutcomeUnknown(
+                    f"the storage did not save the identity of {self._id} within {MEMBERSHIP_TIMEOUT:g} s",
+                    hint="look at the disk, restart the node, and initialize again",
+                ) from None
+            except IdentityError as error:
+                raise NotAllowed(error.message, hint=error.hint) from error
+            except StorageError as error:
+                self._core.fail(error)
+                raise
+        try:
+            await self._core.ask(MEMBERSHIP_TIMEOUT, self._begin_cluster, membership, levels)
+        except NotAllowed:
+            # Another member with the same list was quicker; the cluster is the same.
+            if self._identity.current.cluster_id != cluster_id:
+                raise
+        await self._wait(MEMBERSHIP_TIMEOUT).metrics(lambda m: m.flushed is not None, "the first entry to be durable")
+
+    def _begin_cluster(self, membership: Membership, levels: dict[str, int], request_id: RequestId, now: float) -> None:
+        payloads = [] if levels else first_payloads(self._core.worker.machine)
+        begun = self._core.engine.handle_initialize(membership, now, payloads, levels)
+        self._core.waiting.respond(request_id, begun)
+
+    def _check_pristine(self, engine: Engine) -> None:
+        if not engine.state.is_pristine:
+            raise NotAllowed(
+                f"{self._id} is initialized already: last log {engine.state.log.last}, vote {engine.state.vote}",
+                hint="look at it: raftkit status",
+            )
+
+    async def _bind_members(
+        self, nodes: Mapping[NodeId, Node]
+    ) -> tuple[dict[NodeId, Node], dict[NodeId, HelloResponse]]:
+        """Ask every other member for its store id. Returns the members with store ids, and the answers."""
+        nodes = {node_id: self._network.canonical(nodes[node_id]) for node_id in sorted(nodes)}
+        others = [node_id for node_id in nodes if node_id != self._id]
+        for node_id in others:
+            self._network.validate_address(nodes[node_id].peer)
+        said = await asyncio.gather(*(self._ask_hello(node_id, nodes[node_id]) for node_id in others))
+        answers = dict(zip(others, said, strict=True))
+        store_ids = {node_id: answer.store_id for node_id, answer in answers.items()}
+        store_ids[self._id] = self._identity.current.store_id
+        bound = {
+            node_id: Node(node.peer, node.client, store_ids[node_id], node.tags) for node_id, node in nodes.items()
+        }
+        return bound, answers
+
+    async def _ask_hello(self, node_id: NodeId, node: Node, timeout: float = MEMBERSHIP_TIMEOUT) -> HelloResponse:
+        """Ask the node at ``node`` for its identity, over a new connection. Uses at most 2/3 of ``timeout``, so that
+        time is left for the change itself. Raises: Unreachable, IdentityError."""
+        client = self._network.connect(node_id, node, self._service)
+        limit = min(HELLO_TIMEOUT, timeout * 2 / 3)
+        try:
+            hello: HelloResponse = await within(client.hello(limit), limit + OVERDUE_SECONDS, f"a hello to {node_id}")
+            return hello
+        except IdentityError:
+            raise
+        except (RPCError, TimeoutError) as error:
+            raise Unreachable(
+                f"{node_id} at {node.peer} does not answer: {error}",
+                hint=f"start it first: raftkit node run --id {node_id} …",
+                outcome="not_applied",
+            ) from error
+        finally:
+            await bounded(client.close(), CLOSE_SECONDS, f"node {self._id}: its connection to {node_id}")
+
+    async def add_learner(
+        self,
+        node_id: NodeId,
+        node: Node,
+        *,
+        blocking: bool = True,
+        bind: bool = True,
+        if_membership: LogId | None = None,
+        timeout: float,
+    ) -> ClientWriteResponse:
+        """Leader only: add ``node_id`` as a learner; ``blocking`` waits until it lags at most
+        ``Config.replication_lag_threshold`` entries. ``bind=False`` accepts any store at that address.
+
+        Raises: as change_membership; Unreachable if the node does not say which store it has.
+        """
+        _check_condition(if_membership)
+        self._check_leader()
+        node = self._network.canonical(node)
+        self._network.validate_address(node.peer)
+        if not is_node_id(node_id):
+            raise ChangeMembershipError(f"{node_id!r} is not a node id: use 1 to 63 of [A-Za-z0-9._-]")
+        known = self._core.engine.effective.nodes.get(node_id)
+        change: ChangeMembers = AddNodes({node_id: node})
+        store_ids: dict[NodeId, str] = {}
+        if bind and (known is None or known.store_id is None):
+            store_ids[node_id] = (await self._ask_hello(node_id, node, timeout)).store_id
+            if known is not None:
+                change = SetNodes({node_id: node})  # it may have moved meanwhile
+        done = await self._change(
+            change, retain=True, force=False, timeout=timeout, store_ids=store_ids, after=if_membership
+        )
+        if blocking and node_id != self._id:
+            with _after_first_step(if_membership):
+                await self._wait_caught_up(node_id, timeout)
+        return done
+
+    def _check_leader(self) -> None:
+        """Raises: ForwardToLeader, before anything else is checked: a follower may not know the current membership."""
+        self._core.check_running()
+        engine = self._core.engine
+        if not engine.is_leader:
+            leader = engine.known_leader
+            node = None if leader is None else engine.effective.nodes.get(leader)
+            named = f"{leader} does" if node is not None else "nobody is known to"
+            raise ForwardToLeader(
+                f"{self._id} does not lead; {named}",
+                leader=leader if node is not None else None,
+                leader_node=node,
+                hint="ask the leader: raftkit leader show",
+            )
+
+    async def _wait_caught_up(self, node_id: NodeId, timeout: float) -> None:
+        threshold = self._core.config.replication_lag_threshold
+
+        def caught_up(m: RaftMetrics) -> bool:
+            if m.state is not ServerState.LEADER or node_id not in m.membership.membership.nodes:
+                return True
+            peer = (m.replication or {}).get(node_id)
+            return peer is not None and peer.matching is not None and peer.lag <= threshold
+
+        latest = await self._wait(timeout).metrics(caught_up, f"{node_id} to catch up")
+        if latest.state is not ServerState.LEADER:
+            raise ForwardToLeader(f"{self._id} lost leadership while {node_id} was catching up")
+        if node_id not in latest.membership.membership.nodes:
+            raise ChangeMembershipError(f"{node_id} was removed while it was catching up")
+
+    async def change_membership(
+        self,
+        change: ChangeMembers | Iterable[NodeId],
+        *,
+        retain: bool = False,
+        force: bool = False,
+        if_membership: LogId | None = None,
+        timeout: float,
+    ) -> ClientWriteResponse:
+        """Leader only: change voters or nodes, through a joint configuration where needed. A plain collection of ids
+        replaces all voters. ``retain`` keeps removed voters as learners; ``force`` allows a change that the reachable
+        voters could not survive. ``if_membership`` is the log id of the membership that the change is meant for.
+
+        Raises: ForwardToLeader, InProgress, MembershipChanged, EmptyMembership, LearnerNotFound, QuorumWouldBeLost,
+        StoreIdChange, OutcomeUnknown.
+        """
+        _check_condition(if_membership)
+        if not isinstance(change, ChangeMembers):
+            change = ReplaceAllVoters(tuple(sorted(set(change))))
+        self._check_leader()
+        if isinstance(change, AddVoters | AddNodes | SetNodes | ReplaceAllNodes):
+            nodes = {node_id: self._network.canonical(node) for node_id, node in change.nodes.items()}
+            for node in nodes.values():
+                self._network.validate_address(node.peer)
+            change = replace(change, nodes=nodes)
+        done = await self._change(change, retain=retain, force=force, timeout=timeout, after=if_membership)
+        with _after_first_step(if_membership):
+            return await self._leave_joint(done, change, retain=retain, force=force, timeout=timeout)
+
+    async def _leave_joint(
+        self, done: ClientWriteResponse, change: ChangeMembers, *, retain: bool, force: bool, timeout: float
+    ) -> ClientWriteResponse:
+        """Second step of a change, if the first led to a joint configuration. A leader also leaves that by itself,
+        after an election timeout; then only the removed voters, kept as learners, are left to remove."""
+        joint = done.membership
+        if joint is None or not joint.is_joint:
+            return done
+        try:
+            # The target is computed from the last configuration, so the same change now gives the uniform one.
+            return await self._change(change, retain=retain, force=force, timeout=timeout, after=done.log_id)
+        except ChangeMembershipError:
+            if self._core.engine.state.membership.effective.log_id == done.log_id:
+                raise
+
+        def has_left(m: RaftMetrics) -> bool:
+            members = m.committed_membership
+            return not members.membership.is_joint and log_id_lt(done.log_id, members.log_id)
+
+        latest = await self._wait(timeout).metrics(has_left, "the joint configuration to be left")
+        members = latest.committed_membership
+        kept = set(joint.configs[0]).difference(*joint.configs[1:]).intersection(members.membership.learner_ids)
+        if kept and not retain:
+            return await self._change(RemoveNodes(tuple(sorted(kept))), retain=retain, force=force, timeout=timeout)
+        assert members.log_id is not None, "it is later than the joint one"
+        return ClientWriteResponse(members.log_id, None, members.membership)
+
+    async def _change(
+        self,
+        change: ChangeMembers,
+        *,
+        retain: bool,
+        force: bool,
+        timeout: float,
+        store_ids: Mapping[NodeId, str] | None = None,
+        after: LogId | None = None,
+    ) -> ClientWriteResponse:
+        if store_ids is None:
+            store_ids = await self._store_ids_for(change, timeout)
+        future: asyncio.Future[ClientWriteResponse] = asyncio.get_running_loop().create_future()
+        deadline = self._core.clock.monotonic() + timeout
+
+        def propose(now: float) -> None:
+            proposed = self._core.engine.handle_change_membership(
+                change, retain=retain, force=force, store_ids=store_ids, after=after, now=now
+            )
+            if isinstance(proposed, LogId):
+                self._core.waiting.wait_for_all(proposed, [ClientWrite([b""], [None], [future], [0.0], deadline)])
+            elif not future.done():
+                future.set_exception(proposed)
+
+        self._core.call(propose, future=future)
+        return await future
+
+    async def _store_ids_for(self, change: ChangeMembers, timeout: float) -> dict[NodeId, str]:
+        """Get the store ids of nodes that are added or become voters, if the membership has none for them."""
+        nodes = self._core.engine.effective.nodes
+        match change:
+            case AddVoterIds(ids=ids) | ReplaceAllVoters(ids=ids):
+                wanted = {node_id: nodes[node_id] for node_id in ids if node_id in nodes}
+            case AddVoters(nodes=added):
+                wanted = {node_id: nodes.get(node_id, node) for node_id, node in added.items()}
+            case AddNodes(nodes=added) | SetNodes(nodes=added) | ReplaceAllNodes(nodes=added):
+                wanted = {node_id: node for node_id, node in added.items() if node_id not in nodes}
+            case _:
+                wanted = {}
+        found: dict[NodeId, str] = {}
+        for node_id, node in wanted.items():
+            if node.store_id is None:
+                own = node_id == self._id
+                found[node_id] = (
+                    self._identity.current.store_id if own else (await self._ask_hello(node_id, node, timeout)).store_id
+                )
+        return found
+
+    async def set_members(
+        self,
+        goal: Mapping[NodeId, Node] | Iterable[NodeId],
+        *,
+        if_membership: LogId | None = None,
+        timeout: float,
+        on_step: Callable[[str], None] | None = None,
+    ) -> ClientWriteResponse:
+        """Leader only: make exactly ``goal`` the voters: add missing nodes, let them catch up, change the voters,
+        remove the rest.
+
+        Can be repeated after a failure at any step. ``on_step`` gets a description of each step. ``timeout`` is for
+        each step. Raises: ChangeMembershipError if ``goal`` has another address for a member; this call changes none.
+        """
+        _check_condition(if_membership)
+        tell = (lambda _: None) if on_step is None else on_step
+        named = goal.items() if isinstance(goal, Mapping) else ()
+        nodes = {node_id: self._network.canonical(node) for node_id, node in named}
+        voters = tuple(sorted(nodes)) or tuple(sorted(set(goal)))
+        self._check_leader()
+        known = self._core.engine.effective.nodes
+        for node_id, node in nodes.items():
+            if node_id in known:
+                _check_addresses(node_id, node, self._network.canonical(known[node_id]))
+        for node_id, node in nodes.items():
+            held = self._core.engine.effective.nodes.get(node_id)
+            if held is None or held.store_id is None:
+                tell(f"add {node_id} as a learner and let it catch up")
+                added = await self.add_learner(node_id, node, if_membership=if_membership, timeout=timeout)
+                if if_membership is not None and added.membership is not None:
+                    effective = self._core.engine.state.membership.effective
+                    if_membership = effective.condition_after(added.log_id, added.membership)
+        self._check_leader()
+        tell(f"change the voters to {', '.join(voters)}")
+        done = await self._change(
+            ReplaceAllVoters(voters), retain=False, force=False, timeout=timeout, after=if_membership
+        )
+        if done.membership is not None and done.membership.is_joint:
+            tell("leave the joint configuration")
+            with _after_first_step(if_membership):
+                done = await self._leave_joint(
+                    done, ReplaceAllVoters(voters), retain=False, force=False, timeout=timeout
+                )
+        tell("done")
+        return done
+
+    async def set_client_address(self, node_id: NodeId, address: str, *, timeout: float) -> None:
+        """Leader only: set the client address of ``node_id``, if the membership has none.
+
+        Raises: as change_membership; ChangeMembershipError if ``node_id`` is no member.
+        """
+        self._check_leader()
+        known = self._core.engine.effective.nodes.get(node_id)
+        if known is None:
+            raise ChangeMembershipError(f"{node_id} is not a member")
+        if known.client is None:
+            change = SetNodes({node_id: replace(known, client=address)})
+            await self._change(change, retain=True, force=False, timeout=timeout, store_ids={})
+
+    async def transfer_leader(self, to: NodeId | None = None, *, timeout: float) -> NodeId:
+        """Leader only: hand leadership to ``to``. None: to the most up-to-date voter that answers, and to the next one
+        if it does not take over. Returns the new leader's id.
+
+        Raises: ForwardToLeader, TransferFailed (writes go on here).
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout
+        try:
+            target: NodeId = await self._core.ask(timeout, self._core.engine.handle_transfer_leader, to)
+
+            def is_done(m: RaftMetrics) -> bool:
+                return m.current_leader == target if to is not None else m.current_leader not in (None, self._id)
+
+            latest = await self._wait(max(deadline - loop.time(), 0.001)).metrics(is_done, f"{target} to lead")
+        except (RPCTimeout, WaitTimeout) as error:
+            raise TransferFailed(
+                f"leadership was not handed over in time: {error.message}", hint="look at: raftkit status"
+            ) from error
+        assert latest.current_leader is not None, "the condition above holds"
+        return latest.current_leader
+
+
+def _check_condition(if_membership: object) -> None:
+    if if_membership is not None and not isinstance(if_membership, LogId):
+        raise ConfigError(
+            f"if_membership must be a LogId, not {type(if_membership).__name__}",
+            hint="pass raft.metrics().value.membership.log_id",
+        )
+
+
+@contextmanager
+def _after_first_step(if_membership: LogId | None) -> Iterator[None]:
+    """Keep a conditional change from being retried once its first entry is committed. The retry would fail because of
+    that entry, and claim that nothing was changed."""
+    try:
+        yield
+    except (ForwardToLeader, QuorumNotEnough, Unreachable) as error:
+        if if_membership is None:
+            raise
+        raise OutcomeUnknown(
+            f"the change has begun, but this leader could not finish it: {error.message}",
+            hint="see how far it got: raftkit member list",
+        ) from error
+
+
+def _check_addresses(node_id: NodeId, given: Node, known: Node) -> None:
+    for named, held in ((given.peer, known.peer), (given.client, known.client_address)):
+        if named is not None and named != held:
+            raise ChangeMembershipError(
+                f"the member {node_id} is at {held}, not at {named}; nothing was changed",
+                hint="use its present address; change_membership(SetNodes({id: node})) gives a member another one",
+            )
+
+
+def new_cluster_id(cluster: str, membership: Membership, levels: Mapping[str, int] | None = None) -> str:
+    """The first 128 bits of sha256 over the canonical bytes of the cluster name and all that entry 0 holds:
+    founders that would write different first entries must not share a cluster."""
+    canonical = msgspec.msgpack.encode([cluster, membership, *([levels] if levels else [])], order="deterministic")
+    return hashlib.sha256(canonical).hexdigest()[:32]

@@ -1,0 +1,84 @@
+"""A cluster whose nodes have all moved: its members find each other at the addresses their nodes were started with.
+
+The addresses in the membership come first. All of them are replaced together, or none is. So a copy of a whole cluster
+never calls a member of the original, and an old address in somebody's settings never stands in for a member that is
+down: an outdated copy of its store may still run there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.store_identity import Identity, in_use
+from raftkit_core.types.ids import NodeId
+from raftkit_core.types.membership import Membership, Node, StoredMembership
+from raftkit_core.types.messages import HelloResponse
+
+log = logging.getLogger("raftkit.runtime")
+
+ANSWER_SECONDS = 2.0
+"""A member that says nothing for this long is not at an address."""
+
+
+class MovedCluster:
+    """Decides for one node whether its cluster has moved."""
+
+    def __init__(self, core: RaftCore, identity: Identity, canonical: Callable[[Node], Node]) -> None:
+        self._core = core
+        self._identity = identity
+        self._canonical = canonical
+
+    async def find(self, given: Mapping[NodeId, Node]) -> None:
+        """Return when the membership has the members' addresses: its own, those of a leader, or those of ``given``.
+
+        Raises: StoreInUse if another process of this store answers at this node's former address; StorageError; Fatal.
+        """
+        engine = self._core.engine
+        given = {node_id: self._canonical(node) for node_id, node in given.items()}
+        while self._names_new_addresses(given):
+            self._core.check_running()
+            if not engine.hears_leader(self._core.clock.monotonic()) and await self._look(given):
+                return
+            await asyncio.sleep(self._core.config.election_timeout_max_ms / 1000)
+
+    def _names_new_addresses(self, given: Mapping[NodeId, Node]) -> bool:
+        """Whether ``given`` has another address for every member. An only voter needs none: it leads by itself."""
+        members = self._core.engine.effective
+        return len(members.voter_ids) > 1 and all(
+            node_id in given and given[node_id].peer != self._canonical(node).peer
+            for node_id, node in members.nodes.items()
+        )
+
+    async def _look(self, given: Mapping[NodeId, Node]) -> bool:
+        """Move if this node and a quorum answer at the given addresses, and nobody at the former ones. Gives whether it
+        is settled where the members are."""
+        config = self._core.engine.config
+        held = self._core.engine.state.membership.effective
+        members = held.membership
+        nodes = {node_id: given[node_id].with_store_of(node) for node_id, node in members.nodes.items()}
+        before, after = await asyncio.gather(self._answers(members.nodes), self._answers(nodes))
+        if config.id in before and before[config.id].store_id == config.store_id:
+            if before[config.id].start == self._identity.start:
+                return True  # this node has not moved
+            raise in_use(config.id, f"another process answers at {members.nodes[config.id].peer}")
+        there = [node_id for node_id, answer in after.items() if nodes[node_id].store_id in (None, answer.store_id)]
+        is_here = config.id in after and after[config.id].start == self._identity.start
+        if before or not is_here or not members.is_quorum(there):
+            return False
+        await self._move(StoredMembership(held.log_id, Membership(members.configs, nodes)))
+        return True
+
+    async def _answers(self, nodes: Mapping[NodeId, Node]) -> dict[NodeId, HelloResponse]:
+        """Who answers at its address in ``nodes``."""
+        who_answers = self._core.peers.who_answers
+        said = await asyncio.gather(*(who_answers(node_id, node, ANSWER_SECONDS) for node_id, node in nodes.items()))
+        return {node_id: answer for node_id, answer in zip(nodes, said, strict=True) if answer is not None}
+
+    async def _move(self, addresses: StoredMembership) -> None:
+        """Call the members at ``addresses``, also after a restart, until the log has a newer membership."""
+        await self._core.writer.in_turn(lambda: self._identity.save_addresses(addresses))
+        self._core.notify(lambda now: self._core.engine.state.membership.move(addresses))
+        log.warning("the cluster has moved: its members are called where the initial cluster names them")

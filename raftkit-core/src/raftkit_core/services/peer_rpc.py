@@ -1,0 +1,494 @@
+"""Handles requests from peers: checks the sender's identity, then asks the engine."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+
+from raftkit_core.errors import (
+    IdentityError,
+    LevelMismatch,
+    NeedsRejoin,
+    PeerBusy,
+    StorageCorrupt,
+    StorageError,
+    StorageFull,
+)
+from raftkit_core.runtime.other_clusters import OtherClusters, refusal
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.store_identity import Identity, MemberProcesses
+from raftkit_core.storage.interface import RaftSnapshotStorage
+from raftkit_core.system.levels import ClusterLevels
+from raftkit_core.types.identity import PeerIdentity
+from raftkit_core.types.ids import PROTOCOL_MAX, PROTOCOL_MIN, NodeId, RequestId
+from raftkit_core.types.levels import CodeLevels
+from raftkit_core.types.log_id import LogId, index_of
+from raftkit_core.types.messages import (
+    AppendEntriesRequest,
+    AppendEntriesResponse,
+    Busy,
+    ForwardRequest,
+    ForwardResponse,
+    HeartbeatRequest,
+    HelloRequest,
+    HelloResponse,
+    InstallSnapshotRequest,
+    InstallSnapshotResponse,
+    ReadIndexRequest,
+    ReadIndexResponse,
+    TransferLeaderRequest,
+    TransferLeaderResponse,
+    VoteRequest,
+    VoteResponse,
+)
+from raftkit_core.types.snapshot import is_snapshot_id
+from raftkit_core.types.vote import LeaderId, Vote
+from raftkit_core.util.cancel_scope import Interruption
+from raftkit_core.util.timeouts import seconds_for_bytes
+
+log = logging.getLogger("raftkit.runtime")
+
+PEER_DEADLINE = 60.0
+"""Maximum time for a peer's request; the transport's own timeout is shorter."""
+
+ANY_STORE = ""
+"""Store id in a hello if the membership binds the node to no store."""
+
+SPACE_KEPT = 64 * 1024 * 1024
+"""Disk space that snapshots from peers must leave free for the log."""
+
+TERM_JUMP_MAX = 2**40
+"""A vote with a term further ahead than this is refused: no cluster ever holds that many elections, and a faulty node
+could use up all terms."""
+
+
+class _Reception:
+    """A snapshot being received. Its leader may have died silently, so a leader with a newer vote may replace it."""
+
+    def __init__(self, vote: Vote) -> None:
+        self.vote = vote
+        self.is_reading = True
+        """False when all bytes are here; from then on the engine decides."""
+        self._interruption = Interruption()
+
+    def displace(self) -> None:
+        """Cancel the reception; the received bytes are kept to resume."""
+        if self.is_reading:
+            self._interruption.request()
+
+    def end(self) -> bool:
+        """Return whether only :meth:`displace` has cancelled it."""
+        return self._interruption.withdraw()
+
+
+class PeerService:
+    """Implements :class:`raftkit_core.network.interface.RaftService` over one node."""
+
+    def __init__(
+        self,
+        *,
+        identity: Identity,
+        levels: ClusterLevels,
+        snapshots: RaftSnapshotStorage,
+        read_index: Callable[[ReadIndexRequest], Awaitable[ReadIndexResponse]],
+        forward: Callable[[ForwardRequest], Awaitable[ForwardResponse]],
+    ) -> None:
+        self.group = identity.current.group
+        self._identity = identity
+        self.levels = levels
+        self._snapshots = snapshots
+        self._read_index = read_index
+        self._forward = forward
+        self._core: RaftCore | None = None
+        self.processes: MemberProcesses
+        """Set by :meth:`attach`."""
+        self.other_clusters: OtherClusters
+        """Set by :meth:`attach`."""
+        self._receiving: _Reception | None = None
+        self._looking = False
+        """Whether the resume offset of an announced snapshot is being looked up."""
+        self._alarmed: set[NodeId] = set()
+
+    def attach(self, core: RaftCore) -> None:
+        """Set the node that answers from now on."""
+        self._core = core
+        self.processes = MemberProcesses(core)
+        self.other_clusters = OtherClusters(lambda: self._identity.current, core.clock.monotonic)
+        core.peers.on_failure = self.other_clusters.call_failed
+        self._identity.failed = core.fail
+
+    @property
+    def core(self) -> RaftCore:
+        if self._core is None:
+            raise PeerBusy("this node is starting")
+        return self._core
+
+    # --- identity ---------------------------------------------------------------------------------------------------
+
+    def local_hello(self, target: NodeId) -> HelloRequest:
+        me = self._identity.current
+        node = None if self._core is None else self._core.engine.effective.nodes.get(target)
+        first_index = 0 if self._core is None else self._core.engine.state.log.first_index
+        return HelloRequest(
+            me.cluster,
+            me.cluster_id,
+            me.group,
+            me.node_id,
+            me.store_id,
+            target,
+            None if node is None else node.store_id or ANY_STORE,
+            me.single_term_leader,
+            start=self._identity.start,
+            levels=self.levels.said(),
+            skipped=tuple(each for each in me.skipped or () if each.index >= first_index),
+        )
+
+    def check_hello(self, target: NodeId, response: HelloResponse) -> None:
+        if self._core is not None:
+            self._core.check_running()  # a failed node must send nothing over this connection
+        if response.node_id != target:
+            raise IdentityError(
+                f"the node at the address of {target} is {response.node_id}",
+                hint="check the addresses: raftkit member list",
+            )
+        self._check_common(
+            target,
+            response.cluster,
+            response.cluster_id,
+            response.group,
+            response.single_term_leader,
+            response.protocol_min,
+            response.protocol_max,
+        )
+        self._hear_levels(target, response.levels)
+
+    async def hello(self, request: HelloRequest) -> HelloResponse:
+        """Answer a peer's hello. A pristine node joins the cluster of the first peer that names both its node id and
+        its store id.
+
+        If the peer names another store, this node has lost its data. It records that, so that no second cluster can be
+        initialized with it.
+        """
+        me = self._identity.current
+        if self._core is not None:
+            self._core.check_running()
+            if request.store_id == me.store_id and request.start != self._identity.start:
+                # A process that has lost its store must not answer for it.
+                await self._core.writer.in_turn(self._identity.check_claim)
+        if request.target_node_id != me.node_id:
+            raise IdentityError(
+                f"this is {me.node_id}, not {request.target_node_id}", hint="check the addresses: raftkit member list"
+            )
+        self._check_common(
+            request.node_id,
+            request.cluster,
+            request.cluster_id,
+            request.group,
+            request.single_term_leader,
+            request.protocol_min,
+            request.protocol_max,
+        )
+        self._hear_levels(request.node_id, request.levels)
+        if me.cluster_id is None and self._core is not None:
+            if request.cluster_id is None:
+                self.check_may_begin()
+            elif request.target_store_id is not None:
+                await self._named_by(request, request.cluster_id, self._core)
+        me = self._identity.current
+        if (
+            request.skipped
+            and self._core is not None
+            and me.cluster_id is not None
+            and request.cluster_id == me.cluster_id
+        ):
+            await self._skip_too(request.skipped, self._core)
+        return HelloResponse(
+            me.cluster,
+            me.cluster_id,
+            me.group,
+            me.node_id,
+            me.store_id,
+            me.single_term_leader,
+            start=self._identity.start,
+            levels=self.levels.said(),
+        )
+
+    async def _skip_too(self, log_ids: Sequence[LogId], core: RaftCore) -> None:
+        """Skip what a member skips, before it sends those entries. What this node has applied stays applied."""
+        if ahead := [each for each in log_ids if each.index > core.worker.applied_index]:
+            await core.writer.in_turn(lambda: self._identity.save_skipped(ahead))
+
+    def _hear_levels(self, peer: NodeId, theirs: Mapping[str, CodeLevels]) -> None:
+        """Record the peer's levels. Raises: LevelMismatch if its code cannot work with this node's; the one that does
+        not fit the cluster also stops."""
+        if peer == self._identity.current.node_id:
+            return
+        try:
+            self.levels.hear(peer, theirs)
+        except LevelMismatch as error:
+            core = self._core
+            if core is not None and peer in core.engine.effective.nodes and self.levels.is_at_fault(peer):
+                core.fail(error)
+            raise
+
+    async def _named_by(self, request: HelloRequest, cluster_id: str, core: RaftCore) -> None:
+        """A cluster names this pristine node as a member: join it, or record that the data of this node was lost."""
+        me = self._identity.current
+        try:
+            if request.target_store_id in (ANY_STORE, me.store_id):
+                await self._identity.adopt_cluster(cluster_id)
+                log.info("node %s joined cluster %s", me.node_id, cluster_id)
+            elif not me.needs_rejoin:
+                await self._identity.needs_rejoin(
+                    f"{request.node_id} belongs to cluster {cluster_id}, in which {me.node_id} had another store;"
+                    " this store is empty"
+                )
+        except StorageError as error:
+            core.fail(error)
+            raise
+
+    def check_may_begin(self) -> None:
+        """Raises: NeedsRejoin if this node has lost its data of an existing cluster."""
+        me = self._identity.current
+        if me.needs_rejoin:
+            raise NeedsRejoin(
+                f"{me.node_id} must not begin a cluster: {me.needs_rejoin}",
+                hint=f"ask a node that has the data: raftkit -e URL member rejoin {me.node_id}",
+            )
+
+    def admits(self, node_id: NodeId) -> bool:
+        """Whether to accept messages from ``node_id``: from members always, from others only while no leader is active.
+
+        A node that lags may not know the newest members yet, one of which may lead; without this exception it could not
+        catch up. The leader that this node follows is always accepted, as its messages use several connections.
+        """
+        core = self._core
+        if core is None:
+            return True  # only hellos are answered yet
+        members, vote = core.engine.effective.nodes, core.engine.vote
+        if not members or node_id in members or (vote.committed and node_id == vote.node_id):
+            return True
+        return not core.engine.hears_leader(core.clock.monotonic())
+
+    def _check_common(
+        self,
+        peer: NodeId,
+        cluster: str,
+        cluster_id: str | None,
+        group: str,
+        single_term_leader: bool,
+        protocol_min: int,
+        protocol_max: int,
+    ) -> None:
+        me = self._identity.current
+        if cluster != me.cluster or group != me.group:
+            hint = "check the addresses: two clusters must not share one"
+            if me.cluster_id is None and group == me.group:
+                hint = f"if it is to join, start {me.node_id} with --cluster {cluster}"
+            raise IdentityError(
+                f"{peer} belongs to {cluster}/{group}, {me.node_id} to {me.cluster}/{me.group}", hint=hint
+            )
+        if cluster_id is not None and me.cluster_id is not None and cluster_id != me.cluster_id:
+            if self._core is not None:
+                self.other_clusters.met(peer, cluster_id)
+            raise refusal(peer, cluster_id, me.cluster_id)
+        if single_term_leader != me.single_term_leader:
+            raise IdentityError(
+                f"{peer} runs with single_term_leader={str(single_term_leader).lower()}, this node with the opposite",
+                hint="the mode is fixed when a cluster is initialized: set it alike on every node",
+            )
+        if protocol_min > PROTOCOL_MAX or protocol_max < PROTOCOL_MIN:
+            raise IdentityError(
+                f"{peer} speaks protocol {protocol_min} to {protocol_max}, this node {PROTOCOL_MIN} to {PROTOCOL_MAX}",
+                hint="upgrade the older node",
+            )
+
+    def _check_sender(
+        self, claimed: LeaderId, peer: PeerIdentity, commit: LogId | None = None, last_log_id: LogId | None = None
+    ) -> RaftCore:
+        """Check that the sender has the store named in the membership. A node without a cluster accepts no messages.
+
+        This node may have missed that the sender's store was replaced. So it accepts another store from a candidate
+        whose ``last_log_id`` is newer than its own, and from a leader that is ahead.
+        """
+        core = self._core
+        if core is None or core.fatal is not None:
+            core = self.core
+            core.check_running()
+        if claimed.node_id != peer.node_id:
+            raise IdentityError(f"{peer.node_id} speaks for {claimed.node_id}")
+        engine = core.engine
+        term = claimed.term
+        if term > TERM_JUMP_MAX and term - engine.vote.term > TERM_JUMP_MAX:
+            if peer.node_id not in self._alarmed:
+                self._alarmed.add(peer.node_id)  # only members get here, so the set stays small
+                log.error("%s names term %d, here it is %d: refused", peer.node_id, term, engine.vote.term)
+            raise IdentityError(f"{peer.node_id} names term {term}, which no election can have led to")
+        if self._identity.current.cluster_id is None:
+            raise PeerBusy("this node belongs to no cluster yet")
+        if engine.refuses_store(peer.node_id, peer.store_id, last_log_id) and not self._is_ahead(claimed, commit):
+            raise NeedsRejoin(
+                f"{peer.node_id} has store {peer.store_id}, which is not the one the membership names",
+                hint=f"let it rejoin: raftkit member rejoin {peer.node_id}",
+            )
+        return core
+
+    def _is_ahead(self, leader: LeaderId, commit: LogId | None) -> bool:
+        """Whether ``leader`` has committed more than this node, or has this node's vote. A new leader may need this
+        node for its first commit."""
+        engine = self.core.engine
+        return index_of(commit) > index_of(engine.committed) or leader == engine.vote.leader_id
+
+    # --- messages ---------------------------------------------------------------------------------------------------
+
+    def cork(self) -> None:
+        if self._core is not None:
+            self._core.cork()
+
+    def uncork(self) -> None:
+        if self._core is not None:
+            self._core.uncork()
+
+    def append_entries(self, request: AppendEntriesRequest, peer: PeerIdentity) -> Awaitable[AppendEntriesResponse]:
+        core = self._check_sender(request.vote.leader_id, peer, request.leader_commit)
+        return core.ask_now(PEER_DEADLINE, core.engine.handle_append_entries, request)
+
+    def heartbeat(self, request: HeartbeatRequest, peer: PeerIdentity) -> Awaitable[AppendEntriesResponse]:
+        core = self._check_sender(request.vote.leader_id, peer, request.leader_commit)
+        self.processes.heard_leader(request.vote, peer)
+        return core.ask(PEER_DEADLINE, core.engine.handle_heartbeat, request)
+
+    def vote(self, request: VoteRequest, peer: PeerIdentity) -> Awaitable[VoteResponse]:
+        return self._vote(request, peer, is_pre_vote=False)
+
+    def pre_vote(self, request: VoteRequest, peer: PeerIdentity) -> Awaitable[VoteResponse]:
+        return self._vote(request, peer, is_pre_vote=True)
+
+    def _vote(self, request: VoteRequest, peer: PeerIdentity, *, is_pre_vote: bool) -> Awaitable[VoteResponse]:
+        core = self._check_sender(request.vote.leader_id, peer, last_log_id=request.last_log_id)
+        if peer.start and request.transfer_of is None:
+            return self._vote_if_confirmed(request, peer, is_pre_vote)
+        return core.ask(PEER_DEADLINE, _vote_handler(core, is_pre_vote), request, peer.store_id)
+
+    async def _vote_if_confirmed(self, request: VoteRequest, peer: PeerIdentity, is_pre_vote: bool) -> VoteResponse:
+        """Vote only if the candidate is the process at its member's address, not one on a copied store."""
+        await self.processes.confirm(peer)
+        core = self._check_sender(request.vote.leader_id, peer, last_log_id=request.last_log_id)
+        answer: VoteResponse = await core.ask(PEER_DEADLINE, _vote_handler(core, is_pre_vote), request, peer.store_id)
+        return answer
+
+    def transfer_leader(self, request: TransferLeaderRequest, peer: PeerIdentity) -> Awaitable[TransferLeaderResponse]:
+        core = self._check_sender(request.vote.leader_id, peer)
+        core.sessions.inherit(request, core.clock.monotonic())
+        return core.ask(PEER_DEADLINE, core.engine.handle_transfer_request, request)
+
+    def read_index(self, request: ReadIndexRequest, peer: PeerIdentity) -> Awaitable[ReadIndexResponse]:
+        self._check_sender(LeaderId(0, peer.node_id), peer)
+        return self._read_index(request)
+
+    def forward(self, request: ForwardRequest, peer: PeerIdentity) -> Awaitable[ForwardResponse]:
+        self._check_sender(LeaderId(0, peer.node_id), peer)
+        return self._forward(request)
+
+    # --- snapshots --------------------------------------------------------------------------------------------------
+
+    async def snapshot_offset(self, request: InstallSnapshotRequest, peer: PeerIdentity) -> int:
+        self._check_sender(request.vote.leader_id, peer, request.meta.last_log_id)
+        self._check_receiving(request)
+        self._looking = True
+        try:
+            sink = await self._snapshots.sink(request.meta.snapshot_id, resume=True)
+            offset = sink.offset
+            await sink.abort(keep=True)
+            free = await self._snapshots.free_bytes()
+        except StorageError as error:
+            self.core.fail(error)
+            raise
+        finally:
+            self._looking = False
+        needed = request.meta.size_bytes - offset
+        if free is not None and needed > free - SPACE_KEPT:
+            log.warning("a snapshot from %s is refused: it needs %d bytes, %d are free", peer.node_id, needed, free)
+            raise StorageFull(
+                f"no room for a snapshot of {needed} bytes: {free} are free, {SPACE_KEPT} of them reserved for the log",
+                subject="snapshot",
+                verb="write",
+            )
+        return offset
+
+    def _check_receiving(self, request: InstallSnapshotRequest) -> None:
+        if not is_snapshot_id(request.meta.snapshot_id):
+            raise StorageCorrupt(
+                f"{request.meta.snapshot_id[:80]!r} is not a snapshot id", subject="snapshot", verb="write"
+            )
+        if request.meta.size_bytes <= 0:
+            raise StorageCorrupt("a snapshot of unknown size is refused", subject="snapshot", verb="write")
+        if self._receiving is not None:
+            if request.vote.leader_id > self._receiving.vote.leader_id:
+                self._receiving.displace()
+            raise PeerBusy("a snapshot is being received already")
+        if self._looking:
+            raise PeerBusy("another snapshot is being announced")
+
+    async def install_snapshot(
+        self, request: InstallSnapshotRequest, offset: int, chunks: AsyncIterator[bytes], peer: PeerIdentity
+    ) -> InstallSnapshotResponse:
+        core = self._check_sender(request.vote.leader_id, peer, request.meta.last_log_id)
+        self._check_receiving(request)
+        reception = self._receiving = _Reception(request.vote)
+        try:
+            return await self._install(core, request, offset, chunks, reception)
+        except asyncio.CancelledError:
+            if reception.end():
+                raise PeerBusy("a newer leader sends its snapshot") from None
+            raise
+        except StorageCorrupt:
+            raise  # the sender's bytes are damaged, not this store
+        except StorageError as error:
+            core.fail(error)
+            raise
+        finally:
+            reception.end()
+            self._receiving = None
+
+    async def _install(
+        self,
+        core: RaftCore,
+        request: InstallSnapshotRequest,
+        offset: int,
+        chunks: AsyncIterator[bytes],
+        reception: _Reception,
+    ) -> InstallSnapshotResponse:
+        sink = await self._snapshots.sink(request.meta.snapshot_id, resume=offset > 0)
+        request_id: RequestId | None = None
+        is_answered = False
+        try:
+            if sink.offset != offset:
+                raise PeerBusy(f"the snapshot continues at {sink.offset}, not at {offset}")
+            size_bytes = request.meta.size_bytes
+            async for chunk in chunks:
+                if sink.offset + len(chunk) > size_bytes:
+                    raise StorageCorrupt(
+                        f"received more than the {size_bytes} bytes of the snapshot", subject="snapshot", verb="write"
+                    )
+                await sink.write(chunk)
+            reception.is_reading = False
+            deadline = core.clock.monotonic() + seconds_for_bytes(PEER_DEADLINE, size_bytes)
+            request_id, reply = core.waiting.new_request(deadline)
+            core.runner.received[request_id] = sink
+            core.call(core.engine.handle_install_snapshot, request, request_id)
+            response: InstallSnapshotResponse | Busy = await reply
+            is_answered = True
+        finally:
+            # If the sink is still here, the snapshot was incomplete (keep it to resume) or the engine rejected it.
+            # Otherwise the state machine worker owns it.
+            if request_id is None or core.runner.received.pop(request_id, None) is sink:
+                await sink.abort(keep=not is_answered)
+        if isinstance(response, Busy):
+            raise PeerBusy("another snapshot is being installed")
+        return response
+
+
+def _vote_handler(core: RaftCore, is_pre_vote: bool) -> Callable[..., None]:
+    return core.engine.handle_pre_vote if is_pre_vote else core.engine.handle_vote

@@ -1,0 +1,93 @@
+"""Watches a query: its answer, and again each time it has changed. For any state machine."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import msgspec
+
+from raftkit_core.config import ReadPolicy
+from raftkit_core.runtime.state_machine_worker import StateMachineWorker
+from raftkit_core.types.response import QueryAnswer
+from raftkit_core.util.checkpoint import take_turn
+
+PAUSE_SECONDS = 0.05
+"""The query is asked at most this often."""
+CHECK_SECONDS = 1.0
+"""An idle watch checks this often that its node still hears a leader."""
+
+
+class QueryWatch:
+    """``async for answer in watch``. Answers in between may be skipped; an older one never comes after a newer one.
+
+    It ends only by an exception: that of the query, ``Stopped`` or ``Fatal`` with the node, or, unless its policy
+    is ``stale``, ``QuorumNotEnough`` if the node has lost contact with its cluster. A watch needs no closing.
+    """
+
+    def __init__(
+        self,
+        ask: Callable[[ReadPolicy], Awaitable[Any]],
+        worker: StateMachineWorker,
+        policy: ReadPolicy,
+        from_revision: int = 0,
+        check_contact: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._ask = ask
+        self._check_contact = None if policy is ReadPolicy.STALE else check_contact
+        self._worker = worker
+        self._policy = policy
+        """For the next question: the first one is as consistent as the caller wants, later ones are asked here."""
+        self._next = from_revision
+        self._last: bytes | None = None
+        self._pause_until = 0.0
+
+    @property
+    def position(self) -> int:
+        """Up to this log index there is no other answer than the last one."""
+        return max(self._next - 1, 0)
+
+    def __aiter__(self) -> QueryWatch:
+        return self
+
+    async def __anext__(self) -> Any:
+        while True:
+            for answer in await self.take():
+                return answer.result
+
+    async def take(self, limit: int = 1, *, timeout: float | None = None) -> list[QueryAnswer]:
+        """Return the next answer; none if there is no other one within ``timeout`` seconds. Raises: as iterating."""
+        loop = asyncio.get_running_loop()
+        deadline = None if timeout is None else loop.time() + timeout
+        while True:
+            left = None if deadline is None else deadline - loop.time()
+            if left is not None and left <= 0:
+                return []
+            pause = self._pause_until - loop.time()
+            if pause > 0:
+                await asyncio.sleep(pause if left is None else min(pause, left))
+                continue
+            try:
+                async with asyncio.timeout(CHECK_SECONDS if left is None else min(left, CHECK_SECONDS)):
+                    await self._worker.wait_applied(self._next)
+            except TimeoutError:
+                if self._check_contact is not None:
+                    self._check_contact()
+                continue
+            await take_turn(line="watches")  # all watches may ask after the same entry
+            applied = self._worker.applied_index
+            result = await self._ask(self._policy)
+            self._policy, self._next = ReadPolicy.STALE, applied + 1
+            self._pause_until = loop.time() + PAUSE_SECONDS
+            encoded = _comparable(result)
+            if encoded != self._last:
+                self._last = encoded
+                return [QueryAnswer(revision=applied, result=result)]
+
+
+def _comparable(result: Any) -> bytes:
+    try:
+        return msgspec.msgpack.encode(result, order="deterministic")
+    except TypeError:  # msgspec sorts only keys that are text
+        return msgspec.msgpack.encode(result)

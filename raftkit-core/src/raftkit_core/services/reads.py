@@ -1,0 +1,200 @@
+"""Linearizable reads: get a log position confirmed by a quorum, then wait until this node has applied it.
+
+A follower asks the leader for the position, in one call for all waiting reads. A read joins only a call that has not
+been sent yet: an earlier one may return a position older than a write that this reader has already seen acknowledged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from raftkit_core.config import ReadPolicy
+from raftkit_core.errors import ForwardToLeader, QuorumNotEnough, RaftError, RPCError, RPCTimeout, Stopped, WaitTimeout
+from raftkit_core.runtime.pending import WaitingClients
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.forwarding import OVERDUE_SECONDS
+from raftkit_core.types.ids import RequestId
+from raftkit_core.types.log_id import LogId, index_of
+from raftkit_core.types.messages import ReadIndexRequest, ReadIndexResponse
+from raftkit_core.util.timeouts import within
+
+
+class SharedReadIndex:
+    """Shares calls to the leader, one at a time for each read policy. After ``hurry`` seconds without an answer the
+    next call is sent anyway, since the first may be lost."""
+
+    def __init__(
+        self,
+        waiting: WaitingClients,
+        now: Callable[[], float],
+        ask: Callable[[ReadPolicy], Awaitable[LogId | None]],
+        hurry: float,
+    ) -> None:
+        self._waiting = waiting
+        self._now = now
+        self._ask = ask
+        self._hurry = hurry
+        self._gathering: dict[ReadPolicy, list[RequestId]] = {}
+        """Reads that share the next call."""
+        self._last: dict[ReadPolicy, asyncio.Task[None]] = {}
+        self._tasks: dict[asyncio.Task[None], None] = {}
+
+    async def position(self, policy: ReadPolicy, timeout: float) -> LogId | RaftError | None:
+        """A position that the leader took after this call began, or the error, which all reads sharing the call get.
+
+        Raises: RPCTimeout after ``timeout``.
+        """
+        request_id, reply = self._waiting.new_request(self._now() + timeout)
+        gathering = self._gathering.get(policy)
+        if gathering is None:
+            self._gathering[policy] = [request_id]
+            before = self._last.get(policy)
+            task = self._last[policy] = asyncio.ensure_future(self._call(policy, before))
+            self._tasks[task] = None
+            task.add_done_callback(self._tasks.pop)
+        else:
+            gathering.append(request_id)
+        found: tuple[LogId | RaftError | None] = await reply
+        return found[0]
+
+    async def _call(self, policy: ReadPolicy, before: asyncio.Task[None] | None) -> None:
+        if before is not None and not before.done():
+            await asyncio.wait((before,), timeout=self._hurry)
+        joined = self._gathering.pop(policy)
+        try:
+            found: LogId | RaftError | None = await self._ask(policy)
+        except RaftError as error:
+            found = error
+        except Exception as error:
+            for request_id in joined:
+                self._waiting.respond(request_id, error)
+            return
+        for request_id in joined:
+            self._waiting.respond(
+                request_id, (found,)
+            )  # as a value: raising one error in many tasks would grow its traceback
+
+    async def close(self) -> None:
+        """Cancel the calls in progress. The node has already answered the waiting reads."""
+        tasks = list(self._tasks)
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            await asyncio.wait(tasks)
+
+
+READ_INDEX_TIMEOUT = 2.0
+RETRY_SECONDS = 0.05
+
+
+class LinearizableReads:
+    """Confirms that local reads are linearizable, on the leader or by asking it."""
+
+    def __init__(self, core: RaftCore) -> None:
+        self._core = core
+        hurry = core.engine.config.heartbeat_interval
+        self._shared = SharedReadIndex(core.waiting, core.stalls.now, self._ask_read_index, hurry)
+
+    async def close(self) -> None:
+        """Cancel the calls to the leader."""
+        await self._shared.close()
+
+    async def read_log_id(self, policy: ReadPolicy, timeout: float) -> tuple[LogId, LogId | None]:
+        """Leader only: the log id after which a read is linearizable, and the last applied one.
+
+        Raises: ForwardToLeader, QuorumNotEnough.
+        """
+        by_lease = policy is ReadPolicy.LEASE
+        try:
+            read_log_id: LogId = await self._core.read(timeout, by_lease)
+        except RPCTimeout:
+            raise QuorumNotEnough("no quorum confirmed the leader in time; nothing was read") from None
+        return read_log_id, self._core.worker.applied
+
+    async def ensure(self, policy: ReadPolicy, timeout: float) -> LogId:
+        """Leader only: return once a local read is linearizable. Raises: as read_log_id."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout
+        read_log_id, _ = await self.read_log_id(policy, timeout)
+        await self.wait_applied(read_log_id, max(deadline - loop.time(), 0.001))
+        return read_log_id
+
+    async def wait_applied(self, log_id: LogId | None, timeout: float) -> None:
+        if self._core.worker.applied_index >= index_of(log_id):
+            return
+        try:
+            async with asyncio.timeout(timeout):
+                await self._core.worker.wait_applied(index_of(log_id))
+        except Stopped:
+            self._core.check_running()
+            raise
+        except TimeoutError:
+            self._core.check_running()
+            raise WaitTimeout(
+                f"{log_id} was not applied here within {timeout} s; applied is {self._core.worker.applied}"
+            ) from None
+
+    async def confirm(self, policy: ReadPolicy, timeout: float) -> None:
+        loop = asyncio.get_running_loop()
+        began = self._core.stalls.now()
+        deadline = loop.time() + timeout
+        while True:
+            self._core.check_running()
+            if self._core.contact.should_fail_over:
+                raise self._unconfirmed(ForwardToLeader(f"{self._core.engine.config.id} hears no leader"))
+            left = max(deadline - loop.time(), 0.001)
+            try:
+                if self._core.engine.is_leader:
+                    await self.ensure(policy, left)
+                    error = None
+                else:
+                    found = await self._shared.position(policy, left)
+                    error = found if isinstance(found, RaftError) else None
+                    if not isinstance(found, RaftError):
+                        await self.wait_applied(found, max(deadline - loop.time(), 0.001))
+            except (ForwardToLeader, QuorumNotEnough, RPCError) as failed:
+                error = failed
+            if error is None:
+                self._core.stalls.figures.read_index.observe(self._core.stalls.now() - began)
+                return
+            if not isinstance(error, ForwardToLeader | QuorumNotEnough | RPCError):
+                raise error
+            if loop.time() + RETRY_SECONDS >= deadline:
+                raise self._unconfirmed(error) from error
+            await asyncio.sleep(RETRY_SECONDS)
+
+    def _unconfirmed(self, error: RaftError) -> RaftError:
+        if not self._core.engine.effective.configs:
+            return ForwardToLeader(
+                f"{self._core.engine.config.id} belongs to no cluster yet",
+                hint="initialize() begins one; see what to do next: raftkit status",
+            )
+        return QuorumNotEnough(
+            f"no leader was confirmed in time: {error.message}",
+            hint="read what this node has without a promise: --consistency stale, ReadPolicy.STALE; or look at: raftkit"
+            " status",
+        )
+
+    async def _ask_read_index(self, policy: ReadPolicy) -> LogId | None:
+        """Ask the leader once for all waiting reads. Raises: ForwardToLeader; RPCError; as read_log_id."""
+        leader = self._core.engine.known_leader
+        node = None if leader is None else self._core.engine.effective.nodes.get(leader)
+        if leader is None or node is None or leader == self._core.engine.config.id:
+            raise ForwardToLeader(f"{self._core.engine.config.id} knows no leader")
+        client = self._core.peers.get(leader, node)
+        timeout = READ_INDEX_TIMEOUT
+        request = ReadIndexRequest(policy.value, int(timeout * 1000))
+        try:
+            asked: Awaitable[ReadIndexResponse] = self._core.stalls.call(client, "read_index", request, timeout)
+            answer = await within(asked, timeout + OVERDUE_SECONDS, f"a call to {leader}")
+        except TimeoutError as error:
+            raise RPCTimeout(str(error)) from None
+        return answer.read_log_id
+
+    async def serve_read_index(self, request: ReadIndexRequest) -> ReadIndexResponse:
+        policy = ReadPolicy.LEASE if request.policy == ReadPolicy.LEASE.value else ReadPolicy.READ_INDEX
+        read_log_id, _ = await self.read_log_id(policy, request.timeout_ms / 1000)
+        if policy is ReadPolicy.LEASE:  # no heartbeat has told the follower of this commit, and it waits for that
+            self._core.notify(self._core.engine.handle_tell_committed)
+        return ReadIndexResponse(read_log_id)

@@ -1,0 +1,246 @@
+"""Measures a node's space, compacts its data when the disk runs short, and keeps the leader's write limit current.
+
+Whatever cannot be measured counts as unlimited: a failed measurement never refuses a write or stops a node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import shutil
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from raftkit_core.config import Never
+from raftkit_core.errors import Fatal
+from raftkit_core.runtime.events import EventLog
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.write_limit import DISK_BYTES_PER_BYTE, NO_LIMIT, Limit
+from raftkit_core.services.forwarding import Forwarder
+from raftkit_core.types.ids import NodeId
+from raftkit_core.types.log_id import LogId, index_of
+from raftkit_core.types.operations import MeasureSpace, SpaceReport
+from raftkit_core.types.space import Space, UsesDisk
+from raftkit_core.util.timeouts import cancelled, forget, seconds_for_bytes, within
+
+log = logging.getLogger("raftkit.runtime")
+
+PAUSE_SECONDS = 1.0
+IDLE_PAUSES = 5
+"""A node without writes and with enough space measures after this many pauses."""
+PAUSE_SECONDS_MIN = 0.02
+"""The pause while writes use up the reported space."""
+MEASURE_SECONDS = 0.5
+COMPACT_SECONDS = 2.0
+"""Least time between two compactions; it grows with the snapshot."""
+RELEASE_SECONDS = 60.0
+RESERVE_SHARE_MAX = 1 / 4
+"""On a small disk the reserve is at most this share of it."""
+WORTH_BYTES = 1024 * 1024
+"""A durable machine's snapshot is built again if the state has become this much smaller."""
+
+
+class SpaceMonitor:
+    """A background task of each node that has files or a quota. ``latest`` is its last measurement."""
+
+    def __init__(self, core: RaftCore, adapters: Sequence[UsesDisk], events: EventLog) -> None:
+        self._core = core
+        self._adapters = adapters
+        self._events = events
+        self._id = core.engine.config.id
+        self._folders = [folder for each in adapters if (folder := each.local_folder()) is not None]
+        self.latest = Space()
+        self._limits: dict[NodeId, Limit] = {}
+        self._is_wanted = asyncio.Event()
+        self._disk: asyncio.Future[tuple[int, int] | None] | None = None
+        self._warning: str | None = None
+        self._is_refusing = False
+        self._lacks_snapshot_space = False
+        self._compact_at = 0.0
+        self._task: asyncio.Task[None] | None = None
+        self._releasing: asyncio.Task[None] | None = None
+
+    def start(self, forwarder: Forwarder) -> None:
+        if self._folders or self._core.config.max_state_bytes:
+            self._core.write_limit.on_half_way = self._is_wanted.set
+            self._core.worker.has_snapshot_space = self._has_snapshot_space
+            self._task = asyncio.ensure_future(self._run(forwarder))
+
+    async def close(self) -> None:
+        await cancelled(self._task, self._releasing)
+
+    # --- this node --------------------------------------------------------------------------------------------------
+
+    async def measure(self) -> SpaceReport:
+        """Measure this node now."""
+        config, applied = self._core.config, self._core.worker.applied_index
+        state_bytes, disk = await asyncio.gather(self._measure_state(), self._measure_disk())
+        free_bytes, total_bytes = disk or (None, None)
+        reserve_bytes = min(config.disk_reserve_bytes, int((total_bytes or 0) * RESERVE_SHARE_MAX))
+        self.latest = Space(
+            free_bytes=free_bytes,
+            total_bytes=total_bytes,
+            needed_bytes=reserve_bytes and reserve_bytes + self._next_snapshot_bytes(state_bytes),
+            state_bytes=state_bytes,
+            quota_bytes=config.max_state_bytes or None,
+        )
+        return SpaceReport(self.latest, applied)
+
+    async def _measure_state(self) -> int | None:
+        try:
+            return await within(self._core.worker.machine.measure_state_bytes(), MEASURE_SECONDS, "a measurement")
+        except TimeoutError:
+            return self.latest.state_bytes  # the machine is busy
+        except Exception as error:
+            log.debug("node %s cannot measure its state: %r", self._id, error)
+            return None
+
+    async def _measure_disk(self) -> tuple[int, int] | None:
+        """A disk that hangs gets one thread, however often it is asked."""
+        if not self._folders:
+            return None
+        if self._disk is None or self._disk.done():
+            self._disk = asyncio.get_running_loop().run_in_executor(None, fullest_disk, self._folders)
+            self._disk.add_done_callback(forget)
+        disk = self._disk
+        await asyncio.wait([disk], timeout=MEASURE_SECONDS)
+        if disk.done():
+            return disk.result()
+        free_bytes, total_bytes = self.latest.free_bytes, self.latest.total_bytes
+        return None if free_bytes is None or total_bytes is None else (free_bytes, total_bytes)
+
+    def _next_snapshot_bytes(self, state_bytes: int | None) -> int:
+        """If the machine does not know its size, assume that it has kept every byte since its last snapshot."""
+        if state_bytes is not None:
+            return state_bytes
+        return self._snapshot_bytes + self._core.engine.state.log_sizes.after(self._snapshot_index)
+
+    @property
+    def _snapshot_bytes(self) -> int:
+        snapshot = self._core.engine.state.snapshot
+        return 0 if snapshot is None else snapshot.size_bytes
+
+    @property
+    def _snapshot_index(self) -> int:
+        snapshot = self._core.engine.state.snapshot
+        return -1 if snapshot is None else index_of(snapshot.last_log_id)
+
+    def _has_snapshot_space(self) -> bool:
+        """Whether a snapshot fits on the disk. One that does not would stop the node."""
+        space = self.latest
+        size_bytes = self._snapshot_bytes if space.state_bytes is None else space.state_bytes
+        lacks = space.needed_bytes > 0 and space.free_bytes is not None and space.free_bytes < size_bytes
+        if lacks and not self._lacks_snapshot_space:
+            self._announce(logging.ERROR, f"builds no snapshot: it {space.describe_disk()}")
+        self._lacks_snapshot_space = lacks
+        return not lacks
+
+    def _must_compact(self) -> bool:
+        """Whether the disk is so full that the largest write would be refused."""
+        config, space = self._core.config, self.latest
+        if space.spare_disk_bytes is None or not space.needed_bytes or isinstance(config.snapshot_policy, Never):
+            return False
+        return space.spare_disk_bytes < DISK_BYTES_PER_BYTE * config.max_entry_bytes
+
+    def _compact(self) -> None:
+        """Replace the snapshot by a current one, delete the log before it, and let adapters shrink their files."""
+        core, now = self._core, self._core.clock.monotonic()
+        if now >= self._compact_at and self._is_snapshot_outdated():
+            self._compact_at = now + seconds_for_bytes(COMPACT_SECONDS, self._snapshot_bytes)
+            core.notify(lambda now: core.engine.handle_trigger_snapshot())
+        core.notify(core.engine.handle_trigger_purge, core.worker.applied_index)
+        if self._releasing is None or self._releasing.done():
+            self._releasing = asyncio.ensure_future(self._release())
+
+    def _is_snapshot_outdated(self) -> bool:
+        worker, state_bytes = self._core.worker, self.latest.state_bytes
+        if worker.machine.durable:
+            return state_bytes is not None and self._snapshot_bytes > state_bytes + WORTH_BYTES
+        return worker.applied_index > self._snapshot_index
+
+    async def _release(self) -> None:
+        for adapter in self._adapters:
+            try:
+                await within(adapter.release_disk_space(), RELEASE_SECONDS, "releasing disk space")
+            except Exception as error:
+                log.debug("node %s: %s released no space: %r", self._id, type(adapter).__name__, error)
+
+    # --- the cluster ------------------------------------------------------------------------------------------------
+
+    async def _run(self, forwarder: Forwarder) -> None:
+        core = self._core
+        try:
+            while core.fatal is None:
+                self._is_wanted.clear()
+                seen = core.engine.state.log.last
+                await self._update(forwarder)
+                self._report_changes()
+                if self._must_compact():
+                    self._compact()
+                await self._pause(seen)
+        except Fatal:
+            pass  # the node has stopped
+        except Exception as error:
+            core.fail(error)
+
+    async def _pause(self, seen: LogId | None) -> None:
+        await asyncio.sleep(PAUSE_SECONDS_MIN)
+        for _ in range(IDLE_PAUSES):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(PAUSE_SECONDS):
+                    await self._is_wanted.wait()
+            if self._is_wanted.is_set() or self._core.engine.state.log.last != seen or self._warning is not None:
+                return
+
+    async def _update(self, forwarder: Forwarder) -> None:
+        """Set the write limit after each report, so that a slow node delays nothing. A follower takes its own limit,
+        for the first moments of a leadership."""
+        core = self._core
+        voters = [node for node in core.in_contact() if core.engine.effective.is_voter(node) or node == self._id]
+
+        async def update(node: NodeId) -> None:
+            self._limits[node] = await self._limit_of(node, forwarder)
+            core.write_limit.set(self._limits, voters)
+
+        self._limits = {node: self._limits.get(node, self._limits.get(self._id, NO_LIMIT)) for node in voters}
+        await asyncio.gather(*map(update, voters))
+
+    async def _limit_of(self, node: NodeId, forwarder: Forwarder) -> Limit:
+        if node == self._id:
+            return self._core.write_limit.limit_of(node, await self.measure())
+        try:
+            report: SpaceReport = await forwarder.ask(node, MeasureSpace(), 2 * MEASURE_SECONDS)
+        except Exception as error:
+            # A node that is slow keeps its last limit. One of an earlier release refuses the call, and has none.
+            return self._limits[node] if getattr(error, "outcome", None) == "unknown" else NO_LIMIT
+        return self._core.write_limit.limit_of(node, report)
+
+    def _report_changes(self) -> None:
+        warning = self.latest.warning()
+        if warning is not None and self._warning is None:
+            self._announce(logging.WARNING, f"runs short of space: it {warning}")
+        elif warning is None and self._warning is not None:
+            self._announce(logging.INFO, "has enough space again")
+        self._warning = warning
+        refusal = self._core.write_limit.refusal if self._core.engine.is_leader else None
+        if refusal is not None and not self._is_refusing:
+            self._announce(logging.ERROR, f"refuses writes: {refusal}")
+        elif refusal is None and self._is_refusing and self._core.engine.is_leader:
+            self._announce(logging.WARNING, "accepts writes again")
+        self._is_refusing = refusal is not None
+
+    def _announce(self, level: int, message: str) -> None:
+        log.log(level, "node %s %s", self._id, message)
+        self._events.add("space", message)
+
+
+def fullest_disk(folders: Sequence[Path]) -> tuple[int, int] | None:
+    """Free and total bytes of the disk with the least free space; None if no disk tells. Blocks."""
+    disks = []
+    for folder in folders:
+        with suppress(OSError):
+            usage = shutil.disk_usage(folder)
+            if usage.total > 0:  # some file systems report nothing
+                disks.append((usage.free, usage.total))
+    return min(disks, default=None)

@@ -1,0 +1,289 @@
+"""A node's metrics, its ``NodeStatus`` and a survey of the cluster.
+
+Read from memory, without the loop's queue or the disk.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from importlib.metadata import PackageNotFoundError, version
+
+from raftkit_core.admin.status import (
+    LevelStatus,
+    MemberStatus,
+    NodeReport,
+    NodeStatus,
+    OtherCluster,
+    PeerStatus,
+    StorageStatus,
+)
+from raftkit_core.errors import RaftError, Stopped
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.forwarding import Forwarder
+from raftkit_core.services.store_identity import Identity
+from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.storage.interface import RaftLogStorage
+from raftkit_core.system.levels import ClusterLevels
+from raftkit_core.types.divergence import Divergence
+from raftkit_core.types.identity import StoreIdentity
+from raftkit_core.types.ids import NodeId
+from raftkit_core.types.log_id import LogId, index_of
+from raftkit_core.types.metrics import (
+    PeerMetrics,
+    RaftDataMetrics,
+    RaftMetrics,
+    RaftServerMetrics,
+    ServerState,
+)
+from raftkit_core.types.operations import LookAt
+from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.types.space import Space
+from raftkit_core.util.timeouts import within
+
+
+def _millis(since: float | None, now: float) -> int | None:
+    return None if since is None else max(0, int((now - since) * 1000))
+
+
+class NodeView:
+    """Computes metrics on request."""
+
+    def __init__(self, core: RaftCore, identity: Identity) -> None:
+        self._core = core
+        self._identity = identity
+
+    def peers(self) -> dict[NodeId, PeerMetrics] | None:
+        """The leader's view of every member but itself; None if not the leader."""
+        core = self._core
+        progress = core.engine.progress
+        if progress is None:
+            return None
+        now = core.clock.monotonic()
+        last = core.engine.state.log.last_index
+        members = core.engine.effective.nodes
+        return {
+            target: PeerMetrics(
+                matching=entry.matching,
+                lag=max(0, last - index_of(entry.matching)),
+                state=entry.state.value,
+                last_contact_ms=_millis(core.engine.acked_at(target), now),
+                last_error=core.peers.last_error.get(target),
+            )
+            for target, entry in progress.items()
+            if target in members
+        }
+
+    def metrics(self) -> RaftMetrics:
+        core = self._core
+        engine = core.engine
+        state = engine.state
+        now = core.clock.monotonic()
+        running = core.fatal is None
+        acked = engine.last_quorum_acked(now) if running else None
+        fatal = None if running or isinstance(core.fatal, Stopped) else str(core.fatal)
+        rejoin = f"this store is not the one the membership names for {engine.config.id}"
+        return RaftMetrics(
+            id=engine.config.id,
+            running=running,
+            fatal=fatal,
+            state=state.server_state if running else ServerState.SHUTDOWN,
+            current_term=state.vote.term,
+            vote=state.vote,
+            current_leader=engine.known_leader if running else None,
+            last_log_id=state.log.last,
+            flushed=state.io.flushed_log_id,
+            committed=state.committed,
+            last_applied=core.worker.applied,
+            snapshot=None if state.snapshot is None else state.snapshot.last_log_id,
+            purged=state.log.purged,
+            membership=state.membership.effective,
+            committed_membership=state.membership.committed,
+            replication=self.peers() if running else None,
+            millis_since_quorum_ack=_millis(acked, now),
+            millis_since_leader_contact=_millis(state.last_contact, now),
+            cluster_id=self._identity.current.cluster_id,
+            needs_rejoin=rejoin if engine.needs_rejoin else self._identity.current.needs_rejoin or None,
+            pending_writes=len(core.waiting),
+        )
+
+    def data_metrics(self) -> RaftDataMetrics:
+        full = self.metrics()
+        return RaftDataMetrics(
+            last_log_id=full.last_log_id,
+            committed=full.committed,
+            last_applied=full.last_applied,
+            snapshot=full.snapshot,
+            purged=full.purged,
+            replication=full.replication,
+            millis_since_quorum_ack=full.millis_since_quorum_ack,
+        )
+
+    def server_metrics(self) -> RaftServerMetrics:
+        engine = self._core.engine
+        running = self._core.fatal is None
+        return RaftServerMetrics(
+            id=engine.config.id,
+            vote=engine.vote,
+            state=engine.state.server_state if running else ServerState.SHUTDOWN,
+            current_leader=engine.known_leader if running else None,
+            membership=engine.state.membership.effective,
+        )
+
+
+SURVEY_SECONDS = 1.5
+
+
+class Surveyor:
+    """Collects reports from all members over peer connections, so that no client credentials are needed."""
+
+    def __init__(self, core: RaftCore, forwarder: Forwarder, own: Callable[[int], Awaitable[NodeReport]]) -> None:
+        self._core = core
+        self._forwarder = forwarder
+        self._own = own
+
+    async def survey(self, events_after: dict[NodeId, int], timeout: float) -> list[NodeReport]:
+        """Return a report of each member; for one that does not answer, the error."""
+        me = self._core.engine.config.id
+        members = sorted({*self._core.engine.effective.nodes, me})
+        return list(
+            await asyncio.gather(*(self._report(member, events_after.get(member, 0), timeout) for member in members))
+        )
+
+    async def _report(self, member: NodeId, after: int, timeout: float) -> NodeReport:
+        if member == self._core.engine.config.id:
+            return await self._own(after)
+        try:
+            async with asyncio.timeout(timeout):
+                report: NodeReport = await self._forwarder.ask(member, LookAt(after), timeout)
+        except RaftError as error:
+            return NodeReport(id=member, error=error.message)
+        except TimeoutError:
+            return NodeReport(id=member, error=f"no answer within {timeout:g} s")
+        return report if report.id == member else NodeReport(id=member, error=f"answers as {report.id}")
+
+
+__all__ = ["SURVEY_SECONDS", "Surveyor"]
+
+
+STORAGE_INFO_SECONDS = 0.5
+"""After this time status shows no storage size: it never waits for a slow disk."""
+
+DIGEST_SECONDS = 10.0
+"""After this time status shows no digest of the state machine."""
+
+
+def _index(log_id: LogId | None) -> int | None:
+    return None if log_id is None else log_id.index
+
+
+def _peer(peer: PeerMetrics) -> PeerStatus:
+    return PeerStatus(
+        matching=_index(peer.matching),
+        lag=peer.lag,
+        state=peer.state,
+        last_contact_ms=peer.last_contact_ms,
+        last_error=peer.last_error,
+    )
+
+
+async def _storage_status(storage: RaftLogStorage) -> StorageStatus:
+    try:
+        info = await within(storage.info(), STORAGE_INFO_SECONDS, "the storage's info")
+    except (TimeoutError, RaftError):
+        return StorageStatus(adapter=type(storage).__name__, durability="unknown: the storage does not answer")
+    return StorageStatus(
+        adapter=info.adapter, location=info.location, size_bytes=info.size_bytes, durability=info.durability
+    )
+
+
+def toolkit_version() -> str:
+    try:
+        return version("raftkit-core")
+    except PackageNotFoundError:
+        return "unknown"
+
+
+async def node_status(
+    *,
+    view: NodeView,
+    core: RaftCore,
+    levels: ClusterLevels,
+    identity: StoreIdentity,
+    storage: RaftLogStorage,
+    machine: RaftStateMachine,
+    started_at: float,
+    digest: bool,
+    digesting: asyncio.Lock,
+    diverged: list[Divergence],
+    space: Space,
+    other_clusters: list[OtherCluster],
+) -> NodeStatus:
+    """The node's status. All positions are read at one moment; a requested digest is that of ``applied``. Digests are
+    taken one after the other, under ``digesting``."""
+    storage_status = await _storage_status(storage)
+
+    def look() -> tuple[RaftMetrics, SnapshotMeta | None, int]:
+        return view.metrics(), core.engine.state.snapshot, core.worker.system.time_ms
+
+    found = None
+    if digest:
+        try:
+            async with asyncio.timeout(DIGEST_SECONDS):
+                await digesting.acquire()
+            try:
+                async with asyncio.timeout(DIGEST_SECONDS):
+                    (m, snapshot, time_ms), taken = await core.worker.between_batches(
+                        lambda: (look(), core.stalls.timed(machine, "digest", machine.digest_in_steps))
+                    )
+                found = await within(taken, DIGEST_SECONDS, "a digest") if isinstance(taken, Awaitable) else taken
+            finally:
+                digesting.release()
+        except (TimeoutError, RaftError):
+            digest = False  # shown without one
+    if not digest:
+        m, snapshot, time_ms = look()
+    membership = m.membership.membership
+    return NodeStatus(
+        id=m.id,
+        cluster=identity.cluster,
+        cluster_id=identity.cluster_id,
+        store_id=identity.store_id,
+        version=toolkit_version(),
+        role=m.state.value,
+        term=m.current_term,
+        leader=m.current_leader,
+        last_log_index=_index(m.last_log_id),
+        committed=_index(m.committed),
+        applied=_index(m.last_applied),
+        applied_time_ms=time_ms,
+        snapshot=_index(m.snapshot),
+        purged=_index(m.purged),
+        members=[
+            MemberStatus(id=node_id, node=node, voter=membership.is_voter(node_id))
+            for node_id, node in membership.nodes.items()
+        ],
+        joint=membership.is_joint,
+        replication=None if m.replication is None else {peer: _peer(p) for peer, p in m.replication.items()},
+        millis_since_quorum_ack=m.millis_since_quorum_ack,
+        millis_since_leader_contact=m.millis_since_leader_contact,
+        storage=storage_status,
+        snapshot_size_bytes=0 if snapshot is None else snapshot.size_bytes,
+        state_machine=machine.name,
+        levels={
+            name: LevelStatus(
+                level=said.reached, newest=said.newest, held=said.is_held, fingerprint=said.known[said.newest]
+            )
+            for name, said in levels.said().items()
+        },
+        digest=found,
+        diverged=diverged,
+        space=space,
+        refuses_writes=core.write_limit.refusal if core.engine.is_leader else None,
+        fatal=m.fatal,
+        needs_rejoin=m.needs_rejoin,
+        pending_writes=m.pending_writes,
+        uptime_ms=int((core.clock.monotonic() - started_at) * 1000),
+        membership_id=None if m.membership.log_id is None else str(m.membership.log_id),
+        other_clusters=other_clusters,
+    )

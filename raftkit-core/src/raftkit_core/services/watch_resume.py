@@ -1,0 +1,49 @@
+"""Lets a watch continue after a restart, which empties the node's ring of recent changes.
+
+The log has the commands, but not their results. It can only show that no command named a watched key.
+"""
+
+from __future__ import annotations
+
+from raftkit_core.errors import BadCommand, StorageError
+from raftkit_core.kv.codec import KvCodec
+from raftkit_core.kv.watch import RING_BYTES, RING_ENTRIES, SCAN_ENTRIES
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.types.entry import NORMAL, Entry, decode_envelope
+from raftkit_core.types.kv import KV_MACHINE, Transaction
+from raftkit_core.util.checkpoint import take_turn
+
+STEP_BYTES = 256 * 1024
+
+_codec = KvCodec()
+
+
+async def skip_unchanged(core: RaftCore, prefix: str, revision: int) -> int:
+    """Return the ring's oldest revision if no key with ``prefix`` changed from ``revision`` until then; otherwise, or
+    if the log cannot tell, ``revision``."""
+    ring, start, size_bytes = core.worker.changes, revision, 0
+    while ring is not None and start < ring.oldest:
+        if (
+            start < core.engine.state.log.first_index
+            or ring.oldest - revision > RING_ENTRIES
+            or size_bytes > RING_BYTES
+        ):
+            return revision
+        try:
+            entries = await core.writer.read(start, min(ring.oldest, start + SCAN_ENTRIES), STEP_BYTES)
+            if any(_names_key(entry, prefix) for entry in entries):
+                return revision
+        except (StorageError, BadCommand, ValueError):  # purged meanwhile, or unreadable
+            return revision
+        start, size_bytes = entries.last.index + 1, size_bytes + entries.size_bytes
+        await take_turn(line="watches")
+    return start
+
+
+def _names_key(entry: Entry, prefix: str) -> bool:
+    if entry.kind != NORMAL or (envelope := decode_envelope(entry.payload)).machine != KV_MACHINE:
+        return False
+    command = _codec.decode_command(envelope.body)
+    return any(
+        each.key.startswith(prefix) for each in (command.commands if type(command) is Transaction else [command])
+    )

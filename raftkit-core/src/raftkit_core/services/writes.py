@@ -1,0 +1,378 @@
+"""Client writes beyond the plain one: several in one append, from any node, in a session.
+
+The plain write on the leader is ``Raft.client_write``; ``session_service`` is the leader's part of sessions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import Any
+
+from raftkit_core.clock import Clock
+from raftkit_core.config import Config
+from raftkit_core.errors import (
+    BadCommand,
+    ForwardToLeader,
+    LevelTooLow,
+    OutcomeUnknown,
+    Overloaded,
+    QuorumNotEnough,
+    RaftError,
+)
+from raftkit_core.runtime.inbox import ClientWrite
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.forwarding import OPERATION_SHARE, Forwarder
+from raftkit_core.services.sessions import SessionService
+from raftkit_core.sessions.client import ClientSession, OpeningSession, this_process
+from raftkit_core.sessions.retry import Attempts
+from raftkit_core.state_machine.interface import RaftStateMachine, checked_encoder_of
+from raftkit_core.system.levels import ClusterLevels
+from raftkit_core.types.entry import ENVELOPE_VERSION, Envelope, encode_body, encode_envelope, envelope_head
+from raftkit_core.types.kv import Delete, Transaction
+from raftkit_core.types.locks import Enter, Entered
+from raftkit_core.types.operations import (
+    CloseSession,
+    EnterPlace,
+    KeepSession,
+    LevelReached,
+    OpenSession,
+    Operation,
+    RequestLevel,
+    SessionOpened,
+    Write,
+    WriteDone,
+)
+from raftkit_core.types.response import ClientWriteResponse
+from raftkit_core.types.session import SessionSerial
+from raftkit_core.util.checkpoint import take_turn
+from raftkit_core.util.timeouts import within
+
+SHORT_BYTES = 255
+STEP_COMMANDS = 1024
+STEP_BYTES = 1024 * 1024
+_LED_ELSEWHERE = (ForwardToLeader, QuorumNotEnough)
+_ANY_TRANSACTION = Transaction([Delete("key")])
+"""Stands for all transactions when their level is checked; never written."""
+
+
+class Envelopes:
+    """Encodes commands for one machine into log entry payloads."""
+
+    def __init__(
+        self, machine: RaftStateMachine, levels: ClusterLevels, sessions: SessionService, *, max_entry_bytes: int
+    ) -> None:
+        self._machine_name = machine.name
+        self._never_new = levels.never_new
+        self._encode_unchecked = checked_encoder_of(machine.codec)
+        self.encode = levels.checking(self._encode_unchecked)
+        """Encodes a command; returns the body and the decoded command (None if the codec does not give it). Raises:
+        BadCommand, LevelTooLow."""
+        self.decode = levels.decode
+        self._levels = levels
+        self._head = envelope_head(machine.name)
+        self._short_heads = [self._head + encode_body(bytes(size))[: -size or None] for size in range(SHORT_BYTES + 1)]
+        """Prefixes of short bodies, by body size."""
+        self._sessions = sessions
+        self._max_entry_bytes = max_entry_bytes
+        self._short_bytes = min(SHORT_BYTES, max_entry_bytes - len(self._head) - len(encode_body(b"")) - 1)
+        """Up to this size, a body has a prepared prefix and cannot exceed the entry limit."""
+
+    def of(self, command: Any) -> tuple[bytes, Any]:
+        """The payload for ``command`` outside a session, and the decoded command (None if the codec does not give it).
+        Raises: BadCommand."""
+        encode = self._encode_unchecked if type(command) in self._never_new else self.encode
+        body, decoded = encode(command)
+        size = len(body)
+        return self._short_heads[size] + body if size <= self._short_bytes else self.around(body), decoded
+
+    def encode_once(self, command: Any) -> bytes:
+        """Encode a session command. Older and newer code must give the same bytes, since a repetition is recognised by
+        them. Raises: BadCommand, LevelTooLow."""
+        body, _ = self.encode(command)
+        plain = self._levels.without_defaults(command)
+        return body if plain is command else self.encode(plain)[0]
+
+    def as_read_here(self, body: bytes, command: Any, *, is_once: bool) -> bytes:
+        """Re-encode a command from another program without the fields that this node does not know; a member with newer
+        code would apply them. Raises: BadCommand, LevelTooLow."""
+        own = self.encode_once(command) if is_once else self.encode(command)[0]
+        return own if len(own) < len(body) and self._levels.is_typed else body
+
+    def around(self, body: bytes, once: SessionSerial | None = None) -> bytes:
+        """The payload for an encoded command. Raises: BadCommand if it is too large; as ``SessionService.heard``."""
+        if once is None:
+            size = len(body)
+            payload = self._short_heads[size] + body if size <= SHORT_BYTES else self._head + encode_body(body)
+        else:
+            self._sessions.heard(once)
+            session, floor = once.session.id, once.acknowledged_floor
+            payload = encode_envelope(Envelope(ENVELOPE_VERSION, self._machine_name, session, once.serial, floor, body))
+        if len(payload) > self._max_entry_bytes:
+            raise BadCommand(
+                f"the command takes {len(payload)} bytes, max_entry_bytes is {self._max_entry_bytes}",
+                hint="split it, or raise max_entry_bytes on every node",
+            )
+        return payload
+
+
+class Writes:
+    """Writes commands from any node, leader or not."""
+
+    def __init__(self, core: RaftCore, machine: RaftStateMachine, envelopes: Envelopes, forwarder: Forwarder) -> None:
+        self._core = core
+        self._machine = machine
+        self._envelopes = envelopes
+        self._forwarder = forwarder
+
+    async def reach_transactions(self, timeout: float) -> float:
+        """Let the leader raise the level for transactions, if it still settles. Waits half of ``timeout`` at most, and
+        returns the time left. Raises: BadCommand, LevelTooLow, QuorumNotEnough."""
+        try:
+            self._envelopes.encode(_ANY_TRANSACTION)
+        except LevelTooLow as error:
+            if not error.retryable:
+                raise
+        else:
+            return timeout
+        now = asyncio.get_running_loop().time
+        began = now()
+        request = RequestLevel(self._machine.codec.encode_command(_ANY_TRANSACTION))
+        with suppress(OutcomeUnknown, TimeoutError):  # nothing was written, and the write checks the level again
+            reached: LevelReached = await self._forwarder.call_again(lambda: request, timeout / 2)
+            left = max(began + timeout / 2 - now(), 0.001)
+            await within(self._core.worker.wait_applied(reached.index), left, "the raise of a level")
+        return max(began + timeout - now(), 0.001)
+
+    async def write(
+        self, command: Any, session: ClientSession | SessionSerial | None, timeout: float
+    ) -> ClientWriteResponse:
+        """Write from any node; ``Raft.write`` has the contract."""
+        self._core.check_running()
+        if isinstance(session, SessionSerial):
+            return await self.write_once(command, lambda: session, timeout)
+        if session is not None:
+            done: ClientWriteResponse = await session.write(command, timeout=timeout)
+            return done
+        if type(command) is Transaction:
+            timeout = await self.reach_transactions(timeout)
+        self._core.inbox.check_room_for_writes()  # before the cost of encoding
+        body, decoded = self._envelopes.encode(command)
+        if self._core.engine.is_leader:
+            with suppress(ForwardToLeader, QuorumNotEnough):
+                return await self._core.propose(self._envelopes.around(body), timeout, command=decoded)
+        return self._response(await self._forwarder.call(Write(body), timeout))
+
+    async def write_once(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> ClientWriteResponse:
+        """Repeat a session write until its outcome is known; ``once`` gives the serial for each attempt."""
+        if type(command) is Transaction:
+            timeout = await self.reach_transactions(timeout)
+        body = self._envelopes.encode_once(command)
+
+        async def here(operation: Write, timeout: float) -> ClientWriteResponse:
+            return await self._core.propose(self._envelopes.around(operation.body, operation.once), timeout)
+
+        serial = once()
+        attempts = Attempts(f"write {serial.serial} of the session {serial.session.id}")
+        done = await self._forwarder.call_again(lambda: Write(body, once()), timeout, here, attempts)
+        return self._response(done)
+
+    async def enter(self, enter: Enter, once: Callable[[], SessionSerial], timeout: float) -> Entered:
+        """Repeat an ``Enter`` until its outcome is known."""
+        attempts = Attempts(f"the place in the line of {enter.name}")
+        entered: Entered = await self._forwarder.call_again(
+            lambda: EnterPlace(enter, once()), timeout, attempts=attempts
+        )
+        return entered
+
+    def _response(self, done: ClientWriteResponse | WriteDone) -> ClientWriteResponse:
+        if isinstance(done, WriteDone):
+            return ClientWriteResponse(done.log_id, self._machine.codec.decode_result(done.body))
+        return done
+
+    async def append_commands(self, commands: Iterable[Any], timeout: float) -> list[ClientWriteResponse | RaftError]:
+        """Write ``commands`` in one append, in order, on the leader; returns each one's result or error."""
+        commands = list(commands)
+        if Transaction in map(type, commands):
+            timeout = await self.reach_transactions(timeout)
+        made = await self._encoded(commands, [None] * len(commands))
+        for payload in made:
+            if isinstance(payload, RaftError):
+                raise payload
+        return await self._append([payload for payload in made if not isinstance(payload, RaftError)], timeout)
+
+    async def write_many(
+        self, commands: Sequence[Any], serials: Sequence[SessionSerial] | None, timeout: float
+    ) -> list[ClientWriteResponse | RaftError]:
+        """Write from any node: in one append if this node leads, else one by one."""
+        self._core.check_running()
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout
+        if Transaction in map(type, commands):
+            with suppress(RaftError):  # each transaction gets its own error below
+                await self.reach_transactions(timeout)
+            timeout = max(deadline - loop.time(), 0.001)
+        once: Sequence[SessionSerial | None] = [None] * len(commands) if serials is None else serials
+        results: list[Any] = [None] * len(commands)
+        if self._core.engine.is_leader:
+            results[:] = await self._encoded(commands, once)
+            numbers = [number for number, made in enumerate(results) if not isinstance(made, RaftError)]
+            try:
+                appended = await self._append([results[number] for number in numbers], timeout)
+            except RaftError as error:
+                appended = [error] * len(numbers)
+            for number, result in zip(numbers, appended, strict=True):
+                # Definite: in no log. Another node may lead, so these are sent again below.
+                results[number] = None if isinstance(result, _LED_ELSEWHERE) else result
+        if None in results:
+            rest = [number for number, result in enumerate(results) if result is None]
+            left = max(deadline - loop.time(), 0.001)
+            done = await asyncio.gather(*(self._outcome(commands[number], once[number], left) for number in rest))
+            for number, result in zip(rest, done, strict=True):
+                results[number] = result
+        return results
+
+    async def _encoded(
+        self, commands: Sequence[Any], once: Sequence[SessionSerial | None]
+    ) -> list[tuple[bytes, Any] | RaftError]:
+        """The payload and the decoded command of each, or why it is refused.
+
+        Encoded in steps. Each is as large as what a client may send at once, so that such writes keep their order.
+        """
+        step_bytes = STEP_BYTES + 2 * self._core.config.max_entry_bytes
+        made: list[tuple[bytes, Any] | RaftError] = []
+        size_bytes = 0
+        for command, serial in zip(commands, once, strict=True):
+            if size_bytes >= step_bytes or (made and len(made) % STEP_COMMANDS == 0):
+                size_bytes = 0
+                await take_turn()
+            try:
+                if serial is None:
+                    payload, decoded = self._envelopes.of(command)
+                else:
+                    payload, decoded = self._envelopes.around(self._envelopes.encode_once(command), serial), None
+            except RaftError as error:
+                made.append(error)
+                continue
+            size_bytes += len(payload)
+            made.append((payload, decoded))
+        return made
+
+    async def _append(self, made: Sequence[tuple[bytes, Any]], timeout: float) -> list[ClientWriteResponse | RaftError]:
+        """Append payloads, each with its decoded command if known."""
+        futures = self._propose(made, timeout)
+        results: list[ClientWriteResponse | RaftError] = []
+        try:
+            for future in futures:
+                if not future.done():
+                    with suppress(RaftError):
+                        await future
+                elif len(results) % STEP_COMMANDS == STEP_COMMANDS - 1:
+                    await take_turn()
+                results.append(_result_of(future))
+        finally:
+            for future in futures[len(results) :]:
+                future.cancel()
+        return results
+
+    def _propose(self, made: Sequence[tuple[bytes, Any]], timeout: float) -> list[asyncio.Future[Any]]:
+        """Queue payloads as one request. Raises: Overloaded, Fatal."""
+        if len(made) <= 1:
+            return [self._core.propose(payload, timeout, command=command) for payload, command in made]
+        payloads, commands = [payload for payload, _ in made], [command for _, command in made]
+        size_bytes = sum(map(len, payloads))
+        size_bytes_max = self._core.config.max_uncommitted_bytes
+        if size_bytes > size_bytes_max:
+            raise Overloaded(
+                f"{len(payloads)} commands take {size_bytes} bytes, max_uncommitted_bytes is {size_bytes_max}",
+                hint="write them in several calls",
+            )
+        loop = asyncio.get_running_loop()
+        futures: list[asyncio.Future[Any]] = [asyncio.Future(loop=loop) for _ in payloads]
+        self._core.put(ClientWrite(payloads, commands, futures, [timeout] * len(futures), self._core.clock.monotonic()))
+        return futures
+
+    async def _outcome(
+        self, command: Any, once: SessionSerial | None, timeout: float
+    ) -> ClientWriteResponse | RaftError:
+        await take_turn(OPERATION_SHARE)
+        try:
+            return await self.write(command, once, timeout)
+        except RaftError as error:
+            return error
+
+
+def _result_of(future: asyncio.Future[Any]) -> ClientWriteResponse | RaftError:
+    error = future.exception()
+    if error is None:
+        response: ClientWriteResponse = future.result()
+        return response
+    if isinstance(error, RaftError):
+        return error
+    raise error
+
+
+CLOSE_TIMEOUT = 2.0
+
+
+class HeldSessions:
+    """Opens client sessions and abandons them when the node ends."""
+
+    def __init__(self, core: RaftCore, forwarder: Forwarder, writes: Writes) -> None:
+        self._core = core
+        self._forwarder = forwarder
+        self._writes = writes
+        self._held: list[Session] = []
+
+    def open(self, ttl: float, timeout: float) -> OpeningSession[Session]:
+        return OpeningSession(lambda: self._open(ttl, timeout))
+
+    async def _open(self, ttl: float, timeout: float) -> Session:
+        core = self._core
+        sent_at = core.clock.monotonic()
+        opened: SessionOpened = await self._forwarder.call(
+            OpenSession(round(ttl * 1000), owner=this_process()), timeout
+        )
+        session = Session(self._forwarder.call, self._send_write, opened, core.config, core.clock, sent_at=sent_at)
+        self._held = [held for held in self._held if not held.is_closed] + [session]
+        return session
+
+    async def _send_write(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> Any:
+        send = self._writes.enter if isinstance(command, Enter) else self._writes.write_once
+        return await send(command, once, timeout)
+
+    async def abandon(self) -> None:
+        """End all sessions in this process. They stay open in the cluster, so that clients can resume them
+        elsewhere."""
+        for session in self._held:
+            await session.abandon()
+
+
+class Session(ClientSession):
+    """A session of an application that runs a node. Created by ``Raft.open_session``."""
+
+    def __init__(
+        self,
+        call: Callable[[Operation, float], Awaitable[Any]],
+        send_write: Callable[[Any, Callable[[], SessionSerial], float], Awaitable[Any]],
+        opened: SessionOpened,
+        config: Config,
+        clock: Clock,
+        *,
+        sent_at: float,
+    ) -> None:
+        self._call = call
+        self._send = send_write
+        super().__init__(
+            opened.session, opened.ttl_ms, sent_at=sent_at, max_clock_drift=config.max_clock_drift, clock=clock
+        )
+
+    async def _send_keep_alive(self, timeout: float) -> None:
+        await self._call(KeepSession(self.ref), timeout)
+
+    async def _send_write(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> Any:
+        return await self._send(command, once, timeout)
+
+    async def _send_close(self, timeout: float) -> None:
+        await self._call(CloseSession(self.ref), min(timeout, CLOSE_TIMEOUT))

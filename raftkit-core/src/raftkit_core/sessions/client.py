@@ -1,0 +1,358 @@
+"""The client's side of a session: serials, acknowledgements, and the time for which the session is certainly open.
+
+Subclasses of :class:`ClientSession` send keep-alives, writes and the close. The time to live counts from the *send*
+time of the last answered keep-alive and is shortened by ``max_clock_drift``, because the leader counts from its
+arrival, with its own clock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import socket
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Coroutine, Generator
+from types import TracebackType
+from typing import Any, Generic, Self, TypeVar
+
+from raftkit_core.clock import Clock
+from raftkit_core.errors import (
+    Fatal,
+    OutcomeUnknown,
+    Overloaded,
+    RaftError,
+    ResultForgotten,
+    SessionEvicted,
+    SessionExpired,
+)
+from raftkit_core.sessions.retry import is_result
+from raftkit_core.types.session import MAX_HOST_CHARS, Owner, SessionRef, SessionSerial
+
+SessionT = TypeVar("SessionT", bound="ClientSession")
+
+WINDOW = 512
+"""Limit of serials in use at a time; the cluster remembers twice as many results."""
+WRITE_TIMEOUT = 5.0
+RETRY_SECONDS = 0.1
+LATE_SECONDS = 0.5
+"""A keep-alive that takes longer has probably met a node that is silent or cut off."""
+BEATS = 32
+"""A timer that repeats may end earlier by this fraction: see :meth:`ClientSession.coalesced`."""
+RESULTS_LEFT = 8
+"""Results that an idle session may leave in the cluster: it keeps 100,000 of 10,000 sessions."""
+IDLE_SECONDS = 1.0
+"""A session without a write for so long is idle."""
+
+
+def this_process() -> Owner:
+    """The owner of sessions that are opened here."""
+    return Owner(socket.gethostname().encode(errors="replace").decode()[:MAX_HOST_CHARS], os.getpid())
+
+
+class Serials:
+    """Numbers writes and knows up to which one all are finished."""
+
+    def __init__(self) -> None:
+        self._last = 0
+        self._settled: set[int] = set()
+        self.floor = 0
+        """All writes up to this one are finished; their results are no longer needed."""
+
+    @property
+    def ahead(self) -> int:
+        """Number of serials above the floor."""
+        return self._last - self.floor
+
+    def take(self) -> int:
+        self._last += 1
+        return self._last
+
+    def settle(self, serial: int) -> None:
+        """The write is finished; its result is no longer needed."""
+        self._settled.add(serial)
+        while self.floor + 1 in self._settled:
+            self.floor += 1
+            self._settled.discard(self.floor)
+
+
+class ClientSession(ABC):
+    """An open session. ``async with`` closes it; until then a background task keeps it alive."""
+
+    def __init__(self, ref: SessionRef, ttl_ms: int, *, sent_at: float, max_clock_drift: float, clock: Clock) -> None:
+        self.ref = ref
+        self.ttl = ttl_ms / 1000
+        """Time to live, in seconds."""
+        self.was_late = False
+        """Whether the last answered keep-alive took long, or needed several attempts."""
+        self._clock = clock
+        self._valid_seconds = self.ttl * (1 - max_clock_drift)
+        self._valid_until = sent_at + self._valid_seconds
+        self._serials = Serials()
+        self._room: deque[asyncio.Future[None]] = deque()
+        self._woken = 0
+        """Writes that were woken and have not continued yet."""
+        self._acknowledged = 0
+        """The highest floor sent to the cluster."""
+        self._last_done: tuple[int, Any] | None = None
+        """The finished write with the highest serial, if the cluster remembers too many results; else None."""
+        self._acknowledging: asyncio.Task[None] | None = None
+        self._ended: RaftError | None = None
+        self._is_closed = False
+        self.is_close_pending = False
+        """Whether the cluster could not be told of the close; see :meth:`send_close`."""
+        self._keeping = asyncio.get_running_loop().create_task(self._keep_alive(), name=f"session {ref.id}")
+
+    # --- for subclasses -----------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    async def _send_keep_alive(self, timeout: float) -> None:
+        """Raises: SessionExpired if the session no longer exists; any other RaftError if there was no answer."""
+
+    @abstractmethod
+    async def _send_write(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> Any:
+        """Send until the outcome is known or the time is up. ``once`` gives the serial for each attempt."""
+
+    @abstractmethod
+    async def _send_close(self, timeout: float) -> None: ...
+
+    # --- for applications -------------------------------------------------------------------------------------------
+
+    @property
+    def id(self) -> int:
+        return self.ref.id
+
+    @property
+    def seconds_left(self) -> float:
+        """For how long the session certainly lasts if no further keep-alive is answered; 0 if it has ended."""
+        if self._is_closed or self._ended is not None:
+            return 0.0
+        return max(0.0, self._valid_until - self._clock.monotonic())
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether the cluster certainly still has the session. A write may succeed even if this is False."""
+        return self.seconds_left > 0
+
+    @property
+    def is_expired(self) -> bool:
+        """Whether the cluster has reported that the session no longer exists."""
+        return self._ended is not None
+
+    @property
+    def is_evicted(self) -> bool:
+        """Whether the cluster has refused a renewal because an operator evicted the session."""
+        return isinstance(self._ended, SessionEvicted)
+
+    @property
+    def is_closed(self) -> bool:
+        return self._is_closed
+
+    @property
+    def acknowledged_floor(self) -> int:
+        """All writes up to this serial are finished."""
+        return self._serials.floor
+
+    def coalesced(self, seconds: float) -> float:
+        """A little less than ``seconds``, so that the same timers of many clients end together, by their wall clocks.
+        A node handles requests that arrive together in a fraction of the time."""
+        beat: float = 2.0 ** math.floor(math.log2(seconds / BEATS))
+        return seconds - (self._clock.wall() + seconds) % beat
+
+    async def write(
+        self, command: Any, *, timeout: float = WRITE_TIMEOUT, on_serial: Callable[[int], None] | None = None
+    ) -> Any:
+        """Write ``command`` so that it takes effect once, however often it must be sent. ``on_serial`` is called with
+        its serial before it is sent; if that raises, nothing is sent.
+
+        Raises: SessionExpired (nothing was written; open another session); OutcomeUnknown if the outcome is not known
+        within ``timeout``, or the session expired after an attempt without an answer; the machine's refusal.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout
+        await self._wait_for_room(timeout)
+        if self._is_closed:
+            raise SessionExpired(f"the session {self.id} is closed")
+        if self._ended is not None:
+            raise SessionExpired(self._ended.message, hint=self._ended.hint)
+        serial = self._serials.take()
+        floor = 0
+
+        def once() -> SessionSerial:
+            nonlocal floor
+            floor = self._serials.floor
+            return SessionSerial(self.ref, serial, floor)
+
+        try:
+            if on_serial is not None:
+                on_serial(serial)
+            result = await self._send_write(command, once, max(deadline - loop.time(), 0.001))
+            self._done(serial, command, floor)
+            return result
+        except SessionExpired as error:
+            self._ended = error
+            raise
+        except RaftError as error:
+            if isinstance(error, OutcomeUnknown) and isinstance(error.__cause__, SessionExpired):
+                self._ended = error.__cause__
+            if is_result(error):
+                self._done(serial, command, floor)
+            raise
+        finally:
+            # Even if the outcome is unknown: late copies of the write are refused from now on.
+            self._serials.settle(serial)
+            self._wake()
+
+    async def close(self, *, timeout: float = WRITE_TIMEOUT) -> None:
+        """Close the session. Idempotent. Does not raise if the cluster cannot be reached; the session expires then."""
+        if self._is_closed:
+            return
+        self._is_closed = True
+        self._wake()
+        await self._end_tasks()
+        if self._ended is None:
+            await self.send_close(timeout)
+
+    async def send_close(self, timeout: float) -> None:
+        """Try to tell the cluster that the session is closed. Sets ``is_close_pending``."""
+        try:
+            await self._send_close(timeout)
+        except RaftError as error:
+            self.is_close_pending = error.retryable or error.outcome == "unknown" or isinstance(error, Fatal)
+        else:
+            self.is_close_pending = False
+
+    async def abandon(self) -> None:
+        """Stop keep-alives without telling the cluster; the session expires."""
+        self._is_closed = True
+        self._wake()
+        await self._end_tasks()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.close()
+
+    def __repr__(self) -> str:
+        state = "closed" if self._is_closed else "expired" if self.is_expired else f"{self.seconds_left:.1f} s left"
+        return f"{type(self).__name__}({self.ref.token}, {state})"
+
+    # --- inside -----------------------------------------------------------------------------------------------------
+
+    async def _wait_for_room(self, timeout: float) -> None:
+        """Wait until the number of unfinished writes is below the limit of results that the cluster remembers."""
+        if self._serials.ahead < WINDOW:
+            return
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout
+        while self._serials.ahead >= WINDOW and not self._is_closed and self._ended is None:
+            left = deadline - loop.time()
+            if left <= 0:
+                raise Overloaded(f"{self._serials.ahead} writes of the session {self.id} wait for the oldest of them")
+            waiter = loop.create_future()
+            self._room.append(waiter)
+            try:
+                await asyncio.wait([waiter], timeout=left)
+            except asyncio.CancelledError:
+                self._leave(waiter)
+                self._wake()  # let the next one use the room
+                raise
+            self._leave(waiter)
+
+    def _leave(self, waiter: asyncio.Future[None]) -> None:
+        if not waiter.cancel():
+            self._woken -= 1
+
+    def _wake(self) -> None:
+        """Wake as many writes as there is room for, or all if the session has ended."""
+        is_over = self._is_closed or self._ended is not None
+        while self._room and (is_over or self._serials.ahead + self._woken < WINDOW):
+            waiter = self._room.popleft()
+            if not waiter.done():
+                waiter.set_result(None)
+                self._woken += 1
+
+    async def _end_tasks(self) -> None:
+        tasks = [self._keeping] if self._acknowledging is None else [self._keeping, self._acknowledging]
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+
+    def _done(self, serial: int, command: Any, floor: int) -> None:
+        """A write has its result, and told the cluster of ``floor``."""
+        self._acknowledged = max(self._acknowledged, floor)
+        if serial - self._acknowledged <= RESULTS_LEFT:
+            self._last_done = None
+        elif self._last_done is None or serial > self._last_done[0]:
+            self._last_done = serial, command
+            if self._acknowledging is None and not self._is_closed:
+                self._acknowledging = asyncio.get_running_loop().create_task(
+                    self._acknowledge(), name=f"acknowledge {self.id}"
+                )
+
+    async def _acknowledge(self) -> None:
+        """Let the cluster forget the results of an idle session: send its last write again. That has its result, so it
+        is not carried out, and it acknowledges all before it."""
+        while (last := self._last_done) is not None and self._ended is None and not self._is_closed:
+            await asyncio.sleep(IDLE_SECONDS)
+            if self._last_done is not last or self._serials.ahead:
+                continue
+            if await self._send_again(*last) and self._last_done is last:
+                self._last_done = None
+        self._acknowledging = None
+
+    async def _send_again(self, serial: int, command: Any) -> bool:
+        """Return whether the cluster has heard of it, or never will."""
+        again = SessionSerial(self.ref, serial, serial - 1)
+        try:
+            await self._send_write(command, lambda: again, WRITE_TIMEOUT)
+        except RaftError as error:
+            if not isinstance(error, ResultForgotten) and (error.retryable or error.outcome == "unknown"):
+                return False
+        self._acknowledged = max(self._acknowledged, serial - 1)
+        return True
+
+    async def _keep_alive(self) -> None:
+        interval = self._valid_seconds / 3
+        delay = interval
+        has_failed = False
+        while not self._is_closed:
+            await asyncio.sleep(self.coalesced(delay))
+            sent_at = self._clock.monotonic()
+            try:
+                await self._send_keep_alive(interval)
+            except SessionExpired as error:
+                self._ended = error
+                self._wake()
+                return
+            except RaftError:
+                has_failed = True
+                delay = min(RETRY_SECONDS, interval)
+                continue
+            self.was_late = has_failed or self._clock.monotonic() - sent_at > LATE_SECONDS
+            has_failed = False
+            self._valid_until = max(self._valid_until, sent_at + self._valid_seconds)
+            delay = max(interval - (self._clock.monotonic() - sent_at), interval / 10)
+
+
+class OpeningSession(Generic[SessionT]):
+    """Returned by ``open_session``: await it, or enter it with ``async with``, which closes the session."""
+
+    def __init__(self, opening: Callable[[], Coroutine[Any, Any, SessionT]]) -> None:
+        self._opening = opening
+        self._session: SessionT | None = None
+
+    def __await__(self) -> Generator[Any, None, SessionT]:
+        return self._opening().__await__()
+
+    async def __aenter__(self) -> SessionT:
+        self._session = await self._opening()
+        return self._session
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        if self._session is not None:
+            await self._session.close()

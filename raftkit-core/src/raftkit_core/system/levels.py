@@ -1,0 +1,324 @@
+"""Levels in a cluster whose nodes run different releases: which nodes work together, which commands may be written.
+
+Each node sends the levels that its code knows in its hello. Two nodes work together if they define the cluster's
+current level alike. ``level_raising`` raises it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from raftkit_core.errors import BadCommand, LevelMismatch, LevelTooLow
+from raftkit_core.kv.codec import KvCodec
+from raftkit_core.state_machine.interface import MsgspecCodec, RaftStateMachine
+from raftkit_core.state_machine.levels import Levels
+from raftkit_core.system.commands import RaiseLevel
+from raftkit_core.system.machine import (
+    PLACES_LEVEL,
+    SYSTEM_LEVELS,
+    SYSTEM_MACHINE,
+    SystemMachine,
+    system_payload,
+)
+from raftkit_core.system.outcomes import OUTCOMES_LEVEL
+from raftkit_core.types.identity import StoreIdentity
+from raftkit_core.types.ids import NodeId
+from raftkit_core.types.kv import KV_NEW_IN, CompareAndSet, Delete, Put
+from raftkit_core.types.levels import CodeLevels, StoredLevel
+
+HEARD_KEPT = 16
+"""Levels remembered from nodes that are not members; one of them may be about to join."""
+OLDER = CodeLevels(1, {})
+"""Levels of a node that sends none, because its release is older than levels."""
+
+
+def check_stored_levels(identity: StoreIdentity, machine: RaftStateMachine) -> None:
+    """Check that this code can read everything in the store. Raises: LevelMismatch."""
+    for levels in (SYSTEM_LEVELS, Levels.of(machine)):
+        stored = (identity.levels or {}).get(levels.name)
+        if stored is not None:
+            levels.check(stored.level)
+            difference = levels.difference(stored.places, stored.level)
+            if difference is not None and not difference.is_addition:
+                raise LevelMismatch(f"{levels.name}: {difference.what}", hint=difference.hint)
+
+
+def first_payloads(machine: RaftStateMachine) -> list[bytes]:
+    """The first entries of a new cluster's log; they set the level if this code does not support level 1."""
+    levels = Levels.of(machine)
+    return [system_payload(RaiseLevel(levels.name, levels.oldest))] if levels.oldest > 1 else []
+
+
+class _Conflict(NamedTuple):
+    """Why two nodes cannot work together on one machine, and whether this node's code is the wrong one."""
+
+    error: LevelMismatch
+    is_own_fault: bool
+
+
+class ClusterLevels:
+    """Levels of this node's code and of the other members' code."""
+
+    def __init__(
+        self,
+        node_id: NodeId,
+        machine: RaftStateMachine,
+        system: SystemMachine,
+        stored: Mapping[str, StoredLevel],
+        members: Callable[[], Collection[NodeId]],
+        *,
+        is_held: bool,
+    ) -> None:
+        self._node_id = node_id
+        self._members = members
+        self._machine = Levels.of(machine)
+        self._codes = {levels.name: levels for levels in (SYSTEM_LEVELS, self._machine)}
+        self._known = {
+            levels.name: {level: levels.fingerprint(level) for level in range(levels.oldest, levels.newest + 1)}
+            for levels in self._codes.values()
+        }
+        self._state_machine = machine
+        self.built_in = (SYSTEM_MACHINE, machine.name) if machine.new_in == KV_NEW_IN else (SYSTEM_MACHINE,)
+        """The machines whose levels come with raftkit. These rise after a settling time, or when they are needed."""
+        self.needed: set[str] = set()
+        """Those of them whose newest level a caller has asked for."""
+        self.is_typed = isinstance(machine.codec, MsgspecCodec)
+        """Whether the codec encodes commands by their types alone."""
+        self.never_new = frozenset((Put, Delete, CompareAndSet) if isinstance(machine.codec, KvCodec) else ())
+        """Types of commands that every level has, so that they need no check."""
+        self.unprepared: set[NodeId] = set()
+        """Members that have not answered this leader's last order to prepare for a raise."""
+        self._system = system
+        self._stored = stored
+        self._is_held = is_held
+        self._heard: dict[NodeId, Mapping[str, CodeLevels]] = {}
+        """Levels from each node's last hello, by machine."""
+
+    @property
+    def names(self) -> Iterable[str]:
+        """The machines that have levels."""
+        return self._codes
+
+    # --- this node --------------------------------------------------------------------------------------------------
+
+    def said(self) -> dict[str, CodeLevels]:
+        """The levels of this node, by machine, as sent in its hello."""
+        return {
+            name: CodeLevels(self._system.level(name), known, self._is_held, self._is_stored(name))
+            for name, known in self._known.items()
+        }
+
+    def to_store(self) -> dict[str, StoredLevel]:
+        """The level descriptions to save in the store."""
+        return {
+            name: StoredLevel(level, levels.description(level))
+            for name, levels in self._codes.items()
+            for level in (self._system.level(name),)
+        }
+
+    def stored(self, stored: Mapping[str, StoredLevel]) -> dict[str, int]:
+        """``stored`` was saved in the store. Returns the levels that have risen since the last time, by machine."""
+        before, self._stored = self._stored, stored
+        return {
+            name: now.level for name, now in stored.items() if now.level > (before[name].level if name in before else 1)
+        }
+
+    @property
+    def are_stored(self) -> bool:
+        return self._stored == self.to_store()
+
+    def _is_stored(self, name: str) -> bool:
+        stored = self._stored.get(name)
+        return stored is not None and self._codes[name].difference(stored.places, stored.level) is None
+
+    def checking(self, encode: Callable[[Any], tuple[bytes, Any]]) -> Callable[[Any], tuple[bytes, Any]]:
+        """Make ``encode`` refuse commands above the cluster's level. Raises: LevelTooLow."""
+        levels = self._machine
+        if levels.most_needed == 1:
+            return encode
+
+        def encode_checked(command: Any) -> tuple[bytes, Any]:
+            body, decoded = encode(command)
+            if type(decoded) not in self.never_new and self._system.level(levels.name) < levels.most_needed:
+                # As the codec knows it: the caller's classes may come from another import of the same module.
+                self.check(self._state_machine.codec.decode_command(body) if decoded is None else decoded)
+            return body, decoded
+
+        return encode_checked
+
+    def decode(self, body: bytes) -> Any:
+        """Decode a client's command. Raises: BadCommand, which says if another member's code may know the command."""
+        codec = self._state_machine.codec
+        try:
+            return getattr(codec, "decode_request", codec.decode_command)(body)
+        except BadCommand as error:
+            newest = self._newest_elsewhere(self._machine.name)
+            if error.hint is not None or newest <= self._machine.newest:
+                raise
+            hint = f"a new command can be written when the upgrade has reached level {newest}: raftkit status"
+            raise BadCommand(error.message, hint=hint) from error
+
+    def without_defaults(self, command: Any) -> Any:
+        """``command`` without newer fields that have their default value."""
+        if self._machine.newest == 1 or not self.is_typed:
+            return command
+        return self._machine.as_read_at(1, command)
+
+    def check(self, command: Any) -> None:
+        """Check that a command may be written. Raises: LevelTooLow, which is retryable if the level only waits for
+        its settling time; that ends now."""
+        levels = self._machine
+        reached = max(self._system.level(levels.name), levels.oldest)  # this code runs in no cluster below that
+        if reached < levels.most_needed and (needed := levels.needed(command)) > reached:
+            silent = [f"{member} does not answer" for member in sorted(self.unprepared) if member in self._members()]
+            behind = ", ".join(self._behind(levels.name, needed) or silent)
+            can_rise = levels.name in self.built_in and not self._behind(levels.name, needed, is_last_word=False)
+            if can_rise:
+                self.needed.add(levels.name)
+            raise LevelTooLow(
+                f"{type(command).__name__} needs level {needed} of {levels.name}, the cluster is at {reached}"
+                f"{f' ({behind})' if behind else ''}; nothing was written",
+                hint="the level rises when every member is up and runs the newer code: raftkit status"
+                if needed <= levels.newest
+                else f"{type(self._state_machine).__name__} must apply this command, and name it in new_in",
+                retryable=can_rise,
+            )
+
+    def check_places(self, level: int = PLACES_LEVEL, *, is_last_word: bool) -> None:
+        """Check that this system level can be reached; ``is_last_word``: that it is. Raises: LevelTooLow, which is
+        retryable if no member is known to prevent it."""
+        reached = self._system.level(SYSTEM_MACHINE)
+        behind = self._behind(SYSTEM_MACHINE, level, is_last_word=is_last_word)
+        if reached < level and (behind or is_last_word):
+            what = "locks, elections and registrations" if level == PLACES_LEVEL else "evictions"
+            why = f" ({', '.join(behind)})" if behind else ""
+            raise LevelTooLow(
+                f"{what} need level {level} of {SYSTEM_MACHINE}, the cluster is at {reached}{why}; nothing was written",
+                hint="the level rises when every member runs the newer raftkit: raftkit status",
+                retryable=not self._behind(SYSTEM_MACHINE, level, is_last_word=False),
+            )
+
+    # --- the others -------------------------------------------------------------------------------------------------
+
+    def hear(self, peer: NodeId, theirs: Mapping[str, CodeLevels]) -> None:
+        """Record the levels from a peer's hello. Raises: LevelMismatch if the two nodes cannot work together."""
+        members = self._members()
+        if len(self._heard) > 2 * len(members) + HEARD_KEPT:
+            self._heard = {known: said for known, said in self._heard.items() if known in members}
+        self._heard[peer] = theirs
+        if conflicts := self._conflicts(peer):
+            raise conflicts[0].error
+
+    def lacks_system_level(self, peer: NodeId | None, level: int) -> bool:
+        """Whether the last hello of ``peer`` showed code that does not know this level of the system machine."""
+        return peer in self._heard and self._heard[peer].get(SYSTEM_MACHINE, OLDER).newest < level
+
+    def is_at_fault(self, peer: NodeId) -> bool:
+        """Whether this node is the one that must stop: its code does not support the cluster's level, or a quorum works
+        with the peer's code but never did with this one's."""
+        return any(conflict.is_own_fault for conflict in self._conflicts(peer))
+
+    def _conflicts(self, peer: NodeId) -> list[_Conflict]:
+        theirs = self._heard[peer]
+        found = (self._compare(name, peer, mine, theirs.get(name, OLDER)) for name, mine in self.said().items())
+        return [conflict for conflict in found if conflict is not None]
+
+    def _compare(self, name: str, peer: NodeId, mine: CodeLevels, theirs: CodeLevels) -> _Conflict | None:
+        level = max(mine.reached, theirs.reached)
+        codes = {self._node_id: mine, peer: theirs}
+        for node, code in codes.items():
+            if code.newest < level:
+                error = LevelMismatch(
+                    f"{name} is at level {level}, the code of {node} knows up to {code.newest}",
+                    hint=f"start {node} with the newer code that the cluster runs",
+                )
+                return _Conflict(error, node == self._node_id)
+        ahead = [node for node, code in codes.items() if code.oldest > level]
+        if len(ahead) == 1:
+            error = LevelMismatch(
+                f"{name} is at level {level}, the code of {ahead[0]} needs {codes[ahead[0]].oldest} or higher",
+                hint="first run a release that knows both, on every node, until raftkit status shows the higher level",
+            )
+            return _Conflict(error, ahead[0] == self._node_id)
+        level = max(level, mine.oldest, theirs.oldest)
+        if theirs.known and mine.known.get(level) != theirs.known.get(level):
+            return _Conflict(self._other_code(name, peer, level), theirs.is_proven and not mine.is_proven)
+        return None
+
+    def _other_code(self, name: str, peer: NodeId, level: int) -> LevelMismatch:
+        stored, code = self._stored.get(name), self._codes[name]
+        released = max(self._newest_elsewhere(name), level)
+        difference = None if stored is None else code.difference(stored.places, stored.level, released)
+        if difference is not None:
+            return LevelMismatch(
+                f"{name}: {difference.what} in the code of {self._node_id}, and {peer} does not know it",
+                hint=difference.hint,
+            )
+        return LevelMismatch(
+            f"{name}: {self._node_id} and {peer} read different commands or state at the same level {level}",
+            hint="add what is new to new_in of the newer code, like"
+            f" {max(released + 1, code.newest)}: [Command, (Command, 'field')]",
+        )
+
+    def _newest_elsewhere(self, name: str) -> int:
+        """The newest level that another node's code knows, as far as this node has heard."""
+        return max((said.get(name, OLDER).newest for said in self._heard.values()), default=1)
+
+    def check_known(self, wanted: Mapping[str, int]) -> None:
+        """Check that this code knows these levels. Raises: LevelMismatch."""
+        for name, level in wanted.items():
+            if name in self._codes:
+                self._codes[name].check(level)
+
+    # --- the next level ---------------------------------------------------------------------------------------------
+
+    @property
+    def are_newest(self) -> bool:
+        """Whether the cluster has reached the newest levels that this code knows."""
+        return all(self._system.level(name) >= levels.newest for name, levels in self._codes.items())
+
+    def to_begin_at(self, founders: Sequence[Mapping[str, CodeLevels]]) -> dict[str, int]:
+        """The levels above 1 for the first entry of a cluster with these other ``founders``: the newest that all know.
+
+        Empty if one holds the levels, or runs a release that does not read them there. They rise by entries of their
+        own then, without a settling time.
+        """
+        levels = {}
+        for name, mine in self.said().items():
+            codes = [mine, *(each.get(name, OLDER) for each in founders)]
+            if any(code.is_held for code in codes):
+                return {}
+            common = [level for level, own in mine.known.items() if all(code.known.get(level) == own for code in codes)]
+            levels[name] = max(common, default=1)
+        if levels[SYSTEM_MACHINE] < OUTCOMES_LEVEL:
+            self.needed.update(name for name, level in levels.items() if level > 1)
+            return {}
+        return {name: level for name, level in levels.items() if level > 1}
+
+    def next(self) -> dict[str, int]:
+        """The machines whose level may rise, each with the highest level that all members know."""
+        return {
+            name: level
+            for name, levels in self._codes.items()
+            for level in range(self._system.level(name) + 1, levels.newest + 1)
+            if not self._behind(name, level)
+        }
+
+    def _behind(self, name: str, level: int, *, is_last_word: bool = True) -> list[str]:
+        """The reasons why ``name`` cannot reach ``level``, one for each member concerned. Without ``is_last_word``,
+        members that were not heard yet are no reason."""
+        mine = self.said()[name]
+        found, silent = [], []
+        for member in sorted(self._members()):
+            heard = self._heard.get(member)
+            theirs = mine if member == self._node_id else OLDER if heard is None else heard.get(name, OLDER)
+            if heard is None and theirs is not mine:
+                silent.append(member)  # two followers need not have met
+            elif theirs.newest < level:
+                found.append(f"{member} knows {theirs.newest}" if theirs.known else f"{member} runs an older raftkit")
+            elif level in mine.known and theirs.known.get(level) != mine.known[level]:
+                found.append(f"{member} knows another {level}")
+            elif theirs.is_held:
+                found.append(f"{member} holds it")
+        return found or [f"nothing heard from {', '.join(silent)} yet"] * (is_last_word and bool(silent))

@@ -1,0 +1,363 @@
+"""The system machine: state that every cluster replicates beside the user's machine.
+
+It has cluster time, the levels of the machines, the client sessions (:mod:`.sessions`) with their places in lines
+(:mod:`.places`), and the base of fencing tokens. Unknown commands are refused, on every node alike.
+
+For each entry in log order, the node calls :meth:`observe`, then ``sessions.admit`` for session writes, and
+:meth:`apply` for entries addressed to :data:`SYSTEM_MACHINE`. When the user's machine has applied the batch, it calls
+``sessions.settle`` and :meth:`seal`, whose records a durable machine stores. Snapshots contain :meth:`encode`; a
+restart continues from :meth:`restore` or :meth:`restore_records`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, assert_never
+
+import msgspec
+
+from raftkit_core.errors import CommandRejected, StorageCorrupt
+from raftkit_core.locks.state import PLACE_RECORD, Place, Places
+from raftkit_core.sessions.state import RESULT_RECORD, SESSION_RECORD, Details, Sessions
+from raftkit_core.state_machine.levels import Levels
+from raftkit_core.system.commands import (
+    CloseSession,
+    EvictSession,
+    ExpireSessions,
+    Leave,
+    NoteWallClock,
+    OpenOwnedSession,
+    OpenSession,
+    RaiseLevel,
+    RaiseTokens,
+    SystemCommand,
+    decode_system_command,
+    encode_system_command,
+    encode_system_result,
+)
+from raftkit_core.system.outcomes import OUTCOMES_LEVEL
+from raftkit_core.types.entry import ENVELOPE_VERSION, Envelope, decode_envelope, encode_envelope
+from raftkit_core.types.locks import Enter
+from raftkit_core.types.log_id import LogId
+from raftkit_core.types.session import Owner, SessionSerial
+
+SYSTEM_MACHINE = "system/1"
+
+PLACES_LEVEL = 3
+"""The level that added places and fencing tokens."""
+EVICTION_LEVEL = 4
+"""The level that added eviction, the owners of sessions and the ages of locks."""
+
+SYSTEM_LEVELS = Levels(
+    SYSTEM_MACHINE,
+    {"command": SystemCommand, "state": Place},
+    {
+        2: [],
+        PLACES_LEVEL: [Enter, Leave, RaiseTokens, Place],
+        EVICTION_LEVEL: [OpenOwnedSession, Owner, EvictSession, NoteWallClock, (Place, "wall_ms")],
+    },
+)
+"""What each level added. New commands need a new level."""
+
+TIME_RECORD = b"time"
+"""Key of the record with cluster time."""
+
+LEVEL_RECORD = b"level/"
+"""Prefix of the records with the machines' levels."""
+
+TOKENS_RECORD = b"tokens"
+"""Key of the record with the base of fencing tokens."""
+
+WALL_RECORD = b"wall"
+"""Key of the record with the difference between the wall clock and cluster time."""
+
+OUTCOMES_RECORD = b"outcomes"
+"""Key of the record with the hash of all outcomes."""
+
+TOKENS_APART = 2**10
+"""A new cluster's tokens are at least so far above those of the snapshot or store it was made from. It is small, so
+that the proposed base decides: two clusters made from one backup must not get the same."""
+
+
+class _SystemState(msgspec.Struct, frozen=True):
+    """The system section of a snapshot. ``records`` are those of :meth:`SystemMachine.records` except the time."""
+
+    time_ms: int
+    records: dict[bytes, bytes] = {}
+
+
+class Reached(msgspec.Struct, frozen=True, array_like=True):
+    """The level of a machine, and the index of the entry that raised it."""
+
+    level: int
+    index: int
+
+
+class Tokens(msgspec.Struct, frozen=True, array_like=True):
+    """A fencing token is ``base`` plus the index of an entry. ``cluster`` is the id of the cluster that has set it."""
+
+    cluster: str = ""
+    base: int = 0
+
+
+class SystemMachine:
+    """``time_ms`` is the cluster time of the last entry."""
+
+    def __init__(self) -> None:
+        self.time_ms = 0
+        self._sealed_time_ms = 0
+        self.sessions = Sessions()
+        self.places = Places()
+        self.tokens = Tokens()
+        self._levels: dict[str, Reached] = {}
+        self._is_level_sealed = True
+        self._are_tokens_sealed = True
+        self._wall_offset_ms: int | None = None
+        self._is_wall_sealed = True
+        self.hashes_outcomes = False
+        self.outcome_hash = self._sealed_hash = 0
+        """See :mod:`.outcomes`."""
+
+    def observe(self, time_ms: int) -> None:
+        """Update cluster time from an applied entry. It never falls."""
+        self.time_ms = max(self.time_ms, time_ms)
+
+    def level(self, machine: str) -> int:
+        """The level of the cluster for ``machine``."""
+        return self._levels[machine].level if machine in self._levels else 1
+
+    def raise_level(self, machine: str, level: int, index: int) -> None:
+        """The entry ``index`` raises the level of ``machine``, unless that is as high already."""
+        if level > self.level(machine):
+            self._levels[machine] = Reached(level, index)
+            self._is_level_sealed = False
+            self.hashes_outcomes = self.level(SYSTEM_MACHINE) >= OUTCOMES_LEVEL
+
+    @property
+    def has_risen(self) -> bool:
+        """Whether any machine is above level 1."""
+        return bool(self._levels)
+
+    def raised_at(self, machine: str) -> int:
+        """Index of the entry that last raised the machine's level; 0 if there is none."""
+        return self._levels[machine].index if machine in self._levels else 0
+
+    def apply(self, log_id: LogId, time_ms: int, body: bytes, once: tuple[int, int] | None = None) -> Any:
+        """Apply a command of the system machine. ``once`` is the session and serial of a session write. A refusal is
+        returned, not raised."""
+        try:
+            command = decode_system_command(body)
+        except (msgspec.MsgspecError, ValueError, RecursionError):
+            return _unknown(log_id)
+        if isinstance(command, Enter | Leave | RaiseTokens) and self.level(SYSTEM_MACHINE) < PLACES_LEVEL:
+            return _unknown(log_id)  # as older members do
+        if (
+            isinstance(command, OpenOwnedSession | EvictSession | NoteWallClock)
+            and self.level(SYSTEM_MACHINE) < EVICTION_LEVEL
+        ):
+            return _unknown(log_id)
+        if isinstance(command, NoteWallClock):
+            self._wall_offset_ms, self._is_wall_sealed = command.wall_ms - time_ms, False
+        self.places.wall_ms = 0 if self._wall_offset_ms is None else time_ms + self._wall_offset_ms
+        result = self._carry_out(log_id, command, once)
+        if self.places.news.names:
+            self.places.revision = log_id.index
+        return result
+
+    def _carry_out(self, log_id: LogId, command: SystemCommand, once: tuple[int, int] | None) -> Any:
+        match command:
+            case OpenSession():
+                refused = self.sessions.open(log_id, command.ttl_ms)
+                if refused is None and isinstance(command, OpenOwnedSession):
+                    self.sessions.describe(log_id.index, Details(command.owner, command.wall_ms))
+                return log_id.index if refused is None else refused
+            case EvictSession():
+                return self.sessions.evict(command.session)
+            case NoteWallClock():
+                return None
+            case CloseSession():
+                return self._end(log_id, [command.session]) == 1
+            case ExpireSessions():
+                return self._end(log_id, command.sessions)
+            case RaiseLevel():
+                self.raise_level(command.machine, command.level, log_id.index)
+                return self.level(command.machine)
+            case Enter():
+                return self._enter(log_id, command, once)
+            case Leave():
+                return self._leave(log_id, command)
+            case RaiseTokens():
+                if command.cluster != self.tokens.cluster:
+                    self.tokens = Tokens(command.cluster, max(self.tokens.base + TOKENS_APART, command.base))
+                    self._are_tokens_sealed = False
+                return self.tokens.base
+            case _:
+                assert_never(command)
+
+    def _end(self, log_id: LogId, sessions: Sequence[int]) -> int:
+        """End ``sessions``; return how many there were. All places are left before others are granted: nobody whose
+        session ends in this entry gets a token."""
+        names = [name for session in sessions for name in self.places.end(session)]
+        ended = sum(self.sessions.end(session) for session in sessions)
+        self.places.grant(names, self.tokens.base + log_id.index)
+        return ended
+
+    def _enter(self, log_id: LogId, command: Enter, once: tuple[int, int] | None) -> Any:
+        if once is None:
+            return CommandRejected("a place is entered in a session")
+        place = Place(command.name, command.value, command.capacity, log_id.index)
+        if command.now_or_never and not self.places.is_free(place):
+            return None
+        refused = self.places.enter(once, place)
+        if refused is not None:
+            return refused
+        self.places.grant([place.name], self.tokens.base + log_id.index)
+        return place.token, place.slot
+
+    def _leave(self, log_id: LogId, command: Leave) -> Any:
+        session, serial = command.session, command.place
+        refused = self.sessions.give_up(log_id, session, serial, command.floor, encode_system_result)
+        if refused is not None:
+            return refused
+        place = self.places.leave((session, serial))
+        if place is None:
+            return False, False
+        self.places.grant([place.name], self.tokens.base + log_id.index)
+        return True, place.token > 0
+
+    def seal(self) -> Sequence[tuple[bytes, bytes | None]]:
+        """Records that changed since the last seal."""
+        changes = self.sessions.take_changes() + self.places.take_changes()
+        if self.time_ms != self._sealed_time_ms:
+            self._sealed_time_ms = self.time_ms
+            changes.append((TIME_RECORD, msgspec.msgpack.encode(self.time_ms)))
+        if self.outcome_hash != self._sealed_hash:
+            self._sealed_hash = self.outcome_hash
+            changes += self._outcome_records().items()
+        if not self._is_level_sealed:
+            self._is_level_sealed = True
+            changes += self._level_records().items()
+        if not self._are_tokens_sealed:
+            self._are_tokens_sealed = True
+            changes += self._token_records().items()
+        if not self._is_wall_sealed:
+            self._is_wall_sealed = True
+            changes += self._wall_records().items()
+        return changes
+
+    def drop_changes(self) -> None:
+        """Forget which records changed, if no durable machine stores them."""
+        self.sessions.drop_changes()
+        self.places.drop_changes()
+
+    def _token_records(self) -> dict[bytes, bytes]:
+        return {TOKENS_RECORD: msgspec.msgpack.encode(self.tokens)} if self.tokens.cluster else {}
+
+    def _wall_records(self) -> dict[bytes, bytes]:
+        return {} if self._wall_offset_ms is None else {WALL_RECORD: msgspec.msgpack.encode(self._wall_offset_ms)}
+
+    def _records(self) -> dict[bytes, bytes]:
+        """All records except the time."""
+        return (
+            self.sessions.records()
+            | self.places.records()
+            | self._level_records()
+            | self._token_records()
+            | self._wall_records()
+            | self._outcome_records()
+        )
+
+    def _outcome_records(self) -> dict[bytes, bytes]:
+        return {OUTCOMES_RECORD: msgspec.msgpack.encode(self.outcome_hash)} if self.hashes_outcomes else {}
+
+    def _level_records(self) -> dict[bytes, bytes]:
+        return {LEVEL_RECORD + name.encode(): msgspec.msgpack.encode(at) for name, at in sorted(self._levels.items())}
+
+    def records(self) -> dict[bytes, bytes]:
+        """The whole state as records, which a durable machine stores in place of all earlier ones after a snapshot."""
+        time = {TIME_RECORD: msgspec.msgpack.encode(self.time_ms)} if self.time_ms else {}
+        return self._records() | time
+
+    def encode(self) -> bytes:
+        """The whole state, as the system section of a snapshot. Equal states give equal bytes."""
+        return msgspec.msgpack.encode(_SystemState(self.time_ms, self._records()))
+
+    def restore(self, encoded: bytes) -> None:
+        """Replace the state by the result of :meth:`encode`; ``b""`` is the state of a new cluster.
+
+        Raises: StorageCorrupt.
+        """
+        state = _SystemState(0) if not encoded else _decode(encoded, _SystemState)
+        self._replace(state.time_ms, state.records)
+
+    def restore_records(self, records: Mapping[bytes, bytes]) -> None:
+        """Replace the state by the records of a durable machine. Raises: StorageCorrupt."""
+        time_ms = _decode(records[TIME_RECORD], int) if TIME_RECORD in records else 0
+        self._replace(time_ms, {key: value for key, value in records.items() if key != TIME_RECORD})
+
+    def _replace(self, time_ms: int, records: Mapping[bytes, bytes]) -> None:
+        levels = _starting_with(LEVEL_RECORD, records)
+        places = _starting_with(PLACE_RECORD, records)
+        sessions = _starting_with(SESSION_RECORD, records) | _starting_with(RESULT_RECORD, records)
+        known = levels.keys() | places.keys() | sessions.keys() | {TOKENS_RECORD, WALL_RECORD, OUTCOMES_RECORD}
+        unknown = [key for key in records if key not in known]
+        if unknown:
+            raise StorageCorrupt(
+                f"the system machine has a record {unknown[0]!r} that this version does not know",
+                subject="state machine",
+                verb="restore",
+                hint="start the node with the version that wrote it",
+            )
+        reached = {
+            str(key[len(LEVEL_RECORD) :], "utf-8", "replace"): _decode(value, Reached) for key, value in levels.items()
+        }
+        tokens = _decode(records[TOKENS_RECORD], Tokens) if TOKENS_RECORD in records else Tokens()
+        wall_offset_ms = _decode(records[WALL_RECORD], int) if WALL_RECORD in records else None
+        outcome_hash = _decode(records[OUTCOMES_RECORD], int) if OUTCOMES_RECORD in records else 0
+        restored = Sessions.from_records(sessions), Places.from_records(places)
+        self.sessions, self.places = restored
+        self._levels, self._is_level_sealed = reached, True
+        self.tokens, self._are_tokens_sealed = tokens, True
+        self._wall_offset_ms, self._is_wall_sealed = wall_offset_ms, True
+        self.time_ms = self._sealed_time_ms = time_ms
+        self.hashes_outcomes = self.level(SYSTEM_MACHINE) >= OUTCOMES_LEVEL
+        self.outcome_hash = self._sealed_hash = outcome_hash
+
+
+def _unknown(log_id: LogId) -> CommandRejected:
+    # Sessions remember this text, so it must be the same in all releases of a cluster.
+    return CommandRejected(f"entry {log_id} has a command for {SYSTEM_MACHINE} that this version does not know")
+
+
+def _starting_with(prefix: bytes, records: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
+    return {key: value for key, value in records.items() if key.startswith(prefix)}
+
+
+def raises_level(payload: bytes) -> bool:
+    """Whether the payload is a ``RaiseLevel``. The quick search for its tag rules out nearly all others."""
+    if _RAISE not in payload:
+        return False
+    try:
+        envelope = decode_envelope(payload)
+        return envelope.machine == SYSTEM_MACHINE and isinstance(decode_system_command(envelope.body), RaiseLevel)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return False
+
+
+_RAISE = str(RaiseLevel.__struct_config__.tag).encode()
+
+
+def system_payload(command: SystemCommand, once: SessionSerial | None = None) -> bytes:
+    """The log entry payload for ``command``; ``once`` for a session write."""
+    session, serial, floor = (0, 0, 0) if once is None else (once.session.id, once.serial, once.acknowledged_floor)
+    body = encode_system_command(command)
+    return encode_envelope(Envelope(ENVELOPE_VERSION, SYSTEM_MACHINE, session, serial, floor, body))
+
+
+def _decode(encoded: bytes, type_: type[Any]) -> Any:
+    try:
+        return msgspec.msgpack.decode(encoded, type=type_)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise StorageCorrupt(
+            f"damaged state of the system machine: {error}", subject="state machine", verb="restore"
+        ) from error

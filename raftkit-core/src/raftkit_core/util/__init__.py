@@ -1,0 +1,1 @@
+"""Helpers that know nothing about Raft: files, threads, timeouts and cancellation."""

@@ -1,0 +1,424 @@
+"""An event loop in a thread of its own, for programs that have none."""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import atexit
+import os
+import selectors
+import sys
+import threading
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext, suppress
+from typing import Any, ParamSpec, TypeVar
+
+from raftkit_core.errors import Stopped
+from raftkit_core.util.forks import close_in_children
+
+T = TypeVar("T")
+P = ParamSpec("P")
+
+STOP_SECONDS = 10.0
+"""Maximum time for the tasks of a stopped event loop to end."""
+
+_running: dict[LoopThread, Callable[[], object]] = {}
+"""Threads of this process, each with the function that closes what runs there."""
+
+
+class LoopEnded(Stopped):
+    """The thread has ended. ``outcome`` is "not_applied" if the call had not begun."""
+
+
+class LastingExecutor(ThreadPoolExecutor):
+    """A thread pool that also works after the main thread has ended, when Python's own refuses all work."""
+
+    _is_closed = False
+    _last: Future[Any] | None = None
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        try:
+            return super().submit(fn, *args, **kwargs)
+        except RuntimeError as error:
+            if self._is_closed or "shutdown" not in str(error):
+                raise
+        future: Future[T] = Future()
+        before, self._last = self._last, future
+
+        def work() -> None:
+            self._wait_for(before)
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(fn(*args, **kwargs))
+                except BaseException as error:
+                    future.set_exception(error)
+
+        try:
+            threading.Thread(target=work, name="raftkit-late-work", daemon=True).start()
+        except RuntimeError:  # Python 3.12 starts no thread at exit
+            work()
+        return future
+
+    def _wait_for(self, last: Future[Any] | None) -> None:
+        """Wait for all earlier work: a pool with one thread promises that order."""
+        super().shutdown()
+        if last is not None:
+            wait([last])
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        self._is_closed = True
+        super().shutdown(wait=False, cancel_futures=cancel_futures)
+        if wait:
+            self._wait_for(self._last)
+
+
+def _gevent() -> Any:
+    """The module ``gevent`` if it has replaced threads by greenlets; else None."""
+    monkey = sys.modules.get("gevent.monkey")
+    return sys.modules["gevent"] if monkey is not None and monkey.is_module_patched("threading") else None
+
+
+class _Wakeup:
+    """Lets the loop's thread wake one waiting thread or greenlet. Unlike with ``threading.Event``, an exception from a
+    signal handler in the waiter cannot leave a lock held that the loop needs."""
+
+    def __init__(self) -> None:
+        self._lock = _thread.allocate_lock()
+        self._lock.acquire()
+        gevent = _gevent()
+        self._watcher = None if gevent is None else gevent.get_hub().loop.async_()
+        if self._watcher is not None:
+            self._watcher.start(self._lock.release)
+
+    def set(self) -> None:
+        if self._watcher is None:
+            self._lock.release()
+        else:
+            with suppress(Exception):  # the waiter has given up
+                self._watcher.send()
+
+    def wait(self, timeout: float | None) -> bool:
+        try:
+            return self._lock.acquire(timeout=-1 if timeout is None else timeout)
+        finally:
+            if self._watcher is not None:
+                self._watcher.close()
+
+
+class LoopThread:
+    """Runs coroutines for threads that wait for their results.
+
+    Ends with :meth:`stop`. If the program ends before, ``close`` is called, which must stop it. A forked child process
+    has no such thread: there every call raises ``LoopEnded``. ``owner`` is what uses it, for messages.
+    """
+
+    def __init__(self, owner: str, close: Callable[[], object]) -> None:
+        self._is_stopped = False
+        self._has_ended = False
+        self._owner = owner
+        self._why = f"the {owner} is closed"
+        self._last: asyncio.Task[None] | None = None
+        self._waiting: dict[object, _Wakeup] = {}
+        """Callers to wake at the latest when the thread ends."""
+        self._failure: OSError | None = None
+        self._thread: threading.Thread | None = None
+        started = _Wakeup()
+        try:
+            if (gevent := _gevent()) is not None:
+                # In a greenlet, the loop would count as running for all other greenlets too.
+                gevent.monkey.get_original("_thread", "start_new_thread")(self._serve, (started,))
+            else:
+                self._thread = threading.Thread(
+                    target=self._serve, args=(started,), name=f"raftkit-{owner}", daemon=True
+                )
+                self._thread.start()
+            started.wait(None)
+        except BaseException:
+            self._is_stopped = True
+            raise
+        if self._failure is not None:
+            raise self._failure
+        _running[self] = close
+        close_in_children(self)
+
+    def _serve(self, started: _Wakeup) -> None:
+        try:
+            self._selector = None if os.name == "nt" else selectors.DefaultSelector()
+            self._loop = (
+                asyncio.new_event_loop() if self._selector is None else asyncio.SelectorEventLoop(self._selector)
+            )
+        except OSError as error:
+            self._failure = error
+            return
+        finally:
+            started.set()
+        loop, executor = self._loop, LastingExecutor(thread_name_prefix=f"raftkit-{self._owner}-work")
+        loop.set_default_executor(executor)
+        try:
+            if not self._is_stopped:
+                loop.run_forever()
+        finally:
+            self._is_stopped = True
+            try:
+                loop.run_until_complete(_cancel_others())
+                executor.shutdown()
+                loop.close()
+            finally:
+                self._has_ended = True
+                for key in list(self._waiting):
+                    self._wake(key)
+
+    def _wake(self, key: object) -> None:
+        if (wakeup := self._waiting.pop(key, None)) is not None:
+            wakeup.set()
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the caller runs in this thread, and so must not wait for it."""
+        return asyncio._get_running_loop() is self._loop
+
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        """Call ``callback`` in the thread, unless that has ended. Does not wait."""
+        if not self._has_ended:
+            with suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(callback)
+
+    @property
+    def is_stopped(self) -> bool:
+        return self._is_stopped
+
+    def run(self, call: Coroutine[Any, Any, T], timeout: float | None = None) -> T:
+        """Run ``call`` in the thread and wait for its result.
+
+        Raises: what ``call`` raises; LoopEnded; TimeoutError after ``timeout`` seconds, whatever ``call`` does;
+        RuntimeError in the thread itself.
+        """
+        if self.is_current:
+            call.close()
+            raise RuntimeError("a blocking call in its own event loop would wait for ever")
+        begun: list[asyncio.Task[T]] = []
+
+        def begin() -> None:
+            if not self._is_stopped:
+                begun.append(self._loop.create_task(call))
+                begun[0].add_done_callback(ended)
+
+        def ended(task: asyncio.Task[T]) -> None:
+            if not task.cancelled():
+                task.exception()  # mark it as seen: the caller may have given up
+            self._wake(call)
+
+        try:
+            wakeup = self._waiting[call] = _Wakeup()
+            self.call_soon(begin)
+            if self._has_ended:
+                self._wake(call)
+            if not wakeup.wait(timeout):
+                raise TimeoutError
+        except BaseException:  # after a timeout or KeyboardInterrupt, for example
+            self._waiting.pop(call, None)
+            self.call_soon(lambda: begun[0].cancel() if begun else call.close())
+            raise
+        has_result = bool(begun) and begun[0].done() and not begun[0].cancelled() and begun[0].exception() is None
+        if not begun:
+            call.close()
+        if _exiting and not has_result and self._thread is not None and threading.current_thread().daemon:
+            raise SystemExit  # ends the thread without a traceback, as the end of the program would
+        if not begun:
+            raise LoopEnded(self._why, outcome="not_applied")
+        if not begun[0].done() or begun[0].cancelled():
+            raise LoopEnded(f"the {self._owner} was closed before there was an answer")
+        return begun[0].result()
+
+    @contextmanager
+    def entered(self, make: Callable[[], AbstractAsyncContextManager[T]]) -> Iterator[T]:
+        """``async with make()`` for a thread. One task enters and leaves it. If it ends the block early, that error is
+        raised at the end of the block."""
+        leaving = asyncio.Event()
+
+        async def hold(entering: asyncio.Future[T]) -> None:
+            async with make() as value:
+                entering.set_result(value)
+                await leaving.wait()
+
+        async def enter() -> tuple[asyncio.Task[None], T]:
+            entering: asyncio.Future[T] = self._loop.create_future()
+            holding = self._loop.create_task(hold(entering))
+            either: list[asyncio.Future[Any]] = [holding, entering]
+            try:
+                await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+            except asyncio.CancelledError:
+                holding.cancel()
+                raise
+            if not entering.done():
+                await holding  # raises why it was not entered
+            return holding, entering.result()
+
+        async def leave(holding: asyncio.Task[None]) -> None:
+            leaving.set()
+            await holding
+
+        process = os.getpid()
+        try:
+            holding, value = self.run(enter())
+            try:
+                yield value
+            finally:
+                if os.getpid() == process:
+                    self.run(leave(holding))
+        finally:
+            self.call_soon(leaving.set)  # the caller may have been interrupted just as it was entered
+
+    def iterated(self, make: Callable[[], AsyncIterator[T]]) -> Iterator[T]:
+        """``async for item in make()`` for a thread."""
+        return BlockingIterator(lambda: nullcontext((None, self)), lambda _: make())
+
+    def stop(self) -> None:
+        """Cancel all calls and end the thread. Idempotent."""
+        _running.pop(self, None)
+        self.call_soon(self._stop_loop)
+        if self.is_current:
+            return
+        if self._thread is not None:
+            self._thread.join(STOP_SECONDS)
+        else:
+            wakeup = self._waiting[object()] = _Wakeup()
+            wakeup.wait(0 if self._has_ended else STOP_SECONDS)
+
+    def _stop_loop(self) -> None:
+        if not self._is_stopped:
+            self._is_stopped = True
+            self._loop.stop()
+
+    def stop_after(self, last: Coroutine[Any, Any, object]) -> None:
+        """Run ``last``, then end the thread, without waiting for either. May be called by a finalizer."""
+
+        async def end() -> None:
+            try:
+                await last
+            finally:
+                self.stop()
+
+        def begin() -> None:
+            self._last = self._loop.create_task(end())  # the loop itself would not keep it
+
+        try:
+            self._loop.call_soon_threadsafe(begin)
+        except RuntimeError:  # the loop is closed
+            last.close()
+
+    def close_in_child(self) -> None:
+        """Release the connections that a forked child has inherited, and never run the copied event loop."""
+        self._is_stopped = self._has_ended = True
+        self._why = f"the {self._owner} belongs to the process that this one was forked from"
+        _keep_for_ever((self._loop, asyncio.all_tasks(self._loop), _running.pop(self, None)))
+        if self._selector is None or self._loop.is_closed():
+            return
+        null = os.open(os.devnull, os.O_RDWR)
+        own = [self._selector.fileno()] if hasattr(self._selector, "fileno") else []
+        for number in [*(self._selector.get_map() or ()), *own]:
+            os.dup2(null, number, inheritable=False)
+        os.close(null)
+
+
+class BlockingIterator(Generator[T, None, None]):
+    """``async for item in make(client)`` for a thread; ``running`` gives the client and its loop. Unlike a generator,
+    it goes on after a signal handler has interrupted the wait for an item."""
+
+    def __init__(
+        self,
+        running: Callable[[], AbstractContextManager[tuple[Any, LoopThread]]],
+        make: Callable[[Any], AsyncIterator[T]],
+    ) -> None:
+        self._running = running
+        self._make = make
+        self._thread: LoopThread | None = None
+        self._items: AsyncIterator[T] | None = None
+        self._ready: list[T] = []
+        self._is_closed = False
+
+    async def _read(self, client: object) -> None:
+        if self._items is None:
+            self._items = self._make(client)
+        if not self._ready:
+            self._ready.append(await anext(self._items))
+
+    def send(self, value: None) -> T:
+        if not self._is_closed:
+            with suppress(StopAsyncIteration), self._running() as (client, thread):
+                self._thread = self._thread or thread
+                try:
+                    self._thread.run(self._read(client))
+                except LoopEnded as error:
+                    raise LoopEnded(error.message, outcome="not_applied") from None
+            if self._ready:
+                return self._ready.pop(0)
+        raise StopIteration
+
+    def throw(self, *error: Any) -> T:
+        self.close()
+        raise error[0]
+
+    def close(self) -> None:
+        self._is_closed = True
+        close, self._items = getattr(self._items, "aclose", None), None
+        # The garbage collector may call this in the loop's thread. The items then end because they are dropped.
+        if close is not None and self._thread is not None and not self._thread.is_current:
+            with suppress(LoopEnded):
+                self._thread.run(close())
+
+
+_inherited: list[object] = []
+
+
+def _keep_for_ever(copied: object) -> None:
+    """Never destroy a copied event loop and its tasks, not even at exit: they would run the parent's cleanup."""
+    _inherited.append(copied)
+    with suppress(ImportError, AttributeError):  # not CPython
+        import ctypes
+
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(copied))
+
+
+async def _cancel_others() -> None:
+    others = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in others:
+        task.cancel()
+    if others:
+        await asyncio.wait(others, timeout=STOP_SECONDS)
+    await asyncio.get_running_loop().shutdown_asyncgens()
+
+
+_exiting = False
+
+
+def is_exiting() -> bool:
+    """Whether clients and nodes are being closed because the program ends."""
+    return _exiting
+
+
+def close_all() -> None:
+    """Close the clients and nodes of all threads, newest first: a client may use a node of this program."""
+    global _exiting
+    _exiting = True
+    for close in reversed(list(_running.values())):
+        with suppress(Exception):
+            close()
+
+
+def do_other_threads_run() -> bool:
+    """Whether Python would wait for another thread at exit."""
+    return any(not each.daemon and each is not threading.current_thread() for each in threading.enumerate())
+
+
+def _close_in_worker() -> None:
+    """A worker of ``multiprocessing`` may skip atexit, so it closes when its only thread ends."""
+    multiprocessing = sys.modules.get("multiprocessing")
+    if multiprocessing is not None and multiprocessing.parent_process() is not None and not do_other_threads_run():
+        close_all()
+
+
+with suppress(RuntimeError):  # the main thread has ended already
+    threading._register_atexit(_close_in_worker)  # type: ignore[attr-defined]
+atexit.register(close_all)  # runs after all non-daemon threads, and after handlers that are registered later

@@ -1,0 +1,117 @@
+"""Keeps the module paths and names of earlier releases importable. Each package lists them in its ``_moved.py``.
+
+    "old.module": "new.module"              importing the old path gives the same module object
+    "old.package": ""                       a package that only held modules which have moved
+    "module:old": "other.module:new"        reading, setting and deleting the old name reach the new one
+    "package:*": "package.module"           a module has become a package, which has all of its names
+
+A name's row has today's path of the module that it was in. This module is imported with every package, so it imports
+next to nothing itself.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+_modules: dict[str, str] = {}
+_names: dict[str, dict[str, str]] = {}
+
+
+def keep_importable(moved: Mapping[str, str]) -> None:
+    """Add the table of a package."""
+    for old, new in moved.items():
+        module, _, name = old.partition(":")
+        if name:
+            _names.setdefault(module, {})[name] = new
+        else:
+            _modules[module] = new
+    if _finder not in sys.meta_path:
+        sys.meta_path.insert(0, _finder)
+
+
+class _Finder:
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name in _modules:
+            return ModuleSpec(name, _AliasLoader(), is_package=not _modules[name])  # type: ignore[arg-type]
+        if name not in _names:
+            return None
+        for finder in sys.meta_path:
+            spec = None if finder is self else finder.find_spec(name, path, target)
+            if spec is not None:
+                spec.loader = _ForwardingLoader(spec.loader)  # type: ignore[assignment]
+                return spec
+        return None
+
+
+class _AliasLoader:
+    """Puts the new module in the place of the old one; the import system then returns that."""
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        if new := _modules[module.__name__]:
+            sys.modules[module.__name__] = import_module(new)
+
+
+class _ForwardingLoader:
+    """Loads a module as usual, then lets it forward its old names."""
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        self._loader.exec_module(module)
+        module.__class__ = _Forwarding
+
+
+class _Forwarding(ModuleType):
+    def __getattr__(self, name: str) -> Any:
+        home = self._home_of(name)
+        if home is None:
+            raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
+        return getattr(*home)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        home = None if isinstance(value, ModuleType) else self._home_of(name)
+        if home is None:
+            super().__setattr__(name, value)
+        else:
+            setattr(*home, value)
+
+    def __delattr__(self, name: str) -> None:
+        home = self._home_of(name)
+        if home is None:
+            super().__delattr__(name)
+        else:
+            delattr(*home)
+
+    def _home_of(self, name: str) -> tuple[ModuleType, str] | None:
+        rows = _names[self.__name__]
+        if name in vars(self) or name.startswith("__"):
+            return None
+        if name in rows:
+            module, _, new_name = rows[name].partition(":")
+            return import_module(module), new_name
+        if "*" in rows and not self._has_submodule(name):
+            return import_module(rows["*"]), name
+        return None
+
+    def _has_submodule(self, name: str) -> bool:
+        from importlib.util import find_spec
+
+        return find_spec(f"{self.__name__}.{name}") is not None
+
+
+_finder = _Finder()

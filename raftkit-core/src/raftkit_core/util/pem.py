@@ -1,0 +1,83 @@
+"""Reads certificates and keys, including files with byte order marks, missing line ends or other formats."""
+
+from __future__ import annotations
+
+import re
+import ssl
+from pathlib import Path
+
+from raftkit_core.util.text_files import TooLarge, decode_text, read_bytes
+
+_BEGIN = re.compile(r"-----BEGIN (?:X509 |TRUSTED )?CERTIFICATE-----")
+_CERTIFICATE = re.compile(r"-----BEGIN ((?:X509 |TRUSTED )?CERTIFICATE)-----[^-]+-----END \1-----")
+_BINARY = "is binary (DER or PKCS#12), not PEM: openssl x509 and openssl pkcs12 convert it"
+
+
+def read_certificates(path: Path) -> str:
+    """All certificates in the file at ``path``, as clean PEM. OpenSSL itself refuses UTF-16, and certificates joined
+    without a line end.
+
+    Raises: OSError; ValueError with the problem.
+    """
+    data = read_bytes(path)
+    if _is_binary(data):
+        raise ValueError(f"it {_BINARY}")
+    text = decode_text(data)
+    found = [match[0] for match in _CERTIFICATE.finditer(text)]
+    if not found:
+        raise ValueError("it has no PEM certificate")
+    if len(found) != len(_BEGIN.findall(text)):
+        raise ValueError(f"it is cut off or damaged: only {len(found)} of its certificates are whole")
+    return "\n".join(found) + "\n"
+
+
+def load_own(context: ssl.SSLContext, cert: Path, key: Path | None) -> None:
+    """Load this node's certificate into ``context``. Without ``key``, the key is in ``cert``.
+
+    Raises: ValueError with the file and its problem.
+    """
+    files = [(cert, _content_of(cert)), (key or cert, _content_of(key or cert))]  # OpenSSL has no limit of its own
+    try:
+        context.load_cert_chain(cert, key, password=_no_password)
+    except (OSError, ValueError) as error:  # ssl.SSLError is an OSError; its text contains no secrets
+        raise ValueError(_why_unusable(*files) or _reason(error)) from None
+
+
+def _content_of(path: Path) -> bytes:
+    """Raises: ValueError."""
+    try:
+        return read_bytes(path)
+    except (OSError, TooLarge) as error:
+        raise ValueError(f"{path} cannot be read: {getattr(error, 'strerror', None) or error}") from None
+
+
+def _no_password() -> str:
+    raise ValueError("the key is encrypted")  # instead of a prompt on the terminal
+
+
+def _reason(error: OSError | ValueError) -> str:
+    known = {
+        "KEY_VALUES_MISMATCH": "the key is that of another certificate",
+        None: getattr(error, "strerror", None) or str(error),
+    }
+    reason = getattr(error, "reason", None)
+    return known.get(reason, str(reason))
+
+
+def _why_unusable(cert: tuple[Path, bytes], key: tuple[Path, bytes]) -> str | None:
+    """The problem with a pair of files that OpenSSL refused; None if it is not obvious."""
+    for (path, data), what, mark in ((cert, "certificate", "CERTIFICATE-----"), (key, "key", "PRIVATE KEY-----")):
+        if _is_binary(data):
+            return f"{path} {_BINARY}"
+        if data.startswith((b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")):
+            return f"{path} begins with a byte order mark: save it as ASCII, or as UTF-8 without one"
+        text = data.decode("latin-1")
+        if mark not in text:
+            return f"{path} has no PEM {what}"
+        if text.count("-----BEGIN") != text.count("-----END"):
+            return f"{path} is cut off"
+    return None
+
+
+def _is_binary(data: bytes) -> bool:
+    return data.startswith(b"\x30") and b"-----BEGIN" not in data  # an ASN.1 sequence

@@ -1,0 +1,502 @@
+"""Runs the handlers of the client API: access checks, limits, deadlines and error answers.
+
+A handler gets a :class:`Call` and returns a response. It need not catch errors or watch the time. A change runs in a
+task of :class:`ClientApi`, so it is not interrupted if the client disconnects.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
+from aiohttp import web
+
+from raftkit_core import errors
+from raftkit_core.runtime.leader_contact import can_fail_over
+from raftkit_http.api.byte_budget import Room
+from raftkit_http.api.decode import (
+    BodyTooSlow,
+    Query,
+    UnsupportedBody,
+    decode_json,
+    has_precondition_header,
+    read_body,
+    require_type,
+)
+from raftkit_http.api.envelope import encoder_for, failure, status_of
+from raftkit_http.api.metrics import ApiMetrics
+from raftkit_http.api.sending import refuse_body, send_in_pieces
+from raftkit_http.api.timeouts import Timeout, Timeouts
+from raftkit_http.protocol.frames import abort
+from raftkit_http.protocol.schema import FAILOVER_HEADER, JSON_TYPE
+from raftkit_http.server.access import (
+    ANYONE,
+    NOBODY,
+    Access,
+    Caller,
+    RouteRole,
+    TooManyFailures,
+    Unauthenticated,
+    audit,
+)
+from raftkit_http.server.connection import CONNECTION
+
+if TYPE_CHECKING:
+    from raftkit_core.node.raft import Raft
+
+T = TypeVar("T")
+log = logging.getLogger("raftkit_http.api")
+
+Role = RouteRole
+"""The role that a route requires. ``open`` routes show no data."""
+
+SMALL_BODY_BYTES = 256 * 1024
+"""Limit for bodies without a command."""
+LARGE_ANSWER_BYTES = 64 * 1024
+"""Answers above this size count towards ``max_unsent_bytes``."""
+UNCOUNTED_BODY_BYTES = 16 * 1024
+"""Bodies up to this size need no place: their number is bounded by ``max_requests``."""
+WAIT_SHARE = 0.8
+"""The part of a short timeout in which a request may wait for other clients."""
+GRACE_SECONDS = 1.0
+"""How long after the deadline to wait for the answer of ``Raft``, before the outcome is reported as unknown."""
+
+
+class ApiLimits(msgspec.Struct, frozen=True, kw_only=True):
+    """Limits of a node for its clients, in seconds and counts."""
+
+    default_timeout: float = 5.0
+    admin_timeout: float = 60.0
+    """Default for admin routes: a learner may have to catch up first."""
+    max_timeout: float = 300.0
+    max_requests: int = 4096
+    max_waiting: int = 4096
+    """Requests that wait for a lock, or for a change of its line. They do not count as running."""
+    max_socket_window: int = 256
+    max_socket_waiting: int = 1024
+    max_sockets: int = 2048
+    max_watches: int = 2048
+    max_received_bytes: int = 64 * 1024 * 1024
+    """Bodies and frames that are being received or worked on."""
+    max_writing_bytes: int = 8 * 1024 * 1024
+    """Writes that have been proposed and not answered. More at once would only make each wait longer."""
+    max_unsent_bytes: int = 256 * 1024 * 1024
+    """Large answers that clients have not read. Above it reads are refused."""
+    patience: float = 1.0
+    """How long a request waits for places among these bytes before it is refused, or half of its timeout if that is
+    shorter."""
+    watch_progress_seconds: float = 10.0
+    """Interval of progress events on an idle watch: shorter than the idle timeout of proxies."""
+    watch_write_seconds: float = 10.0
+    """Close a watch if its reader has read nothing for this long."""
+    close_timeout: float = 2.0
+
+
+class Route(msgspec.Struct, frozen=True):
+    """One route of the API, and what ``/openapi.json`` says of it."""
+
+    method: str
+    path: str
+    role: Role
+    summary: str
+    handler: Callable[[Call], Awaitable[web.StreamResponse]]
+    query: tuple[str, ...] = ()
+    light: bool = False
+    """Reads what is in memory and never waits: not refused under load."""
+    any_host: bool = False
+    """For probes and scrapers, which use any name or address of the node: skips the check of ``Host``, and is served
+    also if there are too many connections."""
+    long_lived: bool = False
+    """Has no deadline and does not count as a request: what is asked over it has and does. Its handler must call
+    :meth:`Call.require_place`."""
+    answers: dict[str, Any] = {}
+    """The type of ``data`` by the name of the answer's schema."""
+    body: Any = None
+    """The type of the JSON body."""
+    example: Any = None
+    """A valid body; for a route with a path parameter together with ``path_example``."""
+    path_example: str = ""
+    raw_body: str | None = None
+    """Another media type the body may have."""
+    media: str | None = None
+    """The media type of an answer without an envelope."""
+    status: int = 200
+    headers: tuple[str, ...] = ()
+    about: str = ""
+
+
+class Call:
+    """A request that is being handled, with its deadline."""
+
+    def __init__(
+        self,
+        api: ClientApi,
+        request: web.Request,
+        query: Query,
+        deadline: float,
+        *,
+        owned: bool = False,
+        caller: Caller = ANYONE,
+        is_deadline_given: bool = False,
+    ) -> None:
+        self.api = api
+        self.raft = api.raft
+        self.request = request
+        self.query = query
+        self.caller = caller
+        self.changing = False
+        """Whether a change has been passed to ``Raft``. After that a timeout means an unknown outcome."""
+        self.begun: web.StreamResponse | None = None
+        """The response, once its header has been sent. After that no error can be answered."""
+        self.host = request.remote or ""
+        self.encode = encoder_for(request)
+        """Encodes parts of the answer."""
+        self.body_bytes = 0
+        """Size of the body, once it has been read."""
+        self.now = asyncio.get_running_loop().time
+        self._deadline = deadline
+        self._is_deadline_given = is_deadline_given
+        self._timeout: Timeout | None = None
+        self._half_time = self.remaining / 2
+        self._patience = min(api.limits.patience, self._half_time)
+        self._owned = owned  # runs in a task of the API
+
+    @property
+    def remaining(self) -> float:
+        """Seconds until the deadline, at least 0.001."""
+        return max(self._deadline - self.now(), 0.001)
+
+    def timeout(self) -> AbstractContextManager[None]:
+        """Ends a block that runs beyond the deadline and its grace. Raises: TimeoutError."""
+        self._timeout = self.api.timeouts.at(self._deadline + GRACE_SECONDS)
+        return self._timeout
+
+    def allow_wait(self, seconds: float) -> float:
+        """Extend the default deadline by a wait for other clients. Returns the seconds that it may take: fewer than
+        asked if the request has set its own deadline."""
+        if self._is_deadline_given:
+            return min(seconds, max(WAIT_SHARE * self.remaining, self.remaining - GRACE_SECONDS))
+        self._deadline += seconds
+        if self._timeout is not None:
+            self._timeout.due += seconds
+        return seconds
+
+    def require_place(self) -> None:
+        """Raises: Overloaded if the node has too many connections to serve this one."""
+        if is_surplus(self.request):
+            raise errors.Overloaded(
+                f"{self.raft.id} has too many connections at work", hint="share connections, or ask another node"
+            )
+
+    def require_answer_room(self) -> None:
+        """Must be called right before values are looked up. Raises: Overloaded."""
+        if self.api.unsent.is_full_for(self.host):
+            raise errors.Overloaded(
+                f"too many answers of {self.raft.id} wait for clients that do not read them", hint="ask another node"
+            )
+
+    async def change(self, operation: Coroutine[Any, Any, T]) -> T:
+        """Run a change to its end, even if the client disconnects."""
+        self.changing = True
+        if self._owned:
+            return await operation
+        return await asyncio.shield(self.api.own(operation))
+
+    async def enter(self, room: Room, size: int) -> None:
+        """Occupy ``size`` bytes of ``room``. Raises: Overloaded."""
+        if room.take_next(self.host, size):
+            return
+        began = self.now()
+        await room.wait(self.host, size, self._patience)
+        self._patience = max(self._patience - (self.now() - began), 0)
+
+    async def write(self, operation: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """As :meth:`change`, for writes of commands: first waits for a place among the writes under way.
+
+        Those of a WebSocket count, but do not wait: they must keep their order, and its window bounds them.
+
+        Raises: Overloaded if there is no place; nothing was proposed then.
+        """
+        room, size = self.api.writing, max(self.body_bytes, 1)
+        if self._owned:
+            room.occupy(self.host, size)
+        else:
+            if room.is_crowded and self.remaining < self._half_time:
+                raise errors.Overloaded(
+                    "half of the time was over before the write could begin, and others are under way",
+                    hint="try again in a second",
+                )
+            await self.enter(room, size)
+
+        async def run() -> T:
+            try:
+                return await operation()
+            finally:
+                room.leave(self.host, size)
+
+        return await self.change(run())
+
+    async def json(self, into: type[T], *, limit_bytes: int = SMALL_BODY_BYTES) -> T:
+        """Decode the JSON body strictly as ``into``. An empty body means ``{}``."""
+        require_type(self.request, JSON_TYPE)
+        return decode_json(await self.body(limit_bytes) or b"{}", into)
+
+    async def body(self, limit_bytes: int) -> bytes:
+        """Read the body. Raises: as :func:`read_body`."""
+        body = await read_body(self.request, limit_bytes)
+        self.body_bytes = len(body)
+        return body
+
+    def to_receive(self) -> int:
+        """The most that the body takes."""
+        if not self.request.can_read_body:
+            return 0
+        length = self.request.content_length
+        return self.command_limit_bytes if length is None else min(length, self.command_limit_bytes)
+
+    @property
+    def command_limit_bytes(self) -> int:
+        return command_limit_bytes(self.raft)
+
+
+def command_limit_bytes(raft: Raft) -> int:
+    """Limit for bodies with a command, including base64 and JSON escapes."""
+    return 2 * raft.config.max_entry_bytes + SMALL_BODY_BYTES
+
+
+class ClientApi:
+    """The client API of one node."""
+
+    def __init__(self, raft: Raft, limits: ApiLimits | None = None, access: Access | None = None) -> None:
+        self.raft = raft
+        self.access = Access() if access is None else access
+        self.limits = ApiLimits() if limits is None else limits
+        self.metrics = ApiMetrics()
+        self.timeouts = Timeouts()
+        self.closing = False
+        self.sockets: set[web.WebSocketResponse] = set()
+        self.watches: set[asyncio.Task[None]] = set()
+        self.listing = asyncio.Lock()
+        """Held while a list is made, so that only one at a time takes memory."""
+        self.received = Room(self.limits.max_received_bytes, "being received")
+        self.writing = Room(self.limits.max_writing_bytes, "being written")
+        self.unsent = Room(self.limits.max_unsent_bytes, "waiting to be read")
+        self._running = 0
+        self._waiting = 0
+        self._tasks: set[asyncio.Task[Any]] = set()
+
+    def share_room(self, other: ClientApi) -> None:
+        """Count what clients occupy together with ``other``, which serves another group in the same process."""
+        self.listing, self.received = other.listing, other.received
+        self.writing, self.unsent = other.writing, other.unsent
+
+    def own(self, operation: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Run ``operation`` in a task that is cancelled only by :meth:`close`."""
+        task = asyncio.get_running_loop().create_task(operation)
+        self._tasks.add(task)
+        task.add_done_callback(self._forget)
+        return task
+
+    def _forget(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled():
+            task.exception()  # mark it as retrieved: the client may have disconnected
+
+    async def close(self) -> None:
+        """Refuse new requests, wait up to ``close_timeout`` for changes, then close the WebSockets. Idempotent."""
+        self.closing = True
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=self.limits.close_timeout)
+        await asyncio.gather(*(socket.close(code=1001, message=b"shutting down") for socket in list(self.sockets)))
+        # Watches end with their node. If the node continues without this API, cancel them.
+        remaining: set[asyncio.Task[Any]] = self._tasks | self.watches
+        for task in remaining:
+            task.cancel()
+        if remaining:
+            await asyncio.wait(remaining, timeout=self.limits.close_timeout)
+
+    def guarded(self, route: Route) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
+        """The aiohttp handler of ``route``. It answers every error."""
+
+        async def handle(request: web.Request) -> web.StreamResponse:
+            caller = NOBODY
+            response: web.StreamResponse | None = None
+            try:
+                caller = self.access.identify(request, route.role, self._now(), any_host=route.any_host)
+                caller.require(route.role)
+            except errors.AccessDenied as error:
+                response = _refused(request, error)
+            if response is None:
+                response = await self._answer(route, request, caller)
+            if self.closing or self.raft.is_stopping or is_surplus(request):
+                response.force_close()  # so that a proxy sends no further request on this connection
+            self.metrics.request(route.path, response.status)
+            if route.role == "admin" and (
+                caller is not NOBODY or self.access.strangers.take(request.remote or "", self._now())
+            ):
+                audit(caller, request, response.status)
+            body = response.body if isinstance(response, web.Response) else None
+            if isinstance(body, bytes) and len(body) > LARGE_ANSWER_BYTES:
+                with self.sending(request.remote or "", len(body)):
+                    response = await send_in_pieces(request, response, body)
+            elif isinstance(response, web.Response) and response.status == 503 and request.can_read_body:
+                await refuse_body(request, response, command_limit_bytes(self.raft))
+            return response
+
+        return handle
+
+    @contextmanager
+    def sending(self, host: str, size: int) -> Iterator[None]:
+        """Count an answer while it is sent."""
+        self.unsent.occupy(host, size)
+        try:
+            yield
+        finally:
+            self.unsent.leave(host, size)
+
+    @staticmethod
+    def _now() -> float:
+        return asyncio.get_running_loop().time()
+
+    async def _answer(self, route: Route, request: web.Request, caller: Caller) -> web.StreamResponse:
+        call: Call | None = None
+        try:
+            call = self._call(route, request, caller)
+            if route.long_lived:
+                return await self._stream(route, call)
+            if not route.any_host:
+                call.require_place()
+            with self.admitted(count=route.role != "open" and not route.light), call.timeout():
+                size = call.to_receive()
+                if size <= UNCOUNTED_BODY_BYTES:
+                    return await route.handler(call)
+                await call.enter(self.received, size)
+                try:
+                    return await route.handler(call)
+                finally:
+                    self.received.leave(call.host, size)
+        except BodyTooSlow as error:
+            return failure(request, error, caller=caller, status=408)
+        except UnsupportedBody as error:
+            return failure(request, error, caller=caller, status=415)
+        except errors.PreconditionFailed as error:
+            return failure(request, error, caller=caller, status=412 if has_precondition_header(request) else None)
+        except errors.RaftError as error:
+            log.debug("%s %s for %s: %s: %s", route.method, route.path, caller.name, error.code, error.message)
+            response = failure(request, error, caller=caller)
+            if isinstance(error, errors.QuorumNotEnough | errors.Diverged) and can_fail_over.get():
+                response.force_close()  # a load balancer may give the next connection to another node
+            return response
+        except TimeoutError:
+            return failure(request, self._late(call), caller=caller)
+        except Exception as error:
+            log.exception("%s %s failed", route.method, route.path)
+            return failure(request, error, caller=caller, status=status_of(error))
+
+    async def _stream(self, route: Route, call: Call) -> web.StreamResponse:
+        """Run a long-lived handler. If it fails after the header was sent, close the connection: an error document
+        would be taken for data."""
+        try:
+            return await route.handler(call)
+        except Exception as error:
+            if call.begun is None:
+                transport = call.request.transport
+                if isinstance(error, ConnectionError) and (transport is None or transport.is_closing()):
+                    raise errors.BadRequest("the client has left before the answer began") from error
+                raise
+            if isinstance(error, ConnectionError | TimeoutError):
+                log.debug("%s %s: the reader is gone, or does not read", route.method, route.path)
+            else:
+                log.error("%s %s was cut off", route.method, route.path, exc_info=error)
+            if call.request.transport is not None:
+                abort(call.request.transport)
+            return call.begun
+
+    def _call(self, route: Route, request: web.Request, caller: Caller) -> Call:
+        can_fail_over.set(request.headers.get(FAILOVER_HEADER) == "1")
+        query = Query(request, *route.query)
+        limits = self.limits
+        asked_ms = query.integer("timeout_ms", minimum=1, maximum=2**31)
+        usual = limits.admin_timeout if route.role == "admin" else limits.default_timeout
+        timeout = usual if asked_ms is None else min(asked_ms / 1000, limits.max_timeout)
+        return Call(
+            self,
+            request,
+            query,
+            asyncio.get_running_loop().time() + timeout,
+            caller=caller,
+            is_deadline_given=asked_ms is not None,
+        )
+
+    @contextmanager
+    def admitted(self, *, count: bool = True) -> Iterator[None]:
+        """Count one running request. Raises: Stopped, Overloaded; the request has had no effect."""
+        if not count:
+            yield
+            return
+        if self.closing:
+            raise errors.Stopped(
+                f"{self.raft.id} is shutting down", hint="ask another node", retryable=True, outcome="not_applied"
+            )
+        if self._running >= self.limits.max_requests:
+            raise errors.Overloaded(
+                f"{self.raft.id} serves {self.limits.max_requests} requests already", hint="try again in a second"
+            )
+        self._running += 1
+        try:
+            yield
+        finally:
+            self._running -= 1
+
+    @contextmanager
+    def waiting(self, *, was_running: bool = False) -> Iterator[None]:
+        """Count a request that waits for other clients; meanwhile it does not count as running.
+
+        Raises: Stopped, Overloaded.
+        """
+        with self.admitted(count=not was_running):
+            pass
+        if self._waiting >= self.limits.max_waiting:
+            raise errors.Overloaded(
+                f"{self.limits.max_waiting} requests wait at {self.raft.id} already", hint="ask another node"
+            )
+        self._waiting += 1
+        self._running -= was_running
+        try:
+            yield
+        finally:
+            self._waiting -= 1
+            self._running += was_running
+
+    def _late(self, call: Call | None) -> errors.RaftError:
+        if call is not None and call.changing:
+            return errors.OutcomeUnknown(
+                "no answer within the deadline: the change may have happened, or happen later",
+                hint="read the state before you try again, or raise timeout_ms",
+            )
+        return errors.RPCTimeout(
+            "not finished within the deadline; nothing was changed", hint="raise timeout_ms", outcome="not_applied"
+        )
+
+
+def is_surplus(request: web.Request) -> bool:
+    """Whether the listener has no regular place for the connection of ``request``."""
+    connection = request.get(CONNECTION)
+    return connection is not None and connection.is_surplus
+
+
+def _refused(request: web.Request, error: errors.AccessDenied) -> web.Response:
+    """401 without a valid token, 403 without the role, 429 after too many attempts. The body is not read."""
+    status = 401 if isinstance(error, Unauthenticated) else 429 if isinstance(error, TooManyFailures) else 403
+    response = failure(request, error, status=status)
+    if status == 401:
+        response.headers["WWW-Authenticate"] = "Bearer"
+    if status == 429:
+        response.headers["Retry-After"] = "1"
+    if request.can_read_body or status == 429:
+        response.force_close()
+    return response

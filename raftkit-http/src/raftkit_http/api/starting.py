@@ -1,0 +1,88 @@
+"""Answers at the address for clients while a node starts: ``/livez`` with 200, and everything else with 503."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+
+from aiohttp import web
+
+from raftkit_core.errors import AddressInUse, ConfigError, Unreachable
+from raftkit_core.types.ids import NodeId
+from raftkit_http.server.app import HttpServer
+
+SILENT_SECONDS = 0.5
+"""A start that is shorter than this needs no temporary server."""
+
+
+class StartingServer:
+    """A temporary server, which holds the address until the node's own server takes it. Groups share it."""
+
+    def __init__(self, make_server: Callable[[], HttpServer]) -> None:
+        self._make_server = make_server
+        self._starts = 0
+        self._ended = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    @asynccontextmanager
+    async def during_start(self, node_id: NodeId) -> AsyncIterator[None]:
+        """Serve until the last of these blocks ends, or until :meth:`stop`."""
+        self._starts += 1
+        if self._task is None:
+            self._ended = asyncio.Event()
+            self._task = asyncio.get_running_loop().create_task(self._serve(node_id, self._ended), name="answer probes")
+        try:
+            yield
+        finally:
+            self._starts -= 1
+            if not self._starts:
+                await self.stop()
+
+    async def stop(self) -> None:
+        """Release the address. Idempotent."""
+        self._ended.set()
+        if (task := self._task) is not None:
+            try:
+                await asyncio.shield(task)
+            finally:
+                if self._task is task:
+                    self._task = None
+
+    async def _serve(self, node_id: NodeId, ended: asyncio.Event) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SILENT_SECONDS):
+                await ended.wait()
+        if ended.is_set():
+            return
+
+        async def answer(request: web.Request) -> web.Response:
+            return _answer(request, node_id)
+
+        server = self._make_server()
+        server.add_routes([web.route("*", "/{tail:.*}", answer)])
+        try:
+            with suppress(AddressInUse, ConfigError):  # the node's own server reports these
+                await server.start()
+            await ended.wait()
+        finally:
+            await server.close()
+
+
+def _answer(request: web.Request, node_id: NodeId) -> web.Response:
+    from raftkit_http.api.envelope import failure, success
+    from raftkit_http.protocol.schema import HealthAnswer
+
+    if (request.method, request.path) == ("GET", "/livez"):
+        response = success(request, "health", HealthAnswer(node=node_id, alive=True))
+    else:
+        # The same error as for a closed port, so that clients of all releases ask another node.
+        starting = Unreachable(
+            f"{node_id} is starting: it reads its data",
+            hint="wait, or ask another node",
+            retryable=True,
+            outcome="not_applied",
+        )
+        response = failure(request, starting)
+    response.force_close()
+    return response

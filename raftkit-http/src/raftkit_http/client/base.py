@@ -1,0 +1,498 @@
+"""A client of one cluster that sends each call as an HTTP request. It asks another node if one fails.
+
+A change is sent again only if it provably had no effect: it was never sent, or a node answered ``not_applied`` and
+``retryable``. If its answer is lost, the caller gets ``OutcomeUnknown``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import cache
+from pathlib import Path
+from typing import Any, TypeVar, overload
+from urllib.parse import quote
+
+import aiohttp
+import msgspec
+
+from raftkit_core.admin.client import LINES_SHOWN, SESSIONS_SHOWN, ClusterClient, Consistency
+from raftkit_core.admin.status import MembershipResult, NodeReport, NodeStatus, PlacesStatus, SessionsStatus
+from raftkit_core.config import AnyReadPolicy, ReadPolicy, read_policy
+from raftkit_core.errors import (
+    BadCommand,
+    BadRequest,
+    ConfigError,
+    LevelTooLow,
+    NotFound,
+    OutcomeUnknown,
+    RaftError,
+    UnknownOption,
+)
+from raftkit_core.kv.codec import KvCodec
+from raftkit_core.types.kv import (
+    KV_MACHINE,
+    CompareAndSet,
+    Delete,
+    Get,
+    KeyList,
+    KeyValue,
+    KvCommand,
+    KvEvent,
+    ListKeys,
+    Put,
+    Transaction,
+    WriteResult,
+)
+from raftkit_core.types.membership import Node
+from raftkit_core.util.lasting_watch import LastingWatch
+from raftkit_http.client.download import download_snapshot
+from raftkit_http.client.endpoints import Endpoints
+from raftkit_http.client.exchange import Lost, NotSent, Outgoing, exchange, make_session
+from raftkit_http.client.retry import Attempt, send_change, unreachable
+from raftkit_http.client.watch import Follower
+from raftkit_http.protocol.schema import (
+    MAX_LIST_KEYS,
+    MSGPACK_TYPE,
+    ClusterAnswer,
+    EvictedAnswer,
+    HealthAnswer,
+    KeyValueAnswer,
+    ListAnswer,
+    MembersAnswer,
+    QueryResult,
+    TransferAnswer,
+    WriteAnswer,
+)
+from raftkit_http.protocol.tls import ca_context
+
+T = TypeVar("T")
+
+DEFAULT_TIMEOUT = 5.0
+DISCOVER_SECONDS = 30.0
+"""A client that is in use asks this often for the members."""
+
+_encoder = msgspec.json.Encoder()
+kv_codec = KvCodec()
+
+
+class HttpClusterClient(ClusterClient):
+    """See :class:`ClusterClient`. ``timeout`` (seconds) bounds each call, retries included. ``discover=False`` asks
+    only the given endpoints, for members whose advertised addresses cannot be reached from here. ``group`` is needed
+    where several groups share an address.
+
+    Use it as ``async with HttpClusterClient(["http://127.0.0.1:7401"]) as client``.
+
+    Raises:
+        ConfigError: an endpoint is no ``http://host:port``, the timeout is not positive, or the token is malformed.
+    """
+
+    supports_if_membership = True
+
+    def __init__(
+        self,
+        endpoints: Sequence[str],
+        *,
+        timeout: float = DEFAULT_TIMEOUT,
+        token: str | None = None,
+        ca: Path | str | None = None,
+        discover: bool = True,
+        group: str | None = None,
+    ) -> None:
+        if isinstance(endpoints, str):
+            endpoints = endpoints.split(",")
+        if type(timeout) not in (int, float) or not 0 < timeout < 86400:
+            raise ConfigError(f"timeout must be a positive number of seconds, not {timeout!r}")
+        if token is not None and not (token.isascii() and token.isprintable() and 0 < len(token) <= 4096):
+            raise ConfigError("the token must be printable ASCII without line breaks")
+        self._endpoints = Endpoints(endpoints, fixed=not discover, secret=token is not None)
+        self._timeout = float(timeout)
+        self._token = token
+        self._group = group
+        self._tls = ca_context(None if ca is None else Path(ca)) if self._endpoints.need_tls else None
+        self._session: aiohttp.ClientSession | None = None
+        self._discovering: asyncio.Task[None] | None = None
+
+    async def __aenter__(self) -> HttpClusterClient:
+        if self._session is not None:
+            raise ConfigError("this client is open already")
+        self._session = make_session(self._token, self._tls, group=self._group)
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        session, self._session = self._session, None
+        discovering, self._discovering = self._discovering, None
+        self._endpoints.discover = None
+        if discovering is not None:
+            discovering.cancel()
+            await asyncio.wait([discovering])
+        if session is not None:
+            await session.close()
+
+    def _discover(self, endpoint: str) -> None:
+        """Ask for the members in the background: once ``endpoint`` has failed, it is too late."""
+        loop, endpoints = asyncio.get_running_loop(), self._endpoints
+
+        async def ask() -> None:
+            with suppress(NotSent, Lost, ConfigError):
+                outgoing = Outgoing(method="GET", path="/v1/members")
+                answer = await exchange(self._http(), endpoint, outgoing, MembersAnswer, self._timeout)
+                if answer.data is not None and answer.data.members:
+                    endpoints.learn(answer.data.members)
+                    endpoints.discover_at = loop.time() + DISCOVER_SECONDS
+
+        if self._discovering is None or self._discovering.done():
+            endpoints.discover_at = loop.time() + 1.0  # if this attempt fails
+            self._discovering = loop.create_task(ask())
+
+    def _follow(self, params: Mapping[str, str], from_revision: int | None) -> Follower:
+        follower = Follower(self._http(), self._endpoints, params, from_revision, self._timeout)
+        self._endpoints.discover = self._discover
+        return follower
+
+    # --- Status and membership --------------------------------------------------------------------------------------
+
+    async def status(self, *, digest: bool = False) -> NodeStatus:
+        status = await self._call(_get_status(digest), NodeStatus)
+        if not status.members:
+            status = await self._status_of_member(digest) or status
+        self._endpoints.learn(status.members)
+        return status
+
+    async def _status_of_member(self, digest: bool) -> NodeStatus | None:
+        """The status of another endpoint that belongs to a cluster. The first one may have lost its data, and then
+        knows of no cluster."""
+        for endpoint in self._endpoints.order()[1:]:
+            try:
+                status = await self._call(
+                    _get_status(digest), NodeStatus, only=endpoint, timeout=min(1.0, self._timeout)
+                )
+            except RaftError:
+                continue
+            if status.members:
+                self._endpoints.answered(endpoint, asyncio.get_running_loop().time())
+                return status
+        return None
+
+    async def status_of(self, address: str, *, digest: bool = False) -> NodeStatus:
+        return await self._call(_get_status(digest), NodeStatus, only=address)
+
+    async def check_ready(self, address: str) -> str:
+        """Asks ``/readyz``, which needs no token."""
+        endpoint = self._endpoints.checked(address)
+        ask = Outgoing(method="GET", path="/readyz")
+        try:
+            answer = await exchange(self._http(), endpoint, ask, HealthAnswer, self._timeout)
+        except (NotSent, Lost) as error:
+            raise unreachable({endpoint: str(error)}) from error
+        if answer.data is None:
+            assert answer.error is not None, "an answer has data or an error"
+            raise answer.error
+        return answer.data.node
+
+    async def survey(self, events_after: dict[str, int] | None = None) -> list[NodeReport]:
+        after = ",".join(f"{node_id}:{number}" for node_id, number in sorted((events_after or {}).items()))
+        path = f"/v1/cluster?events_after={after}" if after else "/v1/cluster"
+        answer = await self._call(Outgoing(method="GET", path=path), ClusterAnswer)
+        return [
+            NodeReport(id=node.id, status=node.status, events=node.events, error=node.error) for node in answer.nodes
+        ]
+
+    async def list_places(
+        self, prefix: str = "", *, limit: int = LINES_SHOWN, address: str | None = None
+    ) -> PlacesStatus:
+        path = f"/v1/places?prefix={quote(prefix, safe='', errors='surrogatepass')}&limit={limit}"
+        return await self._call(Outgoing(method="GET", path=path), PlacesStatus, only=address)
+
+    async def list_sessions(
+        self, *, after: int = 0, limit: int = SESSIONS_SHOWN, address: str | None = None
+    ) -> SessionsStatus:
+        with _older_nodes_named("list sessions"):
+            return await self._call(
+                Outgoing(method="GET", path=f"/v1/sessions?after={after}&limit={limit}"), SessionsStatus, only=address
+            )
+
+    async def evict_session(self, session: int) -> float:
+        with _older_nodes_named("evict sessions"):
+            evicted = await self._call(json_post("/v1/sessions/evict", {"id": session}), EvictedAnswer, changes=True)
+        return evicted.ttl_ms / 1000
+
+    async def initialize(self, members: dict[str, Node]) -> None:
+        await self._call(json_post("/v1/initialize", {"members": members}), dict, changes=True)
+
+    async def add_learner(
+        self, node_id: str, node: Node, *, blocking: bool = True, if_membership: str | None = None
+    ) -> MembershipResult:
+        body = {"id": node_id, "node": node, "blocking": blocking}
+        return await self._membership("/v1/members", body, if_membership)
+
+    async def change_membership(
+        self, voters: list[str], *, retain: bool = False, force: bool = False, if_membership: str | None = None
+    ) -> MembershipResult:
+        body = {"voters": voters, "retain": retain, "force": force}
+        return await self._membership("/v1/members/change", body, if_membership)
+
+    async def remove_nodes(self, node_ids: list[str], *, if_membership: str | None = None) -> MembershipResult:
+        return await self._membership("/v1/members/remove", {"ids": node_ids}, if_membership)
+
+    async def move_member(
+        self, node_id: str, node: Node, *, address: str | None = None, if_membership: str | None = None
+    ) -> MembershipResult:
+        return await self._membership("/v1/members/move", {"id": node_id, "node": node}, if_membership, only=address)
+
+    async def _membership(
+        self, path: str, body: Mapping[str, Any], if_membership: str | None, *, only: str | None = None
+    ) -> MembershipResult:
+        if if_membership is None:
+            result = await self._call(json_post(path, body), MembershipResult, changes=True, only=only)
+        else:
+            outgoing = json_post(path, {**body, "if_membership": if_membership})
+            with _older_nodes_named("check if_membership"):
+                result = await self._call(outgoing, MembershipResult, changes=True, only=only)
+        self._endpoints.learn(result.members)
+        return result
+
+    async def transfer_leader(self, to: str | None = None) -> str:
+        done = await self._call(json_post("/v1/leader/transfer", {"to": to}), TransferAnswer, changes=True)
+        return done.leader
+
+    async def trigger_snapshot(self, address: str | None = None) -> None:
+        await self._call(json_post("/v1/snapshot", {}), dict, changes=True, only=address)
+
+    def read_snapshot(self, address: str | None = None) -> AsyncGenerator[bytes, None]:
+        endpoints = self._endpoints.order() if address is None else [self._endpoints.checked(address)]
+        return download_snapshot(self._http(), endpoints)
+
+    def learned(self) -> list[str]:
+        return self._endpoints.learned
+
+    def remember(self, addresses: Sequence[str]) -> None:
+        self._endpoints.remember(addresses)
+
+    # --- Writes -----------------------------------------------------------------------------------------------------
+
+    async def write(self, command: Any, *, timeout: float | None = None) -> Any:
+        """JSON-like data as the machine's codec reads it, a kv command, or bytes its codec has encoded already."""
+        if isinstance(command, Transaction):
+            return await self._transact(self.write(kv_codec.encode_command(command), timeout=timeout))
+        if isinstance(command, bytes):
+            outgoing = Outgoing(method="POST", path="/v1/write", body=command, content_type=MSGPACK_TYPE)
+        elif isinstance(command, Put | Delete | CompareAndSet):
+            outgoing = _kv_write(command)
+        else:
+            outgoing = json_post("/v1/write", {"command": command})
+        return (await self._call(outgoing, WriteAnswer, changes=True, timeout=timeout)).result
+
+    async def kv_put(self, key: str, value: bytes, *, if_revision: int | None = None) -> WriteResult:
+        return write_result(await self.write(Put(key, value, if_revision)))
+
+    async def kv_delete(self, key: str, *, if_revision: int | None = None) -> WriteResult:
+        return write_result(await self.write(Delete(key, if_revision)))
+
+    async def kv_cas(self, key: str, expected: bytes | None, value: bytes) -> WriteResult:
+        return write_result(await self.write(CompareAndSet(key, expected, value)))
+
+    async def kv_transaction(self, commands: Sequence[KvCommand]) -> list[WriteResult]:
+        return write_results(await self.write(Transaction(commands)))
+
+    async def _transact(self, writing: Awaitable[T]) -> T:
+        """Await the write of a valid transaction. Raises: LevelTooLow if an older node cannot decode it."""
+        try:
+            return await writing
+        except BadCommand as error:
+            older = await self._nodes_without_transactions()
+            if not older:
+                raise
+            raise LevelTooLow(
+                f"Transaction needs level 2 of {KV_MACHINE}, the cluster is at 1"
+                f" ({', '.join(f'{node_id} knows 1' for node_id in older)}); nothing was written",
+                hint="the level rises when every member runs the newer raftkit: raftkit status",
+            ) from error
+
+    async def _nodes_without_transactions(self) -> list[str]:
+        """Ids of the nodes that know only level 1 of ``kv/1``, among those that answer soon."""
+        older: set[str] = set()
+
+        async def ask(endpoint: str | None) -> None:
+            with suppress(RaftError):
+                status = await self._call(_get_status(False), NodeStatus, only=endpoint, timeout=self._timeout / 5)
+                self._endpoints.learn(status.members)
+                level = status.levels.get(KV_MACHINE)
+                if status.state_machine == KV_MACHINE and (level is None or level.newest == 1):
+                    older.add(status.id)
+
+        await ask(None)
+        await asyncio.gather(*map(ask, self._endpoints.order()))
+        return sorted(older)
+
+    # --- Reads ------------------------------------------------------------------------------------------------------
+
+    async def kv_get(self, key: str, *, consistency: Consistency = "linearizable") -> KeyValue | None:
+        answer = await self._call(get_of(key, consistency), KeyValueAnswer)
+        return None if answer.item is None else answer.item.to_key_value()
+
+    async def kv_list(
+        self,
+        prefix: str = "",
+        *,
+        limit: int = 1000,
+        after: str | None = None,
+        consistency: Consistency = "linearizable",
+    ) -> KeyList:
+        """Reads page by page. Each page is as consistent as asked, but keys may change between two pages. A watch
+        from the list's ``revision + 1`` misses nothing."""
+        found = KeyList()
+        while len(found) < limit:
+            page = {"prefix": prefix, "limit": min(limit - len(found), MAX_LIST_KEYS), "after": after}
+            answer = await self._call(json_post("/v1/read", {"list": page, "consistency": consistency}), ListAnswer)
+            found.revision = min(found.revision, answer.revision) if found else answer.revision
+            found += [item.to_key_value() for item in answer.items]
+            if not answer.more or not answer.items:
+                break
+            after = found[-1].key
+        return found
+
+    def watch(self, prefix: str = "", *, from_revision: int | None = None) -> AsyncGenerator[KvEvent, None]:
+        """Continues at another node if one fails. Raises if no node answers for ``timeout`` seconds; iterate again to
+        continue."""
+        params = {"prefix": prefix} if prefix else {}
+        return LastingWatch(self._follow(params, from_revision).batches)
+
+    @overload
+    async def read(
+        self, query: Get, consistency: AnyReadPolicy = ..., *, timeout: float | None = ...
+    ) -> KeyValue | None: ...
+    @overload
+    async def read(
+        self, query: ListKeys, consistency: AnyReadPolicy = ..., *, timeout: float | None = ...
+    ) -> list[KeyValue]: ...
+    @overload
+    async def read(self, query: Any, consistency: AnyReadPolicy = ..., *, timeout: float | None = ...) -> Any: ...
+    async def read(
+        self, query: Any, consistency: AnyReadPolicy = ReadPolicy.READ_INDEX, *, timeout: float | None = None
+    ) -> Any:
+        """Ask the state machine: a kv query, or a query of your own machine, as its class or as JSON-like data. The
+        answer of your own machine is JSON-like data.
+
+        Raises: BadRequest if the machine takes no such query.
+        """
+        policy: Consistency = read_policy(consistency).value
+        if isinstance(query, Get):
+            return await self.kv_get(query.key, consistency=policy)
+        if isinstance(query, ListKeys):
+            return await self.kv_list(query.prefix, limit=query.limit, after=query.after, consistency=policy)
+        from raftkit_core.replicated.schema import query_as_json  # slow to import, and kv needs none of it
+
+        outgoing = json_post("/v1/read", {"query": query_as_json(query), "consistency": policy})
+        return (await self._call(outgoing, QueryResult, timeout=timeout)).result
+
+    def watch_query(self, query: Any, consistency: AnyReadPolicy = ReadPolicy.READ_INDEX) -> AsyncGenerator[Any, None]:
+        """The answer to a query of your own machine, and again each time it has changed. See :meth:`watch`."""
+
+        @cache
+        def follower() -> Follower:
+            from raftkit_core.replicated.schema import query_as_json
+
+            text = _encoder.encode(query_as_json(query)).decode()
+            return self._follow({"query": text, "consistency": read_policy(consistency).value}, None)
+
+        return LastingWatch(lambda: follower().results())
+
+    # --- Sending ----------------------------------------------------------------------------------------------------
+
+    async def _call(
+        self,
+        outgoing: Outgoing,
+        into: type[T],
+        *,
+        changes: bool = False,
+        only: str | None = None,
+        timeout: float | None = None,
+    ) -> T:
+        """Ask one node after the other until one gives a final answer, or the time is up."""
+        session, endpoints = self._http(), self._endpoints
+        attempt = Attempt(endpoints, self._timeout if timeout is None else timeout, changes=changes, only=only)
+        if changes:
+            return await attempt.run(
+                lambda endpoint, timeout, _: send_change(session, endpoints, endpoint, outgoing, into, timeout)
+            )
+        return await attempt.run(
+            lambda endpoint, timeout, patience: exchange(session, endpoint, outgoing, into, timeout, patience)
+        )
+
+    def _http(self) -> aiohttp.ClientSession:
+        """Raises: ConfigError."""
+        if self._session is None:
+            raise ConfigError("the client is not open", hint="async with Client([...]) as client: …")
+        return self._session
+
+
+def make_client(
+    endpoints: list[str], options: Mapping[str, Any], kind: Callable[..., HttpClusterClient] | None = None
+) -> HttpClusterClient:
+    """The factory for ``raftkit_register_clients``. Options: ``timeout`` (seconds), ``token``, ``ca``."""
+    unknown = sorted(set(options) - {"ca", "timeout", "token"})
+    if unknown:
+        raise UnknownOption(f"the http client has no option {unknown[0]!r}", hint="known options: ca, timeout, token")
+    return (HttpClusterClient if kind is None else kind)(endpoints, **options)
+
+
+@contextmanager
+def _older_nodes_named(what: str) -> Iterator[None]:
+    """Raises: LevelTooLow if a node of 0.1.13 or before does not know the route, the operation or the field."""
+    try:
+        yield
+    except (NotFound, BadRequest) as error:
+        if not (
+            error.message.startswith(("there is no ", "unknown operation"))
+            or error.message.endswith("is not offered here")
+            or "unknown field `if_membership`" in error.message
+        ):
+            raise
+        raise LevelTooLow(
+            f"a node runs an older raftkit, which cannot {what}",
+            hint="upgrade every node: raftkit status names their releases",
+        ) from error
+
+
+def _get_status(digest: bool) -> Outgoing:
+    return Outgoing(method="GET", path="/v1/status?digest=1" if digest else "/v1/status")
+
+
+def get_of(key: str, consistency: Consistency) -> Outgoing:
+    return json_post("/v1/read", {"get": {"key": key}, "consistency": consistency})
+
+
+def json_post(path: str, body: Any) -> Outgoing:
+    try:
+        return Outgoing(method="POST", path=path, body=_encoder.encode(body))
+    except (TypeError, ValueError, OverflowError, RecursionError) as error:
+        raise BadCommand(f"this cannot be written as JSON: {error}") from error
+
+
+def _kv_write(command: Put | Delete | CompareAndSet) -> Outgoing:
+    match command:
+        case Put(key, value, if_revision):
+            form = {"put": {"key": key, "value_b64": value, "if_revision": if_revision}}
+        case Delete(key, if_revision):
+            form = {"delete": {"key": key, "if_revision": if_revision}}
+        case CompareAndSet(key, expected, value):
+            held = {"expected": None} if expected is None else {"expected_b64": expected}
+            form = {"cas": {"key": key, "value_b64": value, **held}}
+    return json_post("/v1/write", form)
+
+
+def write_result(data: Any) -> WriteResult:
+    return _result_as(data, WriteResult)
+
+
+def write_results(data: Any) -> list[WriteResult]:
+    return _result_as(data, list[WriteResult])
+
+
+def _result_as(data: Any, into: type[T]) -> T:
+    try:
+        return msgspec.convert(data, into, strict=True)
+    except msgspec.ValidationError as error:
+        raise OutcomeUnknown(f"the change happened, but its result cannot be read: {error}") from error

@@ -1,0 +1,312 @@
+"""The client for programs without an event loop: each call blocks until there is an answer."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar, overload
+from weakref import finalize
+
+from raftkit_core.admin.client import LINES_SHOWN, SESSIONS_SHOWN, Consistency
+from raftkit_core.admin.status import NodeStatus, PlacesStatus, SessionsStatus
+from raftkit_core.config import AnyReadPolicy, ReadPolicy
+from raftkit_core.errors import ConfigError, OutcomeUnknown, RaftError
+from raftkit_core.locks.blocking import SyncLockClient, close_locks
+from raftkit_core.locks.client import SESSION_SECONDS
+from raftkit_core.sessions.client import WRITE_TIMEOUT
+from raftkit_core.types.kv import Get, KeyList, KeyValue, KvCommand, KvEvent, ListKeys, WriteResult
+from raftkit_core.types.session import DEFAULT_TTL_MS
+from raftkit_core.util.forks import close_in_children
+from raftkit_core.util.loop_thread import BlockingIterator, LoopEnded, LoopThread
+from raftkit_http.client.base import DEFAULT_TIMEOUT
+from raftkit_http.client.pipelined import Client, HttpSession
+
+T = TypeVar("T")
+
+CLOSE_SECONDS = 10.0
+CLOSED_HINT = "make another client, or enter this one again: with client: …"
+
+
+class _Connection:
+    """A client and the thread that runs it, in one process."""
+
+    def __init__(self, client: Client) -> None:
+        self.client = client
+        self.thread = LoopThread("client", self.close)
+        self.thread.run(client.__aenter__())
+        self.places = client._place_keeper()
+
+    def close(self) -> None:
+        """Waits for blocks under a lock, then at most ``CLOSE_SECONDS`` for the sessions to end."""
+        try:
+            close_locks(self.thread, self.places)
+            with suppress(LoopEnded):
+                self.thread.run(self.client.__aexit__(), CLOSE_SECONDS)
+        finally:
+            self.thread.stop()
+
+    def abandon(self) -> None:
+        """Close without waiting."""
+        self.thread.stop_after(self.client.__aexit__())
+
+
+class SyncClient(SyncLockClient):
+    """A blocking :class:`Client`. Its event loop runs in a thread of its own. Thread-safe.
+
+    The first call connects it, anew in each forked process, so that it can be a global of a module:
+    ``client = SyncClient(["http://127.0.0.1:7401"])``. It is closed at the end of a ``with`` block, by :meth:`close`,
+    or when the program's last thread ends. A copy that is passed to a spawned process connects by itself, too.
+    """
+
+    def __init__(
+        self,
+        endpoints: Sequence[str],
+        *,
+        timeout: float = DEFAULT_TIMEOUT,
+        token: str | None = None,
+        ca: Path | str | None = None,
+        discover: bool = True,
+        group: str | None = None,
+        lock_ttl: float = SESSION_SECONDS,
+    ) -> None:
+        self._make = partial(
+            Client, endpoints, timeout=timeout, token=token, ca=ca, discover=discover, group=group, lock_ttl=lock_ttl
+        )
+        self._make()  # raises for wrong arguments
+        self._connection: _Connection | None = None
+        self._abandon: finalize[..., SyncClient] | None = None
+        """Closes the connection if nobody uses this client any more."""
+        self._is_closed = False
+        self._lock = threading.RLock()
+        """Reentrant: the garbage collector may end a watch in a thread that holds it."""
+        close_in_children(self)
+
+    def __reduce__(self) -> tuple[Callable[..., SyncClient], tuple[Any, ...]]:
+        """A copy has the same arguments, the token included, and no connection, session or lock."""
+        return partial(type(self), **self._make.keywords), self._make.args
+
+    def __enter__(self) -> SyncClient:
+        with self._lock:
+            if self._connection is not None:
+                raise ConfigError("this client is open already")
+            self._is_closed = False
+            self._connect()
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close sessions and connections, and end the thread. Blocks of other threads are told that their locks are
+        lost, and have 10 seconds to end. Then their calls end with an error, writes that were sent with
+        ``OutcomeUnknown``. Idempotent."""
+        if (connection := self._connection) is not None:
+            close_locks(connection.thread, connection.places)  # the blocks may still use this client
+        with self._lock:
+            connection, self._connection, self._is_closed = self._connection, None, True
+            abandon, self._abandon = self._abandon, None
+        if connection is not None and abandon is not None:
+            abandon.detach()
+            connection.close()
+
+    def close_in_child(self) -> None:
+        """A forked process connects by itself: the thread and its event loop exist only in the parent."""
+        self._lock = threading.RLock()
+        if self._abandon is not None:
+            self._abandon.detach()
+        self._connection = self._abandon = None
+
+    def _connect(self) -> _Connection:
+        """The connection of this process, made when it is first needed. Raises: ConfigError if the client is closed."""
+        with self._lock:
+            if self._is_closed:
+                raise ConfigError("the client is closed", hint=CLOSED_HINT)
+            if self._connection is None:
+                return self._adopt(_Connection(self._make()))
+            return self._connection
+
+    def _adopt(self, connection: _Connection) -> _Connection:
+        if self._connection is not None:
+            connection.abandon()  # a lock that was made before gevent's patches lets every greenlet in
+        else:
+            self._abandon = finalize(self, connection.abandon)
+            self._abandon.atexit = False  # the thread closes it
+            self._connection = connection
+        return self._connection
+
+    def _run(self, call: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
+        """Raises: what ``call`` raises; ConfigError if the client is closed, OutcomeUnknown if it was closed before
+        there was an answer."""
+        connection = self._connect()
+        with _closing_named():
+            return connection.thread.run(call(connection.client))
+
+    def _iterated(self, call: Callable[[Client], AsyncIterator[T]]) -> Iterator[T]:
+        return BlockingIterator(self._running, call)
+
+    @contextmanager
+    def _running(self) -> Iterator[tuple[Client, LoopThread]]:
+        connection = self._connect()
+        with _closing_named():
+            yield connection.client, connection.thread
+
+    # --- the calls --------------------------------------------------------------------------------------------------
+
+    def status(self, *, digest: bool = False) -> NodeStatus:
+        return self._run(lambda client: client.status(digest=digest))
+
+    def list_places(self, prefix: str = "", *, limit: int = LINES_SHOWN, address: str | None = None) -> PlacesStatus:
+        """See :meth:`Client.list_places`."""
+        return self._run(lambda client: client.list_places(prefix, limit=limit, address=address))
+
+    def list_sessions(self, *, after: int = 0, limit: int = SESSIONS_SHOWN) -> SessionsStatus:
+        """See :meth:`Client.list_sessions`."""
+        return self._run(lambda client: client.list_sessions(after=after, limit=limit))
+
+    def evict_session(self, session: int) -> float:
+        """See :meth:`Client.evict_session`."""
+        return self._run(lambda client: client.evict_session(session))
+
+    def write(self, command: Any, *, timeout: float | None = None) -> Any:
+        """See :meth:`Client.write`."""
+        return self._run(lambda client: client.write(command, timeout=timeout))
+
+    def write_many(self, commands: Sequence[Any]) -> list[Any | RaftError]:
+        """Write all at once. Returns the result or the error of each, in order."""
+        return self._run(lambda client: client.write_many(commands))
+
+    @overload
+    def read(self, query: Get, consistency: AnyReadPolicy = ..., *, timeout: float | None = ...) -> KeyValue | None: ...
+    @overload
+    def read(
+        self, query: ListKeys, consistency: AnyReadPolicy = ..., *, timeout: float | None = ...
+    ) -> list[KeyValue]: ...
+    @overload
+    def read(self, query: Any, consistency: AnyReadPolicy = ..., *, timeout: float | None = ...) -> Any: ...
+    def read(
+        self, query: Any, consistency: AnyReadPolicy = ReadPolicy.READ_INDEX, *, timeout: float | None = None
+    ) -> Any:
+        """See :meth:`Client.read`."""
+        return self._run(lambda client: client.read(query, consistency, timeout=timeout))
+
+    def kv_get(self, key: str, *, consistency: Consistency = "linearizable") -> KeyValue | None:
+        return self._run(lambda client: client.kv_get(key, consistency=consistency))
+
+    def kv_list(
+        self,
+        prefix: str = "",
+        *,
+        limit: int = 1000,
+        after: str | None = None,
+        consistency: Consistency = "linearizable",
+    ) -> KeyList:
+        return self._run(lambda client: client.kv_list(prefix, limit=limit, after=after, consistency=consistency))
+
+    def kv_put(self, key: str, value: bytes, *, if_revision: int | None = None) -> WriteResult:
+        return self._run(lambda client: client.kv_put(key, value, if_revision=if_revision))
+
+    def kv_delete(self, key: str, *, if_revision: int | None = None) -> WriteResult:
+        return self._run(lambda client: client.kv_delete(key, if_revision=if_revision))
+
+    def kv_cas(self, key: str, expected: bytes | None, value: bytes) -> WriteResult:
+        return self._run(lambda client: client.kv_cas(key, expected, value))
+
+    def kv_transaction(self, commands: Sequence[KvCommand]) -> list[WriteResult]:
+        """See :meth:`Client.kv_transaction`."""
+        return self._run(lambda client: client.kv_transaction(commands))
+
+    def watch(self, prefix: str = "", *, from_revision: int | None = None) -> Iterator[KvEvent]:
+        """See :meth:`Client.watch`."""
+        return self._iterated(lambda client: client.watch(prefix, from_revision=from_revision))
+
+    def list_and_watch(self, prefix: str = "") -> tuple[KeyList, Iterator[KvEvent]]:
+        """See :meth:`Client.list_and_watch`."""
+        keys = self.kv_list(prefix, limit=sys.maxsize)
+        return keys, self.watch(prefix, from_revision=keys.revision + 1)
+
+    def watch_query(self, query: Any, consistency: AnyReadPolicy = ReadPolicy.READ_INDEX) -> Iterator[Any]:
+        """See :meth:`Client.watch_query`."""
+        return self._iterated(lambda client: client.watch_query(query, consistency))
+
+    def open_session(self, ttl: float = DEFAULT_TTL_MS / 1000) -> SyncSession:
+        """See :meth:`Client.open_session`. Close it, or use ``with``. A forked process needs a session of its own."""
+
+        connection = self._connect()
+
+        async def opened() -> HttpSession:
+            return await connection.client.open_session(ttl)
+
+        with _closing_named():
+            return SyncSession(self, connection.thread, connection.thread.run(opened()))
+
+
+class SyncSession:
+    """A blocking :class:`HttpSession`. The client's thread keeps it alive."""
+
+    def __init__(self, client: SyncClient, thread: LoopThread, session: HttpSession) -> None:
+        self._client = client  # which would close its connection if nothing else used it
+        self._thread = thread
+        self._session = session
+
+    def _run(self, call: Coroutine[Any, Any, T]) -> T:
+        with _closing_named():
+            return self._thread.run(call)
+
+    def __enter__(self) -> SyncSession:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.close()
+
+    @property
+    def token(self) -> str:
+        return self._session.ref.token
+
+    @property
+    def seconds_left(self) -> float:
+        """See :attr:`ClientSession.seconds_left`."""
+        return self._session.seconds_left
+
+    @property
+    def is_valid(self) -> bool:
+        return self._session.is_valid
+
+    @property
+    def is_expired(self) -> bool:
+        return self._session.is_expired
+
+    def write(self, command: Any, *, timeout: float = WRITE_TIMEOUT) -> Any:
+        """See :meth:`ClientSession.write`."""
+        return self._run(self._session.write(command, timeout=timeout))
+
+    def kv_put(self, key: str, value: bytes, *, if_revision: int | None = None) -> WriteResult:
+        return self._run(self._session.kv_put(key, value, if_revision=if_revision))
+
+    def kv_delete(self, key: str, *, if_revision: int | None = None) -> WriteResult:
+        return self._run(self._session.kv_delete(key, if_revision=if_revision))
+
+    def kv_cas(self, key: str, expected: bytes | None, value: bytes) -> WriteResult:
+        return self._run(self._session.kv_cas(key, expected, value))
+
+    def kv_transaction(self, commands: Sequence[KvCommand]) -> list[WriteResult]:
+        return self._run(self._session.kv_transaction(commands))
+
+    def close(self) -> None:
+        if not self._session.is_closed:
+            with suppress(LoopEnded):  # in a forked process; the session goes on in its own
+                self._thread.run(self._session.close())
+
+
+@contextmanager
+def _closing_named() -> Iterator[None]:
+    """Raises: ConfigError or OutcomeUnknown for a call that met a closed client."""
+    try:
+        yield
+    except LoopEnded as error:
+        if error.outcome == "not_applied":
+            raise ConfigError(error.message, hint=CLOSED_HINT) from None
+        raise OutcomeUnknown(error.message) from None

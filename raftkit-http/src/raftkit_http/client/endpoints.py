@@ -1,0 +1,135 @@
+"""The nodes that a client knows, and the order in which it asks them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache
+
+from raftkit_core.admin.status import MemberStatus
+from raftkit_core.errors import ConfigError
+from raftkit_http.protocol.settings import parse_peer_address
+
+MAX_LEARNED = 64
+WARM_SECONDS = 1.0
+"""A node that has answered within this time gets a change without being asked first."""
+
+
+@lru_cache(1024)
+def normalize(endpoint: str) -> str:
+    """``host:port`` or a URL as ``http://host:port``. Raises: ConfigError."""
+    return parse_peer_address(endpoint if "://" in endpoint else f"http://{endpoint}").url
+
+
+class Endpoints:
+    """Asked in this order: the leader if it is known, the node that answered last, the configured nodes, the members
+    learned from answers (unless ``fixed``)."""
+
+    def __init__(self, configured: Sequence[str], *, fixed: bool = False, secret: bool = False) -> None:
+        """``secret``: requests contain a token. Addresses to which it would travel unencrypted are not learned."""
+        self._fixed = fixed
+        self._secret = secret
+        self._configured = list(dict.fromkeys(normalize(endpoint) for endpoint in configured))
+        if not self._configured:
+            raise ConfigError("a client needs at least one endpoint", hint="for example http://127.0.0.1:7401")
+        self._learned: list[str] = []
+        self.need_tls = any(endpoint.startswith("https:") for endpoint in self._configured)
+        for endpoint in self._configured:
+            self.checked(endpoint)
+        self._preferred: str | None = None
+        self._leader: str | None = None
+        self._failed: set[str] = set()
+        self._answered: dict[str, float] = {}
+        self.discover: Callable[[str], None] | None = None
+        """Called with a node that has just answered, when it is time to ask for the members."""
+        self.discover_at = float("inf" if fixed else "-inf")
+
+    def checked(self, address: str) -> str:
+        """``address`` as an endpoint. Raises: ConfigError if it is invalid, or a token would travel unencrypted."""
+        endpoint = normalize(address)
+        if self._secret and _is_exposed(endpoint):
+            raise ConfigError(
+                f"the token would travel unencrypted over the network to {endpoint}",
+                hint="name the nodes as https://HOST:PORT",
+            )
+        return endpoint
+
+    def order(self) -> list[str]:
+        """All endpoints, best first. Those that have failed are at the end."""
+        return sorted(
+            self._known(),
+            key=lambda endpoint: (endpoint in self._failed, endpoint != self._leader, endpoint != self._preferred),
+        )
+
+    def answered(self, endpoint: str, now: float) -> None:
+        self._preferred = endpoint
+        self._failed.discard(endpoint)
+        self._answered[endpoint] = now
+        if now >= self.discover_at and self.discover is not None:
+            self.discover(endpoint)
+
+    def failed(self, endpoint: str) -> None:
+        self._failed.add(endpoint)
+        if endpoint == self._leader:
+            self._leader = None
+        self._answered.pop(endpoint, None)
+
+    def refused(self, endpoint: str) -> None:
+        """It answers, but knows no leader: ask all others before it, also those that failed earlier. A node that is no
+        member yet would be asked for ever."""
+        self._failed = {endpoint}
+
+    def is_warm(self, endpoint: str, now: float) -> bool:
+        """Whether it answered within the last second."""
+        return now - self._answered.get(endpoint, float("-inf")) < WARM_SECONDS
+
+    def prefer(self, address: str) -> None:
+        """Ask ``address`` first: a node says that it is the leader. An invalid address is ignored."""
+        for endpoint in self._addresses([address]):
+            if self._fixed and endpoint not in self._configured:
+                continue
+            self._preferred = self._leader = endpoint
+            self._failed.discard(endpoint)
+            if endpoint not in self._learned:
+                self._learned = [endpoint, *self._learned][:MAX_LEARNED]
+
+    def learn(self, members: Iterable[MemberStatus]) -> None:
+        """Replace the learned addresses by those of ``members``."""
+        self.remember(member.node.client_address for member in members)
+
+    @property
+    def learned(self) -> list[str]:
+        return list(self._learned)
+
+    def remember(self, addresses: Iterable[str]) -> None:
+        """Replace the learned addresses. Those to which a token would travel unencrypted are left out."""
+        if self._fixed:
+            return
+        learned = self._addresses(addresses)
+        if learned:
+            self._learned = learned[:MAX_LEARNED]
+            known = set(self._known())
+            self._failed &= known
+            self._answered = {endpoint: at for endpoint, at in self._answered.items() if endpoint in known}
+
+    def _known(self) -> list[str]:
+        # Keep the node that answered last: it may advertise another address than the one that works from here.
+        last = [] if self._preferred is None else [self._preferred]
+        return list(dict.fromkeys([*self._configured, *self._learned, *last]))
+
+    def _addresses(self, texts: Iterable[str]) -> list[str]:
+        found: list[str] = []
+        for text in texts:
+            try:
+                endpoint = normalize(text)
+            except ConfigError:
+                continue  # an address of another transport
+            # A client that uses TLS or a token must not switch to plain HTTP.
+            if not ((self.need_tls or self._secret) and _is_exposed(endpoint)):
+                found.append(endpoint)
+        return found
+
+
+@lru_cache(1024)
+def _is_exposed(endpoint: str) -> bool:
+    address = parse_peer_address(endpoint)
+    return address.scheme == "http" and not address.is_loopback

@@ -1,0 +1,305 @@
+"""One HTTP request to one node, with one of three outcomes: answered, not sent, or lost.
+
+A request that was not sent can be repeated; a lost one may have had an effect. Nodes are not trusted: answers are
+limited in size, decoded strictly, and neither decompressed nor redirected.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import ssl
+from collections import deque
+from types import SimpleNamespace
+from typing import Any, Generic, TypeVar
+from urllib.parse import quote
+
+import aiohttp
+import msgspec
+
+from raftkit_core.errors import ConfigError, ErrorInfo, RaftError, from_info
+from raftkit_http.protocol.certificates import why_refused
+from raftkit_http.protocol.schema import FAILOVER_HEADER, GROUP_HEADER, JSON_TYPE
+
+T = TypeVar("T")
+
+MAX_ANSWER_BYTES = 40 * 1024 * 1024
+"""Enough for one entry of 16 MiB in JSON."""
+STREAM_FROM_BYTES = 256 * 1024
+CONNECT_SECONDS = 2.0
+CALLS_MAX = 100
+"""Concurrent requests of one client, each on its own connection; others wait."""
+KEEPALIVE_SECONDS = 10.0
+"""Shorter than that of any server: a write must not be sent on a connection that the server is closing (aiohttp
+13283)."""
+
+
+NO_TLS = "it does not speak TLS"
+BROKE = "the connection broke"
+
+
+class NotSent(Exception):
+    """The node did not get the request, or provably did nothing. Another node may be asked."""
+
+
+class QueueTimeout(NotSent):
+    """The time was up while the request still waited in this client. It says nothing about the node."""
+
+
+class Lost(Exception):
+    """There is no usable answer. The request may have had an effect."""
+
+
+class Outgoing(msgspec.Struct, frozen=True, kw_only=True):
+    """A request. Changes must use POST: aiohttp silently repeats GET, PUT and DELETE on a stale connection."""
+
+    method: str
+    path: str
+    body: bytes | None = None
+    content_type: str = JSON_TYPE
+    headers: dict[str, str] = {}
+
+
+class Post(Outgoing, frozen=True, kw_only=True):
+    """A POST of JSON that may be repeated, and that a WebSocket can carry. ``document`` is its body, not encoded."""
+
+    document: dict[str, Any]
+    waits: bool
+    """Its answer waits for other clients, so the time it takes says nothing about the node."""
+
+    @classmethod
+    def of(cls, path: str, document: dict[str, Any], *, waits: bool = False) -> Post:
+        return cls(method="POST", path=path, body=msgspec.json.encode(document), document=document, waits=waits)
+
+
+class Envelope(msgspec.Struct, frozen=True):
+    schema: str
+    ok: bool
+    data: msgspec.Raw = msgspec.Raw(b"null")
+    error: ErrorInfo | None = None
+
+
+class Answer(Generic[T]):
+    """The answer of a node: ``data`` or an error."""
+
+    def __init__(self, data: T | None, error: RaftError | None) -> None:
+        self.data = data
+        self.error = error
+
+
+_envelopes = msgspec.json.Decoder(Envelope, strict=True)
+
+
+class Turns:
+    """Lets ``count`` calls of a client run at a time, in the order in which they came.
+
+    Unlike a semaphore of asyncio, it costs the same however many wait.
+    """
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+        self._free = count
+        self._waiting: deque[asyncio.Future[bool]] = deque()
+
+    async def take(self, timeout: float) -> None:
+        """Wait for a turn; :meth:`pass_on` ends it. The last fifth of ``timeout`` (seconds) is left for the call.
+
+        Raises: QueueTimeout.
+        """
+        if self._free:
+            self._free -= 1
+            return
+        loop = asyncio.get_running_loop()
+        turn: asyncio.Future[bool] = loop.create_future()
+        self._waiting.append(turn)
+        timer = loop.call_later(0.8 * timeout, _settle, turn, False)
+        try:
+            has_turn = await turn
+        except asyncio.CancelledError:
+            if not turn.cancelled() and turn.result():
+                self.pass_on()
+            raise
+        finally:
+            timer.cancel()
+        if not has_turn:
+            raise QueueTimeout(f"{self._count} calls of this client are under way already")
+
+    def pass_on(self) -> None:
+        """End a turn: the next call has it."""
+        while self._waiting:
+            if _settle(self._waiting.popleft(), True):
+                return
+        self._free += 1
+
+
+def _settle(turn: asyncio.Future[bool], has_turn: bool) -> bool:
+    """Returns whether somebody still waited for it."""
+    if turn.done():
+        return False
+    turn.set_result(has_turn)
+    return True
+
+
+class Connections(aiohttp.TCPConnector):
+    """A connection pool that serves waiting callers in order.
+
+    With aiohttp's own limit a free connection mostly goes to the caller that had it before, and others wait until their
+    deadline.
+    """
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(limit=0, **options)
+        self.turns = Turns(CALLS_MAX)
+
+
+def make_session(
+    token: str | None, tls: ssl.SSLContext | None = None, *, group: str | None = None
+) -> aiohttp.ClientSession:
+    """An HTTP session without cookies, decompression, or proxies from the environment. The caller must close it."""
+    headers = {"Accept": JSON_TYPE, "Accept-Encoding": "identity", FAILOVER_HEADER: "1"}
+    if token is not None:
+        headers["Authorization"] = f"Bearer {token}"
+    if group is not None:
+        headers[GROUP_HEADER] = quote(group, safe="")
+    return aiohttp.ClientSession(
+        connector=Connections(keepalive_timeout=KEEPALIVE_SECONDS, ssl=True if tls is None else tls),
+        cookie_jar=aiohttp.DummyCookieJar(),
+        headers=headers,
+        auto_decompress=False,
+        trust_env=False,
+        trace_configs=[no_redirects()],
+    )
+
+
+def no_redirects() -> aiohttp.TraceConfig:
+    """Makes a session refuse redirects, also for WebSockets, where aiohttp has no option for it."""
+    trace = aiohttp.TraceConfig()
+    trace.on_request_redirect.append(_refuse_redirect)
+    return trace
+
+
+async def _refuse_redirect(
+    session: aiohttp.ClientSession, context: SimpleNamespace, params: aiohttp.TraceRequestRedirectParams
+) -> None:
+    raise aiohttp.ClientConnectionError(f"{params.url.origin()} answered with a redirect")
+
+
+async def exchange(
+    session: aiohttp.ClientSession,
+    endpoint: str,
+    outgoing: Outgoing,
+    into: type[T],
+    timeout: float,
+    patience: float = float("inf"),
+) -> Answer[T]:
+    """Send a request to ``endpoint`` and decode its answer as ``into``. ``session`` comes from :func:`make_session`.
+
+    ``timeout`` (seconds) includes the wait for a free connection of this client; ``patience`` begins after it.
+
+    Raises: NotSent, Lost; ConfigError if the client is closed.
+    """
+    connections, now = session.connector, asyncio.get_running_loop().time
+    if connections is None:
+        raise ConfigError("the client is closed")
+    assert isinstance(connections, Connections), "make_session made it"
+    began = now()
+    await connections.turns.take(timeout)
+    try:
+        left = min(began + timeout - now(), patience)
+        return await _exchange(session, endpoint, outgoing, into, max(left, 0.001))
+    finally:
+        connections.turns.pass_on()
+
+
+async def _exchange(
+    session: aiohttp.ClientSession, endpoint: str, outgoing: Outgoing, into: type[T], timeout: float
+) -> Answer[T]:
+    if session.closed:
+        raise ConfigError("the client is closed")
+    # Not the total timeout of aiohttp: it drops a cancellation that comes at the same moment.
+    limits = aiohttp.ClientTimeout(total=None, connect=min(CONNECT_SECONDS, timeout / 2))
+    # The node gets a slightly shorter deadline, because its error says more than our timeout.
+    url = f"{endpoint}{outgoing.path}"
+    params = {"timeout_ms": str(max(int(timeout * 900), 1))}
+    headers = {"Content-Type": outgoing.content_type, **outgoing.headers} if outgoing.body is not None else {}
+    try:
+        async with (
+            asyncio.timeout(timeout),
+            session.request(
+                outgoing.method,
+                url,
+                params=params,
+                data=_streamed(outgoing.body),
+                headers=headers,
+                allow_redirects=False,
+                timeout=limits,
+            ) as response,
+        ):
+            return await answer_of(response, into)
+    except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError, aiohttp.InvalidURL) as error:
+        raise NotSent(reason_of(error)) from error
+    except (aiohttp.ClientError, TimeoutError, OSError) as error:
+        raise Lost(reason_of(error)) from error
+
+
+def _streamed(body: bytes | None) -> bytes | io.BytesIO | None:
+    """Send large bodies in pieces. One piece would block the event loop, and hide an early refusal."""
+    return body if body is None or len(body) <= STREAM_FROM_BYTES else io.BytesIO(body)
+
+
+async def answer_of(response: aiohttp.ClientResponse, into: type[T]) -> Answer[T]:
+    """Read and decode ``response``, whatever its status. Raises: NotSent, Lost."""
+    return decode_answer(response, await _read(response), into)
+
+
+async def _read(response: aiohttp.ClientResponse) -> bytes:
+    announced = response.content_length or 0
+    chunks: list[bytes] = []
+    size = 0
+    if announced <= MAX_ANSWER_BYTES:
+        async for chunk in response.content.iter_chunked(64 * 1024):
+            size += len(chunk)
+            chunks.append(chunk)
+            if size > MAX_ANSWER_BYTES:
+                break
+    if max(announced, size) > MAX_ANSWER_BYTES:
+        response.close()
+        raise Lost(f"the answer is larger than {MAX_ANSWER_BYTES} bytes")
+    return b"".join(chunks)
+
+
+def decode_answer(response: aiohttp.ClientResponse, body: bytes, into: type[T]) -> Answer[T]:
+    try:
+        envelope = _envelopes.decode(body)
+        if envelope.ok:
+            return Answer(msgspec.json.decode(envelope.data, type=into, strict=True), None)
+        if envelope.error is not None:
+            return Answer(None, from_info(envelope.error))
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        failure: Exception | None = error
+    else:
+        failure = None
+    status = response.status
+    reason = f"HTTP {status}, which is no answer of a raftkit node"
+    # After a redirect or a client error nothing was done. After any other status something may have been.
+    if 300 <= status < 500 and status != 408:
+        raise NotSent(reason) from failure
+    raise Lost(reason) from failure
+
+
+def reason_of(error: BaseException) -> str:
+    """A short reason, in plain words for common errors."""
+    os_error = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error
+    if isinstance(error, aiohttp.ClientConnectorCertificateError):
+        return why_refused(os_error)
+    if isinstance(error, aiohttp.ClientConnectorSSLError):
+        return NO_TLS if getattr(os_error, "reason", None) == "WRONG_VERSION_NUMBER" else f"no TLS: {os_error}"
+    if isinstance(error, aiohttp.ClientConnectorDNSError):
+        return "its name cannot be resolved"
+    if isinstance(os_error, ConnectionRefusedError):
+        return "connection refused"
+    if isinstance(error, aiohttp.ServerDisconnectedError) or isinstance(os_error, ConnectionResetError):
+        return BROKE
+    if isinstance(error, TimeoutError):
+        return "no answer in time"
+    return str(getattr(os_error, "strerror", None) or str(error) or type(error).__name__)

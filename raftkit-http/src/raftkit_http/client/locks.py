@@ -1,0 +1,106 @@
+"""Locks, elections and registrations of a client, as requests to its nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import Protocol, TypeVar
+from urllib.parse import quote
+
+from raftkit_core.errors import Fatal, LevelTooLow, NeedsRejoin, NotFound, RaftError
+from raftkit_core.locks.client import PlaceCalls
+from raftkit_core.sessions.client import ClientSession
+from raftkit_core.types.locks import Enter, Granted, Line
+from raftkit_core.types.session import SessionRef, SessionSerial
+from raftkit_http.client.exchange import CALLS_MAX, Outgoing, Post
+from raftkit_http.protocol.lock_schema import GrantedAnswer, LineAnswer, PlaceLeftAnswer
+
+T = TypeVar("T")
+
+PLACES = "/v1/places"
+MARGIN_SECONDS = 5.0
+"""Time for an answer, beside the wait that it was asked for."""
+SHARES = 5
+"""A call divides its time among the nodes. With so many times the wait, the first of three can wait all of it."""
+WATCHES_MAX = CALLS_MAX // 2
+"""Watches of one client that wait at a node. More would leave no connection for other calls, so they poll."""
+POLL_SECONDS = 1.0
+
+
+@contextmanager
+def older_nodes_named() -> Iterator[None]:
+    """Raises: LevelTooLow if a node knows no such route."""
+    try:
+        yield
+    except NotFound as error:
+        raise LevelTooLow(
+            "a node runs an older raftkit, which has no locks; nothing was written",
+            hint="upgrade every node: raftkit status names their releases",
+        ) from error
+
+
+class Ask(Protocol):
+    """Asks one node after the other."""
+
+    async def __call__(self, outgoing: Outgoing, into: type[T], *, timeout: float) -> T: ...
+
+
+class HttpPlaces(PlaceCalls):
+    def __init__(self, ask: Ask, open_session: Callable[[float], Awaitable[ClientSession]], timeout: float) -> None:
+        self._ask = ask
+        self._open_session = open_session
+        self._timeout = timeout
+        self._watches = 0
+
+    def is_final(self, error: RaftError) -> bool:
+        """A node that has stopped may come back, and there may be others."""
+        return super().is_final(error) and not isinstance(error, Fatal | NeedsRejoin)
+
+    async def open_session(self, ttl: float) -> ClientSession:
+        return await self._open_session(ttl)
+
+    async def leave(self, session: SessionRef, place: int, acknowledged_floor: int) -> None:
+        body = {"session": session.token, "place": place, "acknowledged_floor": acknowledged_floor}
+        await self._ask(Post.of(f"{PLACES}/leave", body), PlaceLeftAnswer, timeout=self._timeout)
+
+    async def granted(self, session: SessionRef, after: int, timeout: float) -> list[Granted]:
+        body = {"session": session.token, "after": after, "wait_ms": int(timeout * 1000)}
+        post = Post.of(f"{PLACES}/granted", body, waits=True)
+        try:
+            async with asyncio.timeout(timeout + MARGIN_SECONDS):
+                answer = await self._ask(post, GrantedAnswer, timeout=SHARES * timeout)
+        except TimeoutError:
+            return []
+        return [Granted(each.place, each.token, each.slot) for each in answer.granted]
+
+    async def line(self, name: str, after: int | None, timeout: float) -> Line:
+        if after is None:
+            return await self._line(name, "", timeout)
+        if self._watches >= WATCHES_MAX:
+            await asyncio.sleep(POLL_SECONDS)
+            return await self._line(name, "", self._timeout)
+        self._watches += 1
+        try:
+            return await self._line(name, f"?after={after}&wait_ms={int(timeout * 1000)}", timeout + MARGIN_SECONDS)
+        finally:
+            self._watches -= 1
+
+    async def _line(self, name: str, query: str, timeout: float) -> Line:
+        # Slashes are quoted too, or "a/../b" would become "b".
+        outgoing = Outgoing(method="GET", path=f"{PLACES}/{quote(name, safe='')}{query}")
+        with older_nodes_named():
+            return (await self._ask(outgoing, LineAnswer, timeout=timeout)).to_line()
+
+
+def enter_request(enter: Enter, once: SessionSerial) -> Post:
+    body = {
+        "session": once.session.token,
+        "serial": once.serial,
+        "acknowledged_floor": once.acknowledged_floor,
+        "name": enter.name,
+        "value_b64": enter.value,
+        "capacity": enter.capacity,
+        "now_or_never": enter.now_or_never,
+    }
+    return Post.of(PLACES, body)

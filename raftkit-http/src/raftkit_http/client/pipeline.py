@@ -1,0 +1,483 @@
+"""Pipelines writes and reads to one node over a WebSocket. Concurrent requests share a frame.
+
+A request counts as sent once its frame has been passed to the socket. If it fails before that, the error is
+``NotSent``, and another node may be asked; after that it is ``Lost``. The WebSocket is opened when it is needed, and
+closed when it is idle. If a request gets no answer and nothing else arrives either, the following requests use a new
+WebSocket; earlier ones wait until their deadline.
+
+Requests wait here while the node has enough to do. A node is judged by its silence after it was sent a request, never
+by that wait. Silence is counted in ticks of the event loop: while this process is busy, it hears nobody.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import aiohttp
+import msgspec
+from aiohttp import WSMsgType
+
+from raftkit_core.errors import ConfigError, Diverged, QuorumNotEnough, RequestTooLarge
+from raftkit_core.types.session import SessionSerial
+from raftkit_http.client.endpoints import WARM_SECONDS
+from raftkit_http.client.exchange import (
+    CONNECT_SECONDS,
+    KEEPALIVE_SECONDS,
+    MAX_ANSWER_BYTES,
+    Answer,
+    Lost,
+    NotSent,
+    Outgoing,
+    Post,
+    QueueTimeout,
+    exchange,
+    reason_of,
+)
+from raftkit_http.client.queue import KINDS, Kind, Pending, WaitingRequests
+from raftkit_http.client.request_frames import PROBE_FRAME, PostItem, Reply, answers_of, decode_reply, encode_frame
+from raftkit_http.protocol.schema import ConsistencyName, KeyValueAnswer, WriteAnswer
+
+T = TypeVar("T")
+
+WINDOW = 1024
+"""Maximum number of requests in flight to one node."""
+WINDOW_MIN = 64
+"""As many at first. More are sent as long as answers come within :data:`QUICK_SECONDS`."""
+QUICK_SECONDS = 1.0
+WINDOW_BYTES = 2 * 1024 * 1024
+"""Their maximum total size, unless they are a single frame. A node queues as many requests and bytes."""
+MAX_FRAME_REQUESTS = 256
+MAX_FRAME_BYTES = 240 * 1024
+"""Maximum size of a frame's requests; a larger request is sent by POST. Every node accepts frames of 256 KiB."""
+REQUEST_BYTES = 64
+"""Size of a request without its command or key."""
+POST_BYTES = 4096
+"""Size of the largest :class:`Post`."""
+IDLE_SECONDS = KEEPALIVE_SECONDS
+"""Close a WebSocket without requests after this long, like any connection: it costs its node memory and pings."""
+HANDSHAKE_SECONDS = 1.0
+"""If a WebSocket takes longer to open, check whether the node answers HTTP requests."""
+ASKED_SECONDS = 0.5
+PING_SECONDS = 5.0
+TICK_SECONDS = 0.1
+SILENCE_SECONDS = 0.9
+"""Open a new connection if a request got no answer and nothing else arrived for this long."""
+CLOSE_SECONDS = 1.0
+RECONNECT_SECONDS = 1.0
+REFUSED_SECONDS = 30.0
+"""How long to wait after a refusal before trying to open a WebSocket again."""
+
+
+class NoUpgrade(NotSent):
+    """The node answers, but allows no WebSocket: use POST."""
+
+
+class Pipeline:
+    """Writes to and reads from the node at ``endpoint``. The caller must close it."""
+
+    def __init__(self, session: aiohttp.ClientSession, endpoint: str, path: str = "/v1/ws") -> None:
+        self._session = session
+        self._endpoint = endpoint
+        self._path = path
+        self._waiting = {kind: WaitingRequests() for kind in KINDS}
+        self._connection: _Connection | None = None
+        self._left: list[_Connection] = []
+        """Earlier connections on which requests still wait for an answer."""
+        self._ticking: asyncio.TimerHandle | None = None
+        self._idling: asyncio.TimerHandle | None = None
+        self._is_closed = False
+        self._refused_until = float("-inf")
+        self._reconnected_at = float("-inf")
+
+    @staticmethod
+    def takes(content: bytes) -> bool:
+        """Whether it fits into a frame."""
+        return len(content) + REQUEST_BYTES <= MAX_FRAME_BYTES
+
+    async def write(
+        self, command: bytes, once: SessionSerial | None, timeout: float, patience: float
+    ) -> Answer[WriteAnswer]:
+        """Raises: NotSent, Lost. NoUpgrade (a NotSent) means: use POST."""
+        session, serial, floor = None, 0, 0
+        if once is not None:
+            session, serial, floor = once.session.token, once.serial, once.acknowledged_floor
+        size = len(command) + REQUEST_BYTES
+        return await self._ask(Pending("writes", session, (serial, floor, command), size, timeout, patience))
+
+    async def read(
+        self, key: str, consistency: ConsistencyName, timeout: float, patience: float
+    ) -> Answer[KeyValueAnswer]:
+        """The answer is ``RequestTooLarge`` if the values of all keys in the frame do not fit into one answer.
+
+        Raises: NotSent, Lost. NoUpgrade (a NotSent) means: use POST.
+        """
+        size = len(key.encode()) + REQUEST_BYTES
+        return await self._ask(Pending("reads", consistency, key, size, timeout, patience))
+
+    async def post(self, post: Post, into: type[T], timeout: float, patience: float) -> Answer[T]:
+        """Raises: NotSent, Lost. NoUpgrade (a NotSent) means: use POST."""
+        return await self._ask(Pending("posts", None, PostItem(post, into), POST_BYTES, timeout, patience))
+
+    async def _ask(self, pending: Pending) -> Answer[Any]:
+        if self._is_closed:
+            raise NotSent("the client is closed")
+        if pending.started < self._refused_until:
+            raise NoUpgrade("it takes no WebSocket")
+        self._waiting[pending.kind].add(pending)
+        self._send_waiting()
+        loop = asyncio.get_running_loop()
+        # An answer that has arrived is read first, if this process was busy at the deadline.
+        deadline = loop.call_at(pending.deadline, loop.call_soon, self._late, pending)
+        try:
+            answer = await pending.answer
+            if isinstance(answer.error, QuorumNotEnough | Diverged):
+                self._reconnect(loop.time())
+            return answer
+        finally:
+            deadline.cancel()
+            pending.answer.cancel()  # so that an abandoned request is not sent
+            for connection in self._left:
+                connection.end_if_unused()
+
+    def _reconnect(self, now: float) -> None:
+        """The node cannot serve. A load balancer may give a new connection to another node."""
+        if self._connection is not None and now - self._reconnected_at >= RECONNECT_SECONDS and not self._is_closed:
+            self._reconnected_at = now
+            self._leave(self._connection)
+            if any(self._waiting.values()):
+                self._send_waiting()
+
+    def _send_waiting(self) -> None:
+        if self._connection is None:
+            self._left = [left for left in self._left if not left.task.done()]
+            self._connection = _Connection(self._session, self._endpoint, self._path, self._waiting, self._ended)
+        self._connection.wake()
+        if self._ticking is None:
+            if self._idling is not None:
+                self._idling.cancel()
+            self._ticking = asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick)
+
+    def _tick(self) -> None:
+        self._ticking = None
+        connections = self._left if self._connection is None else [*self._left, self._connection]
+        missed = [connection.tick() for connection in connections]
+        if any(missed):
+            self._leave_if_silent()
+        if self._connection is not None and not self._connection.is_open:
+            for waiting in self._waiting.values():
+                waiting.give_up(self._connection.silence)
+        if self._ticking is not None:
+            return  # a new connection has started it
+        if any(connection.is_asked for connection in connections) or any(self._waiting.values()):
+            self._ticking = asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick)
+        else:
+            self._idling = asyncio.get_running_loop().call_later(IDLE_SECONDS, self._close_idle)
+
+    def _close_idle(self) -> None:
+        if self._connection is not None:
+            self._connection.end_if_unused()
+            self._leave(self._connection)
+
+    def _late(self, pending: Pending) -> None:
+        """The deadline of a request has passed."""
+        if pending.is_sent:
+            pending.fail(Lost("no answer in time"))
+            self._leave_if_silent()
+        elif self._connection is not None and self._connection.is_open:
+            pending.fail(QueueTimeout("earlier requests of this client took all the time"))
+        else:
+            pending.fail(NotSent("no answer in time"))
+
+    def _leave_if_silent(self) -> None:
+        if self._connection is not None and self._connection.is_silent:
+            self._leave(self._connection)
+            if any(self._waiting.values()):
+                self._send_waiting()
+
+    def _leave(self, connection: _Connection) -> None:
+        """Further requests get a new connection."""
+        connection.is_left = True
+        self._left.append(connection)
+        self._connection = None
+
+    def _ended(self, connection: _Connection, error: NotSent) -> None:
+        """A connection is over, and so are the requests that it would have sent."""
+        if isinstance(error, NoUpgrade):
+            self._refused_until = asyncio.get_running_loop().time() + REFUSED_SECONDS
+        if connection is self._connection:
+            self._connection = None
+            for waiting in self._waiting.values():
+                waiting.end(error)
+
+    async def close(self) -> None:
+        """Requests in flight fail with Lost. Idempotent."""
+        self._is_closed = True
+        for timer in (self._ticking, self._idling):
+            if timer is not None:
+                timer.cancel()
+        connections = self._left if self._connection is None else [*self._left, self._connection]
+        for connection in connections:
+            connection.task.cancel()
+        if connections:
+            await asyncio.wait([connection.task for connection in connections])
+
+
+class _Flight:
+    """A frame without an answer. ``age``: the seconds that this process has listened for it. ``is_due``: the node
+    should answer at once."""
+
+    __slots__ = ("age", "is_due", "requests", "sent_at")
+
+    def __init__(self, requests: list[Pending]) -> None:
+        self.requests = requests
+        self.sent_at = asyncio.get_running_loop().time()
+        self.age = 0.0
+        self.is_due = requests[0].kind != "posts" or not requests[0].item.post.waits
+
+
+class _Connection:
+    """One WebSocket, from the first request to its end, which it reports to ``ended``. It sends what waits in
+    ``waiting``."""
+
+    def __init__(
+        self,
+        session: aiohttp.ClientSession,
+        endpoint: str,
+        path: str,
+        waiting: dict[Kind, WaitingRequests],
+        ended: Callable[[_Connection, NotSent], None],
+    ) -> None:
+        self._session = session
+        self._endpoint = endpoint
+        self._path = path
+        self._waiting = waiting
+        self._ended = ended
+        self._kinds = list(KINDS)
+        """Frames are taken from them in turn."""
+        self._most: dict[Kind, int] = {"writes": MAX_FRAME_REQUESTS, "reads": MAX_FRAME_REQUESTS, "posts": 1}
+        """Requests per frame. Lowered for reads while the values are too large for one answer."""
+        self._flights: dict[int, _Flight] = {}
+        self._window = min(WINDOW_MIN, WINDOW)
+        self._in_flight = 0
+        self._bytes_in_flight = 0
+        self._frame_id = 0
+        self._work = asyncio.Event()
+        self._now = asyncio.get_running_loop().time
+        self._heard_at = self._now()
+        self._probing: asyncio.Future[None] | None = None
+        self.silence = 0.0
+        """Seconds without an answer, although one is due, or without a connection."""
+        self.is_open = False
+        self.is_left = False
+        """Whether another connection sends what waits."""
+        self.task = asyncio.get_running_loop().create_task(self._run(), name=f"requests to {endpoint}")
+
+    def wake(self) -> None:
+        """There is something to send."""
+        self._work.set()
+
+    @property
+    def is_asked(self) -> bool:
+        """Whether an answer is due."""
+        return not self.is_open or any(flight.is_due for flight in self._flights.values())
+
+    @property
+    def is_silent(self) -> bool:
+        return self.is_asked and self.silence >= SILENCE_SECONDS
+
+    def tick(self) -> bool:
+        """This process has listened for another tick. Returns whether requests got no answer in time."""
+        if self.is_asked:
+            self.silence += TICK_SECONDS
+        missed = False
+        for flight in self._flights.values():
+            flight.age += TICK_SECONDS
+            for pending in flight.requests:
+                if flight.age >= self._waiting[pending.kind].patience_with(pending) and not pending.answer.done():
+                    pending.fail(Lost("no answer in time"))
+                    missed = True
+        return missed
+
+    def end_if_unused(self) -> None:
+        """End if no caller waits for an answer any more."""
+        if all(pending.answer.done() for flight in self._flights.values() for pending in flight.requests):
+            self.task.cancel()
+
+    async def _run(self) -> None:
+        error = NotSent("the connection was closed")
+        try:
+            socket = await self._connect()
+            self.is_open = True
+            self._heard_at = self._now()
+            self.silence = 0.0
+            try:
+                error = NotSent(await self._exchange(socket))
+            finally:
+                self._end_requests(error)
+                await socket.close()
+        except aiohttp.WSServerHandshakeError as refusal:
+            error = NoUpgrade(f"HTTP {refusal.status}, it takes no WebSocket")
+        except NoUpgrade as refusal:
+            error = refusal
+        except (aiohttp.ClientError, TimeoutError, OSError) as failure:
+            error = NotSent(reason_of(failure))
+        finally:
+            self._end_requests(error)
+
+    def _end_requests(self, error: NotSent) -> None:
+        flights, self._flights = self._flights, {}
+        self._in_flight = self._bytes_in_flight = 0
+        for flight in flights.values():
+            for pending in flight.requests:
+                pending.fail(Lost(str(error)))
+        self._ended(self, error)
+
+    async def _connect(self) -> aiohttp.ClientWebSocketResponse:
+        """Raises: NoUpgrade also if only other requests are answered: some proxies ignore an upgrade silently."""
+        connecting = asyncio.ensure_future(
+            self._session.ws_connect(
+                self._endpoint + self._path,
+                heartbeat=PING_SECONDS,
+                max_msg_size=MAX_ANSWER_BYTES,
+                timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS),
+            )
+        )
+        try:
+            await _listen_for(connecting, HANDSHAKE_SECONDS)
+            if not connecting.done() and await self._answers_otherwise() and not connecting.done():
+                raise NoUpgrade("it answers, but opens no WebSocket")
+            await _listen_for(connecting, CONNECT_SECONDS - HANDSHAKE_SECONDS)
+            if not connecting.done():
+                raise TimeoutError
+            return connecting.result()
+        finally:
+            if not connecting.done():
+                connecting.cancel()
+                await asyncio.wait([connecting])
+
+    async def _answers_otherwise(self) -> bool:
+        try:
+            await exchange(self._session, self._endpoint, Outgoing(method="GET", path="/livez"), dict, ASKED_SECONDS)
+        except (NotSent, Lost, ConfigError):
+            return False
+        return True
+
+    async def _exchange(self, socket: aiohttp.ClientWebSocketResponse) -> str:
+        """Send and read until one of them ends. Returns the reason."""
+        tasks = [asyncio.ensure_future(self._read(socket)), asyncio.ensure_future(self._send(socket))]
+        try:
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in tasks:
+                task.cancel()
+            ended = await asyncio.gather(*tasks, return_exceptions=True)
+        return next((str(end) for end in ended if isinstance(end, Lost)), "the connection broke")
+
+    async def _send(self, socket: aiohttp.ClientWebSocketResponse) -> None:
+        while True:
+            self._work.clear()
+            if socket.closed:
+                return
+            is_idle = not self._flights and self._now() - self._heard_at > WARM_SECONDS
+            if is_idle and not self.is_left and self._waiting["writes"].has_ungrouped:
+                await self._probe(socket)
+            frame = None if self.is_left else self._next_frame()
+            if frame is not None:
+                await socket.send_bytes(frame)
+            if frame is not None and any(self._waiting.values()):
+                await asyncio.sleep(0)  # let other callers add requests to the next frame
+            else:
+                await self._work.wait()
+
+    async def _probe(self, socket: aiohttp.ClientWebSocketResponse) -> None:
+        """Check that the node still answers, before a write that could not be retried elsewhere. Raises: Lost."""
+        self.is_open = False  # requests wait as for a new connection
+        probing = self._probing = asyncio.get_running_loop().create_future()
+        await socket.send_bytes(PROBE_FRAME)
+        await _listen_for(probing, CONNECT_SECONDS)
+        if not probing.done():
+            raise Lost("no answer in time")
+        self.is_open = True
+
+    def _next_frame(self) -> bytes | None:
+        """Encode the next requests of one group that fit into the window, and mark them as sent."""
+        size_bytes = MAX_FRAME_BYTES
+        if self._in_flight:
+            size_bytes = min(size_bytes, WINDOW_BYTES - self._bytes_in_flight)
+        for kind in tuple(self._kinds):
+            waiting = self._waiting[kind]
+            if waiting and (flight := waiting.take(min(self._most[kind], self._window - self._in_flight), size_bytes)):
+                self._kinds.remove(kind)
+                self._kinds.append(kind)
+                return self._frame_of(flight)
+        return None
+
+    def _frame_of(self, flight: list[Pending]) -> bytes:
+        kind = flight[0].kind
+        self._frame_id += 1
+        self._in_flight += len(flight)
+        self._bytes_in_flight += sum(pending.size for pending in flight)
+        if not self.is_asked:
+            self.silence = 0.0
+        self._flights[self._frame_id] = sent = _Flight(flight)
+        seconds = 0.0
+        for pending in flight:
+            pending.is_sent = True
+            left = pending.deadline - sent.sent_at
+            seconds = max(seconds, min(left, self._waiting[kind].patience_with(pending)))
+        # The node gets a slightly shorter deadline, because its error says more than our timeout.
+        timeout_ms = max(1, int(seconds * 900))
+        return encode_frame(self._frame_id, flight, timeout_ms)
+
+    async def _read(self, socket: aiohttp.ClientWebSocketResponse) -> None:
+        async for message in socket:
+            if message.type is not WSMsgType.BINARY:
+                break
+            self.silence = 0.0
+            self._heard_at = self._now()
+            if self._probing is not None and not self._probing.done():
+                self._probing.set_result(None)
+            try:
+                self._settle(decode_reply(message.data))
+            except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+                raise Lost("its answer cannot be read") from error
+            if any(self._waiting.values()):
+                self._work.set()
+        raise Lost("the connection broke")
+
+    def _settle(self, reply: Reply) -> None:
+        sent = self._flights.pop(reply.id, None)
+        if sent is None:
+            return
+        flight = sent.requests
+        self._in_flight -= len(flight)
+        self._bytes_in_flight -= sum(pending.size for pending in flight)
+        try:
+            answers = answers_of(reply, flight)
+        except (msgspec.MsgspecError, ValueError, RecursionError):
+            for pending in flight:
+                pending.fail(Lost("its answer cannot be read"))
+            raise
+        if flight[0].kind == "reads":
+            is_too_large = isinstance(answers[0].error, RequestTooLarge)
+            most = len(flight) // 2 if is_too_large else self._most["reads"] + 1
+            self._most["reads"] = max(1, min(most, MAX_FRAME_REQUESTS))
+        if sent.is_due and any(answer.data is not None for answer in answers):
+            seconds = asyncio.get_running_loop().time() - sent.sent_at
+            self._waiting[flight[0].kind].answered(seconds)
+            if seconds < QUICK_SECONDS:
+                self._window = min(WINDOW, self._window + len(flight))
+            else:
+                self._window = max(min(WINDOW_MIN, WINDOW), self._window - len(flight))
+        for pending, answer in zip(flight, answers, strict=True):
+            if not pending.answer.done():
+                pending.answer.set_result(answer)
+
+
+async def _listen_for(future: asyncio.Future[Any], seconds: float) -> None:
+    """Wait until ``future`` is done, or this process has listened for so long."""
+    while seconds > 0 and not future.done():
+        await asyncio.wait([future], timeout=min(seconds, TICK_SECONDS))
+        seconds -= TICK_SECONDS

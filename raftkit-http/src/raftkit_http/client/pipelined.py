@@ -1,0 +1,325 @@
+"""The client for applications: pipelined writes and reads, and client sessions."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+from urllib.parse import quote
+
+from msgspec.structs import replace
+
+from raftkit_core.admin.client import Consistency
+from raftkit_core.clock import SystemClock
+from raftkit_core.config import ReadPolicy
+from raftkit_core.errors import BadRequest, RaftError
+from raftkit_core.locks.client import SESSION_SECONDS, PlaceKeeper, check_lock_ttl
+from raftkit_core.replicated.schema import MethodCall, encode_call
+from raftkit_core.sessions.client import ClientSession, OpeningSession, this_process
+from raftkit_core.sessions.retry import Attempts
+from raftkit_core.types.kv import (
+    MAX_KEY_BYTES,
+    CompareAndSet,
+    Delete,
+    KeyValue,
+    KvCommand,
+    Put,
+    Transaction,
+    WriteResult,
+)
+from raftkit_core.types.locks import Enter, Entered
+from raftkit_core.types.session import DEFAULT_TTL_MS, MAX_TTL_MS, SessionRef, SessionSerial
+from raftkit_http.client.base import (
+    DEFAULT_TIMEOUT,
+    HttpClusterClient,
+    json_post,
+    kv_codec,
+    write_result,
+    write_results,
+)
+from raftkit_http.client.exchange import Answer, Outgoing, Post, QueueTimeout, exchange
+from raftkit_http.client.locks import Ask, HttpPlaces, enter_request, older_nodes_named
+from raftkit_http.client.queue import Kind
+from raftkit_http.client.retry import Attempt, Send, crowded
+from raftkit_http.client.transport import SEEK_WRITES, DataPath
+from raftkit_http.protocol.lock_schema import EnteredAnswer
+from raftkit_http.protocol.schema import (
+    OWNER_HEADER,
+    KeyValueAnswer,
+    SessionAnswer,
+    SessionClosedAnswer,
+    WriteAnswer,
+)
+
+T = TypeVar("T")
+
+CONSISTENCIES = frozenset(policy.value for policy in ReadPolicy)
+
+
+class Client(HttpClusterClient):
+    """A client of one cluster for applications.
+
+    ``async with Client(["http://127.0.0.1:7401", …]) as client``. Writes of kv commands and of encoded commands, and
+    reads of keys, are pipelined over one WebSocket per node, and go to the leader if it is known. Locks use a
+    second one. Everything else is an HTTP request, and so are these behind a proxy that allows no WebSocket.
+
+    Without a session a write is sent again only if it provably had no effect. Writes of a session
+    (:meth:`open_session`) can be sent any number of times and have one effect.
+
+    ``lock_ttl`` is the number of seconds for which this client's locks and registrations outlive it.
+    """
+
+    def __init__(
+        self,
+        endpoints: Sequence[str],
+        *,
+        timeout: float = DEFAULT_TIMEOUT,
+        token: str | None = None,
+        ca: Path | str | None = None,
+        discover: bool = True,
+        group: str | None = None,
+        lock_ttl: float = SESSION_SECONDS,
+    ) -> None:
+        super().__init__(endpoints, timeout=timeout, token=token, ca=ca, discover=discover, group=group)
+        check_lock_ttl(lock_ttl)
+        self._lock_ttl = lock_ttl
+        self._data_path: DataPath | None = None
+        self._places: PlaceKeeper | None = None
+        self._sessions: set[HttpSession] = set()
+        """Those that are kept alive."""
+
+    async def __aenter__(self) -> Client:
+        await super().__aenter__()
+        self._data_path = DataPath(self._http(), self._endpoints)
+        calls = HttpPlaces(self._ask, self._open_for_places, self._timeout)
+        self._places = PlaceKeeper(calls, timeout=self._timeout, ttl=self._lock_ttl)
+        self._endpoints.discover = self._discover
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        """Blocks under a lock are cancelled, and have 10 seconds to end. Then writes under way end: those that were
+        sent with ``OutcomeUnknown``."""
+        try:
+            if self._places is not None:
+                await self._places.close()
+        finally:
+            if self._data_path is not None:
+                self._data_path.is_closing = True
+                await asyncio.gather(*(session.close() for session in list(self._sessions)))
+                await self._data_path.close()
+            await super().__aexit__(*exc_info)
+
+    def _data(self) -> DataPath:
+        """Raises: ConfigError."""
+        self._http()
+        assert self._data_path is not None, "it is made together with the HTTP session"
+        return self._data_path
+
+    # --- writes -----------------------------------------------------------------------------------------------------
+
+    async def write(self, command: Any, *, timeout: float | None = None) -> Any:
+        """Write a kv command, JSON-like data that the machine's codec can read, or a command its codec has encoded.
+
+        Raises: OutcomeUnknown if it was sent and its answer was lost. After any other error it had no effect.
+        """
+        encoded = _encoded(command)
+        if encoded is None:
+            return await super().write(command, timeout=timeout)
+        data = self._data()
+
+        def send(endpoint: str, timeout: float, patience: float) -> Awaitable[Answer[WriteAnswer]]:
+            return data.write(endpoint, encoded, None, timeout, patience)
+
+        whole = self._timeout if timeout is None else timeout
+        return (await self._in_turn("writes", send, whole, changes=True)).result
+
+    async def write_many(self, commands: Sequence[Any]) -> list[Any | RaftError]:
+        """Write all at once. Returns the result or the error of each, in order."""
+
+        async def outcome(command: Any) -> Any | RaftError:
+            try:
+                return await self.write(command)
+            except RaftError as error:
+                return error
+
+        return list(await asyncio.gather(*(outcome(command) for command in commands)))
+
+    # --- reads ------------------------------------------------------------------------------------------------------
+
+    async def kv_get(self, key: str, *, consistency: Consistency = "linearizable") -> KeyValue | None:
+        """Concurrent reads are sent together, and confirmed by one round to the quorum."""
+        if consistency not in CONSISTENCIES or not _is_name(key):
+            return await super().kv_get(key, consistency=consistency)
+        data = self._data()
+
+        def send(endpoint: str, timeout: float, patience: float) -> Awaitable[Answer[KeyValueAnswer]]:
+            return data.read(endpoint, key, consistency, timeout, patience)
+
+        answer = await self._in_turn("reads", send, self._timeout)
+        return None if answer.item is None else answer.item.to_key_value()
+
+    # --- sessions ---------------------------------------------------------------------------------------------------
+
+    def open_session(self, ttl: float = DEFAULT_TTL_MS / 1000) -> OpeningSession[HttpSession]:
+        """A session that lasts until it is closed, or ``ttl`` seconds after its last keep-alive.
+
+        ``async with client.open_session() as session``; or await it, and close it yourself.
+
+        Raises: TooManySessions, BadRequest.
+        """
+        return OpeningSession(lambda: self._open_session(ttl))
+
+    async def _open_session(self, ttl: float) -> HttpSession:
+        owner, http, sent_at = this_process(), self._http(), 0.0
+        outgoing = json_post("/v1/sessions", {"ttl_ms": round(ttl * 1000), "nonce": secrets.token_hex(16)})
+        outgoing = replace(outgoing, headers={OWNER_HEADER: f"{owner.pid}@{quote(owner.host)}"})
+
+        def send(endpoint: str, timeout: float, patience: float) -> Awaitable[Answer[SessionAnswer]]:
+            nonlocal sent_at
+            sent_at = SystemClock().monotonic()  # the time at a silent node does not count: each attempt renews
+            return exchange(http, endpoint, outgoing, SessionAnswer, timeout, patience)
+
+        opened = await Attempt(self._endpoints, self._timeout).run(send)
+        return HttpSession(self, opened, sent_at)
+
+    async def _open_for_places(self, ttl: float) -> HttpSession:
+        """Places are best kept at the leader: it takes the keep-alives, and is the first to know of a grant.
+
+        Only their session is kept alive over the WebSocket. Another one may live shorter than it takes to replace one.
+        """
+        self._data().seek_leader(SEEK_WRITES)
+        session = await self._open_session(ttl)
+        session._ask = self._ask
+        return session
+
+    async def _ask(self, outgoing: Outgoing, into: type[T], *, timeout: float) -> T:
+        """Ask one node after the other; over a WebSocket if that can carry the request."""
+        if not isinstance(outgoing, Post):
+            return await self._call(outgoing, into, timeout=timeout)
+        data = self._data()
+        return await Attempt(self._endpoints, timeout).run(
+            lambda endpoint, timeout, patience: data.post(endpoint, outgoing, into, timeout, patience)
+        )
+
+    def _place_keeper(self) -> PlaceKeeper:
+        self._http()
+        assert self._places is not None, "it is made together with the HTTP session"
+        return self._places
+
+    async def _enter(self, enter: Enter, once: Callable[[], SessionSerial], timeout: float) -> Entered:
+        """Enter a line, repeated until the outcome is known."""
+        data = self._data()
+        data.seek_leader()
+
+        def send(endpoint: str, timeout: float, patience: float) -> Awaitable[Answer[EnteredAnswer]]:
+            return data.post(endpoint, enter_request(enter, once()), EnteredAnswer, timeout, patience)
+
+        attempts = Attempts(f"the place in the line of {enter.name}")
+        with older_nodes_named():
+            answer = await Attempt(self._endpoints, timeout, again=attempts).run(send)
+        return Entered(answer.token, answer.slot)
+
+    async def _write_once(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> Any:
+        if isinstance(command, Transaction):
+            return await self._transact(self._write_once(kv_codec.encode_command(command), once, timeout))
+        data, http = self._data(), self._http()
+        encoded = _encoded(command)
+
+        async def send(endpoint: str, timeout: float, patience: float) -> Answer[WriteAnswer]:
+            carried = once()
+            if encoded is not None:
+                return await data.write(endpoint, encoded, carried, timeout, patience)
+            body = {
+                "command": command,
+                "session": carried.session.token,
+                "serial": carried.serial,
+                "acknowledged_floor": carried.acknowledged_floor,
+            }
+            return await exchange(http, endpoint, json_post("/v1/write", body), WriteAnswer, timeout, patience)
+
+        first = once()
+        attempts = Attempts(f"write {first.serial} of the session {first.session.id}")
+        return (await self._in_turn("writes", send, timeout, again=attempts)).result
+
+    async def _in_turn(
+        self, kind: Kind, send: Send[T], timeout: float, *, changes: bool = False, again: Attempts | None = None
+    ) -> T:
+        """Ask nodes as soon as this client has not too much under way. Raises: Overloaded."""
+        turns, now = self._data().turns[kind], asyncio.get_running_loop().time
+        until = now() + timeout
+        try:
+            await turns.take(timeout)
+        except QueueTimeout as error:
+            raise crowded(error) from None
+        try:
+            return await Attempt(self._endpoints, until - now(), changes=changes, again=again).run(send)
+        finally:
+            turns.pass_on()
+
+
+class HttpSession(ClientSession):
+    """A session of a :class:`Client`. Each of its writes has one effect, even if it is sent more than once."""
+
+    def __init__(self, client: Client, opened: SessionAnswer, sent_at: float) -> None:
+        try:
+            ref = SessionRef.parse(opened.session)
+        except ValueError as error:
+            raise BadRequest(f"a node answered with a session {opened.session[:80]!r}") from error
+        if not 0 < opened.valid_ms <= opened.ttl_ms <= MAX_TTL_MS:
+            raise BadRequest(f"a node answered with a session of {opened.ttl_ms} ms, valid for {opened.valid_ms} ms")
+        self._client = client
+        self._ask: Ask = client._call
+        super().__init__(
+            ref,
+            opened.ttl_ms,
+            sent_at=sent_at,
+            max_clock_drift=1 - opened.valid_ms / opened.ttl_ms,
+            clock=SystemClock(),
+        )
+        held = client._sessions
+        held.add(self)
+        self._keeping.add_done_callback(lambda _: held.discard(self))
+
+    async def kv_put(self, key: str, value: bytes, *, if_revision: int | None = None) -> WriteResult:
+        return write_result(await self.write(Put(key, value, if_revision)))
+
+    async def kv_delete(self, key: str, *, if_revision: int | None = None) -> WriteResult:
+        return write_result(await self.write(Delete(key, if_revision)))
+
+    async def kv_cas(self, key: str, expected: bytes | None, value: bytes) -> WriteResult:
+        return write_result(await self.write(CompareAndSet(key, expected, value)))
+
+    async def kv_transaction(self, commands: Sequence[KvCommand]) -> list[WriteResult]:
+        return write_results(await self.write(Transaction(commands)))
+
+    async def _send_keep_alive(self, timeout: float) -> None:
+        outgoing = Post.of("/v1/sessions/keep-alive", {"session": self.ref.token})
+        await self._ask(outgoing, SessionAnswer, timeout=timeout)
+
+    async def _send_write(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> Any:
+        if isinstance(command, Enter):
+            return await self._client._enter(command, once, timeout)
+        return await self._client._write_once(command, once, timeout)
+
+    async def _send_close(self, timeout: float) -> None:
+        outgoing = json_post("/v1/sessions/close", {"session": self.ref.token})
+        await self._client._call(outgoing, SessionClosedAnswer, timeout=timeout)
+
+
+def _is_name(key: object) -> bool:
+    """Whether a key can have this name. The node refuses other names with an explanation, if asked by HTTP."""
+    try:
+        return isinstance(key, str) and len(key.encode()) <= MAX_KEY_BYTES
+    except UnicodeEncodeError:
+        return False
+
+
+def _encoded(command: Any) -> bytes | None:
+    """``command`` as the machine's codec encodes it; None if only the node knows how. Raises: BadCommand."""
+    if isinstance(command, bytes):
+        return command
+    if isinstance(command, MethodCall):
+        return encode_call(command)
+    return kv_codec.encode_command(command) if isinstance(command, Put | Delete | CompareAndSet) else None

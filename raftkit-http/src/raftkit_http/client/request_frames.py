@@ -1,0 +1,76 @@
+"""The client's side of the frames of ``/v1/ws``: see :mod:`raftkit_http.routes.websocket`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+
+from raftkit_core.errors import ErrorInfo, from_info
+from raftkit_http.client.exchange import Answer, Post
+from raftkit_http.client.queue import Pending
+from raftkit_http.protocol.schema import KeyValueAnswer, KeyValueBody, WriteAnswer
+
+
+class PostItem(NamedTuple):
+    """A request of the kind ``posts``, and the type of its answer."""
+
+    post: Post
+    into: type[Any]
+
+
+class Reply(msgspec.Struct, frozen=True, array_like=True):
+    """The answer to a whole frame."""
+
+    id: int
+    ok: bool
+    data: msgspec.Raw
+
+
+class _Outcome(msgspec.Struct, frozen=True, array_like=True):
+    ok: bool
+    data: msgspec.Raw
+
+
+_encoder = msgspec.msgpack.Encoder()
+PROBE_FRAME = _encoder.encode((0, "reads", ("stale", [""])))
+"""A request without effect that every node answers at once, if only with an error. No other frame has its id."""
+_replies = msgspec.msgpack.Decoder(Reply)
+_outcomes = msgspec.msgpack.Decoder(list[_Outcome])
+_answers = msgspec.msgpack.Decoder(WriteAnswer)
+_found = msgspec.msgpack.Decoder(list[KeyValueBody | None])
+_errors = msgspec.msgpack.Decoder(ErrorInfo)
+
+
+def encode_frame(number: int, requests: Sequence[Pending], timeout_ms: int) -> bytes:
+    """``requests`` are of one kind and group."""
+    first = requests[0]
+    if first.kind == "posts":
+        return _encoder.encode((number, first.item.post.path, first.item.post.document, timeout_ms))
+    return _encoder.encode((number, first.kind, (first.group, [pending.item for pending in requests]), timeout_ms))
+
+
+def decode_reply(data: bytes) -> Reply:
+    """Raises: MsgspecError, ValueError."""
+    return _replies.decode(data)
+
+
+def answers_of(reply: Reply, requests: Sequence[Pending]) -> list[Answer[Any]]:
+    """Return one answer per request. Raises: MsgspecError, ValueError."""
+    answers: list[Answer[Any]]
+    if not reply.ok:
+        answers = [_answer(False, reply.data)] * len(requests)
+    elif requests[0].kind == "posts":
+        answers = [Answer(msgspec.msgpack.decode(reply.data, type=requests[0].item.into), None)]
+    elif requests[0].kind == "reads":
+        answers = [Answer(KeyValueAnswer(item=item), None) for item in _found.decode(reply.data)]
+    else:
+        answers = [_answer(outcome.ok, outcome.data) for outcome in _outcomes.decode(reply.data)]
+    if len(answers) != len(requests):
+        raise ValueError("another number of answers")
+    return answers
+
+
+def _answer(ok: bool, data: Any) -> Answer[WriteAnswer]:
+    return Answer(_answers.decode(data), None) if ok else Answer(None, from_info(_errors.decode(data)))

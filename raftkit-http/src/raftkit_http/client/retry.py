@@ -1,0 +1,243 @@
+"""How a client gets an answer: it asks one node after the other until the deadline, and never does a change twice."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+import aiohttp
+
+from raftkit_core.errors import (
+    ConfigError,
+    Diverged,
+    Fatal,
+    ForwardToLeader,
+    NeedsRejoin,
+    OutcomeUnknown,
+    Overloaded,
+    QuorumNotEnough,
+    RaftError,
+    RPCTimeout,
+    Unreachable,
+    WaitTimeout,
+)
+from raftkit_core.sessions.retry import Attempts
+from raftkit_http.client.endpoints import Endpoints
+from raftkit_http.client.exchange import BROKE, NO_TLS, Answer, Lost, NotSent, Outgoing, QueueTimeout, exchange
+from raftkit_http.protocol.certificates import HINTS
+from raftkit_http.protocol.schema import MembersAnswer
+
+T = TypeVar("T")
+
+Send = Callable[[str, float, float], Awaitable[Answer[T]]]
+"""``send(endpoint, timeout, patience)`` asks one node, and raises NotSent or Lost. ``timeout`` (seconds) includes the
+wait in this client; ``patience`` is for the node, from when the request was sent to it."""
+
+PROBE_SECONDS = 1.0
+BACKOFF_SECONDS = 0.05
+BACKOFF_SECONDS_MAX = 0.5
+PATIENCE_SECONDS = 1.0
+"""How long the first round waits for each answer to a write under a session. Doubled in each further round."""
+PATIENCE_SECONDS_MAX = 4.0
+_MIN_SHARE_SECONDS = 0.25
+
+
+class Attempt:
+    """One call: its retries, and its deadline.
+
+    Args:
+        changes: The call changes something: it is sent to another node only if it provably had no effect.
+        only: Ask this node only.
+        again: The call is a write under a session: it is sent until an answer settles it.
+    """
+
+    def __init__(
+        self,
+        endpoints: Endpoints,
+        timeout: float,
+        *,
+        changes: bool = False,
+        only: str | None = None,
+        again: Attempts | None = None,
+    ) -> None:
+        self._endpoints = endpoints
+        self._changes = changes or again is not None
+        self._again = again
+        self._patience = PATIENCE_SECONDS
+        self._only = None if only is None else endpoints.checked(only)
+        self._now = asyncio.get_running_loop().time
+        self._deadline = self._now() + timeout
+        self._needed = 0.0
+        """Seconds that a refusal has taken. With less time left a change is not sent: its refusal could come too late,
+        and the outcome would be unknown."""
+        self._reasons: dict[str, str] = {}
+        self._refusal: RaftError | None = None
+
+    async def run(self, send: Send[T]) -> T:
+        """Return the answer of a node."""
+        delay = BACKOFF_SECONDS
+        while True:
+            answered = await self._round(send)
+            if answered is not None:
+                return answered
+            if self._refusal is None and self._again is None:
+                raise self._unreachable()
+            if self._remaining() <= delay + self._needed:
+                refusal = self._unreachable() if self._refusal is None else self._refusal
+                raise refusal if self._again is None else self._again.given_up(refusal)
+            self._patience = min(2 * self._patience, PATIENCE_SECONDS_MAX)
+            # Jitter: clients refused together must not come back together.
+            await asyncio.sleep(delay * (0.5 + random.random() / 2))
+            delay = min(delay * 2, BACKOFF_SECONDS_MAX)
+
+    async def _round(self, send: Send[T]) -> T | None:
+        """Ask each node once, until one gives a final answer. Raises: the error it answered, or OutcomeUnknown."""
+        candidates = self._endpoints.order() if self._only is None else [self._only]
+        for position, endpoint in enumerate(candidates):
+            remaining = self._remaining()
+            if remaining <= self._needed:
+                break
+            # A change gets all the time that is left: after it was sent, no other node may be asked.
+            share = remaining
+            if self._again is not None:
+                share = min(remaining, self._patience)
+            elif not self._changes:
+                share = min(remaining, max(remaining / (len(candidates) - position), _MIN_SHARE_SECONDS))
+            try:
+                answer = await send(endpoint, max(remaining, 0.001), max(share, 0.001))
+            except QueueTimeout as error:
+                raise crowded(error) if self._again is None else self._again.given_up(crowded(error))  # noqa: B904
+            except NotSent as error:
+                self._note(endpoint, str(error))
+                continue
+            except Lost as error:
+                self._note(endpoint, str(error))
+                if self._again is not None:
+                    self._refusal = _unknown(endpoint, str(error))
+                    self._again.failed(self._refusal)
+                elif self._changes:
+                    raise _unknown(endpoint, str(error)) from error
+                continue
+            except ConfigError as error:
+                # The client was closed. An earlier attempt may still have had an effect.
+                raise error if self._again is None else self._again.given_up(error)  # noqa: B904 - it has its own cause
+            if self._only is None:
+                self._endpoints.answered(endpoint, self._now())
+            if answer.data is not None:
+                return answer.data
+            assert answer.error is not None, "an answer has data or an error"
+            self._judge(endpoint, answer.error)
+            if self._changes and self._again is None:
+                self._needed = max(self._needed, remaining - self._remaining())
+        return None
+
+    def _judge(self, endpoint: str, error: RaftError) -> None:
+        """Return if the next node may be asked. Raises: ``error``, or OutcomeUnknown."""
+        if (
+            isinstance(error, Diverged | Fatal | NeedsRejoin | OutcomeUnknown | RPCTimeout | WaitTimeout)
+            and self._only is None
+        ):
+            self._endpoints.failed(endpoint)  # the next call begins with another node
+        if isinstance(error, Fatal | NeedsRejoin) and error.outcome == "not_applied":
+            pass  # that node has stopped or must rejoin; another one may work
+        elif self._again is not None:
+            told = self._again.failed(error)
+            if told is not None:
+                raise told
+        elif self._changes:
+            if error.outcome == "unknown":
+                if isinstance(error, OutcomeUnknown):
+                    raise error
+                raise _unknown(endpoint, f"{error.message} [{error.code}]") from error
+            if not error.retryable or error.outcome != "not_applied":
+                raise error
+        elif not error.retryable and error.outcome != "unknown":
+            raise error
+        self._refusal = error
+        self._reasons[endpoint] = error.message
+        if error.leader_node is not None:
+            self._endpoints.prefer(error.leader_node.client_address)
+        elif isinstance(error, ForwardToLeader | QuorumNotEnough) and self._only is None:
+            self._endpoints.refused(endpoint)
+
+    def _note(self, endpoint: str, reason: str) -> None:
+        self._endpoints.failed(endpoint)
+        self._reasons[endpoint] = reason
+
+    def _remaining(self) -> float:
+        """Seconds."""
+        return self._deadline - self._now()
+
+    def _unreachable(self) -> Unreachable | Overloaded:
+        if not self._reasons:
+            return crowded(QueueTimeout("this program was busy until the deadline, and asked no node"))
+        error = unreachable(self._reasons)
+        if self._only is not None and self._only in self._reasons:
+            # Others may answer: the caller asked about this one.
+            message = f"{self._only} does not answer: {self._reasons[self._only]}"
+            return Unreachable(message, hint=error.hint, outcome="not_applied")
+        return error
+
+
+def crowded(error: QueueTimeout) -> Overloaded:
+    """The error for a call whose time was up before it was sent anywhere."""
+    return Overloaded(str(error), hint="await answers before you ask for more")
+
+
+def unreachable(reasons: dict[str, str]) -> Unreachable:
+    """The error if no endpoint answers; ``reasons`` are by endpoint."""
+    tried = ", ".join(f"{endpoint} ({reason})" for endpoint, reason in reasons.items())
+    return Unreachable(f"no node answers: {tried}", hint=_next_step(reasons), outcome="not_applied")
+
+
+def _next_step(reasons: dict[str, str]) -> str:
+    """A hint for the first reason that has one."""
+    refused = next((reason for reason in reasons.values() if reason in HINTS), None)
+    if refused is not None:
+        return HINTS[refused]
+    if NO_TLS in reasons.values():
+        return "name nodes that speak plain HTTP as http://HOST:PORT"
+    if any(endpoint.startswith("http:") and reason == BROKE for endpoint, reason in reasons.items()):
+        return "if the nodes speak TLS, name them so: -e https://HOST:PORT --cacert FILE; else look at their logs"
+    return "start a cluster: raftkit local up; or name a running node: -e http://HOST:PORT"
+
+
+async def send_change(
+    session: aiohttp.ClientSession,
+    endpoints: Endpoints,
+    endpoint: str,
+    outgoing: Outgoing,
+    into: type[T],
+    seconds: float,
+) -> Answer[T]:
+    """Send a change that must not be sent twice: only to a node that has just answered something harmless.
+
+    So a dead node or a stale connection is noticed while it is still certain that nothing was sent.
+
+    Raises: NotSent, Lost.
+    """
+    now = asyncio.get_running_loop().time
+    until = now() + seconds
+    if endpoints.is_warm(endpoint, now()):
+        # After two iterations of the event loop the connection pool knows of connections that were closed meanwhile.
+        # Without them the change may be sent on a dead connection, and its outcome would be unknown.
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+    else:
+        probe = Outgoing(method="GET", path="/v1/members")
+        try:
+            answer = await exchange(session, endpoint, probe, MembersAnswer, seconds, min(PROBE_SECONDS, seconds / 2))
+        except Lost as error:
+            raise NotSent(str(error)) from error
+        if answer.data is not None:
+            endpoints.learn(answer.data.members)
+    return await exchange(session, endpoint, outgoing, into, max(until - now(), 0.001))
+
+
+def _unknown(endpoint: str, reason: str) -> OutcomeUnknown:
+    return OutcomeUnknown(
+        f"the change may or may not have happened: it was sent to {endpoint}, then {reason}",
+        hint="read the state before you try again",
+    )

@@ -1,0 +1,153 @@
+"""Sends writes, reads of keys and calls for places to one node: over a WebSocket if possible, else by POST."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TypeVar
+
+import aiohttp
+
+from raftkit_core.errors import ConfigError, RequestTooLarge
+from raftkit_core.types.session import SessionSerial
+from raftkit_http.client.base import get_of
+from raftkit_http.client.endpoints import Endpoints
+from raftkit_http.client.exchange import Answer, Lost, NotSent, Outgoing, Post, QueueTimeout, Turns, exchange
+from raftkit_http.client.pipeline import WINDOW, NoUpgrade, Pipeline
+from raftkit_http.client.queue import Kind
+from raftkit_http.client.retry import send_change
+from raftkit_http.protocol.schema import (
+    MSGPACK_TYPE,
+    SOCKET_VERSION,
+    ConsistencyName,
+    KeyValueAnswer,
+    LeaderAnswer,
+    WriteAnswer,
+)
+
+T = TypeVar("T")
+
+DATA_SOCKET = "/v1/ws"
+SESSION_SOCKET = f"/v1/ws?version={SOCKET_VERSION}"
+"""A WebSocket of its own: a keep-alive must not wait behind large writes or answers."""
+SEEK_SECONDS = 1.0
+"""The minimum time between two requests that ask who leads."""
+SEEK_WRITES = 8
+"""The minimum number of writes between them: one more hop costs less than to ask before each write."""
+
+
+class DataPath:
+    """The WebSockets of one open client, and POST for what they cannot carry."""
+
+    def __init__(self, session: aiohttp.ClientSession, endpoints: Endpoints) -> None:
+        self._session = session
+        self._endpoints = endpoints
+        self._pipelines: dict[tuple[str, str], Pipeline] = {}
+        self.turns: dict[Kind, Turns] = {kind: Turns(WINDOW) for kind in ("writes", "reads")}
+        self._seeking: asyncio.Task[None] | None = None
+        self._sought_at = float("-inf")
+        self._writes = 0
+        """Writes since then."""
+        self.is_closing = False
+        """Set it to refuse further calls."""
+
+    async def close(self) -> None:
+        """End the calls under way: those that were sent with Lost."""
+        self.is_closing = True
+        if self._seeking is not None:
+            self._seeking.cancel()
+            await asyncio.wait([self._seeking])
+        await asyncio.gather(*(pipeline.close() for pipeline in self._pipelines.values()))
+
+    async def write(
+        self, endpoint: str, command: bytes, once: SessionSerial | None, timeout: float, patience: float
+    ) -> Answer[WriteAnswer]:
+        """Send an encoded command. Raises: NotSent, Lost, ConfigError."""
+        pipeline = self._pipeline(endpoint)
+        if not Pipeline.takes(command):
+            return await self._post(endpoint, command, once, timeout, patience)
+        self.seek_leader()
+        now = asyncio.get_running_loop().time
+        until = now() + timeout
+        try:
+            return await pipeline.write(command, once, timeout, patience)
+        except NoUpgrade:
+            return await self._post(endpoint, command, once, max(until - now(), 0.001), patience)
+        except (NotSent, Lost) as error:
+            if not isinstance(error, QueueTimeout):
+                self._writes = SEEK_WRITES  # the leader may be another one now
+            raise
+
+    async def _post(
+        self, endpoint: str, command: bytes, once: SessionSerial | None, timeout: float, patience: float
+    ) -> Answer[WriteAnswer]:
+        outgoing = _post_of(command, once)
+        if once is None:
+            return await send_change(self._session, self._endpoints, endpoint, outgoing, WriteAnswer, timeout)
+        return await exchange(self._session, endpoint, outgoing, WriteAnswer, timeout, patience)
+
+    async def read(
+        self, endpoint: str, key: str, consistency: ConsistencyName, timeout: float, patience: float
+    ) -> Answer[KeyValueAnswer]:
+        """Raises: NotSent, Lost, ConfigError."""
+        now = asyncio.get_running_loop().time
+        until = now() + timeout
+        try:
+            answer = await self._pipeline(endpoint).read(key, consistency, timeout, patience)
+            if not isinstance(answer.error, RequestTooLarge):
+                return answer
+        except NoUpgrade:
+            pass
+        left = max(until - now(), 0.001)
+        return await exchange(self._session, endpoint, get_of(key, consistency), KeyValueAnswer, left, patience)
+
+    async def post(self, endpoint: str, post: Post, into: type[T], timeout: float, patience: float) -> Answer[T]:
+        """Raises: NotSent, Lost, ConfigError."""
+        now = asyncio.get_running_loop().time
+        until = now() + timeout
+        try:
+            return await self._pipeline(endpoint, SESSION_SOCKET).post(post, into, timeout, patience)
+        except NoUpgrade:
+            left = max(until - now(), 0.001)
+            return await exchange(self._session, endpoint, post, into, left, patience)
+
+    def _pipeline(self, endpoint: str, path: str = DATA_SOCKET) -> Pipeline:
+        if self.is_closing:
+            raise ConfigError("the client is closed")
+        pipeline = self._pipelines.get((endpoint, path))
+        if pipeline is None:
+            pipeline = self._pipelines[endpoint, path] = Pipeline(self._session, endpoint, path)
+        return pipeline
+
+    def seek_leader(self, writes: int = 1) -> None:
+        """Ask in the background who leads, if that pays: each of ``writes`` takes one more hop at another node."""
+        self._writes += writes
+        loop = asyncio.get_running_loop()
+        if self._writes < SEEK_WRITES or loop.time() - self._sought_at < SEEK_SECONDS:
+            return
+        if self.is_closing or (self._seeking is not None and not self._seeking.done()):
+            return
+        self._sought_at = loop.time()
+        self._writes = 0
+        self._seeking = loop.create_task(self._find_leader())
+
+    async def _find_leader(self) -> None:
+        for endpoint in self._endpoints.order():
+            try:
+                outgoing = Outgoing(method="GET", path="/v1/leader")
+                answer = await exchange(self._session, endpoint, outgoing, LeaderAnswer, SEEK_SECONDS)
+            except (NotSent, Lost):
+                continue
+            if answer.data is not None and answer.data.node is not None:
+                self._endpoints.prefer(answer.data.node.client_address)
+                return
+
+
+def _post_of(command: bytes, once: SessionSerial | None) -> Outgoing:
+    headers: dict[str, str] = {}
+    if once is not None:
+        headers = {
+            "Raftkit-Session": once.session.token,
+            "Raftkit-Serial": str(once.serial),
+            "Raftkit-Acknowledged-Floor": str(once.acknowledged_floor),
+        }
+    return Outgoing(method="POST", path="/v1/write", body=command, content_type=MSGPACK_TYPE, headers=headers)

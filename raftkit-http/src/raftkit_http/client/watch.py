@@ -1,0 +1,255 @@
+"""The client side of a watch: a stream of changes from one node, each revision once.
+
+If the stream breaks, it continues at another node after the last revision seen. A node may no longer have the next
+revision; ``Compacted`` is raised if no node that answers has it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncGenerator, Iterator, Mapping
+from contextlib import aclosing
+from typing import Any
+
+import aiohttp
+import msgspec
+
+from raftkit_core.errors import (
+    BadRequest,
+    Compacted,
+    ConfigError,
+    ErrorInfo,
+    Fatal,
+    NeedsRejoin,
+    RaftError,
+    Unreachable,
+    from_info,
+)
+from raftkit_core.types.kv import MAX_TRANSACTION_COMMANDS, KvEvent
+from raftkit_core.types.response import QueryAnswer
+from raftkit_http.client.endpoints import Endpoints
+from raftkit_http.client.exchange import CONNECT_SECONDS, MAX_ANSWER_BYTES, Lost, answer_of, reason_of
+from raftkit_http.protocol.schema import PROGRESS_HEADER, KvEventBody, Revision
+
+SILENCE_SECONDS = 35.0
+"""Leave a node that has sent nothing for this long, or for ``SILENT_INTERVALS`` of the interval that it announces."""
+SILENT_INTERVALS = 2.5
+SILENCE_SECONDS_MIN = 2.0
+SHARE_SECONDS_MIN = 0.25
+"""Each node has at least this long to begin its answer."""
+BACKOFF_SECONDS = 0.1
+BACKOFF_SECONDS_MAX = 1.0
+
+
+class Progress(msgspec.Struct, frozen=True):
+    """All changes up to ``revision`` have been sent."""
+
+    revision: Revision
+
+
+class SseDecoder:
+    """Decodes server-sent events: the fields ``event`` and ``data``."""
+
+    def __init__(self) -> None:
+        self._buffer = bytearray()
+        self._looked = 0
+
+    def feed(self, data: bytes) -> Iterator[tuple[str, bytes]]:
+        """Return the events that ``data`` completes. Raises: Lost if an event is too large."""
+        self._buffer += data
+        while (end := self._buffer.find(b"\n\n", max(self._looked - 1, 0))) >= 0:
+            block = bytes(self._buffer[:end])
+            del self._buffer[: end + 2]
+            self._looked = 0
+            name, payload = "message", b""
+            for line in block.split(b"\n"):
+                field, _, value = line.partition(b":")
+                value = value.removeprefix(b" ")
+                if field == b"event":
+                    name = value.decode(errors="replace")
+                elif field == b"data":
+                    payload += value
+            yield name, payload
+        self._looked = len(self._buffer)
+        if self._looked > MAX_ANSWER_BYTES:
+            raise Lost(f"an event is larger than {MAX_ANSWER_BYTES} bytes")
+
+
+def read_event(name: str, payload: bytes) -> KvEvent | QueryAnswer | Progress | RaftError | None:
+    """Decode an event: a change, the progress, or the error that ends the stream; None if its kind is unknown.
+
+    Raises: Lost if it cannot be decoded.
+    """
+    try:
+        if name in ("put", "delete"):
+            return msgspec.json.decode(payload, type=KvEventBody).to_event()
+        if name == "answer":
+            return msgspec.json.decode(payload, type=QueryAnswer)
+        if name == "progress":
+            return msgspec.json.decode(payload, type=Progress)
+        return from_info(msgspec.json.decode(payload, type=ErrorInfo)) if name == "end" else None
+    except (msgspec.MsgspecError, ValueError, RecursionError, BadRequest) as error:
+        raise Lost(f"the {name[:20]!r} event cannot be read") from error
+
+
+def _silence_seconds(response: aiohttp.ClientResponse) -> float:
+    text = response.headers.get(PROGRESS_HEADER, "")
+    if not (text.isascii() and text.isdecimal() and len(text) < 10):
+        return SILENCE_SECONDS
+    return min(max(SILENT_INTERVALS * int(text) / 1000, SILENCE_SECONDS_MIN), SILENCE_SECONDS)
+
+
+async def _next_chunk(response: aiohttp.ClientResponse, seconds: float) -> bytes:
+    async with asyncio.timeout(seconds):
+        return await response.content.readany()
+
+
+class Follower:
+    """One watch over all endpoints. It fails after ``timeout`` seconds without an answer."""
+
+    def __init__(
+        self,
+        session: aiohttp.ClientSession,
+        endpoints: Endpoints,
+        params: Mapping[str, str],
+        from_revision: int | None,
+        timeout: float,
+    ) -> None:
+        self._session = session
+        self._endpoints = endpoints
+        self._params = params
+        self._next = from_revision
+        self._begun: list[KvEvent] = []
+        """Events of a transaction whose last event has not arrived. A new stream sends them again."""
+        self._timeout = timeout
+        self._now = asyncio.get_running_loop().time
+        self._answered_at = self._now()
+        self._reasons: dict[str, str] = {}
+        self._result: Any = msgspec.UNSET
+
+    async def results(self) -> AsyncGenerator[list[Any], None]:
+        """As :meth:`batches`, for a query: each result that differs from the last."""
+        async with aclosing(self.batches()) as batches:
+            async for batch in batches:
+                for answer in batch:
+                    if answer.result != self._result:  # another node answers first with what was seen already
+                        self._result = answer.result
+                        yield [answer.result]
+
+    async def batches(self) -> AsyncGenerator[list[Any], None]:
+        """Events that arrived together. Each is a KvEvent, or a QueryAnswer if ``params`` has a query. After an
+        error, another call continues after the last event.
+
+        Raises: Compacted; Unreachable after ``timeout`` seconds without an answer; errors that a retry cannot help.
+        """
+        delay = BACKOFF_SECONDS
+        self._answered_at = self._now()
+        while True:
+            compacted: list[Compacted] = []
+            started = self._answered_at
+            endpoints = self._endpoints.order()
+            share = max(self._timeout / len(endpoints), SHARE_SECONDS_MIN)
+            for endpoint in endpoints:
+                try:
+                    async with aclosing(self._stream(endpoint, share)) as stream:
+                        async for batch in stream:
+                            yield batch
+                except Compacted as error:
+                    compacted.append(error)
+                except Lost as error:
+                    self._endpoints.failed(endpoint)
+                    self._reasons[endpoint] = str(error)
+                except RaftError as error:
+                    if not error.retryable and not isinstance(error, Fatal | NeedsRejoin):
+                        raise
+                    self._reasons[endpoint] = error.message
+                    self._endpoints.failed(endpoint)
+                else:
+                    self._reasons[endpoint] = "the stream ended"
+                if self._answered_at > started:
+                    break  # start again with the best node
+            if self._answered_at > started:
+                delay = BACKOFF_SECONDS
+                self._answered_at = self._now()  # the timeout counts from the end of the stream
+            elif compacted:
+                raise min(compacted, key=lambda error: error.oldest)
+            elif self._now() - self._answered_at >= self._timeout:
+                raise self._unreachable()
+            await asyncio.sleep(delay * (0.5 + random.random() / 2))
+            delay = min(delay * 2, BACKOFF_SECONDS_MAX)
+
+    async def _stream(self, endpoint: str, seconds: float) -> AsyncGenerator[list[KvEvent | QueryAnswer], None]:
+        """The changes that ``endpoint`` sends. Raises: Lost, also if it does not begin to answer within ``seconds``;
+        the error that it answers."""
+        if self._session.closed:
+            raise ConfigError("the client is closed")
+        params = dict(self._params)
+        if self._next is not None:
+            params["from_revision"] = str(self._next)
+        limits = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS)
+        try:
+            async with asyncio.timeout(seconds):
+                answering = await self._session.get(
+                    f"{endpoint}/v1/watch",
+                    params=params,
+                    headers={"Accept": "text/event-stream", "User-Agent": "raftkit"},
+                    allow_redirects=False,
+                    timeout=limits,
+                )
+            async with answering as response:
+                if response.status != 200 or response.content_type != "text/event-stream":
+                    async with asyncio.timeout(seconds):
+                        answer = await answer_of(response, dict)
+                    raise answer.error or Lost("the answer is no event stream")
+                decoder = SseDecoder()
+                self._begun = []
+                silence = _silence_seconds(response)
+                while chunk := await _next_chunk(response, silence):
+                    batch = []
+                    try:
+                        for name, payload in decoder.feed(chunk):
+                            batch += self._take(endpoint, name, payload)
+                    except (Lost, RaftError):
+                        yield batch
+                        raise
+                    if batch:
+                        yield batch
+        except (aiohttp.ClientError, TimeoutError, OSError) as error:
+            raise Lost(reason_of(error)) from error
+
+    def _take(self, endpoint: str, name: str, payload: bytes) -> list[KvEvent | QueryAnswer]:
+        """Handle an event. Returns the changes that it completes. Raises: Lost if it is invalid; the error of an
+        ``end`` event."""
+        said = read_event(name, payload)
+        if isinstance(said, RaftError):
+            raise said
+        if (
+            self._begun
+            and said is not None
+            and not (isinstance(said, KvEvent) and said.revision == self._begun[0].revision)
+        ):
+            raise Lost(f"the transaction of revision {self._begun[0].revision} is incomplete")
+        if isinstance(said, KvEvent) and said.more:
+            self._begun.append(said)
+            if len(self._begun) >= MAX_TRANSACTION_COMMANDS:
+                raise Lost(f"revision {said.revision} has more than {MAX_TRANSACTION_COMMANDS} changes")
+        elif isinstance(said, Progress):
+            self._next = max(self._next or 1, said.revision + 1)
+            self._heard(endpoint)
+        elif said is not None:
+            if self._next is not None and said.revision < self._next:
+                raise Lost(f"revision {said.revision} came after {self._next - 1}")
+            self._next = said.revision + 1
+            self._heard(endpoint)
+            begun, self._begun = self._begun, []
+            return [*begun, said]
+        return []
+
+    def _heard(self, endpoint: str) -> None:
+        self._answered_at = self._now()
+        self._endpoints.answered(endpoint, self._answered_at)
+
+    def _unreachable(self) -> Unreachable:
+        tried = ", ".join(f"{endpoint} ({reason})" for endpoint, reason in self._reasons.items())
+        return Unreachable(f"no node serves the watch: {tried}", hint="look at: raftkit status", outcome="not_applied")

@@ -1,0 +1,1 @@
+"""The transport between nodes: connections in both directions, and snapshot transfers."""

@@ -1,0 +1,252 @@
+"""The server side of peer connections: ``GET /raft/v1/{group}/control`` and ``…/data``, upgraded to frames."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from aiohttp import web
+
+from raftkit_core.errors import AccessDenied
+from raftkit_core.network.interface import RaftService
+from raftkit_core.network.serving import ServedConnection
+from raftkit_core.network.wire import CONTROL_KINDS, DATA_KINDS, FrameError
+from raftkit_core.types.identity import PeerIdentity
+from raftkit_core.types.ids import MAX_FRAME_BYTES, NodeId
+from raftkit_http.peer.snapshots import SnapshotReceiver
+from raftkit_http.protocol.certificates import certified_ids
+from raftkit_http.protocol.frames import SWITCHING, UPGRADE_HEADERS, FrameProtocol
+from raftkit_http.server.connection import CONNECTION
+
+logger = logging.getLogger("raftkit_http.peers")
+
+CONTROL_FRAME_BYTES = 4096
+"""Frames on the control lane are small, so that a heartbeat never waits behind a large frame."""
+CONNECTIONS_MAX = 512
+"""Maximum number of peer connections, many more than a cluster needs."""
+CONNECTIONS_PER_PEER_MAX = 4
+"""For one node, lane and group. A node uses one; others are stale, or were opened for a single hello."""
+HELLO_DEADLINE = 5.0
+"""Seconds until a new connection must have sent its hello."""
+UNSENT_BYTES_MAX = 2 * MAX_FRAME_BYTES
+"""Stop reading requests of a peer that has this many bytes of answers unread."""
+STOP_TIMEOUT = 2.0
+
+LANES = {"control": (CONTROL_KINDS, CONTROL_FRAME_BYTES), "data": (DATA_KINDS, MAX_FRAME_BYTES)}
+
+
+class PeerAdmission:
+    """Decides whether the peer on one connection is the node it claims to be. With ``certified`` its certificate must
+    name that node. Without, the claim is accepted: such a cluster listens on loopback only, unless configured
+    otherwise."""
+
+    def __init__(self, request: web.Request, *, certified: bool) -> None:
+        self._request = request
+        self._certified = certified
+
+    def check(self, node_id: NodeId, service: RaftService) -> None:
+        if self._certified:
+            known = certified_ids(_certificate_of(self._request))
+            if node_id not in known:
+                raise AccessDenied(
+                    f"the certificate is that of {', '.join(sorted(known)) or 'no node'}, not of {node_id}",
+                    hint="give each node its own certificate: raftkit certs dev",
+                )
+            if not service.admits(node_id):
+                raise AccessDenied(f"{node_id} is no member", hint="add it: raftkit member add")
+        if CONNECTION in self._request:
+            self._request[CONNECTION].is_peer = True  # not closed to make room
+
+
+class PeerEndpoint:
+    """Accepts peer connections for all groups of a listener. With ``certified`` peers need a certificate of a node."""
+
+    def __init__(self, *, certified: bool = False) -> None:
+        self.certified = certified
+        self.services: dict[str, RaftService] = {}
+        self.refused_frames = 0
+        """Connections closed because of an invalid frame."""
+        self._accepted: dict[_Accepted, None] = {}
+        self._snapshots = SnapshotReceiver(self.services.get, self._admit)
+
+    def routes(self) -> list[web.RouteDef]:
+        """The routes for the listener."""
+        return [
+            web.get("/raft/v1/{group}/{lane:control|data}", self._connect, allow_head=False),
+            web.put("/raft/v1/{group}/snapshot/{id}", self._snapshots.handle),
+        ]
+
+    async def stop(self, group: str) -> None:
+        """Close the connections of ``group``."""
+        self.services.pop(group, None)
+        await self._snapshots.stop(group)
+        ending = [accepted for accepted in self._accepted if accepted.group == group]
+        for accepted in ending:
+            accepted.abort()
+        if ending:
+            await asyncio.wait([accepted.ended for accepted in ending], timeout=STOP_TIMEOUT)
+
+    async def _connect(self, request: web.Request) -> web.StreamResponse:
+        if "Origin" in request.headers:
+            # Refuse browsers: any web page could send this request.
+            return web.Response(status=403, text="peers do not come from browsers\n")
+        if self.certified and not _certificate_of(request):
+            return web.Response(status=403, text="peers must show a certificate\n")
+        if request.headers.get("Raftkit-Frames") != UPGRADE_HEADERS["Raftkit-Frames"]:
+            return web.Response(status=426, headers=UPGRADE_HEADERS, text="this is for the nodes of the cluster\n")
+        if len(self._accepted) >= CONNECTIONS_MAX and not self._make_room():
+            return web.Response(status=503, text="too many peer connections\n")
+        accepted = _Accepted(request, self)
+        self._accepted[accepted] = None
+        try:
+            return await accepted.run()
+        finally:
+            self._accepted.pop(accepted, None)
+            if not accepted.ended.done():
+                accepted.ended.set_result(None)
+
+    def _make_room(self) -> bool:
+        """Close the oldest connection without a hello: a node sends it at once."""
+        for accepted in self._accepted:
+            if not accepted.is_greeted:
+                accepted.abort()
+                del self._accepted[accepted]
+                return True
+        return False
+
+    def greeted(self, newest: _Accepted) -> None:
+        """Called after the hello of ``newest``: closes the oldest connections of that peer if it has too many."""
+        same = [accepted for accepted in self._accepted if accepted.serves == newest.serves and accepted is not newest]
+        for accepted in same[: max(0, len(same) + 1 - CONNECTIONS_PER_PEER_MAX)]:
+            accepted.abort()
+
+    def _admit(self, request: web.Request, peer: PeerIdentity, service: RaftService) -> None:
+        """Check that a request outside the connection comes from the same peer. Raises: AccessDenied."""
+        PeerAdmission(request, certified=self.certified).check(peer.node_id, service)
+
+
+class _Accepted:
+    """One connection of one peer."""
+
+    def __init__(self, request: web.Request, endpoint: PeerEndpoint) -> None:
+        self.group = request.match_info["group"]
+        self.serves: tuple[str, str, NodeId] | None = None
+        """Group, lane and peer, once the hello was accepted."""
+        self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._request = request
+        self._endpoint = endpoint
+        self._greeted_as: PeerIdentity | None = None
+        self._lost: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting: asyncio.Task[None] | None = None
+        self._lane = request.match_info["lane"]
+        kinds, self._max_frame_bytes = LANES[self._lane]
+        transport = request.transport
+        assert transport is not None, "a request that is being handled has a connection"
+        find: Callable[[], RaftService | None] = lambda: endpoint.services.get(self.group)  # noqa: E731
+        self._served = ServedConnection(
+            self.group,
+            find,
+            kinds,
+            send=self._send,
+            refused=self._end,
+            offer=lambda message, peer: endpoint._snapshots.announce(self.group, message, peer),
+            max_frame_bytes=self._max_frame_bytes,
+            admission=PeerAdmission(request, certified=endpoint.certified),
+        )
+        self._frames = FrameProtocol(
+            transport,
+            transport.get_protocol(),
+            max_frame_bytes=CONTROL_FRAME_BYTES,  # until the hello is accepted
+            received=self._received,
+            broken=self._broken,
+            lost=self._connection_lost,
+        )
+
+    @property
+    def is_greeted(self) -> bool:
+        return self._served.peer is not None
+
+    def _was_greeted(self, peer: PeerIdentity) -> None:
+        self._greeted_as = peer
+        self._frames.max_frame_bytes = self._max_frame_bytes
+        self.serves = (self.group, self._lane, peer.node_id)
+        self._endpoint.greeted(self)
+
+    def abort(self) -> None:
+        """Close the connection at once."""
+        self._frames.abort()
+
+    async def run(self) -> web.StreamResponse:
+        """Serve the connection until it ends."""
+        self._frames.transport.write(SWITCHING)
+        hello_timer = asyncio.get_running_loop().call_later(HELLO_DEADLINE, self._end_unless_greeted)
+        try:
+            await asyncio.wait([self._lost])
+        finally:
+            hello_timer.cancel()
+            self.abort()
+            if self._waiting is not None:
+                self._waiting.cancel()
+                await asyncio.wait([self._waiting])
+            await self._served.close()
+        return web.Response(status=101)  # never sent: the connection has ended
+
+    def _send(self, frame: bytes) -> None:
+        peer = self._served.peer
+        if peer is not self._greeted_as and peer is not None:
+            self._was_greeted(peer)  # this is the answer to its hello
+        self._frames.send(frame)
+
+    def _end(self) -> None:
+        self._frames.close()
+
+    def _received(self, frames: list[memoryview]) -> None:
+        """Raises: FrameError."""
+        self._served.received_many(frames)
+        if self._waiting is None and (self._frames.is_full or not self._served.has_room) and not self._has_room:
+            self._frames.transport.pause_reading()
+            self._waiting = asyncio.get_running_loop().create_task(self._wait_for_room(), name="peer waits")
+
+    @property
+    def _has_room(self) -> bool:
+        return self._served.has_room and self._frames.unsent_bytes <= UNSENT_BYTES_MAX
+
+    async def _wait_for_room(self) -> None:
+        """Continue to read once requests are answered and the peer has read the answers."""
+        while not self._has_room and not self._frames.is_over:
+            await self._served.wait_for_room()
+            if self._frames.unsent_bytes > UNSENT_BYTES_MAX:
+                await self._frames.writable()
+        self._waiting = None
+        if not self._frames.is_over:
+            self._frames.transport.resume_reading()
+
+    def _broken(self, error: FrameError) -> None:
+        self._endpoint.refused_frames += 1
+        logger.warning("closing a connection of %s: %s", self._peer_name(), error)
+        self.abort()
+
+    def _connection_lost(self, error: Exception | None) -> None:
+        if error is not None:
+            logger.debug("the connection of %s broke: %s", self._peer_name(), error)
+        if not self._lost.done():
+            self._lost.set_result(None)
+
+    def _end_unless_greeted(self) -> None:
+        if self._served.peer is None:
+            logger.info("a connection to group %s said no hello", self.group)
+            self.abort()
+
+    def _peer_name(self) -> str:
+        return f"peer {self._served.peer.node_id}" if self._served.peer is not None else "an unknown peer"
+
+
+def _certificate_of(request: web.Request) -> Mapping[str, Any] | None:
+    connection = request.get_extra_info("ssl_object")
+    if connection is not None and connection.session_reused:
+        # A resumed TLS session does not check the certificate again.
+        return None
+    certificate: Mapping[str, Any] | None = request.get_extra_info("peercert")
+    return certificate

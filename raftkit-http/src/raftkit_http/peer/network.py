@@ -1,0 +1,331 @@
+"""The transport ``http://…``: two connections with frames to each peer, and a PUT request for each snapshot."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import socket
+import ssl
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
+from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
+
+import aiohttp
+from aiohttp.abc import AbstractResolver, ResolveResult
+from aiohttp.resolver import ThreadedResolver
+
+from raftkit_core.errors import AddressInUse, ConfigError
+from raftkit_core.network.calls import CallLane, Connection, Link
+from raftkit_core.network.interface import RaftNetworkFactory, RaftService
+from raftkit_core.network.lanes import LaneNetwork
+from raftkit_core.network.wire import AppendEncoder, SnapshotOffer
+from raftkit_core.types.ids import DEFAULT_GROUP, NodeId
+from raftkit_core.types.membership import Node
+from raftkit_core.types.messages import InstallSnapshotRequest, InstallSnapshotResponse
+from raftkit_core.types.snapshot import SnapshotSource
+from raftkit_http.api.starting import StartingServer
+from raftkit_http.client.exchange import no_redirects
+from raftkit_http.peer.accept import LANES, PeerEndpoint
+from raftkit_http.peer.connect import dial_frames
+from raftkit_http.peer.snapshots import Pace, send_snapshot
+from raftkit_http.protocol.settings import Address, HttpSettings, IpNetwork, parse_peer_address, why_refused, with_port
+from raftkit_http.protocol.tls import TlsContexts
+from raftkit_http.server.access import Access, audit_log
+from raftkit_http.server.app import HttpServer
+
+if TYPE_CHECKING:
+    from raftkit_http.api.groups import GroupApis
+
+logger = logging.getLogger("raftkit_http.network")
+
+DIAL_TIMEOUT = 1.0
+"""Seconds to connect and get an answer to the hello: less than the shortest election timeout."""
+
+
+RELOAD_INTERVAL = 2.0
+"""Seconds between checks whether the files with certificates and tokens have changed."""
+
+
+class HttpNetwork(LaneNetwork):
+    """One peer at ``http://host:port``."""
+
+    def __init__(self, factory: HttpNetworkFactory, target: NodeId, address: Address, service: RaftService) -> None:
+        self._factory = factory
+        self._base = f"{address.url}/raft/v1/{quote(service.group, safe='')}"
+
+        def lane(name: str) -> CallLane:
+            max_frame_bytes = LANES[name][1]
+
+            async def dial(connection: Connection) -> Link:
+                return await dial_frames(
+                    factory.session,
+                    f"{self._base}/{name}",
+                    connection,
+                    target,
+                    max_frame_bytes=max_frame_bytes,
+                    tls=factory.calling_tls,
+                )
+
+            return CallLane(
+                f"{name} connection",
+                target,
+                service,
+                dial,
+                dial_timeout=DIAL_TIMEOUT,
+                max_frame_bytes=max_frame_bytes,
+            )
+
+        super().__init__(lane("control"), lane("data"), factory.encoder)
+
+    async def stream_snapshot(
+        self,
+        request: InstallSnapshotRequest,
+        source: SnapshotSource,
+        offer: SnapshotOffer,
+        progressed: Callable[[], None],
+    ) -> InstallSnapshotResponse:
+        url = f"{self._base}/snapshot/{quote(request.meta.snapshot_id, safe='')}"
+        return await send_snapshot(
+            self._factory.session,
+            url,
+            self.target,
+            source,
+            offer,
+            progressed,
+            tls=self._factory.calling_tls,
+            pace=self._factory.pace,
+        )
+
+
+class HttpNetworkFactory(RaftNetworkFactory):
+    """A node's HTTP transport. ``server`` also takes the routes of the client API, before the first ``serve``."""
+
+    def __init__(self, settings: HttpSettings) -> None:
+        """Reads certificates and tokens. Raises: ConfigError."""
+        self.settings = settings
+        security = settings.security
+        peers_tls = settings.listen.scheme == "https"
+        peer_host = (settings.advertise or settings.listen).host if peers_tls else None
+        self._tls = None if security.cert is None else TlsContexts(security, peer_host)
+        own = settings.clients_security
+        self._clients_tls = None if own is security else TlsContexts(own)
+        self.access = Access(security, names=_own_names(settings))
+        # If clients use the listener of the peers, a certificate is optional: clients have tokens instead.
+        verify = ssl.CERT_OPTIONAL if settings.clients is None else ssl.CERT_REQUIRED
+        listeners = 1 if settings.clients is None else 2
+        tls = _served(self._tls, verify) if peers_tls else None
+        self.server = HttpServer(settings.listen, tls, listeners=listeners)
+        self.clients = self.server
+        if settings.clients is not None:
+            shown = self._clients_tls or self._tls
+            tls = _served(shown, ssl.CERT_NONE) if settings.clients.scheme == "https" else None
+            self.clients = HttpServer(settings.clients, tls, listeners=listeners)
+        self._starting_server = StartingServer(lambda: HttpServer(self.clients.listen, tls, listeners=listeners))
+        self.encoder = AppendEncoder()
+        self.pace = Pace(settings.snapshot_rate)
+        self._endpoint = PeerEndpoint(certified=peers_tls)
+        self._networks: list[HttpNetwork] = []
+        self._session: aiohttp.ClientSession | None = None
+        self._apis: GroupApis | None = None
+        self._starting = asyncio.Lock()
+        self._closed = False
+        self._watching: asyncio.Task[None] | None = None
+        self._complaints: dict[str, str | None] = {}
+        """The last error of each kind of file, so that it is logged only once."""
+        self.server.add_routes(self._endpoint.routes())
+
+    def check_certificate(self, node_id: NodeId) -> None:
+        """Warn if peers will refuse this node's certificate. Raises: ConfigError if it is another node's."""
+        if self._tls is not None:
+            self._tls.check_own(node_id)
+
+    @property
+    def calling_tls(self) -> ssl.SSLContext | None:
+        """For the next connection to a peer; None: without TLS."""
+        return self._tls.client if self._tls is not None and self.settings.listen.scheme == "https" else None
+
+    @property
+    def session(self) -> aiohttp.ClientSession:
+        """The HTTP session for calls to peers. Raises: ConfigError if the factory is closed."""
+        if self._closed:
+            raise ConfigError("the HTTP transport is closed")
+        if self._session is None:
+            self._session = _peer_session(self.settings.peer_networks)
+        return self._session
+
+    def answer_probes(self, node_id: NodeId) -> AbstractAsyncContextManager[None]:
+        """Answer ``/livez``, unless another group does so already or the port is not chosen yet."""
+        if self.clients.started or self.clients.port == 0:
+            return nullcontext()
+        return self._starting_server.during_start(node_id)
+
+    def attach(self, raft: Any) -> None:
+        """Serve the client API for the node's group."""
+        group = getattr(raft, "group", DEFAULT_GROUP)
+        if group in self._endpoint.services:
+            return  # ``serve`` will refuse it
+        from raftkit_http.api.middleware import ClientApi
+        from raftkit_http.routes.table import attach_groups
+
+        if self._apis is None:
+            self._apis = attach_groups(self.clients)
+        api = ClientApi(raft, access=self.access)
+        api.metrics.watch_certificates(self._certificate_expiry)
+        self._apis.add(group, api)
+
+    def _certificate_expiry(self) -> dict[str, float]:
+        """Unix times at which the certificates in use expire: ``node``, ``ca`` and ``clients``."""
+        found: dict[str, float | None] = {}
+        if self._tls is not None:
+            found |= {"node": self._tls.expiry.certificate, "ca": self._tls.expiry.ca}
+        if self._clients_tls is not None:
+            found["clients"] = self._clients_tls.expiry.certificate
+        return {name: time for name, time in found.items() if time is not None}
+
+    def reload(self) -> None:
+        """Read certificates and tokens again if their files have changed. If a new file is invalid, an error is logged,
+        and the old content stays in use."""
+        self._read_changed_files(repeat_errors=True)
+
+    def _read_changed_files(self, *, repeat_errors: bool = False) -> None:
+        for what, files in (
+            ("certificates", self._tls),
+            ("certificates for clients", self._clients_tls),
+            ("tokens", self.access),
+        ):
+            if files is None:
+                continue
+            complaint = None
+            try:
+                if files.refresh() or self._complaints.get(what) is not None:
+                    details = f": {files.describe()}" if isinstance(files, TlsContexts) else ""
+                    audit_log.info("read new %s%s", what, details)
+            except ConfigError as error:
+                complaint = error.message
+                if repeat_errors or complaint != self._complaints.get(what):
+                    logger.error("the former %s stay in use: %s", what, complaint)
+            self._complaints[what] = complaint
+
+    async def _watch_files(self) -> None:
+        while True:
+            await asyncio.sleep(RELOAD_INTERVAL)
+            self._read_changed_files()
+
+    async def serve(self, group: str, service: RaftService) -> None:
+        """Raises: AddressInUse, also if the group is served already; ConfigError if the host is not of this machine."""
+        async with self._starting:
+            if group in self._endpoint.services:
+                raise AddressInUse(
+                    f"group {group!r} is served at {self.server.url} by this program already",
+                    hint="shut that node down first, or give this one another group",
+                )
+            await self._starting_server.stop()
+            await self.server.start()
+            if self.clients is not self.server:
+                await self.clients.start()
+        files = (self._tls, self._clients_tls, self.settings.security.tokens)
+        if self._watching is None and any(known is not None for known in files):
+            self._watching = asyncio.get_running_loop().create_task(self._watch_files(), name="watch certificates")
+        self._endpoint.services[group] = service
+
+    def connect(self, target: NodeId, node: Node, service: RaftService) -> HttpNetwork:
+        network = HttpNetwork(self, target, self._peer_address(node.peer), service)
+        self._networks = [known for known in self._networks if not known.is_closed]
+        self._networks.append(network)
+        return network
+
+    def advertised(self) -> Node:
+        """Raises: ConfigError if the port is 0 and the server has not started."""
+        peer = _advertised(self.settings.advertise, self.server)
+        if self.clients is self.server:
+            return Node(peer)
+        return Node(peer, client=_advertised(self.settings.advertise_clients, self.clients))
+
+    def validate_address(self, peer: str) -> None:
+        self._peer_address(peer)
+
+    def canonical(self, node: Node) -> Node:
+        client = None if node.client is None else with_port(node.client)
+        return Node(with_port(node.peer), client, node.store_id, node.tags)
+
+    def _peer_address(self, peer: str) -> Address:
+        return parse_peer_address(peer, scheme=self.settings.listen.scheme, networks=self.settings.peer_networks)
+
+    async def stop_serving(self, group: str) -> None:
+        await self._endpoint.stop(group)
+        if self._apis is not None and self._endpoint.services:  # else they are closed with the server
+            await self._apis.close(group)
+
+    async def close(self) -> None:
+        self._closed = True
+        for network in self._networks:
+            await network.close()
+        self._networks.clear()
+        for group in list(self._endpoint.services):
+            await self._endpoint.stop(group)
+        watching, self._watching = self._watching, None
+        if watching is not None:
+            watching.cancel()
+            await asyncio.wait([watching])
+        session, self._session = self._session, None
+        if session is not None:
+            await session.close()
+        if self.clients is not self.server:
+            await self.clients.close()
+        await self.server.close()
+        self.encoder.clear()
+
+
+def _served(tls: TlsContexts | None, verify: ssl.VerifyMode) -> ssl.SSLContext:
+    assert tls is not None, "settings check that certificates are given"
+    return tls.server(verify)
+
+
+def _advertised(said: Address | None, server: HttpServer) -> str:
+    if said is not None:
+        return said.url
+    if server.port == 0:
+        raise ConfigError("the port is not known before the node listens", hint="name a port instead of 0")
+    return server.url
+
+
+def _own_names(settings: HttpSettings) -> frozenset[str]:
+    """The host names of this node."""
+    addresses = (settings.listen, settings.advertise, settings.clients, settings.advertise_clients)
+    return frozenset(address.host for address in addresses if address is not None)
+
+
+class _PeerResolver(AbstractResolver):
+    """Resolves names only to addresses that a member may have: never to a metadata service, for example."""
+
+    def __init__(self, networks: tuple[IpNetwork, ...]) -> None:
+        self._networks = networks
+        self._resolver = ThreadedResolver()
+
+    async def resolve(
+        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
+    ) -> list[ResolveResult]:
+        found = await self._resolver.resolve(host, port, family)
+        allowed = [address for address in found if why_refused(address["host"], self._networks) is None]
+        if not allowed:
+            raise OSError(errno.EACCES, f"{host} has no address that a member may have")
+        return allowed
+
+    async def close(self) -> None:
+        await self._resolver.close()
+
+
+def _peer_session(networks: tuple[IpNetwork, ...]) -> aiohttp.ClientSession:
+    """An HTTP session without redirects, proxies, cookies, connection pool and decompression."""
+    return aiohttp.ClientSession(
+        # A new connection per request: aiohttp would silently send a PUT again if a pooled connection was stale.
+        connector=aiohttp.TCPConnector(limit=0, force_close=True, ttl_dns_cache=10, resolver=_PeerResolver(networks)),
+        timeout=aiohttp.ClientTimeout(total=None, sock_connect=DIAL_TIMEOUT),
+        cookie_jar=aiohttp.DummyCookieJar(),
+        trust_env=False,
+        auto_decompress=False,
+        requote_redirect_url=False,
+        trace_configs=[no_redirects()],
+    )

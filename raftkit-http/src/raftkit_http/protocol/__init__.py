@@ -1,0 +1,1 @@
+"""What both ends share: frames, the bodies of the API, settings and TLS."""

@@ -1,0 +1,124 @@
+"""Certificates: which node one belongs to, why one was refused, and whether peers will accept our own."""
+
+from __future__ import annotations
+
+import ssl
+import time
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from raftkit_core.types.ids import NodeId
+from raftkit_http.protocol.expiry import date_of
+
+NODE_URI = "raftkit:node:"
+
+NOT_TRUSTED = "its certificate is not trusted"
+EXPIRED = "its certificate has expired"
+NOT_YET_VALID = "its certificate is not valid yet, or a clock is wrong"
+WRONG_NAME = "its certificate does not name the host that was called"
+WRONG_PURPOSE = "its certificate is not for servers"
+HINTS = {
+    NOT_TRUSTED: "name the file with the CA's certificate, as on the nodes: --cacert FILE",
+    EXPIRED: "renew it at the node; raftkit certs dev ID does so for certificates that it made",
+    NOT_YET_VALID: "compare the clocks of this machine and the node's",
+    WRONG_NAME: "call the node by a name in its certificate, or add the name: raftkit certs dev ID --host NAME",
+    WRONG_PURPOSE: "make one with extendedKeyUsage = serverAuth, clientAuth",
+}
+_REASONS = {9: NOT_YET_VALID, 10: EXPIRED, 26: WRONG_PURPOSE, 62: WRONG_NAME, 64: WRONG_NAME}
+"""By OpenSSL's ``X509_V_ERR_…``. Every other code means that no trusted CA has signed it."""
+EXPIRY_IS_NEAR = 30 * 24 * 3600.0
+"""Seconds before the expiry from which on a node warns. For lifetimes below 300 days: a tenth of the lifetime."""
+HANDSHAKE_ROUNDS_MAX = 16
+"""Round trips of a handshake; TLS 1.3 needs three."""
+
+
+def certified_ids(certificate: Mapping[str, Any] | None) -> frozenset[NodeId]:
+    """The node ids that a verified certificate (``getpeercert()``) names."""
+    names: tuple[tuple[str, str], ...] = () if not certificate else certificate.get("subjectAltName", ())
+    said = frozenset(name.removeprefix(NODE_URI) for kind, name in names if kind == "URI" and name.startswith(NODE_URI))
+    return said or frozenset(name for kind, name in names if kind == "DNS" and name != "localhost")
+
+
+def why_refused(error: BaseException | None) -> str:
+    """The reason for which ``error`` refused a certificate: a key of ``HINTS``."""
+    return _REASONS.get(getattr(error, "verify_code", 0), NOT_TRUSTED)
+
+
+class OwnCertificate(msgspec.Struct, frozen=True):
+    """This node's certificate as peers with the same CA see it. ``problems``: why they refuse it."""
+
+    ids: frozenset[NodeId] = frozenset()
+    valid_from: float = 0.0
+    valid_until: float = 0.0
+    problems: tuple[str, ...] = ()
+
+    @property
+    def is_good(self) -> bool:
+        return not self.problems and time.time() < self.valid_until
+
+    @property
+    def expiry(self) -> str | None:
+        """The date of expiry if it is near, else None."""
+        left = self.valid_until - time.time()
+        if not self.valid_until or left > min((self.valid_until - self.valid_from) / 10, EXPIRY_IS_NEAR):
+            return None
+        date = date_of(self.valid_until)
+        return f"expires on {date}" if left > 0 else f"has expired on {date}"
+
+
+def examine(calling: ssl.SSLContext, called: ssl.SSLContext, host: str) -> OwnCertificate:
+    """Check this node's certificate by a TLS handshake with itself, in memory, as peers will do it.
+
+    ``host`` is the address at which peers connect. The contexts must not be used for anything else.
+    """
+    calling.check_hostname = False
+    called.verify_mode = ssl.CERT_NONE
+    try:
+        certificate = _handshake(calling, called)
+    except ssl.SSLError as error:
+        return OwnCertificate(problems=(_of_own(error),))
+    problems = []
+    called.verify_mode = ssl.CERT_REQUIRED
+    try:
+        _handshake(calling, called)
+    except ssl.SSLError as error:
+        problems.append(_of_own(error))
+    called.verify_mode = ssl.CERT_NONE
+    calling.check_hostname = True
+    try:
+        _handshake(calling, called, host)
+    except (ssl.SSLError, ValueError):  # ValueError: no certificate could name it
+        problems.append(f"it does not name {host}, where they call this node")
+    valid_from, valid_until = (ssl.cert_time_to_seconds(certificate[name]) for name in ("notBefore", "notAfter"))
+    return OwnCertificate(certified_ids(certificate), valid_from, valid_until, tuple(problems))
+
+
+def _of_own(error: ssl.SSLError) -> str:
+    reason = why_refused(error)
+    if reason == WRONG_PURPOSE:
+        return "members call each other, so its extendedKeyUsage needs both serverAuth and clientAuth"
+    if reason == NOT_TRUSTED:
+        return f"the CA file does not trust it ({getattr(error, 'verify_message', None) or error.reason or error})"
+    return reason.replace("its certificate", "it")
+
+
+def _handshake(calling: ssl.SSLContext, called: ssl.SSLContext, host: str | None = None) -> Mapping[str, Any]:
+    """Return the certificate that the client side sees. Raises: ssl.SSLError."""
+    to_server, to_caller = ssl.MemoryBIO(), ssl.MemoryBIO()
+    caller = calling.wrap_bio(to_caller, to_server, server_hostname=host)
+    server = called.wrap_bio(to_server, to_caller, server_side=True)
+    for _ in range(HANDSHAKE_ROUNDS_MAX):
+        if _step(caller) & _step(server):
+            return caller.getpeercert() or {}
+    raise ssl.SSLError("the handshake does not end")
+
+
+def _step(end: ssl.SSLObject) -> bool:
+    """Do one step of a handshake. Returns whether this side has finished. Raises: ssl.SSLError."""
+    try:
+        end.do_handshake()
+    except ssl.SSLWantReadError:
+        return False
+    return True

@@ -1,0 +1,102 @@
+"""Reads when a certificate and its CA expire. The module ``ssl`` shows only certificates that it has verified.
+
+The format: RFC 5280, section 4.1.
+"""
+
+from __future__ import annotations
+
+import base64
+import time
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import NamedTuple
+
+from raftkit_core.util.pem import read_certificates
+
+_VERSION, _EXTENSIONS, _UTC_TIME = 0xA0, 0xA3, 0x17
+_SUBJECT_KEY_ID, _AUTHORITY_KEY_ID = b"\x55\x1d\x0e", b"\x55\x1d\x23"
+_KEY_ID = 0x80
+
+
+class Expiry(NamedTuple):
+    """Unix times; None if unknown. ``ca`` is the earliest among the CAs that the certificate depends on."""
+
+    certificate: float | None = None
+    ca: float | None = None
+
+
+class _Certificate(NamedTuple):
+    subject: bytes
+    issuer: bytes
+    key_id: bytes | None
+    issuer_key_id: bytes | None
+    valid_until: float
+
+    def is_issued_by(self, other: _Certificate) -> bool:
+        """Compares key ids too, because an old and a new CA often have the same name."""
+        if self.issuer != other.subject:
+            return False
+        return self.issuer_key_id is None or other.key_id in (None, self.issuer_key_id)
+
+
+def read_expiry(cert: Path | None, ca: Path | None) -> Expiry:
+    """The expiry of the first certificate in ``cert``. If its issuer is not found, all CAs in ``ca`` count."""
+    chain, trusted = _certificates_in(cert), _certificates_in(ca)
+    if not chain:
+        return Expiry()
+    path, others = chain[:1], [*chain[1:], *trusted]
+    while issuers := [other for other in others if path[-1].is_issued_by(other)]:
+        path.append(max(issuers, key=lambda issuer: issuer.valid_until))
+        others = [other for other in others if other not in issuers]
+    return Expiry(path[0].valid_until, min((issuer.valid_until for issuer in path[1:] or trusted), default=None))
+
+
+def date_of(unix_time: float) -> str:
+    """A time for people."""
+    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(unix_time))
+
+
+def _certificates_in(path: Path | None) -> list[_Certificate]:
+    """Empty if the file cannot be read: OpenSSL alone decides whether it can be used."""
+    try:
+        bodies = [] if path is None else read_certificates(path).split("-----")[2::4]
+        return [_parse(base64.b64decode(body)) for body in bodies]
+    except (OSError, ValueError, LookupError):
+        return []
+
+
+def _parse(der: bytes) -> _Certificate:
+    """Raises: ValueError, LookupError."""
+    fields = [field for field in _elements(_first(_first(der))) if field[0] != _VERSION]
+    _serial, _algorithm, (_, issuer), (_, validity), (_, subject), *rest = fields
+    _, (kind, end) = _elements(validity)
+    if kind == _UTC_TIME:
+        end = (b"19" if end >= b"50" else b"20") + end
+    valid_until = datetime.strptime(end.decode(), "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp()
+    extensions = {}
+    for _, extension in _elements(_first(dict(rest).get(_EXTENSIONS, b"\x30\0"))):
+        (_, name), *_, (_, value) = _elements(extension)
+        extensions[name] = value
+    key_id = _first(extensions[_SUBJECT_KEY_ID]) if _SUBJECT_KEY_ID in extensions else None
+    authority = dict(_elements(_first(extensions[_AUTHORITY_KEY_ID]))) if _AUTHORITY_KEY_ID in extensions else {}
+    return _Certificate(subject, issuer, key_id, authority.get(_KEY_ID), valid_until)
+
+
+def _first(der: bytes) -> bytes:
+    """The content of the first element. Raises: ValueError, IndexError."""
+    for _, content in _elements(der):
+        return content
+    raise ValueError("an element is missing")
+
+
+def _elements(der: bytes) -> Iterator[tuple[int, bytes]]:
+    """Tag and content of each DER element. Raises: IndexError."""
+    position = 0
+    while position < len(der):
+        tag, length, start = der[position], der[position + 1], position + 2
+        if length & 0x80:
+            digits = length & 0x7F
+            length, start = int.from_bytes(der[start : start + digits], "big"), start + digits
+        position = start + length
+        yield tag, der[start:position]

@@ -1,0 +1,132 @@
+"""Types of the requests and answers about places: locks, elections and registries."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import UNSET, Meta, UnsetType
+
+from raftkit_core.errors import BadRequest
+from raftkit_core.types.locks import MAX_VALUE_BYTES, Capacity, Enter, Holder, Line, PlaceName
+from raftkit_http.protocol.schema import MAX_SAFE_INT, Request, Serial, SessionText, one_of_bytes, text_of
+
+MAX_WAIT_MS = 60_000
+
+WaitMs = Annotated[int, Meta(ge=0, le=MAX_WAIT_MS)]
+CutShort = Annotated[str, Meta(description="Why the answer comes before wait_ms is over. Ask again.")] | UnsetType
+
+
+class EnterRequest(Request, kw_only=True):
+    """Body of ``POST /v1/places``. ``serial`` is a new one of the session, and names the place from then on.
+    ``capacity``: so many holders at most, 0 for any number. ``wait_ms``: answer when the place is granted, or after so
+    long; the same request asks again."""
+
+    session: SessionText
+    serial: Serial
+    acknowledged_floor: Annotated[int, Meta(ge=0, lt=MAX_SAFE_INT)] = 0
+    name: PlaceName
+    value: str | UnsetType = UNSET
+    value_b64: bytes | UnsetType = UNSET
+    capacity: Capacity = 1
+    now_or_never: bool = False
+    wait_ms: WaitMs = 0
+
+    def to_enter(self) -> Enter:
+        """Raises: BadRequest."""
+        is_given = self.value is not UNSET or self.value_b64 is not UNSET
+        value = one_of_bytes("value", self.value, self.value_b64) if is_given else b""
+        if len(value) > MAX_VALUE_BYTES:
+            raise BadRequest(f"the value has {len(value)} bytes, at most {MAX_VALUE_BYTES} are allowed")
+        return Enter(self.name, value, self.capacity, self.now_or_never)
+
+
+class EnteredAnswer(msgspec.Struct, frozen=True, kw_only=True):
+    """``token`` is 0 while the place waits in line, and null if it did not enter because of ``now_or_never``."""
+
+    token: int | None
+    slot: int
+    wait_cut_short: CutShort = UNSET
+
+
+class GrantedRequest(Request):
+    """Body of ``POST /v1/places/granted``."""
+
+    session: SessionText
+    after: Annotated[int, Meta(ge=0, lt=MAX_SAFE_INT)] = 0
+    wait_ms: WaitMs = 0
+
+
+class GrantedBody(msgspec.Struct, frozen=True, kw_only=True):
+    """``place`` is the serial it was entered with."""
+
+    place: int
+    token: int
+    slot: int
+
+
+class GrantedAnswer(msgspec.Struct, frozen=True, kw_only=True):
+    """Places of the session with a token above ``after``; none if there was none in time."""
+
+    granted: list[GrantedBody]
+    wait_cut_short: CutShort = UNSET
+
+
+class LeaveRequest(Request):
+    """Body of ``POST /v1/places/leave``. ``place`` is the serial it was entered with."""
+
+    session: SessionText
+    place: Serial
+    acknowledged_floor: Annotated[int, Meta(ge=0, lt=MAX_SAFE_INT)] = 0
+
+
+class PlaceLeftAnswer(msgspec.Struct, frozen=True, kw_only=True):
+    existed: bool
+
+
+class HolderBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """``session`` is the number at the end of the holder's session."""
+
+    session: int
+    token: int
+    value: str | UnsetType = UNSET
+    value_b64: bytes | UnsetType = UNSET
+
+    @classmethod
+    def of(cls, holder: Holder) -> HolderBody:
+        text = text_of(holder.value)
+        if text is None:
+            return cls(session=holder.session, token=holder.token, value_b64=holder.value)
+        return cls(session=holder.session, token=holder.token, value=text)
+
+    def to_holder(self) -> Holder:
+        return Holder(one_of_bytes("value", self.value, self.value_b64), self.session, self.token)
+
+
+class LineAnswer(msgspec.Struct, frozen=True, kw_only=True):
+    """Who holds a name, in the order in which they were granted, and how many wait. Of two answers the one with the
+    greater ``revision`` is newer."""
+
+    name: str
+    revision: int
+    holders: list[HolderBody]
+    waiting: int
+    wait_cut_short: CutShort = UNSET
+
+    @classmethod
+    def of(cls, line: Line, cut_short: CutShort = UNSET) -> LineAnswer:
+        return cls(
+            name=line.name,
+            revision=line.revision,
+            holders=[HolderBody.of(holder) for holder in line.holders],
+            waiting=line.waiting,
+            wait_cut_short=cut_short,
+        )
+
+    def to_line(self) -> Line:
+        return Line(
+            name=self.name,
+            revision=self.revision,
+            holders=[holder.to_holder() for holder in self.holders],
+            waiting=self.waiting,
+        )

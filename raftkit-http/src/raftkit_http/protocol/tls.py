@@ -1,0 +1,226 @@
+"""TLS contexts for servers and clients, which are replaced when their files change.
+
+A peer proves its identity with a certificate of the cluster's CA that contains its node id: as the URI
+``raftkit:node:ID``, or, without such a URI, as a DNS name equal to the id. Both sides check it. TLS 1.2 is the oldest
+version, host names are always checked, and there is no fallback to plain text.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import ssl
+import stat
+from pathlib import Path
+
+from raftkit_core.errors import ConfigError
+from raftkit_core.types.ids import NodeId
+from raftkit_core.types.security import Security
+from raftkit_core.util.pem import load_own, read_certificates
+from raftkit_http.protocol.certificates import OwnCertificate, examine
+from raftkit_http.protocol.expiry import Expiry, date_of, read_expiry
+
+logger = logging.getLogger("raftkit_http.tls")
+
+Stamp = tuple[tuple[int, int, int] | None, ...]
+
+
+class TlsContexts:
+    """The contexts of one node. :meth:`refresh` reads changed files again. Open connections are not affected."""
+
+    def __init__(self, security: Security, peer_host: str | None = None) -> None:
+        """``peer_host`` is the host at which peers connect to this node; None: peers use no TLS, only clients do.
+
+        Raises: ConfigError if a file cannot be read, or certificate and key do not belong together.
+        """
+        self._security = security
+        self._peer_host = peer_host
+        self._own = OwnCertificate()
+        self._refused: tuple[Stamp, ConfigError] | None = None
+        self._told_expiry: str | None = None
+        self._stamp: Stamp = ()
+        self._served: dict[ssl.VerifyMode, ssl.SSLContext] = {}
+        self._client: ssl.SSLContext
+        self.expiry = Expiry()
+        """Of the certificate in use, and of its CA."""
+        self._read()
+
+    @property
+    def client(self) -> ssl.SSLContext:
+        """For calls to peers. Sends our certificate, and checks the CA and the host name of the other one."""
+        return self._client
+
+    def server(self, verify: ssl.VerifyMode) -> ssl.SSLContext:
+        """For a server. Each new connection uses the certificates that were read last.
+
+        The context of a running server cannot be replaced, and a CA cannot be removed from a context. So the SNI
+        callback passes every handshake to the current context.
+        """
+        served = _server_context(self._security, verify)
+
+        def hand_over(connection: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
+            connection.context = self._served[verify]
+
+        self._served[verify] = served
+        listening = _server_context(self._security, verify)
+        listening.sni_callback = hand_over  # also called without a host name
+        return listening
+
+    def describe(self) -> str:
+        """The certificate in use and its expiry, for the log."""
+        own, ca = self.expiry
+        text = str(self._security.cert) if own is None else f"{self._security.cert} is valid until {date_of(own)}"
+        return text if ca is None else f"{text}, its CA until {date_of(ca)}"
+
+    def check_own(self, node_id: NodeId) -> None:
+        """Warn if peers will refuse this node's certificate. An unknown CA is only a warning: peers may know it.
+
+        Raises: ConfigError if the certificate is another node's.
+        """
+        security, own = self._security, self._own
+        if own.valid_until and node_id not in own.ids:
+            named = ", ".join(sorted(own.ids)) or "no node"
+            raise ConfigError(
+                f"the certificate {security.cert} is that of {named}, not of {node_id}",
+                hint=f"name that of {node_id}: --cert and --key, or [security]; raftkit certs dev {node_id} makes one",
+            )
+        for problem in own.problems:
+            logger.warning("peers will refuse %s: %s", security.cert, problem)
+        self._warn_of_expiry()
+
+    def _warn_of_expiry(self) -> None:
+        """Log a warning when the expiry is near, and one when the certificate has expired."""
+        expiry = self._own.expiry
+        if expiry is not None and expiry != self._told_expiry:
+            logger.warning("the certificate %s %s: renew it", self._security.cert, expiry)
+        self._told_expiry = expiry
+
+    def refresh(self) -> bool:
+        """Read changed files; returns whether there were any. Raises: ConfigError; the old contexts stay in use."""
+        self._warn_of_expiry()
+        if _stamp_of(self._security) == self._stamp:
+            return False
+        self._read()
+        return True
+
+    def _read(self) -> None:
+        stamp = _stamp_of(self._security)
+        if self._refused is not None and self._refused[0] == stamp and self._own.is_good:
+            raise self._refused[1]
+        client = _client_context(self._security)
+        served = {verify: _server_context(self._security, verify) for verify in self._served}
+        if self._peer_host is not None:
+            called = _server_context(self._security, ssl.CERT_REQUIRED)
+            own = examine(_client_context(self._security), called, self._peer_host)
+            self._check_renewed(stamp, own)
+            self._own = own
+        self._client, self._stamp = client, stamp
+        self._served.update(served)
+        self.expiry = read_expiry(self._security.cert, self._security.ca)
+
+    def _check_renewed(self, stamp: Stamp, own: OwnCertificate) -> None:
+        """Raises: ConfigError if peers accept the old certificate but not the new one."""
+        if not self._own.is_good or stamp[1] == self._stamp[1]:
+            return
+        problems = own.problems
+        if not problems and not own.ids & self._own.ids:
+            problems = (f"it is that of {', '.join(sorted(own.ids)) or 'no node'}",)
+        if problems:
+            refusal = ConfigError(f"peers would refuse the new {self._security.cert}: {'; '.join(problems)}")
+            self._refused = stamp, refusal
+            raise refusal
+
+
+def _stamp_of(security: Security) -> Stamp:
+    return tuple(file_stamp(path) for path in (security.ca, security.cert, security.key))
+
+
+def file_stamp(path: Path | None) -> tuple[int, int, int] | None:
+    """A value that changes when the file does."""
+    if path is None:
+        return None
+    try:
+        found = os.stat(path)
+    except OSError:
+        return None
+    return found.st_mtime_ns, found.st_size, found.st_ino
+
+
+def _server_context(security: Security, verify: ssl.VerifyMode) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    _harden(context)
+    context.options |= ssl.OP_NO_RENEGOTIATION
+    _load_own(context, security)
+    if verify is not ssl.CERT_NONE:
+        _load_ca(context, security)
+    context.verify_mode = verify
+    return context
+
+
+def _client_context(security: Security) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # checks host names and certificates
+    _harden(context)
+    _load_own(context, security)
+    if security.ca is not None:
+        _load_ca(context, security)
+    return context
+
+
+def ca_context(ca: Path | None) -> ssl.SSLContext:
+    """For a client: trusts ``ca``, or the CAs of the system. Raises: ConfigError."""
+    if ca is None:
+        return ssl.create_default_context()
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    _harden(context)
+    _load_ca(context, Security(ca=ca))
+    return context
+
+
+def _harden(context: ssl.SSLContext) -> None:
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    # A resumed session would not check the certificate again, whose CA may have been removed.
+    context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_COMPRESSION
+    if context.protocol == ssl.PROTOCOL_TLS_SERVER:
+        context.num_tickets = 0
+
+
+def _load_own(context: ssl.SSLContext, security: Security) -> None:
+    assert security.cert is not None, "settings check that it is given"
+    assert security.key is not None, "settings check that it is given"
+    warn_if_readable(security.key)
+    try:
+        load_own(context, security.cert, security.key)
+    except ValueError as error:
+        raise ConfigError(
+            f"certificate {security.cert} and key {security.key} cannot be used: {error}",
+            hint="both are PEM, belong together, and the key is not encrypted: raftkit certs dev makes such",
+        ) from None
+
+
+def _load_ca(context: ssl.SSLContext, security: Security) -> None:
+    assert security.ca is not None, "settings check that it is given"
+    try:
+        context.load_verify_locations(cadata=read_certificates(security.ca))
+    except (OSError, ValueError) as error:
+        raise ConfigError(
+            f"the CA file {security.ca} cannot be used: {getattr(error, 'strerror', None) or error}",
+            hint="name a file of certificates as PEM; raftkit certs dev writes its CA to certs/ca.pem",
+        ) from None
+
+
+_warned: set[Path] = set()
+
+
+def warn_if_readable(path: Path) -> None:
+    """Log a warning if other users can read a secret. Access of the group is accepted if another user owns the file, as
+    in a pod with ``fsGroup``."""
+    try:
+        found = os.stat(path)
+    except OSError:
+        return
+    if os.name != "posix":
+        return
+    others = stat.S_IRWXO | (stat.S_IRWXG if found.st_uid == os.geteuid() else stat.S_IWGRP)
+    if found.st_mode & others and path not in _warned:
+        _warned.add(path)
+        logger.warning("%s can be read by others: chmod 600 %s", path, path)

@@ -1,0 +1,186 @@
+"""Status, members, leader and snapshots. Any node takes these requests and forwards changes to the leader."""
+
+from __future__ import annotations
+
+from aiohttp import web
+
+from raftkit_core.admin.status import MembershipResult
+from raftkit_core.errors import BadRequest, NotFound
+from raftkit_core.types.log_id import LogId, parse_log_id
+from raftkit_core.types.membership import AddVoterIds, Node, RemoveNodes, ReplaceAllVoters, SetNodes
+from raftkit_core.types.operations import (
+    AddLearner,
+    ChangeMembership,
+    IfMembership,
+    MembershipDone,
+    TransferDone,
+    TransferLeader,
+)
+from raftkit_http.api.decode import node_id_in_path
+from raftkit_http.api.envelope import success
+from raftkit_http.api.middleware import Call
+from raftkit_http.api.redact import status_for
+from raftkit_http.protocol.schema import (
+    AddLearnerRequest,
+    ChangeMembersRequest,
+    EmptyRequest,
+    InitializeAnswer,
+    InitializeRequest,
+    LeaderAnswer,
+    MembersAnswer,
+    MoveMemberRequest,
+    PromoteRequest,
+    RemoveMembersRequest,
+    SetMembersRequest,
+    SnapshotAnswer,
+    TransferAnswer,
+    TransferRequest,
+    member_list,
+)
+from raftkit_http.protocol.settings import with_port
+
+
+async def get_status(call: Call) -> web.Response:
+    status = await call.raft.status(digest=call.query.flag("digest"))
+    return success(call.request, "status", status_for(call.caller, status))
+
+
+async def get_members(call: Call) -> web.Response:
+    metrics = call.raft.metrics().value
+    stored = metrics.membership
+    answer = MembersAnswer(
+        members=member_list(stored.membership),
+        joint=stored.membership.is_joint,
+        log_index=None if stored.log_id is None else stored.log_id.index,
+        id=call.raft.id,
+        leader=metrics.current_leader,
+        term=metrics.current_term,
+        membership_id=None if stored.log_id is None else str(stored.log_id),
+    )
+    return success(call.request, "members", answer)
+
+
+async def get_leader(call: Call) -> web.Response:
+    metrics = call.raft.metrics().value
+    leader = metrics.current_leader
+    node = None if leader is None else metrics.membership.membership.nodes.get(leader)
+    return success(call.request, "leader", LeaderAnswer(leader=leader, node=node, term=metrics.current_term))
+
+
+async def post_initialize(call: Call) -> web.Response:
+    body = await call.json(InitializeRequest)
+    members = {node_id: node.to_node() for node_id, node in sorted(body.members.items())}
+
+    async def initialize() -> None:
+        await call.raft.initialize(members)
+
+    await call.change(initialize())
+    return success(call.request, "initialize", InitializeAnswer(members=sorted(members)))
+
+
+async def post_member(call: Call) -> web.Response:
+    body = await call.json(AddLearnerRequest)
+    operation = AddLearner(body.id, body.node.to_node(), blocking=body.blocking, bind=body.bind)
+    return await _membership(call, operation, _condition(body.if_membership))
+
+
+async def post_change(call: Call) -> web.Response:
+    body = await call.json(ChangeMembersRequest)
+    voters = ReplaceAllVoters(tuple(sorted(set(body.voters))))
+    return await _membership(
+        call, ChangeMembership(voters, retain=body.retain, force=body.force), _condition(body.if_membership)
+    )
+
+
+async def post_promote(call: Call) -> web.Response:
+    body = await call.json(PromoteRequest)
+    return await _membership(
+        call, ChangeMembership(AddVoterIds(tuple(sorted(set(body.ids))))), _condition(body.if_membership)
+    )
+
+
+async def post_set(call: Call) -> web.Response:
+    """Several steps at the leader. If one fails, the earlier ones are not undone."""
+    body = await call.json(SetMembersRequest)
+    known = call.raft.metrics().value.membership.membership.nodes
+    members = {node_id: node.to_node() for node_id, node in sorted(body.members.items())}
+    for node_id, node in members.items():
+        if node_id in known:
+            _check_address(node_id, node, known[node_id])
+    condition = _condition(body.if_membership)
+    for node_id, node in members.items():
+        if node_id not in known:
+            added = await _change(call, AddLearner(node_id, node), condition)
+            if condition is not None:
+                condition = call.raft.metrics().value.membership.condition_after(added.log_id, added.membership)
+    voters = ReplaceAllVoters(tuple(sorted(body.members)))
+    return await _membership(call, ChangeMembership(voters, retain=body.retain), condition)
+
+
+def _check_address(node_id: str, given: Node, known: Node) -> None:
+    """Raises: BadRequest if the address is not that of the member: it would be ignored silently."""
+    for named, held in ((given.peer, known.peer), (given.client, known.client_address)):
+        if named is not None and named != with_port(held):
+            raise BadRequest(
+                f"the member {node_id} is at {held}, not at {named}",
+                hint="name the addresses of GET /v1/members; POST /v1/members/move gives a member another one",
+            )
+
+
+async def post_move(call: Call) -> web.Response:
+    body = await call.json(MoveMemberRequest)
+    known = call.raft.metrics().value.membership.membership.nodes.get(body.id)
+    if known is None:
+        raise NotFound(f"{body.id} is not a member", hint="look at them: GET /v1/members")
+    moved = body.node.to_node()
+    node = Node(moved.peer, moved.client, None, moved.tags or known.tags)
+    return await _membership(
+        call, ChangeMembership(SetNodes({body.id: node}), retain=True), _condition(body.if_membership)
+    )
+
+
+async def post_remove(call: Call) -> web.Response:
+    body = await call.json(RemoveMembersRequest)
+    return await _membership(
+        call, ChangeMembership(RemoveNodes(tuple(sorted(set(body.ids))))), _condition(body.if_membership)
+    )
+
+
+async def delete_member(call: Call) -> web.Response:
+    operation = ChangeMembership(RemoveNodes((node_id_in_path(call.request),)))
+    return await _membership(call, operation, _condition(call.query.text("if_membership")))
+
+
+def _condition(text: str | None) -> LogId | None:
+    """Parse ``if_membership``. Raises: BadRequest."""
+    try:
+        return None if text is None else parse_log_id(text)
+    except ValueError:
+        raise BadRequest("if_membership is no membership id", hint="take membership_id of GET /v1/members") from None
+
+
+async def _change(call: Call, operation: AddLearner | ChangeMembership, condition: LogId | None) -> MembershipDone:
+    sent = operation if condition is None else IfMembership(condition, operation)
+    done: MembershipDone = await call.change(call.raft.call(sent, timeout=call.remaining))
+    return done
+
+
+async def _membership(call: Call, operation: AddLearner | ChangeMembership, condition: LogId | None) -> web.Response:
+    done = await _change(call, operation, condition)
+    result = MembershipResult(
+        members=member_list(done.membership), log_index=done.log_id.index, membership_id=str(done.log_id)
+    )
+    return success(call.request, "membership", result)
+
+
+async def post_transfer(call: Call) -> web.Response:
+    body = await call.json(TransferRequest)
+    done: TransferDone = await call.change(call.raft.call(TransferLeader(body.to), timeout=call.remaining))
+    return success(call.request, "transfer", TransferAnswer(leader=done.leader))
+
+
+async def post_snapshot(call: Call) -> web.Response:
+    """Snapshot this node only."""
+    await call.json(EmptyRequest)
+    call.raft.trigger().snapshot()
+    return success(call.request, "snapshot", SnapshotAnswer(node=call.raft.id))

@@ -1,0 +1,231 @@
+"""``/v1/kv``, ``/v1/transaction`` and ``POST /v1/read``: access to the key-value machine."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Sequence
+from typing import Any
+
+import msgspec
+from aiohttp import hdrs, web
+from msgspec.structs import replace
+
+from raftkit_core.config import ReadPolicy
+from raftkit_core.errors import BadRequest, NotFound, PreconditionFailed, RequestTooLarge
+from raftkit_core.types.kv import Delete, Get, KeyValue, ListKeys, Put
+from raftkit_core.types.session import SessionSerial
+from raftkit_core.util.checkpoint import take_turn
+from raftkit_http.api.decode import ANY_REVISION, AnyRevision, decode_json, key_in_path, precondition
+from raftkit_http.api.envelope import success
+from raftkit_http.api.middleware import Call
+from raftkit_http.protocol.printable import quoted
+from raftkit_http.protocol.schema import (
+    JSON_TYPE,
+    MAX_LIST_BYTES,
+    CasValueRequest,
+    KeyValueAnswer,
+    KeyValueBody,
+    ListAnswer,
+    PutValueRequest,
+    ReadRequest,
+    TransactionRequest,
+)
+from raftkit_http.routes.query import ask, query_of
+from raftkit_http.routes.write import once_of_headers, propose, require_kv
+
+STEP_ITEMS = 100
+STEP_BYTES = 256 * 1024
+"""After so much of a list the event loop has a turn for others, heartbeats above all."""
+KEY_CHARACTER_BYTES = 6
+"""Maximum size of a character in JSON."""
+
+
+async def get_key(call: Call) -> web.Response:
+    key = key_in_path(call.request)
+    answer = await read_key(call, key, call.query.consistency())
+    if answer.item is None:
+        raise NotFound(f"the key {quoted(key)} does not exist", hint="GET /v1/kv lists the keys there are")
+    response = success(call.request, "kv", answer.item)
+    response.headers[hdrs.ETAG] = f'"{answer.item.revision}"'
+    return response
+
+
+async def list_keys(call: Call) -> web.Response:
+    query = ListKeys(prefix=call.query.text("prefix") or "", limit=call.query.limit(), after=call.query.text("after"))
+    return success(call.request, "kv-list", await read_list(call, query, call.query.consistency()))
+
+
+async def post_read(call: Call) -> web.Response:
+    body = await call.json(ReadRequest)
+    return success(call.request, *await answer_read(call, body))
+
+
+async def answer_read(call: Call, body: ReadRequest) -> tuple[str, Any]:
+    """Schema and data of the answer. Raises: BadRequest unless exactly one of get, list and query is asked."""
+    policy = ReadPolicy(body.consistency)
+    if sum(each is not msgspec.UNSET for each in (body.get, body.list, body.query)) != 1:
+        raise BadRequest("a read is exactly one of get, list and query", hint='for example {"get": {"key": "hello"}}')
+    if not isinstance(body.get, msgspec.UnsetType):
+        return "kv-item", await read_key(call, body.get.key, policy)
+    if not isinstance(body.list, msgspec.UnsetType):
+        query = ListKeys(prefix=body.list.prefix, limit=body.list.limit, after=body.list.after)
+        return "kv-list", await read_list(call, query, policy)
+    return "query", await ask(call, query_of(call.raft, body.query), policy)
+
+
+async def put_key(call: Call) -> web.Response:
+    """The body is the value as it is; with ``Content-Type: application/json`` it is ``{"value": …}``."""
+    require_kv(call.raft)
+    key, wanted = key_in_path(call.request), precondition(call.request, call.query)
+    once = once_of_headers(call.request)
+    body = await call.body(call.command_limit_bytes)
+    if call.request.content_type == JSON_TYPE:
+        body = decode_json(body, PutValueRequest).value_bytes()
+    return await _write_if(call, Put(key, body), wanted, once)
+
+
+async def delete_key(call: Call) -> web.Response:
+    require_kv(call.raft)
+    wanted = precondition(call.request, call.query)
+    return await _write_if(call, Delete(key_in_path(call.request)), wanted, once_of_headers(call.request))
+
+
+async def _write_if(
+    call: Call, command: Put | Delete, wanted: int | AnyRevision | None, once: SessionSerial | None
+) -> web.Response:
+    """Write ``command`` if its key is at the ``wanted`` revision.
+
+    For "any revision" it reads the key and writes if the revision is still the same. If another write comes between, it
+    repeats both.
+    """
+    if wanted is not ANY_REVISION:
+        return success(call.request, "write", await propose(call, replace(command, if_revision=wanted), once))
+    if once is not None:
+        raise BadRequest(
+            "If-Match: * cannot be combined with a session: the request would not be the same when it is sent again",
+            hint="take the ETag of a GET",
+        )
+    while True:
+        item = (await read_key(call, command.key, ReadPolicy.READ_INDEX)).item
+        if item is None:
+            raise PreconditionFailed(f"the key {quoted(command.key)} does not exist", outcome="not_applied")
+        try:
+            return success(call.request, "write", await propose(call, replace(command, if_revision=item.revision)))
+        except PreconditionFailed:
+            call.changing = False  # nothing was written
+
+
+async def cas_key(call: Call) -> web.Response:
+    require_kv(call.raft)
+    key = key_in_path(call.request, before="cas")
+    body = await call.json(CasValueRequest, limit_bytes=call.command_limit_bytes)
+    return success(call.request, "write", await propose(call, body.command_for(key), once_of_headers(call.request)))
+
+
+async def post_transaction(call: Call) -> web.Response:
+    require_kv(call.raft)
+    body = await call.json(TransactionRequest, limit_bytes=call.command_limit_bytes)
+    return success(call.request, "transaction", await propose(call, body.command(), once_of_headers(call.request)))
+
+
+async def read_key(call: Call, key: str, policy: ReadPolicy) -> KeyValueAnswer:
+    require_kv(call.raft)
+    await confirm_position(call, policy)
+    call.require_answer_room()
+    found: KeyValue | None = await call.raft.read(Get(key), ReadPolicy.STALE, timeout=call.remaining)
+    return KeyValueAnswer(item=None if found is None else KeyValueBody.of(found))
+
+
+async def read_keys(call: Call, keys: Sequence[str], policy: ReadPolicy) -> list[Any]:
+    """Read several keys at one read position. Raises: RequestTooLarge above ``MAX_LIST_BYTES``."""
+    require_kv(call.raft)
+    call.require_answer_room()
+
+    found: list[KeyValue | None] = []
+    size = 0
+
+    def is_enough(item: KeyValue | None) -> bool:
+        """Stop reading once the answer is too large: a thousand values may be a gigabyte."""
+        nonlocal size
+        found.append(item)
+        size += 0 if item is None else len(item.key) + len(item.value)
+        return size > MAX_LIST_BYTES
+
+    def look_up(machine: Any) -> Any:
+        nonlocal size
+        found.clear()
+        size = 0
+        for number, key in enumerate(keys):
+            item = machine.query(Get(key))
+            if isinstance(item, Awaitable):
+                return look_up_the_rest(machine, item, keys[number + 1 :])
+            if is_enough(item):
+                break
+        return None
+
+    async def look_up_the_rest(machine: Any, first: Awaitable[KeyValue | None], others: Sequence[str]) -> None:
+        if is_enough(await first):
+            return
+        for key in others:
+            item = machine.query(Get(key))
+            if is_enough(await item if isinstance(item, Awaitable) else item):
+                return
+
+    await call.raft.read(look_up, policy, timeout=call.remaining)
+    if size > MAX_LIST_BYTES:
+        raise RequestTooLarge(
+            f"the values of these {len(keys)} keys have more than the {MAX_LIST_BYTES} bytes that one answer takes",
+            hint="ask for fewer keys at once",
+        )
+    with call.api.sending(call.host, size):  # counts from now on: many sockets may read at the same moment
+        return await encoded(call, found)
+
+
+async def encoded(call: Call, found: Sequence[KeyValue | None]) -> list[Any]:
+    """Encode keys and their values for the answer, in steps."""
+    items: list[Any] = []
+    size = 0
+    for item in found:
+        if len(items) % STEP_ITEMS == 0 or size >= STEP_BYTES:
+            size = 0
+            await take_turn()
+        if item is None:
+            items.append(None)
+        else:
+            size += len(item.value)
+            items.append(msgspec.Raw(call.encode(KeyValueBody.of(item))))
+    return items
+
+
+async def confirm_position(call: Call, policy: ReadPolicy) -> None:
+    """After this a stale read gives what ``policy`` promises: this node has applied everything up to the position."""
+    if policy is not ReadPolicy.STALE:
+        await call.raft.read(_nothing, policy, timeout=call.remaining)
+
+
+def _nothing(machine: Any) -> None:
+    """A query that only waits for its read position."""
+
+
+async def read_list(call: Call, query: ListKeys, policy: ReadPolicy) -> ListAnswer:
+    """Read a page of keys. It ends early above ``MAX_LIST_BYTES``."""
+    require_kv(call.raft)
+    await confirm_position(call, policy)
+    async with call.api.listing:
+        if call.request.transport is None:
+            raise BadRequest("the client has left")
+        return await _make_list(call, query)
+
+
+async def _make_list(call: Call, query: ListKeys) -> ListAnswer:
+    call.require_answer_room()
+    revision = call.raft.metrics().value.applied_index or 0
+    bounded = replace(query, max_bytes=MAX_LIST_BYTES)
+    found: list[KeyValue] = await call.raft.read(bounded, ReadPolicy.STALE, timeout=call.remaining)
+    size = count = 0
+    for item in found:
+        size += KEY_CHARACTER_BYTES * len(item.key) + len(item.value)
+        if count and size > MAX_LIST_BYTES:
+            break
+        count += 1
+    more = count < len(found) or len(found) >= query.limit or size >= MAX_LIST_BYTES
+    return ListAnswer(items=await encoded(call, found[:count]), more=more, revision=revision)

@@ -1,0 +1,102 @@
+"""``/v1/places``: enter the line of a name, wait there, leave it, see who holds it."""
+
+from __future__ import annotations
+
+import asyncio
+
+from aiohttp import web
+from msgspec import UNSET
+
+from raftkit_core.errors import RaftError, SessionExpired
+from raftkit_core.types.locks import Entered
+from raftkit_core.types.operations import EnterPlace, LeavePlace, PlaceLeft
+from raftkit_core.types.session import SessionSerial
+from raftkit_http.api.decode import key_in_path
+from raftkit_http.api.envelope import success
+from raftkit_http.api.middleware import Call
+from raftkit_http.protocol.lock_schema import (
+    MAX_WAIT_MS,
+    CutShort,
+    EnteredAnswer,
+    EnterRequest,
+    GrantedAnswer,
+    GrantedBody,
+    GrantedRequest,
+    LeaveRequest,
+    LineAnswer,
+    PlaceLeftAnswer,
+)
+from raftkit_http.protocol.schema import MAX_SAFE_INT
+from raftkit_http.routes.write import session_ref
+
+
+async def post_place(call: Call) -> web.Response:
+    return success(call.request, "place-entered", await enter(call, await call.json(EnterRequest)))
+
+
+async def enter(call: Call, body: EnterRequest) -> EnteredAnswer:
+    once = SessionSerial(session_ref(body.session), body.serial, body.acknowledged_floor)
+    operation = EnterPlace(body.to_enter(), once)
+    entered: Entered = await call.change(call.raft.call(operation, timeout=call.remaining))
+    if entered.token == 0 and body.wait_ms:
+        return await _wait_for_grant(call, once, body.wait_ms)
+    return EnteredAnswer(token=entered.token, slot=entered.slot)
+
+
+async def _wait_for_grant(call: Call, place: SessionSerial, wait_ms: int) -> EnteredAnswer:
+    """Wait for the grant of one place. Raises: SessionExpired."""
+    now = asyncio.get_running_loop().time
+    seconds, cut_short = _wait(call, wait_ms)
+    until, after = now() + seconds, 0
+    try:
+        with call.api.waiting(was_running=True):
+            while found := await call.raft.granted_places(place.session, after=after, timeout=until - now()):
+                for each in found:
+                    if each.place == place.serial:
+                        return EnteredAnswer(token=each.token, slot=each.slot)
+                    after = max(after, each.token)
+    except SessionExpired:
+        raise
+    except RaftError as error:
+        cut_short = error.code  # raising it would say that nothing was changed, but the request is in the queue
+    return EnteredAnswer(token=0, slot=0, wait_cut_short=cut_short)
+
+
+async def post_granted(call: Call) -> web.Response:
+    return success(call.request, "places-granted", await granted(call, await call.json(GrantedRequest)))
+
+
+async def granted(call: Call, body: GrantedRequest) -> GrantedAnswer:
+    seconds, cut_short = _wait(call, body.wait_ms)
+    with call.api.waiting():
+        found = await call.raft.granted_places(session_ref(body.session), after=body.after, timeout=seconds)
+    return GrantedAnswer(
+        granted=[GrantedBody(place=each.place, token=each.token, slot=each.slot) for each in found],
+        wait_cut_short=UNSET if found else cut_short,
+    )
+
+
+async def post_leave(call: Call) -> web.Response:
+    return success(call.request, "place-left", await leave(call, await call.json(LeaveRequest)))
+
+
+async def leave(call: Call, body: LeaveRequest) -> PlaceLeftAnswer:
+    operation = LeavePlace(session_ref(body.session), body.place, body.acknowledged_floor)
+    left: PlaceLeft = await call.change(call.raft.call(operation, timeout=call.remaining))
+    return PlaceLeftAnswer(existed=left.existed)
+
+
+async def get_line(call: Call) -> web.Response:
+    after = call.query.integer("after", minimum=0, maximum=MAX_SAFE_INT - 1)
+    wait_ms = call.query.integer("wait_ms", minimum=0, maximum=MAX_WAIT_MS) or 0
+    seconds, cut_short = _wait(call, wait_ms)
+    until = call.now() + seconds
+    with call.api.waiting():
+        line = await call.raft.line(key_in_path(call.request), after=after, timeout=seconds)
+    return success(call.request, "line", LineAnswer.of(line, cut_short if call.now() >= until - 0.01 else UNSET))
+
+
+def _wait(call: Call, wait_ms: int) -> tuple[float, CutShort]:
+    """The seconds to wait, and the reason if that is less than asked."""
+    seconds = call.allow_wait(wait_ms / 1000)
+    return seconds, "timeout_ms" if seconds < wait_ms / 1000 else UNSET

@@ -1,0 +1,40 @@
+"""Queries of other state machines than ``kv``, from other processes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from raftkit_core.config import ReadPolicy
+from raftkit_core.errors import BadCommand, BadRequest
+from raftkit_core.types.kv import KV_MACHINE
+from raftkit_http.api.middleware import Call
+from raftkit_http.protocol.printable import clean
+from raftkit_http.protocol.schema import QueryResult
+
+if TYPE_CHECKING:
+    from raftkit_core.node.raft import Raft
+
+
+def query_of(raft: Raft, data: Any) -> Any:
+    """Convert JSON-like data to a query of the machine. Raises: BadRequest."""
+    machine = raft.machine
+    if machine.query_type is None:
+        hint = "use get or list" if machine.name == KV_MACHINE else "give its class a query_type"
+        raise BadRequest(f"the machine {machine.name} takes no queries from other processes", hint=hint)
+    try:
+        if (decode := getattr(machine.codec, "decode_query", None)) is not None:
+            return decode(data)
+        return msgspec.convert(data, machine.query_type, strict=True, str_keys=True)
+    except BadCommand as error:
+        raise BadRequest(clean(error.message), hint=error.hint) from error
+    except msgspec.ValidationError as error:
+        raise BadRequest(f"this is no query of {machine.name}: {clean(str(error))}") from error
+
+
+async def ask(call: Call, query: Any, policy: ReadPolicy) -> QueryResult:
+    """Raises: as ``Raft.read``."""
+    call.require_answer_room()
+    found = await call.raft.read(query, policy, timeout=call.remaining)
+    return QueryResult(result=msgspec.to_builtins(found))

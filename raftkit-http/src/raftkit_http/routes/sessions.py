@@ -1,0 +1,89 @@
+"""``/v1/sessions``: open a client session, keep it alive, close it; list and evict sessions."""
+
+from __future__ import annotations
+
+import re
+from urllib.parse import unquote
+
+from aiohttp import web
+
+from raftkit_core.errors import BadRequest
+from raftkit_core.types.operations import (
+    CloseSession,
+    Evict,
+    Evicted,
+    KeepSession,
+    OpenSession,
+    SessionClosed,
+    SessionKept,
+    SessionOpened,
+)
+from raftkit_core.types.session import MAX_HOST_CHARS, MAX_PID, Owner
+from raftkit_http.api.decode import one_header
+from raftkit_http.api.envelope import success
+from raftkit_http.api.middleware import Call
+from raftkit_http.protocol.printable import quoted
+from raftkit_http.protocol.schema import (
+    MAX_SAFE_INT,
+    OWNER_HEADER,
+    EvictedAnswer,
+    EvictRequest,
+    OpenSessionRequest,
+    SessionAnswer,
+    SessionClosedAnswer,
+    SessionRequest,
+)
+from raftkit_http.routes.write import session_ref
+
+
+async def post_session(call: Call) -> web.Response:
+    body = await call.json(OpenSessionRequest)
+    opened: SessionOpened = await call.change(
+        call.raft.call(OpenSession(body.ttl_ms, body.nonce, _owner(call)), timeout=call.remaining)
+    )
+    return success(call.request, "session", _answer(call, opened.session.token, opened.ttl_ms))
+
+
+def _owner(call: Call) -> Owner:
+    """The client's process, or else its address. Raises: BadRequest."""
+    text = one_header(call.request, OWNER_HEADER)
+    if text is None:
+        return Owner(call.host[:MAX_HOST_CHARS])
+    found = re.fullmatch(r"([0-9]{1,10})@([!-~]*)", text)
+    if found is None or int(found[1]) > MAX_PID or len(unquote(found[2])) > MAX_HOST_CHARS:
+        raise BadRequest(f"{OWNER_HEADER} is PID@HOST, not {quoted(text)}")
+    return Owner(unquote(found[2]), int(found[1]))
+
+
+async def get_sessions(call: Call) -> web.Response:
+    after = call.query.integer("after", minimum=0, maximum=MAX_SAFE_INT - 1) or 0
+    call.require_answer_room()
+    sessions = await call.raft.list_sessions(after=after, limit=call.query.limit())
+    call.require_answer_room()  # other answers were made meanwhile
+    return success(call.request, "sessions", sessions)
+
+
+async def post_evict(call: Call) -> web.Response:
+    body = await call.json(EvictRequest)
+    evicted: Evicted = await call.change(call.raft.call(Evict(body.id), timeout=call.remaining))
+    return success(call.request, "session-evicted", EvictedAnswer(id=body.id, ttl_ms=evicted.ttl_ms))
+
+
+async def post_keep_alive(call: Call) -> web.Response:
+    return success(call.request, "session", await keep_alive(call, await call.json(SessionRequest)))
+
+
+async def keep_alive(call: Call, body: SessionRequest) -> SessionAnswer:
+    kept: SessionKept = await call.raft.call(KeepSession(session_ref(body.session)), timeout=call.remaining)
+    return _answer(call, body.session, kept.ttl_ms)
+
+
+async def post_close(call: Call) -> web.Response:
+    body = await call.json(SessionRequest)
+    operation = CloseSession(session_ref(body.session))
+    closed: SessionClosed = await call.change(call.raft.call(operation, timeout=call.remaining))
+    return success(call.request, "session-closed", SessionClosedAnswer(existed=closed.existed))
+
+
+def _answer(call: Call, token: str, ttl_ms: int) -> SessionAnswer:
+    return SessionAnswer(session=token, ttl_ms=ttl_ms, valid_ms=int(ttl_ms * (1 - call.raft.config.max_clock_drift)))

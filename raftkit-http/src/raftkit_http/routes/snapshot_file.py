@@ -1,0 +1,47 @@
+"""``GET /v1/snapshot``: the node's published snapshot as the bytes of its container, for ``raftkit snapshot save``."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+
+from aiohttp import web
+
+from raftkit_core.errors import NotFound, Stopped
+from raftkit_http.api.middleware import Call
+
+CHUNK_TIMEOUT = 60.0
+"""Seconds in which a client must read a chunk."""
+
+
+async def get_snapshot(call: Call) -> web.StreamResponse:
+    """The digest is in a header, so that the client can check whether the stream is complete."""
+    call.require_place()
+    if call.api.closing:
+        raise Stopped(f"{call.raft.id} is shutting down", hint="ask another node", retryable=True)
+    call.raft.check_readable()
+    source = await call.raft.get_snapshot()
+    if source is None:
+        raise NotFound(f"{call.raft.id} has no snapshot yet", hint="let it write one: raftkit snapshot create")
+    try:
+        meta = source.meta
+        response = web.StreamResponse(
+            headers={
+                "Content-Type": "application/octet-stream",
+                "Cache-Control": "no-store",
+                "X-Content-Type-Options": "nosniff",
+                "Raftkit-Snapshot-Id": meta.snapshot_id,
+                "Raftkit-Snapshot-Sha256": meta.sha256,
+            }
+        )
+        response.content_length = meta.size_bytes
+        await response.prepare(call.request)
+        call.begun = response
+        async with aclosing(source.open(0)) as chunks:  # type: ignore[type-var]
+            async for chunk in chunks:
+                async with asyncio.timeout(CHUNK_TIMEOUT):
+                    await response.write(chunk)
+        await response.write_eof()
+        return response
+    finally:
+        await source.close()

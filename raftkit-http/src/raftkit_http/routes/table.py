@@ -1,0 +1,141 @@
+"""The table of routes: what the client API serves, and how each route is described in ``/openapi.json``."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import TYPE_CHECKING
+
+import msgspec
+from aiohttp import hdrs, web
+
+from raftkit_core.errors import BadRequest, NotFound
+from raftkit_core.types.ids import DEFAULT_GROUP
+from raftkit_http.api.envelope import failure, success
+from raftkit_http.api.groups import GroupApis
+from raftkit_http.api.middleware import ApiLimits, Call, ClientApi, Route
+from raftkit_http.api.openapi import document, path_of
+from raftkit_http.protocol import schema
+from raftkit_http.protocol.printable import quoted
+from raftkit_http.protocol.schema import JSON_TYPE, IndexAnswer, RouteAnswer
+from raftkit_http.routes import health, ui
+from raftkit_http.routes.cluster_routes import cluster_routes
+from raftkit_http.routes.data_routes import data_routes
+from raftkit_http.server.access import Access
+
+if TYPE_CHECKING:
+    from raftkit_core.node.raft import Raft
+    from raftkit_http.server.app import HttpServer
+
+
+EVERYTHING_ELSE = "/{tail:.*}"
+
+
+def routes() -> list[Route]:
+    """Every route, in matching order."""
+    return [
+        Route("GET", "/v1", "open", "This list", get_index, answers={"index": schema.IndexAnswer}),
+        *data_routes(),
+        *cluster_routes(),
+        Route("GET", "/ui", "open", "The cluster as a page", ui.get_ui, light=True, media="text/html"),
+        Route(
+            "GET",
+            "/livez",
+            "open",
+            "Is the node alive",
+            health.get_livez,
+            any_host=True,
+            answers={"health": schema.HealthAnswer},
+            about="200 while the node runs; 500 when it has stopped for good, and restarting it may help.",
+        ),
+        Route(
+            "GET",
+            "/readyz",
+            "open",
+            "Can it serve now",
+            health.get_readyz,
+            any_host=True,
+            answers={"health": schema.HealthAnswer},
+            about="200 if a request sent here now can be served: a leader is known and was heard lately. Else 503.",
+        ),
+        Route(
+            "GET",
+            "/metrics",
+            "read",
+            "Prometheus metrics",
+            health.get_metrics,
+            light=True,
+            any_host=True,
+            media="text/plain",
+            about="Each comes with its meaning.",
+        ),
+        Route(
+            "GET",
+            "/openapi.json",
+            "open",
+            "This API as OpenAPI 3.1",
+            get_openapi,
+            light=True,
+            media=JSON_TYPE,
+            about="This document.",
+        ),
+    ]
+
+
+async def get_index(call: Call) -> web.Response:
+    listed = [
+        RouteAnswer(method=route.method, path=path_of(route), summary=route.summary, role=route.role)
+        for route in routes()
+    ]
+    return success(call.request, "index", IndexAnswer(node=call.raft.id, routes=listed))
+
+
+async def get_openapi(call: Call) -> web.Response:
+    return web.Response(
+        body=_openapi(),
+        content_type=JSON_TYPE,
+        charset="utf-8",
+        headers={"Cache-Control": "no-cache", "X-Content-Type-Options": "nosniff"},
+    )
+
+
+@cache
+def _openapi() -> bytes:
+    return msgspec.json.format(msgspec.json.encode(document(routes())), indent=1)
+
+
+async def no_such_route(call: Call) -> web.Response:
+    """Answer 405 if the path exists with another method, else 404."""
+    allowed: set[str] = set()
+    for resource in call.request.app.router.resources():
+        if resource.canonical != "/{tail}":
+            allowed |= (await resource.resolve(call.request))[1]
+    if allowed:
+        offered = ", ".join(sorted(allowed - {hdrs.METH_HEAD}))
+        error = BadRequest(f"{quoted(call.request.method)} is not offered here", hint=f"use {offered}")
+        response = failure(call.request, error, caller=call.caller, status=405)
+        response.headers[hdrs.ALLOW] = offered
+        return response
+    raise NotFound(f"there is no {quoted(call.request.path)}", hint="GET /v1 lists what there is; /ui is the page")
+
+
+def served_routes() -> list[Route]:
+    """The routes, and one for all other paths."""
+    return [*routes(), Route(method="*", path=EVERYTHING_ELSE, role="open", summary="", handler=no_such_route)]
+
+
+def attach(
+    server: HttpServer, raft: Raft, limits: ApiLimits | None = None, *, access: Access | None = None
+) -> ClientApi:
+    """Add the client API of ``raft`` to ``server``, which must not have started, and which closes the API at its
+    end."""
+    api = ClientApi(raft, limits, access)
+    attach_groups(server).add(DEFAULT_GROUP, api)
+    return api
+
+
+def attach_groups(server: HttpServer) -> GroupApis:
+    """As :func:`attach`, for the APIs of several groups, which are added later."""
+    apis = GroupApis(served_routes())
+    server.add_routes(apis.route_defs())
+    server.on_close(apis.close)
+    return apis

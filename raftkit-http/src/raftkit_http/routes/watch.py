@@ -1,0 +1,234 @@
+"""``GET /v1/watch``: changes as server-sent events, from any node: of keys, in log order and without gaps, or of the
+answer to a query.
+
+    id: 17
+    event: put                    put, delete; answer; progress (all changes up to this revision have been sent); end
+    data: {"type":"put","key":"a","value":"1","revision":17,"previous_revision":0}
+
+The first event is a ``progress`` with the revision before the first change. ``id`` is a revision: when a browser's
+``EventSource`` reconnects, it sends the last one as ``Last-Event-ID``, and the watch continues after it. If a watch
+cannot continue, it sends ``end`` with an error: ``COMPACTED`` (with ``oldest``), ``STOPPED``, or ``NO_QUORUM`` if
+the node has lost contact with its cluster. It is closed if the client does not read.
+
+The changes of a transaction share a revision. All but the last have ``more`` and no ``id``, so that a watch that breaks
+between them continues with the whole transaction.
+
+An ``EventSource`` does not reconnect after any status but 200. So if the request accepts ``text/event-stream``, an
+error at the beginning is sent as an ``end`` event too. With the ``id`` of ``COMPACTED`` it continues at the oldest
+change.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Sequence
+from typing import Any
+
+import msgspec
+from aiohttp import hdrs, web
+
+from raftkit_core.config import ReadPolicy
+from raftkit_core.errors import BadRequest, Compacted, Fatal, Overloaded, QuorumNotEnough, RaftError, Stopped
+from raftkit_core.kv.watch import KvWatch
+from raftkit_core.runtime.leader_contact import can_fail_over
+from raftkit_core.services.query_watch import QueryWatch
+from raftkit_core.types.kv import KvEvent
+from raftkit_core.types.response import QueryAnswer
+from raftkit_core.util.checkpoint import take_turn
+from raftkit_http.api.decode import decode_json, one_header
+from raftkit_http.api.envelope import ErrorBody
+from raftkit_http.api.middleware import Call
+from raftkit_http.api.redact import info_for
+from raftkit_http.protocol.frames import abort
+from raftkit_http.protocol.printable import quoted
+from raftkit_http.protocol.schema import MAX_SAFE_INT, PROGRESS_HEADER, KvEventBody
+from raftkit_http.routes.query import query_of
+from raftkit_http.routes.write import require_kv
+
+EVENT_STREAM = "text/event-stream"
+HEADERS = {
+    "Content-Type": EVENT_STREAM,
+    "Cache-Control": "no-store",
+    "X-Content-Type-Options": "nosniff",
+    "X-Accel-Buffering": "no",  # else nginx buffers events
+}
+POLL_SECONDS = 1.0
+"""How often to check on an idle watch whether the client is still connected."""
+FAILOVER_PROGRESS_SECONDS = 2.0
+"""Interval of progress events for a client that leaves a silent node."""
+WRITE_BYTES = 64 * 1024
+
+_json = msgspec.json.Encoder()
+
+
+async def get_watch(call: Call) -> web.StreamResponse:
+    try:
+        watch = await _open(call)
+    except RaftError as refusal:
+        may_come_back = refusal.retryable or isinstance(refusal, Compacted | Fatal)
+        if not may_come_back or EVENT_STREAM not in call.request.headers.get(hdrs.ACCEPT, ""):
+            raise
+        return web.Response(body=_end(call, refusal), headers=HEADERS)
+    api = call.api
+    response = web.StreamResponse(headers=HEADERS | {PROGRESS_HEADER: str(int(_progress_seconds(call) * 1000))})
+    response.content_length = None
+    await response.prepare(call.request)
+    call.begun = response
+    # A task of its own, so that closing the API can end it without ending the connection's task.
+    stream = asyncio.get_running_loop().create_task(WatchStream(call, watch, response).run())
+    api.watches.add(stream)
+    try:
+        await asyncio.wait([stream])
+    finally:
+        stream.cancel()
+        await asyncio.wait([stream])
+        api.watches.discard(stream)
+    if not stream.cancelled() and (error := stream.exception()) is not None:
+        raise error
+    return response
+
+
+async def _open(call: Call) -> KvWatch | QueryWatch:
+    """Raises: Compacted, Stopped, Overloaded; BadRequest, NotFound."""
+    call.require_place()
+    api = call.api
+    asked = call.query.text("query")
+    if asked is None:
+        require_kv(call.raft)
+    if api.closing:
+        raise Stopped(f"{call.raft.id} is shutting down", hint="watch at another node", retryable=True)
+    if len(api.watches) >= api.limits.max_watches:
+        raise Overloaded(f"{call.raft.id} serves {api.limits.max_watches} watches already", hint="ask another node")
+    _check_contact(call)
+    if asked is None:
+        prefix, start = call.query.text("prefix") or "", _start(call)
+        return call.raft.watch(prefix) if start is None else await call.raft.resume_watch(prefix, start)
+    if call.query.text("prefix") is not None:
+        raise BadRequest("a watch has a prefix or a query, not both")
+    query = query_of(call.raft, decode_json(asked.encode(), Any))
+    return call.raft.watch_query(query, call.query.consistency(), from_revision=_start(call) or 0)
+
+
+def _check_contact(call: Call) -> None:
+    """Raises: QuorumNotEnough, unless the client has asked for stale answers."""
+    if call.query.text("consistency") != ReadPolicy.STALE.value:
+        call.raft.check_contact()
+
+
+def _progress_seconds(call: Call) -> float:
+    usual = call.api.limits.watch_progress_seconds
+    return min(usual, FAILOVER_PROGRESS_SECONDS) if can_fail_over.get() else usual
+
+
+def _start(call: Call) -> int | None:
+    """The revision to begin with. ``Last-Event-ID`` of a browser that reconnects has priority over the URL."""
+    last = one_header(call.request, "Last-Event-ID")
+    if last is None:
+        return call.query.integer("from_revision", minimum=1, maximum=MAX_SAFE_INT - 1)
+    if not (last.isascii() and last.isdecimal() and len(last) <= 16 and int(last) < MAX_SAFE_INT - 1):
+        raise BadRequest(f"Last-Event-ID must be a revision, not {quoted(last)}")
+    return int(last) + 1
+
+
+class WatchStream:
+    """Sends changes to one client, and progress events while there are none."""
+
+    def __init__(self, call: Call, watch: KvWatch | QueryWatch, response: web.StreamResponse) -> None:
+        self._call = call
+        self._limits = call.api.limits
+        self._watch = watch
+        self._response = response
+        self._sent = 0
+        """The last revision that the client was told."""
+        headers = call.request.headers
+        self._is_older_client = (
+            "aiohttp/" in headers.get(hdrs.USER_AGENT, "") and headers.get(hdrs.ACCEPT) == EVENT_STREAM
+        )
+        """The client of raftkit 0.1.0 sends these headers. It would silently skip all but one change of a revision."""
+
+    async def run(self) -> None:
+        """Run until the watch ends, the client disconnects, or the API is closed."""
+        try:
+            await self._send(self._progress())
+            while not self._is_gone():
+                await self._forward()
+        except (ConnectionError, TimeoutError):
+            self._abort()  # the client has gone or does not read; it can continue later
+        except RaftError as error:
+            await self._end(error)
+
+    async def _forward(self) -> None:
+        """Send the changes of one progress interval, or a progress event if there are none."""
+        loop = asyncio.get_running_loop()
+        until = loop.time() + _progress_seconds(self._call)
+        while not self._is_gone():
+            left = until - loop.time()
+            if left <= 0:
+                await self._send(self._progress())
+                return
+            events = await self._watch.take(256, timeout=min(left, POLL_SECONDS))
+            self._call.api.access.require_current(self._call.caller)
+            if events:
+                await self._send_all(events)
+                return
+            _check_contact(self._call)
+
+    async def _send_all(self, events: Sequence[KvEvent | QueryAnswer]) -> None:
+        await take_turn(1 / 4, line="watches")  # all watches may have the same events to send
+        pending = bytearray()
+        self._sent = events[-1].revision
+        for event in events:
+            if isinstance(event, QueryAnswer):
+                pending += _frame("answer", event, event.revision)
+            elif event.more and self._is_older_client:
+                await self._send(bytes(pending))
+                raise BadRequest(
+                    f"revision {event.revision} is a transaction, and this client takes one change for each revision",
+                    hint="upgrade raftkit-http in this program; with aiohttp alone, send a User-Agent of your own",
+                )
+            else:
+                body = KvEventBody.of(event)
+                pending += _frame(body.type, body, None if event.more else event.revision)
+            if len(pending) >= WRITE_BYTES:
+                await self._send(bytes(pending))
+                pending.clear()
+        if pending:
+            await self._send(bytes(pending))
+
+    def _progress(self) -> bytes:
+        position = self._sent = self._watch.position
+        return _frame("progress", {"revision": position}, position)
+
+    async def _end(self, error: RaftError) -> None:
+        try:
+            # After these errors all changes that the watch has passed were sent, so the client can continue there.
+            is_ahead = isinstance(error, Fatal | QuorumNotEnough) and self._watch.position > self._sent
+            await self._send((self._progress() if is_ahead else b"") + _end(self._call, error))
+            await self._response.write_eof()
+        except (ConnectionError, TimeoutError):
+            self._abort()
+
+    async def _send(self, data: bytes) -> None:
+        async with asyncio.timeout(self._limits.watch_write_seconds):
+            writing: Awaitable[Any] = self._response.write(data)
+            await writing
+
+    def _is_gone(self) -> bool:
+        transport = self._call.request.transport
+        return transport is None or transport.is_closing()
+
+    def _abort(self) -> None:
+        transport = self._call.request.transport
+        if transport is not None:
+            abort(transport)
+
+
+def _end(call: Call, error: RaftError) -> bytes:
+    oldest = error.oldest if isinstance(error, Compacted) else 0
+    return _frame("end", ErrorBody.of(info_for(call.caller, error)), oldest - 1 if oldest else None)
+
+
+def _frame(event: str, data: Any, revision: int | None) -> bytes:
+    """Encode one event. JSON has no line breaks, so it needs one ``data`` line."""
+    number = b"" if revision is None else b"id: %d\n" % revision
+    return number + b"event: " + event.encode() + b"\ndata: " + _json.encode(data) + b"\n\n"

@@ -1,0 +1,376 @@
+"""``/v1/ws``: many requests in flight on one connection, as MessagePack frames.
+
+Request ``[id, op, body]`` or ``[id, op, body, timeout_ms]`` with ``id`` an integer the client chooses.
+
+- ``write``: body is the command encoded by the machine's codec.
+- ``writes``: body is ``[session, [[serial, floor, command]…]]``. Without a session (null) serials and floors are 0.
+- ``read``: body is what ``POST /v1/read`` takes.
+- ``reads``: body is ``[consistency, [key…]]``. One read position is confirmed for all keys.
+- ``/v1/sessions/keep-alive``, ``/v1/places``, ``/v1/places/granted``, ``/v1/places/leave``: body and data are those of
+  the POST. Nodes up to 0.1.9 would close the connection, so a client that sends these opens ``/v1/ws?version=2``, which
+  they refuse.
+
+The answer is ``[id, true, data]`` or ``[id, false, error]``. Answers are sent as soon as they are ready. The data of
+``writes`` has ``[true, data]`` or ``[false, error]`` for each write, that of ``reads`` an item or null for each key.
+
+At most ``max_socket_window`` writes and reads of :data:`WINDOW_BYTES` are in flight, or one frame. Further frames wait:
+at most ``max_socket_waiting`` writes and reads, and as many bytes. Others are refused as ``OVERLOADED`` and have no
+effect. Pings are always answered. Writes of one socket are proposed in the order of their frames.
+
+An answer is in flight until the client has read it, but for :data:`UNSENT_BYTES`. Values are looked up for one frame at
+a time, and only when earlier answers have been read. So a client that does not read costs one answer, not a window.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Annotated, Any, Literal, NamedTuple, TypeVar
+
+import msgspec
+from aiohttp import WSMsgType, web
+
+from raftkit_core.config import ReadPolicy
+from raftkit_core.errors import BadRequest, OutcomeUnknown, Overloaded, RaftError, RPCTimeout
+from raftkit_core.types.session import SessionSerial
+from raftkit_core.util.checkpoint import take_turn
+from raftkit_http.api.decode import check_depth
+from raftkit_http.api.envelope import ErrorBody, status_of
+from raftkit_http.api.middleware import Call, log
+from raftkit_http.api.redact import info_for
+from raftkit_http.protocol.lock_schema import EnterRequest, GrantedRequest, LeaveRequest
+from raftkit_http.protocol.printable import clean
+from raftkit_http.protocol.schema import MAX_SAFE_INT, SOCKET_VERSION, ConsistencyName, ReadRequest, SessionRequest
+from raftkit_http.routes import locks as places
+from raftkit_http.routes import sessions
+from raftkit_http.routes.kv import answer_read, confirm_position, read_keys
+from raftkit_http.routes.write import command_of_bytes, propose, propose_many, session_ref
+from raftkit_http.server.connection import CONNECTION
+
+T = TypeVar("T")
+
+PING_SECONDS = 20.0
+MAX_IN_FRAME = 1024
+"""Maximum number of writes or reads in one frame."""
+STEP_BYTES = 1024 * 1024
+"""Frames of this size, or with :data:`MAX_IN_FRAME` writes or reads, fill a turn of the event loop."""
+CLOSE_SECONDS = 2.0
+WINDOW_BYTES = 2 * 1024 * 1024
+"""Maximum size of the frames in flight, and of those that wait, unless it is a single one."""
+
+UNSENT_BYTES = 256 * 1024
+"""A client has stopped reading if more than this waits to be sent to it."""
+
+
+PostPath = Literal["/v1/sessions/keep-alive", "/v1/places", "/v1/places/granted", "/v1/places/leave"]
+
+
+class Frame(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    id: Annotated[int, msgspec.Meta(ge=0, lt=MAX_SAFE_INT)]
+    op: Literal["write", "writes", "read", "reads"] | PostPath
+    body: Any
+    timeout_ms: Annotated[int, msgspec.Meta(ge=1, lt=2**31)] | None = None
+
+
+class SerialWrite(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    serial: Annotated[int, msgspec.Meta(ge=0, lt=MAX_SAFE_INT)]
+    acknowledged_floor: Annotated[int, msgspec.Meta(ge=0, lt=MAX_SAFE_INT)]
+    command: bytes
+
+
+class ManyWrites(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    session: str | None
+    writes: Annotated[list[SerialWrite], msgspec.Meta(min_length=1, max_length=MAX_IN_FRAME)]
+
+
+class ManyReads(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    consistency: ConsistencyName
+    keys: Annotated[list[str], msgspec.Meta(min_length=1, max_length=MAX_IN_FRAME)]
+
+
+_POSTS: dict[str, tuple[type[Any], Callable[[Call, Any], Awaitable[Any]]]] = {
+    "/v1/sessions/keep-alive": (SessionRequest, sessions.keep_alive),
+    "/v1/places": (EnterRequest, places.enter),
+    "/v1/places/granted": (GrantedRequest, places.granted),
+    "/v1/places/leave": (LeaveRequest, places.leave),
+}
+_frames = msgspec.msgpack.Decoder(Frame, strict=True)
+_encoder = msgspec.msgpack.Encoder()
+
+
+def decode_socket_frame(data: bytes) -> Frame:
+    """Raises: BadRequest."""
+    try:
+        frame = _frames.decode(data)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise BadRequest(f"this is no frame: {clean(str(error))}") from error
+    if frame.op in ("write", "read"):  # the other bodies have types of a fixed depth
+        check_depth(frame.body)
+    return frame
+
+
+async def get_socket(call: Call) -> web.WebSocketResponse:
+    api = call.api
+    call.require_place()
+    call.query.integer("version", minimum=1, maximum=SOCKET_VERSION)
+    if len(api.sockets) >= api.limits.max_sockets:
+        raise Overloaded(f"{api.raft.id} serves {api.limits.max_sockets} WebSockets already", hint="close some")
+    # compress=False: compression costs more than it saves in a data centre, and a few bytes could unpack to gigabytes.
+    # autoping=False: pings count as messages for the deadline on incomplete messages.
+    socket = web.WebSocketResponse(
+        compress=False,
+        max_msg_size=call.command_limit_bytes,
+        heartbeat=PING_SECONDS,
+        timeout=CLOSE_SECONDS,
+        autoping=False,
+    )
+    if not socket.can_prepare(call.request):
+        raise BadRequest("/v1/ws takes WebSocket connections only", hint="use POST /v1/write and POST /v1/read")
+    await socket.prepare(call.request)
+    call.begun = socket
+    api.sockets.add(socket)
+    try:
+        await SocketConnection(call, socket).run()
+    finally:
+        api.sockets.discard(socket)
+    return socket
+
+
+class Taken(NamedTuple):
+    """A received frame. ``deadline`` is a time of the event loop."""
+
+    frame: Frame
+    weight: int
+    size: int
+    deadline: float
+
+
+class SocketConnection:
+    """Serves one connection: reads all frames, and runs them while the window has room."""
+
+    def __init__(self, call: Call, socket: web.WebSocketResponse) -> None:
+        self._call = call
+        self._api = call.api
+        self._socket = socket
+        self._connection = call.request.get(CONNECTION)
+        self._looking_up = asyncio.Lock()
+        self._running = 0
+        self._running_bytes = 0
+        self._waiting: deque[Taken] = deque()
+        self._waiting_weight = 0
+        self._waiting_bytes = 0
+
+    async def run(self) -> None:
+        transport = self._call.request.transport
+        if transport is not None:
+            transport.set_write_buffer_limits(high=UNSENT_BYTES)
+        try:
+            await self._read()
+        finally:
+            for taken in self._waiting:  # the client has gone, and none of them has begun
+                self._api.received.leave(self._call.host, taken.size)
+            self._waiting.clear()
+
+    async def _read(self) -> None:
+        while True:
+            if self._connection is not None:
+                self._connection.message_arrived()
+            message = await self._socket.receive()
+            if message.type is WSMsgType.PING:
+                await self._send_pong(message.data)
+            elif message.type is WSMsgType.BINARY:
+                try:
+                    frame = decode_socket_frame(message.data)
+                except BadRequest:
+                    await self._socket.close(code=1007, message=b"a frame is [id, op, body]")
+                    return
+                await self._take(frame, len(message.data))
+            elif message.type is WSMsgType.TEXT:
+                await self._socket.close(code=1003, message=b"frames are binary MessagePack")
+                return
+            elif message.type is not WSMsgType.PONG:
+                return
+
+    async def _take(self, frame: Frame, size: int) -> None:
+        limits = self._api.limits
+        timeout = limits.default_timeout
+        if frame.timeout_ms is not None:
+            timeout = min(frame.timeout_ms / 1000, limits.max_timeout)
+        taken = Taken(frame, _weight(frame), size, self._call.now() + timeout)
+        is_full = self._waiting and (
+            self._waiting_weight + taken.weight > limits.max_socket_waiting or self._waiting_bytes + size > WINDOW_BYTES
+        )
+        if is_full or not self._api.received.take(self._call.host, size):
+            await self._refuse(frame)  # waits, and so stops reading, while the client does not read
+        elif not self._waiting and self._has_room_for(taken):
+            self._begin(taken)
+        else:
+            self._waiting.append(taken)
+            self._waiting_weight += taken.weight
+            self._waiting_bytes += size
+
+    def _has_room_for(self, taken: Taken) -> bool:
+        return not self._running or (
+            self._running + taken.weight <= self._api.limits.max_socket_window
+            and self._running_bytes + taken.size <= WINDOW_BYTES
+        )
+
+    def _begin(self, taken: Taken) -> None:
+        self._running += taken.weight
+        self._running_bytes += taken.size
+        # Keeps the order of writes: tasks start in the order of their creation, take turns in that order, and propose
+        # before they wait again.
+        self._api.own(self._serve(taken))
+
+    def _ended(self, ended: Taken) -> None:
+        self._running -= ended.weight
+        self._running_bytes -= ended.size
+        self._api.received.leave(self._call.host, ended.size)
+        while self._waiting and self._has_room_for(self._waiting[0]):
+            taken = self._waiting.popleft()
+            self._waiting_weight -= taken.weight
+            self._waiting_bytes -= taken.size
+            self._begin(taken)
+
+    async def _serve(self, taken: Taken) -> None:
+        try:
+            await take_turn(taken.weight / MAX_IN_FRAME + taken.size / STEP_BYTES)
+            await self._send(await self._answer(taken))
+        finally:
+            self._ended(taken)
+
+    def _told(self, error: BaseException) -> ErrorBody:
+        return ErrorBody.of(info_for(self._call.caller, error))
+
+    async def _refuse(self, frame: Frame) -> None:
+        error = Overloaded(
+            f"{self._api.limits.max_socket_window} requests of this connection are in flight, and more wait",
+            hint="await answers before you send more",
+        )
+        await self._send((frame.id, False, self._told(error)))
+
+    async def _send(self, answer: tuple[int, bool, Any]) -> None:
+        try:
+            data = _encoder.encode(answer)
+        except Exception as error:
+            log.exception("an answer cannot be encoded")  # a result of the state machine; the client must get an answer
+            data = _encoder.encode((answer[0], False, self._told(error)))
+        # If the client has gone, its request was still carried out.
+        if not self._socket.closed:
+            with self._api.sending(self._call.host, len(data)), suppress(ConnectionError):
+                await self._socket.send_bytes(data)
+                await self._writable()
+
+    async def _writable(self) -> None:
+        if self._connection is not None:
+            await self._connection.writable()
+
+    async def _send_pong(self, data: bytes) -> None:
+        with suppress(ConnectionError):  # the next receive() reports it
+            await self._socket.pong(data)
+
+    async def _answer(self, taken: Taken) -> tuple[int, bool, Any]:
+        frame, deadline = taken.frame, taken.deadline
+        call = Call(
+            self._api,
+            self._call.request,
+            self._call.query,
+            deadline,
+            owned=True,
+            caller=self._call.caller,
+            is_deadline_given=frame.timeout_ms is not None,
+        )
+        call.body_bytes, call.encode = taken.size, _encoder.encode
+        try:
+            self._api.access.require_current(call.caller)
+            if deadline <= call.now():
+                raise RPCTimeout("its turn did not come within the deadline", outcome="not_applied")
+            with self._api.admitted(count=frame.op != "/v1/places/granted"), call.timeout():
+                return frame.id, True, await self._carry_out(call, frame)
+        except RaftError as error:
+            return frame.id, False, self._told(error)
+        except TimeoutError:
+            late = OutcomeUnknown if call.changing else RPCTimeout
+            outcome: Literal["unknown", "not_applied"] = "unknown" if call.changing else "not_applied"
+            return frame.id, False, self._told(late("no answer within the deadline", outcome=outcome))
+        except Exception as error:
+            log.exception("a %s frame failed", frame.op)
+            return frame.id, False, self._told(error)
+
+    async def _carry_out(self, call: Call, frame: Frame) -> Any:
+        if frame.op in _POSTS:
+            return await _post(call, frame)
+        if frame.op in ("write", "writes"):
+            call.caller.require("write")
+        if frame.op == "writes":
+            return await _many(call, frame.body)
+        if frame.op == "write":
+            if type(frame.body) is not bytes:
+                raise BadRequest("the body of a write is the encoded command (bytes)")
+            return await propose(call, command_of_bytes(call.raft, frame.body))
+        request = _body_of(frame, ManyReads) if frame.op == "reads" else _body_of(frame, ReadRequest)
+        await confirm_position(call, ReadPolicy(request.consistency))
+        async with self._looking_up:
+            await self._writable()
+            if isinstance(request, ManyReads):
+                return await read_keys(call, request.keys, ReadPolicy.STALE)
+            return (await answer_read(call, msgspec.structs.replace(request, consistency="stale")))[1]
+
+
+def _weight(frame: Frame) -> int:
+    """The number of writes or reads in a frame. An invalid frame counts as one and is refused later."""
+    body = frame.body
+    if frame.op not in ("writes", "reads") or type(body) is not list or len(body) != 2 or type(body[1]) is not list:
+        return 1
+    return max(1, min(len(body[1]), MAX_IN_FRAME))
+
+
+def _body_of(frame: Frame, into: type[T]) -> T:
+    """Raises: BadRequest."""
+    try:
+        return msgspec.convert(frame.body, into, strict=True)
+    except (msgspec.ValidationError, RecursionError) as error:
+        raise BadRequest(f"this is no valid body of {frame.op}: {clean(str(error))}") from error
+
+
+async def _post(call: Call, frame: Frame) -> Any:
+    """Run a frame that stands for a POST; the metrics count it as one."""
+    into, handler = _POSTS[frame.op]
+    try:
+        call.caller.require("write")
+        answer = await handler(call, _body_of(frame, into))
+    except RaftError as error:
+        call.api.metrics.request(frame.op, status_of(error))
+        raise
+    call.api.metrics.request(frame.op, 200)
+    return answer
+
+
+async def _many(call: Call, body: Any) -> list[tuple[bool, Any]]:
+    try:
+        many = msgspec.convert(body, ManyWrites, strict=True, builtin_types=(bytes,))
+    except (msgspec.ValidationError, RecursionError) as error:
+        raise BadRequest(f"these are no writes: {clean(str(error))}") from error
+    session = None if many.session is None else session_ref(many.session)
+    if session is None and any(write.serial or write.acknowledged_floor for write in many.writes):
+        raise BadRequest("a serial needs a session")
+    refused: dict[int, RaftError] = {}
+    commands: list[Any] = []
+    serials: list[SessionSerial] = []
+    for number, write in enumerate(many.writes):
+        try:
+            command = command_of_bytes(call.raft, write.command)
+        except RaftError as error:
+            refused[number] = error
+            continue
+        commands.append(command)
+        if session is not None:
+            serials.append(SessionSerial(session, write.serial, write.acknowledged_floor))
+    answers = iter(await propose_many(call, commands, None if session is None else serials) if commands else ())
+    told = [refused[number] if number in refused else next(answers) for number in range(len(many.writes))]
+    return [
+        (False, ErrorBody.of(info_for(call.caller, answer))) if isinstance(answer, RaftError) else (True, answer)
+        for answer in told
+    ]

@@ -1,0 +1,220 @@
+"""Access control for clients: host names, tokens and roles, a limit on failed attempts, and an audit log.
+
+Without a tokens file everyone who can connect may do everything, so the node listens on loopback only, unless it was
+started with ``--insecure``. With one, every route that shows or changes data needs a token with its role or a higher
+one.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import logging
+from collections import OrderedDict
+from functools import lru_cache
+from typing import Literal
+from urllib.parse import urlsplit
+
+import msgspec
+from aiohttp import hdrs, web
+
+from raftkit_core.admin.tokens import Role, Token, TokenTable, read_changed_tokens, read_tokens
+from raftkit_core.errors import AccessDenied
+from raftkit_core.types.security import Security
+from raftkit_http.protocol.printable import clean, quoted
+from raftkit_http.protocol.tls import file_stamp, warn_if_readable
+
+logger = logging.getLogger("raftkit_http.access")
+audit_log = logging.getLogger("raftkit.audit")
+
+RouteRole = Literal["open", "read", "write", "admin"]
+"""The role that a route requires; ``open`` requires none."""
+
+FAILURES_BURST = 10
+"""Wrong tokens that one address may send at once; after that one per second."""
+FAILURES_PER_SECOND = 1.0
+ADDRESSES_MAX = 4096
+"""How many addresses with failures are remembered; the oldest are forgotten."""
+
+
+class Unauthenticated(AccessDenied):
+    """The token is missing or unknown (HTTP 401)."""
+
+
+class TooManyFailures(AccessDenied):
+    """Too many wrong tokens came from this address (HTTP 429). A valid token is still accepted."""
+
+
+class Caller(msgspec.Struct, frozen=True):
+    """Who sends a request: the name of a token, or ``anyone`` if no token is needed."""
+
+    name: str
+    role: Role
+    token: Token | None = None
+
+    @property
+    def by_token(self) -> bool:
+        return self.token is not None
+
+    def allows(self, role: RouteRole) -> bool:
+        return role == "open" or _RANK[self.role] >= _RANK[role]
+
+    def require(self, role: RouteRole) -> None:
+        """Raises: AccessDenied unless the caller has ``role`` or a higher one."""
+        if not self.allows(role):
+            raise AccessDenied(
+                f"the token {self.name!r} has the role {self.role}, this needs {role}",
+                hint=f"use a token with that role: raftkit token new NAME --role {role}",
+            )
+
+
+_RANK: dict[str, int] = {"read": 0, "write": 1, "admin": 2}
+ANYONE = Caller("anyone", "admin")
+NOBODY = Caller("nobody", "read")
+"""A caller without a valid token on an open route."""
+
+
+class Access:
+    """The rules of one node. ``names`` are its host names."""
+
+    def __init__(self, security: Security | None = None, *, names: frozenset[str] = frozenset()) -> None:
+        """Raises: ConfigError if the tokens file cannot be used."""
+        self._path = None if security is None else security.tokens
+        self._allowed = frozenset(map(_canonical, () if security is None else security.allowed_hosts))
+        self._names = self._allowed.union(map(_canonical, names), ("localhost",))
+        self._stamp = file_stamp(self._path)
+        self._table: TokenTable | None = None
+        self.failures = FailureLimit("a wrong token")
+        self.strangers = FailureLimit()
+        """Limits how many admin requests of unknown callers are written to the audit log."""
+        if self._path is not None:
+            warn_if_readable(self._path)
+            self._table = read_tokens(self._path)
+            if not self._table.tokens:
+                logger.warning("%s holds no token: no client has access (raftkit token new)", self._path)
+
+    def refresh(self) -> bool:
+        """Read the tokens again if the file has changed; returns whether it had. Raises: ConfigError; the old tokens
+        stay."""
+        stamp = file_stamp(self._path)
+        if self._path is None or stamp == self._stamp:
+            return False
+        table = read_changed_tokens(self._path)
+        if self._table is not None:
+            gone = {token.name for token in self._table.tokens if not table.holds(token)}
+            if gone:
+                audit_log.info("tokens that are no longer valid: %s", ", ".join(sorted(gone)))
+        self._table = table
+        self._stamp = stamp
+        return True
+
+    def identify(self, request: web.Request, role: RouteRole, now: float, *, any_host: bool = False) -> Caller:
+        """Check ``Origin``, token and ``Host``, and return the caller. ``any_host`` skips ``Host``. Raises:
+        AccessDenied."""
+        self._check_origin(request)
+        caller = self._caller(request, role, now)
+        if not caller.by_token and not any_host:
+            # Against DNS rebinding: such a page can send requests to this machine, but has no token.
+            self._check_host(request)
+        return caller
+
+    def _caller(self, request: web.Request, role: RouteRole, now: float) -> Caller:
+        table = self._table
+        if table is None:
+            return ANYONE
+        given = request.headers.getall(hdrs.AUTHORIZATION, ())
+        # Two headers are refused: a proxy in front of this node may have checked the other one.
+        kind, _, secret = (given[0] if len(given) == 1 else "").partition(" ")
+        if kind.lower() == "bearer" and (token := table.find(secret.strip())) is not None:
+            return Caller(token.name, token.role, token)
+        if role == "open":
+            return NOBODY
+        if secret and not self.failures.take(request.remote or "", now):
+            raise TooManyFailures("too many wrong tokens", hint="wait a second", retryable=True)
+        raise Unauthenticated("a valid token is needed", hint="name its file: --token-file FILE")
+
+    def require_current(self, caller: Caller) -> None:
+        """For each request on a long-lived connection. Raises: AccessDenied if the token has been revoked."""
+        if caller.token is not None and (self._table is None or not self._table.holds(caller.token)):
+            raise Unauthenticated("the token was revoked", hint="name the file of a valid one: --token-file FILE")
+
+    def _check_host(self, request: web.Request) -> None:
+        """Refuse a ``Host`` that is no name of this node: a sign of DNS rebinding. Raises: AccessDenied."""
+        given = request.headers.get(hdrs.HOST)
+        if given is None or host_of(given) in self._names or _is_ip(host_of(given)):
+            return
+        raise AccessDenied(
+            f"Host {quoted(given)} is not a name of this node", hint=f"{_to_allow(host_of(given))}, or use a token"
+        )
+
+    def _check_origin(self, request: web.Request) -> None:
+        """Refuse requests that a browser sends for a page of another site.
+
+        Pages of ``allowed_hosts`` are accepted: behind a proxy their ``Host`` may lack the port, or be the node's.
+
+        Raises: AccessDenied.
+        """
+        origin = request.headers.get(hdrs.ORIGIN)
+        if origin is None:
+            return
+        site = origin.partition("://")[2]
+        if site != request.headers.get(hdrs.HOST, "") and host_of(site) not in self._allowed:
+            raise AccessDenied(f"requests from pages of {quoted(origin)} are refused", hint=_to_allow(host_of(site)))
+
+
+def _canonical(name: str) -> str:
+    return name.lower().rstrip(".")
+
+
+def _to_allow(host: str) -> str:
+    name = f'"{clean(host)}"' if host else "the name"
+    return f"if clients reach the cluster under it, add {name} to [security] allowed_hosts"
+
+
+@lru_cache(maxsize=64)
+def host_of(header: str) -> str:
+    """The host of a ``Host`` header in lower case, without port and brackets; "" if it is not valid."""
+    if any(char in header for char in "@/?#\\"):
+        return ""
+    try:
+        return (urlsplit("//" + header).hostname or "").rstrip(".")
+    except ValueError:
+        return ""
+
+
+@lru_cache(maxsize=64)
+def _is_ip(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+class FailureLimit:
+    """A rate limit on failures, for each address."""
+
+    def __init__(self, what: str | None = None) -> None:
+        """Failures within the limit are logged as ``what``; None: not logged."""
+        self._what = what
+        self._left: OrderedDict[str, tuple[float, float]] = OrderedDict()
+        self.refused = 0
+
+    def take(self, address: str, now: float) -> bool:
+        """Count a failure of ``address``. Returns False if it is above the limit."""
+        left, since = self._left.pop(address, (float(FAILURES_BURST), now))
+        left = min(float(FAILURES_BURST), left + (now - since) * FAILURES_PER_SECOND)
+        self._left[address] = (max(left - 1.0, 0.0), now)
+        if len(self._left) > ADDRESSES_MAX:
+            self._left.popitem(last=False)
+        if left < 1.0:
+            self.refused += 1
+            return False
+        if self._what is not None:
+            logger.warning("%s from %s", self._what, address)
+        return True
+
+
+def audit(caller: Caller, request: web.Request, status: int) -> None:
+    """Log one line for an admin request, successful or not. It contains no body and no secret."""
+    path = request.path if request.path.isprintable() else ascii(request.path)
+    audit_log.info("%s from %s: %s %s %d", caller.name, request.remote, request.method, path[:200], status)

@@ -1,0 +1,194 @@
+"""An HTTP server of a node: for peers, for clients, or for both. It does not know about Raft."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import ssl
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any
+
+from aiohttp import web
+
+from raftkit_core.errors import AddressInUse, ConfigError
+from raftkit_http.protocol.settings import Address
+from raftkit_http.server.connection import KEEPALIVE_TIMEOUT, READ_BYTES, GuardedConnection
+from raftkit_http.server.listener import Listener
+
+logger = logging.getLogger("raftkit_http.server")
+
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+CLIENT_BODY_BYTES_MAX = 24 * 1024 * 1024
+"""Enough for an entry of 16 MiB as base64 in JSON."""
+BODY_DEADLINE = 20.0
+"""Seconds in which a client must send a body. aiohttp has no such deadline."""
+SHUTDOWN_TIMEOUT = 2.0
+"""Seconds for running handlers at :meth:`HttpServer.close` (aiohttp's default: 60)."""
+HEADERS_MAX = 64
+HEADER_LINE_BYTES_MAX = 8190
+
+STREAMED_PREFIX = ("/raft/", "/v1/")
+"""Handlers of these paths read the body themselves, with deadlines of their own."""
+
+
+class HttpServer:
+    """A listener with routes: call ``add_routes`` any number of times, ``start`` once, then ``close``.
+
+    ``close`` first stops accepting and runs the ``on_close`` callbacks, which can end long-lived responses.
+    """
+
+    def __init__(self, listen: Address, tls: ssl.SSLContext | None = None, *, listeners: int = 1) -> None:
+        """``listeners``: how many listeners the node has."""
+        self.listen = listen
+        self.app = web.Application(
+            client_max_size=CLIENT_BODY_BYTES_MAX, middlewares=[_tell_connection, _body_guard], logger=logger
+        )
+        self.listener: Listener | None = None
+        self._tls = tls
+        self._listeners = listeners
+        self._runner: web.AppRunner | None = None
+        self._on_close: list[Callable[[], Awaitable[None]]] = []
+        self._port: int | None = None
+        self._closed = False
+
+    @property
+    def started(self) -> bool:
+        return self._runner is not None
+
+    @property
+    def port(self) -> int:
+        """The port listened on; before ``start`` the configured one (0: the system chooses one)."""
+        return self.listen.port if self._port is None else self._port
+
+    @property
+    def url(self) -> str:
+        return Address(self.listen.host, self.port, self.listen.scheme).url
+
+    def add_routes(self, routes: Iterable[web.AbstractRouteDef]) -> None:
+        """Add routes (``web.get("/v1/status", handler)``, …). Raises: ConfigError once the server has started."""
+        if self.started or self._closed:
+            raise ConfigError("routes must be added before the HTTP server starts")
+        self.app.add_routes(list(routes))
+
+    def on_close(self, callback: Callable[[], Awaitable[None]]) -> None:
+        """Call ``callback`` at the beginning of ``close``."""
+        self._on_close.append(callback)
+
+    async def start(self) -> None:
+        """Listen. Raises: AddressInUse naming the port; ConfigError if the host is not of this machine."""
+        if self._closed:
+            raise ConfigError("the HTTP server was closed and cannot start again")
+        if self._runner is not None:
+            return
+        options: dict[str, Any] = {
+            "access_log": None,  # one line per request is too much
+            "keepalive_timeout": KEEPALIVE_TIMEOUT,
+            "lingering_time": 1.0,  # how long to read on after a refused body
+            "read_bufsize": READ_BYTES // 4,  # stop reading a body after the first read, until its handler takes it
+            "auto_decompress": False,  # a small compressed body could unpack to gigabytes
+            "max_headers": HEADERS_MAX,
+            "max_line_size": HEADER_LINE_BYTES_MAX,
+            "max_field_size": HEADER_LINE_BYTES_MAX,
+        }
+        runner = web.AppRunner(self.app, handle_signals=False, shutdown_timeout=SHUTDOWN_TIMEOUT, **options)
+        await runner.setup()
+        server = runner.server
+        assert server is not None, "setup() makes the server"
+        loop = asyncio.get_running_loop()
+        listener = Listener(
+            lambda: _QuietHandler(server, loop=loop, logger=logger, **options), self._tls, listeners=self._listeners
+        )
+        try:
+            await listener.start(self.listen.host, self.listen.port)
+        except OSError as error:
+            await runner.cleanup()
+            raise _listen_error(self.listen, error) from error
+        if not self.listen.is_loopback and all(Address(host, 0).is_loopback for host in listener.hosts):
+            # In /etc/hosts of many systems the name of the machine has a loopback address.
+            logger.warning(
+                "%s is %s on this machine, which others cannot reach: listen on 0.0.0.0, with the name in ?advertise=",
+                self.listen.host,
+                " and ".join(listener.hosts),
+            )
+        self.listener = listener
+        self._runner = runner
+        self._port = listener.port
+
+    async def close(self) -> None:
+        """Stop accepting, run the ``on_close`` callbacks, give handlers ``SHUTDOWN_TIMEOUT``. Idempotent."""
+        self._closed = True
+        runner, self._runner = self._runner, None
+        if runner is None:
+            return
+        assert self.listener is not None, "it was started with the runner"
+        await self.listener.stop_accepting()
+        for callback in self._on_close:
+            await callback()
+        await runner.cleanup()
+        await self.listener.close()
+
+
+class _QuietHandler(web.RequestHandler):
+    """Answers invalid HTTP briefly. aiohttp would repeat it and log a traceback, so anyone could fill the log."""
+
+    def handle_error(
+        self, request: web.BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
+    ) -> web.StreamResponse:
+        if status != 400:
+            return super().handle_error(request, status, exc, message)
+        response = web.Response(status=400, text="this is no valid HTTP request\n")
+        response.force_close()
+        return response
+
+
+def _listen_error(listen: Address, error: OSError) -> Exception:
+    """The error for the user, with a hint."""
+    if error.errno == errno.EADDRINUSE:
+        return AddressInUse(
+            f"port {listen.port} on {listen.host} is in use by another process",
+            hint=f"stop what listens there (ss -ltnp 'sport = :{listen.port}' shows it) or choose another port",
+        )
+    if error.errno == errno.EACCES:
+        return ConfigError(
+            f"no permission to listen on port {listen.port} of {listen.host}", hint="choose a port above 1023"
+        )
+    return ConfigError(
+        f"cannot listen on {listen.url}: {error.strerror or error}",
+        hint="listen on an address of this machine, and put the name others use in ?advertise=",
+    )
+
+
+@web.middleware
+async def _tell_connection(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Tell the connection when a request begins and ends."""
+    transport = request.transport
+    connection = None if transport is None or transport.is_closing() else transport.get_protocol()
+    if not isinstance(connection, GuardedConnection):
+        return await handler(request)
+    connection.request_began(request)
+    try:
+        return await handler(request)
+    finally:
+        connection.request_ended()
+
+
+@web.middleware
+async def _body_guard(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Read the whole body before the handler runs, with one deadline.
+
+    A compressed body is refused, because its real size is unknown.
+    """
+    if request.path.startswith(STREAMED_PREFIX) or not request.can_read_body:
+        return await handler(request)
+    if request.headers.get("Content-Encoding", "identity").lower() != "identity":
+        return web.Response(status=415, text="compressed bodies are not accepted\n")
+    try:
+        async with asyncio.timeout(BODY_DEADLINE):
+            await request.read()
+    except TimeoutError:
+        response = web.Response(status=408, text=f"the body did not arrive within {BODY_DEADLINE:g} s\n")
+        response.force_close()
+        return response
+    return await handler(request)

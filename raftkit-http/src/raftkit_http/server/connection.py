@@ -1,0 +1,170 @@
+"""One accepted connection: stands between its transport and aiohttp, and knows whether a request is being handled.
+
+aiohttp has no deadline for headers and does not tell which connections are idle. Both follow from the bytes that pass
+here and from the server's middleware.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import cast
+
+from aiohttp import StreamReader, web
+
+from raftkit_http.protocol.frames import abort, bytes_unsent
+
+HEADER_DEADLINE = 5.0
+"""Seconds from the first byte of a request to the end of its header."""
+HEADER_BYTES_MAX = 64 * 1024
+"""After this many bytes, nothing more is read until they have turned out to contain a whole header."""
+READ_BYTES = 64 * 1024
+"""Maximum size of one read. Hundreds of clients may begin to send large bodies in the same turn of the event loop."""
+KEEPALIVE_TIMEOUT = 3660.0
+"""Seconds a connection may idle between requests: longer than any proxy keeps one.
+
+A proxy sends a request on a connection that it believes open. If the node closes it at that moment, the request is
+lost. So the proxy must be the one that closes: by default nginx and AWS do after 1 minute, Google Cloud after 10,
+Envoy after 60. Idle connections cost little, and the listener closes the oldest ones when there are too many.
+"""
+
+
+class GuardedConnection(asyncio.Protocol):
+    """Passes everything on to ``http``, aiohttp's protocol. Calls ``lost`` when the connection has ended."""
+
+    def __init__(self, http: asyncio.Protocol, lost: Callable[[], None]) -> None:
+        self.is_peer = False
+        """An authenticated node of this cluster: its connection is never closed to make room."""
+        self.is_surplus = False
+        """There are too many connections: serve only peers and health probes on this one, and close it after that."""
+        self.messages: int | None = None
+        """Complete messages received; None before this is a WebSocket. See :meth:`message_arrived`."""
+        self.is_amid_message = False
+        """Whether part of another WebSocket message has arrived."""
+        self._http = http
+        self._lost = lost
+        self._loop = asyncio.get_running_loop()
+        self._transport: asyncio.Transport | None = None
+        self._waiting_since: float | None = self._loop.time()
+        """Start of the wait for a request, or for the rest of its header; None while a handler runs."""
+        self._body: StreamReader | None = None
+        """Body of the last request. If that was refused, it may still arrive after the handler has returned."""
+        self._header_bytes = 0
+        self._held_back = b""
+        """Received beyond ``HEADER_BYTES_MAX``. Reading is paused while there is any."""
+        self._first_timer: asyncio.TimerHandle | None = None
+        self._header_timer: asyncio.TimerHandle | None = None
+        """Not cancelled when a header ends: one timer serves all requests within ``HEADER_DEADLINE``."""
+        self._writable = asyncio.Event()
+        self._writable.set()
+
+    # --- called by the event loop -----------------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        if hasattr(transport, "max_size"):  # of asyncio's own TCP transports
+            transport.max_size = READ_BYTES
+        # Load balancers and browsers open connections in advance: these may be idle as long as others.
+        self._first_timer = self._loop.call_later(HEADER_DEADLINE if self.is_surplus else KEEPALIVE_TIMEOUT, self.drop)
+        self._http.connection_made(transport)
+
+    def data_received(self, data: bytes) -> None:
+        self.is_amid_message = self.messages is not None
+        if self._waits_for_header:
+            if self._header_bytes > HEADER_BYTES_MAX and self._transport is not None:
+                self._held_back += data
+                self._transport.pause_reading()
+                return
+            if not self._header_bytes:
+                self._header_began()
+            self._header_bytes += len(data)
+        self._http.data_received(data)
+
+    def eof_received(self) -> bool | None:
+        return self._http.eof_received()
+
+    def pause_writing(self) -> None:
+        self._writable.clear()
+        self._http.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._writable.set()
+        self._http.resume_writing()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._transport = None
+        for timer in (self._first_timer, self._header_timer):
+            if timer is not None:
+                timer.cancel()
+        self._writable.set()
+        if self._waiting_since is not None and self._body is not None and not self._body.is_eof():
+            self._body.feed_eof()  # else aiohttp waits for the rest of a refused body
+        self._http.connection_lost(exc)
+        self._lost()
+        self._lost = lambda: None  # it refers to this object: a cycle would keep the buffers of the connection
+
+    # --- requests ---------------------------------------------------------------------------------------------------
+
+    def request_began(self, request: web.Request) -> None:
+        """The header of ``request`` is complete, and its handler starts."""
+        request[CONNECTION] = self
+        self._waiting_since, self._body, self._header_bytes = None, request.content, 0
+        if self._held_back and self._transport is not None:
+            data, self._held_back = self._held_back, b""
+            self._transport.resume_reading()
+            self._http.data_received(data)
+
+    def request_ended(self) -> None:
+        self._waiting_since = self._loop.time()
+
+    def message_arrived(self) -> None:
+        """Must be called after the upgrade to a WebSocket, and after each message, pings and pongs included."""
+        self.messages = 0 if self.messages is None else self.messages + 1
+        self.is_amid_message = False
+
+    @property
+    def idle_since(self) -> float | None:
+        """Since when it waits for a request; None while one is handled or its answer sent."""
+        return self._waiting_since if self._waits_for_header and not self.unread_bytes else None
+
+    @property
+    def unread_bytes(self) -> int:
+        """Bytes written that the client has not read."""
+        return 0 if self._transport is None else bytes_unsent(self._transport)
+
+    async def writable(self) -> None:
+        """Wait until the client has read most of what was written, or the connection ends."""
+        while not self._writable.is_set():
+            await self._writable.wait()
+
+    def drop(self) -> None:
+        """Close at once."""
+        if self._transport is not None:
+            abort(self._transport)
+
+    @property
+    def _waits_for_header(self) -> bool:
+        return self._waiting_since is not None and (self._body is None or self._body.is_eof())
+
+    def _header_began(self) -> None:
+        self._waiting_since = self._loop.time()
+        if self._first_timer is not None:
+            self._first_timer.cancel()
+            self._first_timer = None
+        if self._header_timer is None:
+            self._header_timer = self._loop.call_later(HEADER_DEADLINE, self._check_header)
+
+    def _check_header(self) -> None:
+        self._header_timer = None
+        if not self._header_bytes:
+            return
+        since = self.idle_since  # None: the request waits behind the answer to an earlier one
+        left = HEADER_DEADLINE if since is None else since + HEADER_DEADLINE - self._loop.time()
+        if left > 0:
+            self._header_timer = self._loop.call_later(left, self._check_header)
+        else:
+            self.drop()
+
+
+CONNECTION = web.RequestKey("raftkit_connection", GuardedConnection)
+"""The connection of a request. Missing if it has ended, or if the routes are served by an application's own server."""

@@ -1,0 +1,350 @@
+"""Accepts connections, with limits on their number and a deadline for each stage.
+
+A connection is counted before its TLS handshake. If there are too many, :mod:`raftkit_http.server.connection_limits`
+decides.
+
+=============  ===============================  ======================================================
+stage          ends after                       then
+=============  ===============================  ======================================================
+TLS handshake  :data:`HANDSHAKE_DEADLINE`       closed
+header         ``connection.HEADER_DEADLINE``   closed
+body           its handler's deadline           408
+answer         :data:`STALL_DEADLINE` with less closed
+               than :data:`ANSWER_RATE_MIN`
+               taken of it (a peer: nothing)
+message        :data:`MESSAGE_DEADLINE` (on a   closed
+               WebSocket)
+idle           aiohttp's keep-alive timeout     closed
+=============  ===============================  ======================================================
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import itertools
+import logging
+import socket
+import ssl
+import sys
+from asyncio.sslproto import SSLProtocol
+from collections.abc import Callable
+from typing import Any
+
+from raftkit_core.util.checkpoint import take_turn
+from raftkit_core.util.forks import close_in_children
+from raftkit_http.server.connection import GuardedConnection
+from raftkit_http.server.connection_limits import Places
+from raftkit_http.server.descriptors import connections_allowed
+
+logger = logging.getLogger("raftkit_http.listener")
+
+HANDSHAKE_DEADLINE = 5.0
+STALL_DEADLINE = 30.0
+"""Close a connection if its client has read too little of an answer for this many seconds."""
+ANSWER_RATE_MIN = 8 * 1024
+"""Minimum average rate, in bytes per second, at which a client must read a large answer."""
+UNSENT_BYTES_MAX = 128 * 1024
+"""Limit of the system's send buffer. With a buffer of megabytes a slow reader would look like one that does not read,
+because the system reports progress only after a third of it has been sent."""
+MESSAGE_DEADLINE = 20.0
+"""Seconds from the first byte of a WebSocket message to its last, plus or minus a sweep."""
+SWEEP_INTERVAL = 5.0
+CONNECTIONS_MAX = 6144
+"""Open connections. Lower if the process may not open enough file descriptors."""
+CONNECTIONS_PER_ADDRESS_MAX = 4096
+"""Enough for 1,000 programs behind one address, each with a WebSocket, a watch and two other requests."""
+SURPLUS_MAX = 256
+"""Connections beyond these limits, on which a request is refused with 503."""
+BACKLOG = 512
+ACCEPTS_PER_TURN = 16
+"""New connections in one turn of the event loop. With a turn for each, a busy node accepts fewer than arrive."""
+ACCEPT_PAUSE = 0.2
+"""Seconds to wait before accepting again after the system has run out of file descriptors."""
+ACCEPT_FAILURES_AT_ONCE = 16
+_OUT_OF_DESCRIPTORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+_NOT_OF_THIS_MACHINE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+"""A name can have addresses that the machine lacks, such as ``::1`` for ``localhost`` in a container without IPv6."""
+_TCP_NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None)
+
+
+class _Accepted:
+    """An accepted connection, from before its TLS handshake."""
+
+    def __init__(self, host: str, handler: GuardedConnection, sock: socket.socket) -> None:
+        self.host = host
+        self.handler = handler
+        self.socket = sock
+        self.opening: asyncio.Task[None] | None = None
+        self._accepted_at = asyncio.get_running_loop().time()
+        self._unread = 0
+        self._patience = 0.0
+        self._messages: int | None = None
+        self._message_since = 0.0
+
+    @property
+    def is_peer(self) -> bool:
+        return self.handler.is_peer
+
+    @property
+    def idle_since(self) -> float | None:
+        return self._accepted_at if self.opening is not None else self.handler.idle_since
+
+    def is_stalled(self, elapsed: float) -> bool:
+        """Whether the client reads too slowly. Call it every ``elapsed`` seconds.
+
+        Data written since the last call hides some of what was read, so the real minimum rate is up to twice the
+        constant.
+        """
+        former, self._unread = self._unread, self.handler.unread_bytes
+        if not former or not self._unread:
+            self._patience = STALL_DEADLINE
+            return False
+        taken = max(former - self._unread, 0)
+        if taken and self.handler.is_peer:  # a slow line between members is no attack, and their calls have deadlines
+            self._patience = STALL_DEADLINE
+        else:
+            self._patience = min(self._patience - elapsed + taken / ANSWER_RATE_MIN, STALL_DEADLINE)
+        return self._patience <= 0
+
+    def is_dripping(self, now: float) -> bool:
+        """Whether a message takes too long to arrive."""
+        if not self.handler.is_amid_message or self.handler.messages != self._messages:
+            self._messages = self.handler.messages
+            self._message_since = now
+            return False
+        return now - self._message_since >= MESSAGE_DEADLINE
+
+    def drop(self) -> None:
+        if self.opening is not None:
+            self.opening.cancel()
+        self.handler.drop()
+
+
+async def next_connection(listening: socket.socket) -> tuple[socket.socket, Any]:
+    """Like ``loop.sock_accept``, but a connection that arrives while the caller is cancelled is not leaked.
+
+    Raises: OSError.
+    """
+    loop = asyncio.get_running_loop()
+    while True:
+        try:
+            return listening.accept()
+        except (BlockingIOError, InterruptedError):
+            pass
+        came: asyncio.Future[None] = loop.create_future()
+        try:
+            loop.add_reader(listening, _wake, came)
+        except NotImplementedError:
+            # The default event loop of Windows has no readers. There such a connection may stay open until the process
+            # ends.
+            return await loop.sock_accept(listening)
+        try:
+            await came
+        finally:
+            loop.remove_reader(listening)
+
+
+def _wake(came: asyncio.Future[None]) -> None:
+    if not came.done():
+        came.set_result(None)
+
+
+async def _take_over(sock: socket.socket, handler: GuardedConnection, tls: ssl.SSLContext | None) -> None:
+    """Connect ``handler`` to ``sock``, after a TLS handshake if ``tls`` is given. Raises: OSError, TimeoutError."""
+    loop = asyncio.get_running_loop()
+    if tls is None:
+        await loop.connect_accepted_socket(lambda: handler, sock)
+        return
+    limits: dict[str, Any] = {"ssl_handshake_timeout": HANDSHAKE_DEADLINE, "ssl_shutdown_timeout": 1.0}
+    if isinstance(loop, asyncio.BaseEventLoop):
+        await loop.connect_accepted_socket(lambda: handler, sock, ssl=tls, **limits)
+        return
+    # uvloop's own TLS does not tell how much is unsent, so a client that reads nothing would not be noticed. asyncio's
+    # TLS works with the transports of any event loop.
+    shaken: asyncio.Future[None] = loop.create_future()
+    protocol = SSLProtocol(loop, handler, tls, shaken, server_side=True, **limits)
+    transport, _ = await loop.connect_accepted_socket(lambda: protocol, sock)
+    try:
+        await shaken
+    except BaseException:
+        transport.abort()
+        raise
+
+
+class Listener:
+    """Listening sockets. ``make_handler`` makes aiohttp's protocol for each connection."""
+
+    def __init__(
+        self, make_handler: Callable[[], asyncio.Protocol], tls: ssl.SSLContext | None, *, listeners: int = 1
+    ) -> None:
+        """``listeners``: how many there are in this process, which share its file descriptors."""
+        self._make_handler = make_handler
+        self._tls = tls
+        allowed = connections_allowed(CONNECTIONS_MAX + SURPLUS_MAX, listeners)
+        surplus_max = min(SURPLUS_MAX, max(1, allowed // 8))
+        total_max = min(CONNECTIONS_MAX, allowed - surplus_max)
+        # One address cannot take all connections.
+        per_address_max = min(CONNECTIONS_PER_ADDRESS_MAX, total_max - total_max // 4)
+        self._places: Places[_Accepted] = Places(
+            total_max=total_max, per_address_max=per_address_max, surplus_max=surplus_max
+        )
+        self._sockets: list[socket.socket] = []
+        self._tasks: list[asyncio.Task[None]] = []
+
+    @property
+    def port(self) -> int:
+        return int(self._sockets[0].getsockname()[1])
+
+    @property
+    def hosts(self) -> list[str]:
+        """The IP addresses listened on."""
+        return [str(sock.getsockname()[0]) for sock in self._sockets]
+
+    @property
+    def connections(self) -> int:
+        return len(self._places)
+
+    @property
+    def dropped(self) -> int:
+        """Connections closed to make room for others."""
+        return self._places.dropped
+
+    async def start(self, host: str, port: int) -> None:
+        """Listen on the addresses of ``host`` that this machine has. Raises: OSError if it has none, or one is in
+        use."""
+        close_in_children(self)
+        loop = asyncio.get_running_loop()
+        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        missing: OSError | None = None
+        try:
+            for family, _, _, _, address in dict.fromkeys(found):
+                try:
+                    self._listen(family, (address[0], self.port if self._sockets else port, *address[2:]))
+                except OSError as error:
+                    if error.errno not in _NOT_OF_THIS_MACHINE:
+                        raise
+                    logger.info("not listening on %s: %s", address[0], error.strerror)
+                    missing = error
+            if missing is not None and not self._sockets:
+                raise missing
+        except OSError:
+            self._close_sockets()
+            raise
+        self._tasks = [loop.create_task(self._accept(sock), name="accept") for sock in self._sockets]
+        self._tasks.append(loop.create_task(self._sweep(), name="sweep connections"))
+
+    def _listen(self, family: int, address: tuple[str | int, ...]) -> None:
+        """Raises: OSError."""
+        sock = socket.socket(family, socket.SOCK_STREAM)
+        try:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if family == socket.AF_INET6:
+                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            sock.setblocking(False)
+            sock.bind(address)
+            sock.listen(BACKLOG)
+        except OSError:
+            sock.close()
+            raise
+        self._sockets.append(sock)
+
+    async def stop_accepting(self) -> None:
+        """Close the sockets that listen. Idempotent."""
+        tasks, self._tasks = self._tasks, []
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            await asyncio.wait(tasks)
+        self._close_sockets()
+
+    async def close(self) -> None:
+        """Close all connections at once. Idempotent."""
+        await self.stop_accepting()
+        connections = self._places.connections()
+        opening = [accepted.opening for accepted in connections if accepted.opening is not None]
+        for accepted in connections:
+            accepted.drop()
+        if opening:
+            await asyncio.wait(opening)
+
+    def close_in_child(self) -> None:
+        """Close sockets that a forked child has inherited. Else the port stays in use after the parent has died, and
+        its clients wait."""
+        self._close_sockets()
+        for accepted in self._places.connections():
+            accepted.socket.close()
+
+    def _close_sockets(self) -> None:
+        for sock in self._sockets:
+            sock.close()
+        self._sockets = self._sockets[:0]
+
+    async def _accept(self, sock: socket.socket) -> None:
+        complained, failures = False, 0
+        for number in itertools.count(1):
+            if number % ACCEPTS_PER_TURN == 0:
+                await take_turn(line="connections")
+            try:
+                connection, address = await next_connection(sock)
+            except OSError as error:
+                if error.errno not in _OUT_OF_DESCRIPTORS:
+                    # The connection ended before it was accepted. Pause if this repeats, to avoid a busy loop.
+                    failures += 1
+                    await asyncio.sleep(0 if failures < ACCEPT_FAILURES_AT_ONCE else ACCEPT_PAUSE)
+                    continue
+                if not complained:
+                    logger.error("cannot accept connections: %s", error.strerror)
+                    complained = True
+                self._places.close_idle(asyncio.get_running_loop().time())
+                await asyncio.sleep(ACCEPT_PAUSE)
+                continue
+            complained, failures = False, 0
+            self._arrived(connection, str(address[0]))
+
+    def _arrived(self, connection: socket.socket, host: str) -> None:
+        loop = asyncio.get_running_loop()
+        handler = GuardedConnection(self._make_handler(), lambda: self._places.remove(accepted))
+        accepted: _Accepted = _Accepted(host, handler, connection)
+        if self._places.has_room(host, loop.time()):
+            self._places.add(accepted)
+        elif self._places.add_surplus(accepted, loop.time()):
+            accepted.handler.is_surplus = True
+        else:
+            connection.close()
+            return
+        connection.setblocking(False)
+        if _TCP_NOTSENT_LOWAT is not None:
+            with contextlib.suppress(OSError):
+                connection.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
+        taking_over = _take_over(connection, accepted.handler, self._tls)
+        accepted.opening = loop.create_task(taking_over, name="open connection")
+        accepted.opening.add_done_callback(lambda task: self._opened(accepted, task))
+
+    def _opened(self, accepted: _Accepted, opening: asyncio.Task[None]) -> None:
+        """A done callback, because a task that is cancelled before its first step runs none of its own code."""
+        accepted.opening = None
+        error = None
+        if not opening.cancelled():
+            error = opening.exception()
+            if error is None:
+                return
+            if not isinstance(error, OSError | TimeoutError):  # ssl.SSLError is an OSError
+                logger.error("a connection from %s could not be opened", accepted.host, exc_info=error)
+            else:
+                logger.debug("a connection from %s was not opened: %s", accepted.host, error)
+        accepted.socket.close()
+        self._places.remove(accepted)
+
+    async def _sweep(self) -> None:
+        """Close connections of clients that do not read their answers, or do not finish a message."""
+        loop = asyncio.get_running_loop()
+        swept_at = loop.time()
+        while True:
+            await asyncio.sleep(SWEEP_INTERVAL)
+            now = loop.time()
+            for accepted in self._places.connections():
+                if accepted.is_stalled(now - swept_at) or accepted.is_dripping(now):
+                    accepted.drop()
+            swept_at = now

@@ -1,0 +1,62 @@
+"""Several engines in a seeded simulation, with their disks checked after every step."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from raftkit_core.testing.simulation.engine_harness import EngineRing
+from raftkit_core.testing.simulation.engine_run import run, run_seed
+from raftkit_core.testing.simulation.engine_scenario import PROFILES, EngineScenario, plan
+from raftkit_core.testing.simulation.script import NO_FAULTS, EngineAction
+from raftkit_core.types.log_id import index_of
+
+SEEDS_PER_TEST = 10
+
+
+@pytest.mark.claim("api-defensive-6")
+@pytest.mark.parametrize("first", range(0, 30, SEEDS_PER_TEST))
+def test_faults_break_no_invariant_and_the_cluster_recovers(first: int) -> None:
+    for seed in range(first, first + SEEDS_PER_TEST):
+        report = run_seed(seed)
+        assert report.violation is None, f"seed {seed}: {report.violation}"
+
+
+@pytest.mark.parametrize(
+    ("seed", "profile"),
+    [
+        (1331, "mixed"),  # an oracle took a grant for early that another leader of the same term had overtaken
+        (646, "mixed"),  # an oracle wanted of a leader that won late what a greater one had committed
+    ],
+)
+def test_a_seed_that_once_failed_passes(seed: int, profile: str) -> None:
+    assert run_seed(seed, profile).violation is None
+
+
+@pytest.mark.parametrize("profile", PROFILES)
+def test_every_profile_does_something(profile: str) -> None:
+    reports = [run_seed(seed, profile, seconds=5.0) for seed in range(3)]
+    assert all(report.violation is None for report in reports)
+    assert sum(report.operations for report in reports) > 0
+
+
+def test_a_healthy_ring_elects_once_and_commits_everything() -> None:
+    writes = [EngineAction(0.3 + 0.05 * number, "write", count=4) for number in range(60)]
+    ring = EngineRing(EngineScenario(seed=1, voters=5, actions=writes, seconds=4.0, faults=NO_FAULTS))
+    ring.run(4.0)
+    leader = ring.settle()
+    assert len(ring.invariants.leaders) == 1
+    assert index_of(leader.state.committed) > 100
+
+
+@pytest.mark.claim("rule-engine-pure-function", "rule-randomness-handed", "api-asyncruntime")
+def test_one_seed_is_one_run() -> None:
+    assert run_seed(7) == run_seed(7)
+    assert run_seed(7).trace_hash != run_seed(8).trace_hash
+
+
+def test_a_scenario_survives_being_written_down() -> None:
+    scenario = plan(5)
+    again = msgspec.json.decode(msgspec.json.encode(scenario), type=EngineScenario)
+    assert again == scenario
+    assert run(again).trace_hash == run(scenario).trace_hash

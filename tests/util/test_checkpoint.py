@@ -1,0 +1,57 @@
+"""Steps of long work share the turns of the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+from raftkit_core.util.checkpoint import take_turn
+
+pytestmark = pytest.mark.virtual_time
+
+
+async def steps_per_turn(callers: int, steps: int, share: float) -> list[int]:
+    """How many steps were made in each turn of the loop, in which any was made."""
+    turn, made, is_over = 0, Counter[int](), False
+
+    async def work() -> None:
+        for _ in range(steps):
+            await take_turn(share)
+            made[turn] += 1
+
+    def count() -> None:
+        nonlocal turn
+        turn += 1
+        if not is_over:
+            asyncio.get_running_loop().call_soon(count)
+
+    count()
+    await asyncio.gather(*(work() for _ in range(callers)))
+    is_over = True
+    return list(made.values())
+
+
+@pytest.mark.parametrize(("callers", "share", "most"), [(1, 1.0, 1), (100, 1.0, 1), (100, 0.25, 4)])
+async def test_a_turn_of_the_loop_has_as_many_steps_as_fit(callers: int, share: float, most: int) -> None:
+    made = await steps_per_turn(callers, 5, share)
+    assert sum(made) == 5 * callers
+    assert max(made) <= 2 * most, "those that waited, and one that came"
+
+
+async def test_a_cancelled_caller_does_not_hold_up_the_others() -> None:
+    first, given_up, last = (asyncio.create_task(take_turn()) for _ in range(3))
+    await first
+    given_up.cancel()
+    await asyncio.wait_for(last, 1)
+    assert given_up.cancelled()
+
+
+async def test_steps_one_after_the_other_do_not_each_wait_for_the_crowd_in_another_line() -> None:
+    crowd = [asyncio.create_task(take_turn(line="crowd")) for _ in range(100)]
+    await crowd[0]
+    for _ in range(10):
+        await take_turn()
+    assert 10 <= sum(step.done() for step in crowd) < 50
+    await asyncio.gather(*crowd)
