@@ -40,7 +40,7 @@ ROUNDS = 5
 IDS = ("n1", "n2", "n3")
 
 
-class Ring:
+class Harness:
     """Three engines. The first leads. ``spent`` is the time inside the engines, in nanoseconds, of ``calls``."""
 
     def __init__(self) -> None:
@@ -117,7 +117,7 @@ class Ring:
 
 
 def per_entry_us(batch: int, seconds: float) -> float:
-    ring = Ring()
+    ring = Harness()
     payloads = [PAYLOAD] * batch
     ring.spent = ring.calls = turns = 0
     begin = perf_counter_ns()
@@ -132,7 +132,7 @@ def per_entry_us(batch: int, seconds: float) -> float:
     return spent / (turns * batch) / 1000
 
 
-def _clock_ns(ring: Ring) -> float:
+def _clock_ns(ring: Harness) -> float:
     """What taking the time of a call that does nothing seems to take."""
     ring.spent = 0
     for _ in range(10_000):

@@ -73,7 +73,7 @@ def figure(what: str, unit: str, *values: float) -> Row:
     return Row(what, "raftkit", unit, [Sample(value) for value in values])
 
 
-async def in_turns(what: str, contenders: Mapping[str, Run], pace: Pace) -> list[Row]:
+async def with_checkpoints(what: str, contenders: Mapping[str, Run], pace: Pace) -> list[Row]:
     """Rates of contenders that take turns, so that a slow moment of the machine meets all of them."""
     rows = [Row(what, who, "per second", []) for who in contenders]
     for run in contenders.values():

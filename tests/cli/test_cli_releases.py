@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkit_cli.remote.cluster_status import Survey
+from raftkit_cli.remote.cluster_status import ClusterStatus
 from raftkit_cli.remote.releases import release_lines
 from raftkit_core.admin.status import LevelStatus, NodeStatus
 
@@ -12,7 +12,7 @@ from raftkit_core.admin.status import LevelStatus, NodeStatus
 def lines(*answers: NodeStatus | None) -> list[str]:
     found = {f"n{number}": answer for number, answer in enumerate(answers, start=1)}
     asked = next(answer for answer in answers if answer is not None)
-    return release_lines(Survey(asked, found, {}))
+    return release_lines(ClusterStatus(asked, found, {}))
 
 
 def node(version: str = "0.1.2", **level: object) -> NodeStatus:

@@ -13,10 +13,10 @@ import pytest
 
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Invocation
-from raftkit_cli.sim.ci import LEAST, LIMIT_SECONDS, PATIENCE_SECONDS, WANTED, CiRun, base_of
+from raftkit_cli.sim.ci import ATTEMPT_SECONDS, LEAST, LIMIT_SECONDS, WANTED, CiRun, base_of
 from raftkit_cli.sim.runs import SeedRun, conclude
 from raftkit_cli.sim.tally import NOT_COVERED, PASSED, Tally
-from raftkit_core.testing.simulation.harnesses import RINGS
+from raftkit_core.testing.simulation.harnesses import HARNESSES
 from raftkit_core.testing.simulation.report import SeedReport
 from raftkit_core.testing.simulation.worker import Done
 
@@ -108,9 +108,9 @@ def _tally(seeds: int, coverage: dict[str, int]) -> Tally:
 
 
 def test_what_never_happened_is_no_pass_once_there_are_enough_seeds() -> None:
-    everything = dict.fromkeys(RINGS["engine"].important, 1)
+    everything = dict.fromkeys(HARNESSES["engine"].important, 1)
     little = {name: count for name, count in everything.items() if name != "truncation"}
-    enough = RINGS["engine"].judged_from
+    enough = HARNESSES["engine"].judged_from
     assert _tally(enough, everything).verdict() == PASSED
     assert _tally(enough - 1, little).verdict() == PASSED
     tally = _tally(enough, little)
@@ -122,7 +122,7 @@ def test_what_never_happened_is_no_pass_once_there_are_enough_seeds() -> None:
 
 
 def test_seeds_of_locks_are_judged_by_what_happens_to_locks() -> None:
-    ring, tally = RINGS["runtime"], Tally()
+    ring, tally = HARNESSES["runtime"], Tally()
     for seed in range(ring.judged_from):
         tally.add(Done(seed, SeedReport("runtime", seed, "locks", None, "0" * 32, {"lock.counted": 1}, 1.0, 1, 1)))
     missing = set(tally.missing()["runtime"])
@@ -155,7 +155,7 @@ def test_on_a_slow_machine_a_ci_run_takes_the_least_fresh_seeds_and_the_time_the
     fresh = SeedRun(Invocation(), rings=tuple(WANTED), seconds={})
     run.began -= LIMIT_SECONDS
     assert Counter(job.ring for job in run._fresh_jobs(fresh)) == LEAST
-    run.began -= PATIENCE_SECONDS
+    run.began -= ATTEMPT_SECONDS
     assert not list(run._fresh_jobs(fresh)), "something hangs"
     run.run_fresh()
     assert [problem.split(" ")[:2] for problem in run.problems] == [["only", "0"]] * 2

@@ -5,14 +5,14 @@ from __future__ import annotations
 from prometheus_client.parser import text_string_to_metric_families
 
 from raftkit_core.admin.status import NodeStatus, PeerStatus, StorageStatus
-from raftkit_core.runtime.stats import NodeFigures
+from raftkit_core.runtime.stats import NodeStats
 from raftkit_core.types.metrics import NodeCounters
 from raftkit_http.api.metrics import ApiMetrics, Measured
 
 
 def served() -> list[tuple[str, str, str, str]]:
     """Name, type, labels and meaning of each."""
-    figures = NodeFigures()
+    figures = NodeStats()
     figures.called("append_entries", "n2", 0.01, True)
     figures.called("append_entries", "n2", 0.01, False)
     metrics = ApiMetrics()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from raftkit_core.testing.simulation.engine_harness import EngineRing
+from raftkit_core.testing.simulation.engine_harness import EngineHarness
 from raftkit_core.testing.simulation.engine_run import run, run_seed
 from raftkit_core.testing.simulation.engine_scenario import PROFILES, EngineScenario, plan
 from raftkit_core.testing.simulation.script import NO_FAULTS, EngineAction
@@ -42,7 +42,7 @@ def test_every_profile_does_something(profile: str) -> None:
 
 def test_a_healthy_ring_elects_once_and_commits_everything() -> None:
     writes = [EngineAction(0.3 + 0.05 * number, "write", count=4) for number in range(60)]
-    ring = EngineRing(EngineScenario(seed=1, voters=5, actions=writes, seconds=4.0, faults=NO_FAULTS))
+    ring = EngineHarness(EngineScenario(seed=1, voters=5, actions=writes, seconds=4.0, faults=NO_FAULTS))
     ring.run(4.0)
     leader = ring.settle()
     assert len(ring.invariants.leaders) == 1

@@ -19,7 +19,7 @@ from raftkit_core.admin.tokens import parse_tokens
 from raftkit_core.config_file import parse_node_file
 from raftkit_core.errors import BadAdapterUrl, BadCommand, BadRequest, ConfigError, ErrorInfo, PluginError, StorageError
 from raftkit_core.kv.memory import KvStateMachine
-from raftkit_core.locks.state import PLACE_RECORD, Place, Places
+from raftkit_core.locks.state import LOCK_RECORD, LockRecord, LockTable
 from raftkit_core.network import wire
 from raftkit_core.network.wire import ANSWER_TYPES, REQUEST_TYPES, FrameError, Kind
 from raftkit_core.plugins.url import AdapterUrl
@@ -209,8 +209,8 @@ def _entries() -> dict[str, Target]:
         ),
         "sessions.records": Target(_session_records, [_records()], (StorageError,)),
         "places.record": Target(
-            lambda data: Places.from_records({PLACE_RECORD + bytes(16): data}),
-            [_encode(Place("semaphore/a", b"v", 3, 7, 9, 2))],
+            lambda data: LockTable.from_records({LOCK_RECORD + bytes(16): data}),
+            [_encode(LockRecord("semaphore/a", b"v", 3, 7, 9, 2))],
             (StorageError,),
         ),
         "redis.entry": Target(

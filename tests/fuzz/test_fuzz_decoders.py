@@ -96,7 +96,7 @@ def test_what_is_accepted_is_the_same_when_it_is_encoded_again(kind: wire.Kind) 
 def test_every_decoder_of_the_sources_is_fuzzed_or_named_here() -> None:
     """A new decoder appears here, with the target that reaches it, or why there is none."""
     reached = {
-        "raftkit-core/src/raftkit_core/services/forwarding.py": "the body of a forward: refused as BadRequest, as api.*",
+        "raftkit-core/src/raftkit_core/services/forwarding.py": "a forwarded body: refused as BadRequest, as api.*",
         "raftkit-core/src/raftkit_core/system/machine.py": "a snapshot's system section: sessions.records",
         "raftkit-core/src/raftkit_core/state_machine/simple.py": "a snapshot of the user's own state",
         "raftkit-core/src/raftkit_core/state_machine/interface.py": "kv.command",

@@ -12,10 +12,10 @@ import pytest
 from raftkit_core import Node, Raft, load_plugins, open_raft
 from raftkit_core.clock import SystemClock
 from raftkit_core.errors import BadRequest, LockHeld, LockLost, RaftError, Stopped, TooManyPlaces, WaitTimeout
-from raftkit_core.locks.state import MAX_SESSION_PLACES, Limits
+from raftkit_core.locks.state import MAX_SESSION_LOCK_REQUESTS, Limits
 from raftkit_core.offline.seed import inspect, seed_cluster
 from raftkit_core.recipes import Lock
-from raftkit_core.services.local_locks import OwnPlaces
+from raftkit_core.services.local_locks import LocalLockCalls
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.inside import Inside
 from raftkit_core.types.adapter import AdapterContext
@@ -123,7 +123,7 @@ async def test_twenty_tasks_without_a_quorum_fail_after_one_timeout() -> None:
 
 @virtual_time
 async def test_a_shutdown_ends_the_opening_of_the_session(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(OwnPlaces, "open_session", lambda self, ttl: asyncio.sleep(3600))
+    monkeypatch.setattr(LocalLockCalls, "open_session", lambda self, ttl: asyncio.sleep(3600))
     async with memory_cluster(1) as cluster:
         entering = asyncio.create_task(token_of(cluster.raft("n1").lock("report")))
         await asyncio.sleep(0.1)
@@ -164,11 +164,11 @@ async def test_each_limit_refuses_by_name_and_what_is_held_stays() -> None:
         ):
             with pytest.raises(BadRequest, match=said):
                 refused()
-        for number in range(MAX_SESSION_PLACES):
+        for number in range(MAX_SESSION_LOCK_REQUESTS):
             held = await stack.enter_async_context(raft.lock(str(number)))
         with pytest.raises(TooManyPlaces, match=r"the session \d+ has 1024 places"):
             await token_of(raft.lock("more"))
-        Inside(raft).places.limits = Limits(session_places=2000, places=1024)
+        Inside(raft).places.limits = Limits(session_requests=2000, places=1024)
         with pytest.raises(TooManyPlaces, match="the cluster has 1024 places"):
             await token_of(raft.lock("more"))
         await asyncio.sleep(20)

@@ -9,7 +9,7 @@ import pytest
 
 from raftkit_core.errors import CommandRejected, SessionExpired, StorageCorrupt, TooManyPlaces
 from raftkit_core.locks import state as places_module
-from raftkit_core.locks.state import Limits, Places
+from raftkit_core.locks.state import Limits, LockTable
 from raftkit_core.system.commands import (
     CloseSession,
     ExpireSessions,
@@ -21,7 +21,7 @@ from raftkit_core.system.commands import (
     encode_system_command,
     encode_system_result,
 )
-from raftkit_core.system.machine import PLACES_LEVEL, SYSTEM_MACHINE, TOKENS_APART, SystemMachine
+from raftkit_core.system.machine import LOCKS_LEVEL, SYSTEM_MACHINE, TOKENS_APART, SystemMachine
 from raftkit_core.types.locks import Enter
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.vote import LeaderId
@@ -32,7 +32,7 @@ WAITING = (0, 0)
 class Replica:
     """Applies commands as the node does, one entry each."""
 
-    def __init__(self, level: int = PLACES_LEVEL) -> None:
+    def __init__(self, level: int = LOCKS_LEVEL) -> None:
         self.system = SystemMachine()
         self.records: dict[bytes, bytes] = {}
         """What a durable machine would hold."""
@@ -150,7 +150,7 @@ def test_a_registry_has_room_for_everybody() -> None:
 
 def test_limits_refuse_by_name() -> None:
     replica = Replica()
-    replica.system.places.limits = Limits(session_places=2, places=3)
+    replica.system.places.limits = Limits(session_requests=2, places=3)
     ann, ben = replica.open(), replica.open()
     for serial in (1, 2):
         replica.apply(Enter("lock/a"), ann, serial)
@@ -197,9 +197,9 @@ def test_a_new_cluster_continues_above_the_tokens_of_the_one_it_was_made_from() 
 
 
 def test_a_damaged_record_is_reported() -> None:
-    for key in (b"place/short", places_module.PLACE_RECORD + bytes(16)):
+    for key in (b"place/short", places_module.LOCK_RECORD + bytes(16)):
         with pytest.raises(StorageCorrupt, match="place"):
-            Places.from_records({key: b"\x01"})
+            LockTable.from_records({key: b"\x01"})
 
 
 @pytest.mark.parametrize("seed", range(12))

@@ -15,7 +15,7 @@ from raftkit_core.errors import IdentityError, NeedsRejoin, StorageError
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.node.parts import open_identity
 from raftkit_core.offline.archive import BackupFile
-from raftkit_core.offline.move import Place, back_up, migrate, restore
+from raftkit_core.offline.move import StoreLocation, back_up, migrate, restore
 from raftkit_core.offline.store import open_store, write_log
 from raftkit_core.offline.verify import verify_store
 from raftkit_core.storage.interface import LogBatch
@@ -129,8 +129,8 @@ async def test_a_migrated_store_is_the_same_store_and_the_old_one_is_retired(
     assert raised.value.hint == f"start the node on the store it was moved to: --storage {target}"
 
 
-def place(stores: Any, url: str, log: Any = None) -> Place:
-    return Place(stores.log(url) if log is None else log, stores.snapshots(), stores.context(), url)
+def place(stores: Any, url: str, log: Any = None) -> StoreLocation:
+    return StoreLocation(stores.log(url) if log is None else log, stores.snapshots(), stores.context(), url)
 
 
 async def test_snapshots_move_along_where_they_have_a_place_of_their_own(stores: Any, other: Any) -> None:

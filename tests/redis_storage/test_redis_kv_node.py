@@ -13,7 +13,7 @@ from raftkit_core import Config, Node, open_raft
 from raftkit_core.types.kv import Get, ListKeys, Put
 from raftkit_core.types.locks import Enter, Granted
 from raftkit_core.types.metrics import RaftMetrics
-from raftkit_core.types.operations import EnterPlace, OpenSession
+from raftkit_core.types.operations import AcquireLock, OpenSession
 from raftkit_core.types.session import SessionRef, SessionSerial
 
 
@@ -67,7 +67,7 @@ async def test_what_sessions_remember_is_kept_with_the_data_in_redis(redis_serve
             if session is None:
                 await raft.initialize({"n1": Node(f"memory:{prefix}/n1")})
                 session = (await raft.call(OpenSession(60_000))).session
-                granted = await raft.call(EnterPlace(Enter("lock/a"), SessionSerial(session, 4)))
+                granted = await raft.call(AcquireLock(Enter("lock/a"), SessionSerial(session, 4)))
             await raft.wait(20).metrics(_leads, "to lead")
             assert await raft.granted_places(session, timeout=5) == [Granted(4, granted.token, 0)]
             for _ in range(2):

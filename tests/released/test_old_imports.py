@@ -24,7 +24,7 @@ import raftkit_core.lifetime.sync_raft
 from raftkit_core.state_machine import kv
 from raftkit_core.network.places import PlaceKeeper
 from raftkit_http.client import HttpClusterClient
-from raftkit_http.server import Server
+from raftkit_http.server import HttpServer
 from raftkit_cli.verbs.kv import kv as subcommand
 import raftkit_cli.subcommands.kv, raftkit_core.kv.memory
 assert raftkit_core.lifetime.sync_raft.SyncRaft is raftkit_core.SyncRaft

@@ -6,7 +6,7 @@ import pytest
 from moody import Account, machines, variant
 
 from raftkit_core import Config
-from raftkit_core.admin.health import Survey, verdict
+from raftkit_core.admin.health import ClusterStatus, verdict
 from raftkit_core.errors import Diverged, OutcomeUnknown
 from raftkit_core.state_machine.simple import SimpleStateMachine
 from raftkit_core.system import outcomes
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.virtual_time
 
 async def judged(cluster, digest=False):
     answers = {name: await raft.status(digest=digest) for name, raft in cluster.rafts.items()}
-    return verdict(Survey(next(iter(answers.values())), answers, {}))
+    return verdict(ClusterStatus(next(iter(answers.values())), answers, {}))
 
 
 async def alarmed(cluster, *nodes):

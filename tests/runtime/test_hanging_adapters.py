@@ -125,7 +125,7 @@ async def test_answers_that_a_hanging_storage_delays_are_dropped_after_their_dea
         await leader.transfer_leader("n2" if leader.id == "n1" else "n1")  # whose vote never gets to the disk of n3
         for _ in range(3):
             await asyncio.sleep(4)
-            assert 8 < Inside(cluster.raft("n3")).held_orders < 40, "two seconds of heartbeats"
+            assert 8 < Inside(cluster.raft("n3")).parked_commands < 40, "two seconds of heartbeats"
         for task in asyncio.all_tasks():
             if "_hang" in repr(task):
                 task.cancel()
@@ -156,7 +156,7 @@ async def test_after_a_storage_stall_only_the_latest_campaign_requests_votes(
         raft = cluster.raft("n3")
         await asyncio.sleep(30)
         assert raft.metrics().value.current_term > 20
-        assert Inside(raft).held_orders <= 10
+        assert Inside(raft).parked_commands <= 10
         asked: list[Any] = []
 
         def look(src: NodeId, _dst: NodeId, kind: str, message: Any) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from raftkit_core import Replicated, command, query
 from raftkit_core.locks.api import LockClient
-from raftkit_core.locks.state import MAX_PLACES, Place
+from raftkit_core.locks.state import MAX_LOCK_REQUESTS, LockRecord
 from raftkit_core.node.raft import Raft
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.inside import Inside
@@ -68,12 +68,12 @@ async def watch(raft: Raft) -> None:
 
 async def list_places(raft: Raft) -> None:
     places = Inside(raft).places
-    for number in range(MAX_PLACES):
-        places.enter((number, 1), Place(f"lock/{number}", b"", 1, number))
+    for number in range(MAX_LOCK_REQUESTS):
+        places.enter((number, 1), LockRecord(f"lock/{number}", b"", 1, number))
         if number % 1000 == 999:
             await asyncio.sleep(0)
     found = await raft.list_places(limit=1000)
-    assert (found.names, len(found.lines)) == (MAX_PLACES, 1000)
+    assert (found.names, len(found.lines)) == (MAX_LOCK_REQUESTS, 1000)
 
 
 async def list_sessions(raft):

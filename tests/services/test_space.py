@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from raftkit_core import Config, Replicated, SnapshotPolicy, command
-from raftkit_core.admin.health import Survey, verdict
+from raftkit_core.admin.health import ClusterStatus, verdict
 from raftkit_core.errors import NoSpace
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.services import space as space_monitor
@@ -59,7 +59,7 @@ def disks(monkeypatch):
 
 async def state_of(cluster):
     answers = {node_id: await raft.status() for node_id, raft in cluster.rafts.items()}
-    return verdict(Survey(answers["n1"], answers, {}))
+    return verdict(ClusterStatus(answers["n1"], answers, {}))
 
 
 async def test_full_disks_refuse_only_what_takes_space_and_writes_resume(disks):

@@ -11,7 +11,7 @@ import argparse
 import sys
 
 from raftkit_cli.sim.pool import WorkerPool
-from raftkit_core.testing.simulation.harnesses import RINGS
+from raftkit_core.testing.simulation.harnesses import HARNESSES
 from raftkit_core.testing.simulation.mutants import MUTANTS
 from raftkit_core.testing.simulation.mutants.score import SEEDS, Kill, Record, countable, load, save
 from raftkit_core.testing.simulation.worker import Job
@@ -24,7 +24,7 @@ BEYOND = {"engine": 400, "runtime": 100}
 def measure(pool: WorkerPool, mutant: str) -> Record:
     """Try seeds from 0 until two have found the mutant."""
     each = MUTANTS[mutant]
-    seconds = RINGS[each.ring].seconds
+    seconds = HARNESSES[each.ring].seconds
     kills: dict[int, str] = {}
     tried = 0
     for first in range(0, SEEDS + BEYOND[each.ring], 10):
@@ -41,7 +41,7 @@ def measure(pool: WorkerPool, mutant: str) -> Record:
 def stale(pool: WorkerPool, records: dict[str, Record]) -> list[str]:
     """Mutants that their recorded seeds no longer find."""
     jobs = [
-        Job(0, MUTANTS[mutant].ring, kill.seed, record.profile, RINGS[MUTANTS[mutant].ring].seconds, mutant)
+        Job(0, MUTANTS[mutant].ring, kill.seed, record.profile, HARNESSES[MUTANTS[mutant].ring].seconds, mutant)
         for mutant, record in records.items()
         if mutant in MUTANTS
         for kill in record.kills

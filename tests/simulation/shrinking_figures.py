@@ -8,7 +8,7 @@ from __future__ import annotations
 import argparse
 import time
 
-from raftkit_core.testing.simulation.harnesses import RINGS
+from raftkit_core.testing.simulation.harnesses import HARNESSES
 from raftkit_core.testing.simulation.mutants import MUTANTS
 from raftkit_core.testing.simulation.mutants.score import load
 from raftkit_core.testing.simulation.replaying import run_one
@@ -17,14 +17,14 @@ from raftkit_core.testing.simulation.shrink import shrink
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--ring", default="runtime", choices=sorted(RINGS))
+    parser.add_argument("--ring", default="runtime", choices=sorted(HARNESSES))
     parser.add_argument("--every", type=int, default=4, help="each so manieth of the ring's planted bugs")
     parser.add_argument("--first", type=int, default=0)
     parser.add_argument("--seconds", type=float, default=45.0)
     parser.add_argument("--runs", type=int)
     parser.add_argument("--jobs", type=int, default=2)
     options = parser.parse_args()
-    ring = RINGS[options.ring]
+    ring = HARNESSES[options.ring]
     records = load()
     known = [each for each in MUTANTS if MUTANTS[each].ring == ring.name and each in records and records[each].kills]
     lengths = []

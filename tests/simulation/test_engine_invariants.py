@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from raftkit_core.testing.simulation.engine_harness import EngineRing
-from raftkit_core.testing.simulation.engine_node import Asked, RingNode
+from raftkit_core.testing.simulation.engine_harness import EngineHarness
+from raftkit_core.testing.simulation.engine_node import Asked, HarnessNode
 from raftkit_core.testing.simulation.engine_scenario import EngineScenario
 from raftkit_core.testing.simulation.invariants import InvariantBroken
 from raftkit_core.types.entry import Entry
@@ -16,19 +16,19 @@ from raftkit_core.types.vote import LeaderId, Vote
 
 
 @pytest.fixture
-def ring() -> EngineRing:
-    ring = EngineRing(EngineScenario(seed=1, voters=3, spares=0, actions=[], seconds=1.0))
+def ring() -> EngineHarness:
+    ring = EngineHarness(EngineScenario(seed=1, voters=3, spares=0, actions=[], seconds=1.0))
     ring.settle()
     return ring
 
 
-def leader_of(ring: EngineRing) -> RingNode:
+def leader_of(ring: EngineHarness) -> HarnessNode:
     leader = ring.leader()
     assert leader is not None
     return ring.nodes[leader.config.id]
 
 
-def test_a_follower_commits_only_what_a_leader_has_committed(ring: EngineRing) -> None:
+def test_a_follower_commits_only_what_a_leader_has_committed(ring: EngineHarness) -> None:
     leader = leader_of(ring)
     follower = next(node for node in ring.nodes.values() if node is not leader)
     assert leader.engine is not None
@@ -40,7 +40,7 @@ def test_a_follower_commits_only_what_a_leader_has_committed(ring: EngineRing) -
         ring.invariants.committing(follower, follower.committed, extra.log_id)
 
 
-def test_a_leader_that_lacks_what_is_committed_is_found_by_its_log(ring: EngineRing) -> None:
+def test_a_leader_that_lacks_what_is_committed_is_found_by_its_log(ring: EngineHarness) -> None:
     leader = leader_of(ring)
     assert leader.engine is not None
     ring.invariants.established(leader, leader.engine.vote)
@@ -54,7 +54,7 @@ def test_a_leader_that_lacks_what_is_committed_is_found_by_its_log(ring: EngineR
     [("leader", True, None), ("leader", False, "never asked for"), ("another", True, "within a lease")],
 )
 def test_only_a_transfer_by_its_own_leader_overrides_a_lease(
-    ring: EngineRing, proof_of: str, is_asked: bool, says: str | None
+    ring: EngineHarness, proof_of: str, is_asked: bool, says: str | None
 ) -> None:
     leader = leader_of(ring)
     voter, candidate = (node for node in ring.nodes.values() if node is not leader)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftkit_core.testing.simulation.engine_run import run_seed
-from raftkit_core.testing.simulation.harnesses import RINGS
+from raftkit_core.testing.simulation.harnesses import HARNESSES
 from raftkit_core.testing.simulation.mutants import MUTANTS, applied
 from raftkit_core.testing.simulation.mutants.score import SEEDS, countable, load, soon_killed
 
@@ -62,7 +62,7 @@ def test_simulator_finds_mutant(mutant: str) -> None:
     """Tests every third mutant of the engine ring; ``raftkit sim --ci`` tests all of both rings. After a change of the
     product other seeds or rules may find a mutant, so the first seeds are tried as well."""
     record = RECORDS[mutant]
-    ring = RINGS[MUTANTS[mutant].ring]
+    ring = HARNESSES[MUTANTS[mutant].ring]
     seeds = [(kill.seed, record.profile) for kill in record.kills] + [
         (seed, MUTANTS[mutant].profile) for seed in range(SEEDS)
     ]

@@ -9,7 +9,7 @@ import pytest
 
 from raftkit_core.testing.simulation import worker
 from raftkit_core.testing.simulation.engine_scenario import EngineScenario, plan
-from raftkit_core.testing.simulation.harnesses import RINGS
+from raftkit_core.testing.simulation.harnesses import HARNESSES
 from raftkit_core.testing.simulation.mutants.score import load
 from raftkit_core.testing.simulation.replaying import pytest_file, replay, run_one, to_text
 from raftkit_core.testing.simulation.report import SeedReport, Violation
@@ -53,16 +53,16 @@ def test_the_best_scenario_so_far_is_returned_at_the_deadline() -> None:
     assert (len(shrunk.scenario.actions), shrunk.is_finished, shrunk.runs) == (2, False, 0)
 
 
-@pytest.mark.parametrize("ring", sorted(RINGS))
+@pytest.mark.parametrize("ring", sorted(HARNESSES))
 def test_a_scenario_survives_as_text(ring: str) -> None:
-    given = RINGS[ring].plan(5, seconds=2.0)
+    given = HARNESSES[ring].plan(5, seconds=2.0)
     text = to_text(given)
-    assert msgspec.json.decode(text, type=RINGS[ring].scenario) == given
+    assert msgspec.json.decode(text, type=HARNESSES[ring].scenario) == given
     assert replay(ring, text).trace_hash == run_one(ring, given).trace_hash
 
 
 def test_unneeded_settings_are_reset() -> None:
-    given = RINGS["runtime"].plan(1, "swarm", seconds=3.0)
+    given = HARNESSES["runtime"].plan(1, "swarm", seconds=3.0)
     given = msgspec.structs.replace(given, weather=msgspec.structs.replace(given.weather, loss=0.1, tail=0.03))
 
     def fails(shorter: RuntimeScenario) -> bool:
@@ -110,24 +110,24 @@ def test_parallel_runs_give_the_same_result() -> None:
 )
 def test_real_failures_become_short_in_few_runs_and_are_the_bugs_own(ring: str, mutant: str) -> None:
     record = load()[mutant]
-    given = RINGS[ring].plan(record.kills[0].seed, record.profile, seconds=RINGS[ring].seconds)
+    given = HARNESSES[ring].plan(record.kills[0].seed, record.profile, seconds=HARNESSES[ring].seconds)
     shrunk = shrink(given, lambda shorter: run_one(ring, shorter, mutant).violation is not None, seconds=60, runs=80)
     assert len(shrunk.scenario.actions) <= 5
     assert run_one(ring, shrunk.scenario, mutant).violation is not None
     assert run_one(ring, shrunk.scenario).violation is None
 
 
-@pytest.mark.parametrize("ring", sorted(RINGS))
+@pytest.mark.parametrize("ring", sorted(HARNESSES))
 def test_a_single_node_and_an_early_end_are_no_violation(ring: str) -> None:
     """A shrinker may produce such scenarios, and they must run."""
-    given = RINGS[ring].plan(0, seconds=3.0)
+    given = HARNESSES[ring].plan(0, seconds=3.0)
     left = [action for action in given.actions if action.node in ("", "n1", LEADER)]
     alone = msgspec.structs.replace(given, voters=1, spares=0, actions=left, ends_early=True)
     assert run_one(ring, alone).violation is None
     assert run_one(ring, msgspec.structs.replace(given, actions=[], ends_early=True)).violation is None
 
 
-@pytest.mark.parametrize("ring", sorted(RINGS))
+@pytest.mark.parametrize("ring", sorted(HARNESSES))
 def test_the_saved_test_fails_with_the_bug_and_names_what_is_wrong(ring: str) -> None:
     mutant = {"engine": "commit-minus-one", "runtime": "vote-left-out-of-the-batch"}[ring]
     seed = load()[mutant].kills[0].seed

@@ -18,7 +18,7 @@ from raftkit_core.testing.cluster import outcome
 from raftkit_core.testing.inside import Inside
 from raftkit_core.types.kv import CompareAndSet, Get, Put
 from raftkit_core.types.locks import Enter
-from raftkit_core.types.operations import EnterPlace, LeavePlace, OpenSession, PlaceLeft
+from raftkit_core.types.operations import AcquireLock, LockReleased, OpenSession, ReleaseLock
 from raftkit_core.types.session import SessionRef, SessionSerial
 
 CONFIG = Config(
@@ -111,13 +111,13 @@ async def test_a_closed_session_leaves_no_record(tmp_path: Path) -> None:
 async def test_a_restarted_node_knows_who_holds_a_lock_and_who_waits_in_which_order(tmp_path: Path) -> None:
     async with node(tmp_path) as raft:
         late, early = await opened(raft), await opened(raft)
-        held = await raft.call(EnterPlace(Enter("lock/a"), SessionSerial(late, 1)))
+        held = await raft.call(AcquireLock(Enter("lock/a"), SessionSerial(late, 1)))
         for session, serial in ((early, 1), (late, 2)):
-            assert (await raft.call(EnterPlace(Enter("lock/a"), SessionSerial(session, serial)))).token == 0
+            assert (await raft.call(AcquireLock(Enter("lock/a"), SessionSerial(session, serial)))).token == 0
         state = Inside(raft).system_state
     async with node(tmp_path) as raft:
         assert Inside(raft).places.records() == places_in(state)
-        assert await raft.call(LeavePlace(late, 1)) == PlaceLeft(True)
+        assert await raft.call(ReleaseLock(late, 1)) == LockReleased(True)
         (granted,) = await raft.granted_places(early, timeout=5)
         assert granted.token > held.token
         assert await raft.granted_places(late, timeout=0) == []

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftkit_core import Raft
 from raftkit_core.types.locks import Enter
-from raftkit_core.types.operations import EnterPlace, OpenSession
+from raftkit_core.types.operations import AcquireLock, OpenSession
 from raftkit_core.types.session import SessionSerial
 
 
@@ -19,6 +19,6 @@ async def fill_lines(raft: Raft) -> list[int]:
         *(Enter(f"semaphore/imports/customer-{number}", capacity=2) for number in range(9)),
     ]:
         session = (await raft.call(OpenSession(600_000))).session
-        await raft.call(EnterPlace(enter, SessionSerial(session, 1)))
+        await raft.call(AcquireLock(enter, SessionSerial(session, 1)))
         sessions.append(session.id)
     return sessions

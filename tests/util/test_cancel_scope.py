@@ -4,13 +4,13 @@ import asyncio
 
 import pytest
 
-from raftkit_core.util.cancel_scope import Interruption
+from raftkit_core.util.cancel_scope import CancelScope
 
 pytestmark = pytest.mark.virtual_time
 
 
 async def test_a_cancellation_that_was_taken_back_comes_again() -> None:
-    interruption = Interruption()
+    interruption = CancelScope()
     interruption.request()
     with pytest.raises(asyncio.CancelledError):
         await asyncio.sleep(1)
@@ -21,7 +21,7 @@ async def test_a_cancellation_that_was_taken_back_comes_again() -> None:
 
 
 async def test_two_requests_cancel_neither_the_clean_up_nor_what_follows_the_block() -> None:
-    interruption = Interruption()
+    interruption = CancelScope()
     for _ in range(2):
         asyncio.get_running_loop().call_soon(interruption.request)
     with pytest.raises(asyncio.CancelledError):

@@ -1,4 +1,4 @@
-"""An ``Interruption`` cancels one block of the current task and nothing else."""
+"""An ``CancelScope`` cancels one block of the current task and nothing else."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftkit_core.util.cancel_scope import Interruption
+from raftkit_core.util.cancel_scope import CancelScope
 
 pytestmark = pytest.mark.virtual_time
 
@@ -28,7 +28,7 @@ async def in_a_task(work: Coroutine[Any, Any, Any]) -> Any:
 
 async def test_the_block_is_cancelled_and_the_task_goes_on() -> None:
     async def work() -> Any:
-        interruption = Interruption()
+        interruption = CancelScope()
         asyncio.get_running_loop().call_later(1, interruption.request)
         with pytest.raises(asyncio.CancelledError):
             await asyncio.sleep(10)
@@ -41,7 +41,7 @@ async def test_the_block_is_cancelled_and_the_task_goes_on() -> None:
 
 async def test_a_task_that_interrupts_itself_is_cancelled_inside_the_block_only() -> None:
     async def work(*, waits: bool) -> Any:
-        interruption = Interruption()
+        interruption = CancelScope()
         interruption.request()
         if waits:
             with pytest.raises(asyncio.CancelledError):
@@ -60,7 +60,7 @@ async def test_a_cancellation_from_before_the_block_is_not_counted() -> None:
         me.cancel()
         with pytest.raises(asyncio.CancelledError):
             await asyncio.sleep(10)
-        interruption = Interruption()
+        interruption = CancelScope()
         asyncio.get_running_loop().call_later(1, interruption.request)
         with pytest.raises(asyncio.CancelledError):
             await asyncio.sleep(10)
@@ -73,7 +73,7 @@ async def test_somebody_else_s_cancellation_in_the_block_is_theirs() -> None:
     async def work() -> Any:
         me = asyncio.current_task()
         assert me is not None
-        interruption = Interruption()
+        interruption = CancelScope()
         asyncio.get_running_loop().call_later(1, interruption.request)
         asyncio.get_running_loop().call_later(1, me.cancel)
         with pytest.raises(asyncio.CancelledError):

@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from raftkit_core.util.checkpoint import take_turn
+from raftkit_core.util.checkpoint import checkpoint
 
 pytestmark = pytest.mark.virtual_time
 
@@ -18,7 +18,7 @@ async def steps_per_turn(callers: int, steps: int, share: float) -> list[int]:
 
     async def work() -> None:
         for _ in range(steps):
-            await take_turn(share)
+            await checkpoint(share)
             made[turn] += 1
 
     def count() -> None:
@@ -41,7 +41,7 @@ async def test_a_turn_of_the_loop_has_as_many_steps_as_fit(callers: int, share: 
 
 
 async def test_a_cancelled_caller_does_not_hold_up_the_others() -> None:
-    first, given_up, last = (asyncio.create_task(take_turn()) for _ in range(3))
+    first, given_up, last = (asyncio.create_task(checkpoint()) for _ in range(3))
     await first
     given_up.cancel()
     await asyncio.wait_for(last, 1)
@@ -49,9 +49,9 @@ async def test_a_cancelled_caller_does_not_hold_up_the_others() -> None:
 
 
 async def test_steps_one_after_the_other_do_not_each_wait_for_the_crowd_in_another_line() -> None:
-    crowd = [asyncio.create_task(take_turn(line="crowd")) for _ in range(100)]
+    crowd = [asyncio.create_task(checkpoint(line="crowd")) for _ in range(100)]
     await crowd[0]
     for _ in range(10):
-        await take_turn()
+        await checkpoint()
     assert 10 <= sum(step.done() for step in crowd) < 50
     await asyncio.gather(*crowd)

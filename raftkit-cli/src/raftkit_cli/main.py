@@ -17,7 +17,7 @@ import click
 
 from raftkit_cli.invocation.exit_codes import OK, UNEXPECTED
 from raftkit_cli.invocation.failures import Terminated, failure_of
-from raftkit_cli.invocation.options import Invocation, LazyGroup, VerbGroup, global_options, verb_name
+from raftkit_cli.invocation.options import Invocation, LazyGroup, SubcommandGroup, global_options, subcommand_name
 from raftkit_cli.invocation.output import Output, never_fail_to_encode
 
 _COMPLETE = "_RAFTKIT_COMPLETE"
@@ -29,7 +29,7 @@ _OBJECTS_OF_IMPORTS = 100_000
 class Root(LazyGroup):
     """The command ``raftkit``, with built-in commands and those of plugins."""
 
-    group_class = VerbGroup
+    group_class = SubcommandGroup
     lazy: ClassVar[dict[str, tuple[str, str]]] = {
         "demo": ("raftkit_cli.subcommands.demo:demo", "Kill the leader of a real cluster and lose nothing."),
         "local": ("raftkit_cli.subcommands.local:local", "A persistent cluster on this machine."),
@@ -121,7 +121,7 @@ def _tell(invocation: Invocation, error: BaseException) -> int:
         return failure.exit_code
     verb = invocation.verb
     if not verb and isinstance(error, click.UsageError) and error.ctx is not None:
-        verb = verb_name(error.ctx)
+        verb = subcommand_name(error.ctx)
     if isinstance(error, click.exceptions.NoArgsIsHelpError) and not invocation.out.as_json:
         click.echo(error.format_message(), err=True)
         return failure.exit_code

@@ -2,4 +2,5 @@
 
 MOVED = {
     "raftkit_redis.witness": "raftkit_redis.high_water_mark",
+    "raftkit_redis.high_water_mark:Witness": "raftkit_redis.high_water_mark:HighWaterMark",
 }

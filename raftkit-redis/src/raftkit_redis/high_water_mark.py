@@ -55,7 +55,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
 _decode = strictly(msgspec.msgpack.Decoder(Record).decode)
 
 
-class Witness:
+class HighWaterMark:
     """The file of one group in one ``data_dir``. For one caller at a time."""
 
     def __init__(self, path: Path, *, sync: bool) -> None:

@@ -12,7 +12,7 @@ from raftkit_core.types.entry import Entry
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.log_id import LogId, next_index
 from raftkit_redis import codec, scripts
-from raftkit_redis.high_water_mark import Record, Witness, witness_path
+from raftkit_redis.high_water_mark import HighWaterMark, Record, witness_path
 from raftkit_redis.link import Argument
 from raftkit_redis.options import RedisOptions
 from raftkit_redis.reader import FencedReader
@@ -34,7 +34,7 @@ class RedisLogStorage(RaftLogStorage):
     def __init__(self, options: RedisOptions) -> None:
         self._options = options
         self._session: FencedSession | None = None
-        self._witness: Witness | None = None
+        self._witness: HighWaterMark | None = None
         self._failure: StorageError | None = None
         self._closed = False
         self._store_id = ""
@@ -53,7 +53,7 @@ class RedisLogStorage(RaftLogStorage):
         if self._session is not None:
             raise StorageError(f"{self!r} was opened before", verb="open", hint="create a new one for each opening")
         if context.data_dir is not None:
-            self._witness = Witness(
+            self._witness = HighWaterMark(
                 witness_path(context.data_dir, self._options.group), sync=self._options.witness == "sync"
             )
         self._session = FencedSession(self._options, context, self._witness)

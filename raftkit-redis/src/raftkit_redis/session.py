@@ -21,7 +21,7 @@ from raftkit_core.storage.identity import check_store_identity
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_redis import codec, scripts
-from raftkit_redis.high_water_mark import Record, Witness, lost_writes, safe_name
+from raftkit_redis.high_water_mark import HighWaterMark, Record, lost_writes, safe_name
 from raftkit_redis.hints import change_setting
 from raftkit_redis.holder import Holder, decode_holder, encode_holder, is_known_dead, this_process
 from raftkit_redis.link import Argument, RedisLink
@@ -66,7 +66,7 @@ class FencedSession:
     role: ClassVar[str] = ""
     """Suffix of the connection's name in Redis."""
 
-    def __init__(self, options: RedisOptions, context: AdapterContext, witness: Witness | None) -> None:
+    def __init__(self, options: RedisOptions, context: AdapterContext, witness: HighWaterMark | None) -> None:
         self.options = options
         self.keys: tuple[str, ...] = (options.meta_key, options.log_key)
         self.owner = secrets.token_hex(16)

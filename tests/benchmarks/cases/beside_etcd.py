@@ -16,7 +16,7 @@ from raftkit_http import Client, SyncClient
 from ..baselines import h2load
 from ..baselines.etcd import Etcd, etcd_cluster
 from ..cluster import Servers, raftkit_servers
-from ..measure import VALUE, Meter, Pace, Row, Run, Sample, closed_loop, in_turns
+from ..measure import VALUE, Meter, Pace, Row, Run, Sample, closed_loop, with_checkpoints
 
 RAFTKIT, BLOCKING, PYTHON, NATIVE = "raftkit", "raftkit, `SyncClient`", "etcd from Python", "etcd from a native client"
 Operation = Callable[[Any], Awaitable[object]]
@@ -68,12 +68,12 @@ async def writes(pace: Pace) -> list[Row]:
             }
             if load is ALONE:
                 contenders[BLOCKING] = partial(_write_blocking, servers)
-            rows += await in_turns(f"durable writes: {load.name}", contenders, pace)
+            rows += await with_checkpoints(f"durable writes: {load.name}", contenders, pace)
         posts = {
             RAFTKIT: partial(_post, servers, "/v1/write", {"put": {"key": "k", "value": VALUE.decode()}}),
             NATIVE: partial(_post, etcd, "/v3/kv/put", {"key": b"k", "value": VALUE}),
         }
-        return rows + await in_turns("durable writes: 64 connections, JSON by POST on both sides", posts, pace)
+        return rows + await with_checkpoints("durable writes: 64 connections, JSON by POST on both sides", posts, pace)
 
 
 async def _write_blocking(servers: Servers, seconds: float) -> Sample:
@@ -108,7 +108,7 @@ async def reads(pace: Pace) -> list[Row]:
                 PYTHON: partial(_with_aetcd, etcd, load, lambda client: client.get(b"k")),
                 NATIVE: partial(_natively, etcd, load, "Range", RangeRequest(key=b"k")),
             }
-            rows += await in_turns(f"linearizable reads: {load.name}", contenders, pace)
+            rows += await with_checkpoints(f"linearizable reads: {load.name}", contenders, pace)
     return rows
 
 
@@ -142,4 +142,4 @@ async def locks(pace: Pace) -> list[Row]:
             PYTHON: partial(_with_aetcd, etcd, ALONE, from_python),
             NATIVE: partial(etcd.call_natively, "Txn", toggle, 1, 1, calls=2),
         }
-        return await in_turns("locks acquired and released: one at a time", contenders, pace)
+        return await with_checkpoints("locks acquired and released: one at a time", contenders, pace)

@@ -7,7 +7,7 @@ from functools import partial
 from ..baselines.pysyncobj import FOR_MANY, FOR_ONE, pysyncobj_nodes
 from ..cluster import Program, leader_of
 from ..embedded_node import embedded_nodes
-from ..measure import Pace, Row, Sample, in_turns
+from ..measure import Pace, Row, Sample, with_checkpoints
 
 IN_MEMORY, DURABLE, PYSYNCOBJ = "raftkit, log in memory", "raftkit, durable", "PySyncObj, log in memory"
 
@@ -19,7 +19,7 @@ async def beside_pysyncobj(pace: Pace) -> list[Row]:
             async with pysyncobj_nodes(settings) as theirs:
                 clusters = {DURABLE: durable, IN_MEMORY: in_memory, PYSYNCOBJ: theirs}
                 contenders = {who: partial(_call, programs, outstanding) for who, programs in clusters.items()}
-                rows += await in_turns(f"calls of a replicated class: {name}", contenders, pace)
+                rows += await with_checkpoints(f"calls of a replicated class: {name}", contenders, pace)
     return rows
 
 

@@ -13,7 +13,7 @@ from raftkit_core.errors import RaftError
 from raftkit_http import Client
 
 from ..cluster import LIMIT_SECONDS, RAFTKIT, Servers, kill, raftkit_servers
-from ..measure import VALUE, Pace, Row, figure, in_turns, resident_mib, share_of_a_core
+from ..measure import VALUE, Pace, Row, figure, resident_mib, share_of_a_core, with_checkpoints
 from .beside_etcd import ALONE, MANY_CALLERS, with_clients
 
 FAILOVER = "from `kill -9` of the leader to a client's next acknowledged write"
@@ -32,8 +32,8 @@ async def choices(pace: Pace) -> list[Row]:
             for name in ("linearizable", "lease", "stale")
         }
         return [
-            *await in_turns(f"durable writes: {MANY_CALLERS.name}", writers, pace),
-            *await in_turns(f"reads: {ALONE.name}", readers, pace),
+            *await with_checkpoints(f"durable writes: {MANY_CALLERS.name}", writers, pace),
+            *await with_checkpoints(f"reads: {ALONE.name}", readers, pace),
         ]
 
 

@@ -20,7 +20,7 @@ from raftkit_core.config import Config, ReadPolicy
 from raftkit_core.errors import RaftError
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.kv.watch import ChangeRing, KvWatch
-from raftkit_core.runtime.stats import NodeFigures
+from raftkit_core.runtime.stats import NodeStats
 from raftkit_core.state_machine.interface import AppliedEntry, MsgspecCodec
 from raftkit_core.types.entry import NORMAL, Entries, Envelope, encode_envelope
 from raftkit_core.types.kv import KV_MACHINE, KeyValue, ListKeys
@@ -37,19 +37,19 @@ from raftkit_core.types.membership import (
 )
 from raftkit_core.types.metrics import NodeCounters, NodeEvent, RaftMetrics, ServerState
 from raftkit_core.types.operations import (
+    AcquireLock,
     AddLearner,
     ChangeMembership,
     CloseSession,
-    EnterPlace,
     Evict,
     Evicted,
     IfMembership,
     KeepSession,
-    LeavePlace,
+    LockReleased,
     MembershipDone,
     OpenSession,
     Operation,
-    PlaceLeft,
+    ReleaseLock,
     SessionClosed,
     SessionKept,
     SessionOpened,
@@ -115,7 +115,7 @@ class FakeRaft:
         self.is_storage_stalled = False
         self.is_stopping = False
         self.session_count = 2
-        self.measured = NodeFigures()
+        self.measured = NodeStats()
         self.measured.flush.observe(0.003)
         self.measured.called("append_entries", "n2", 0.02, True)
         self.measured.called("vote", "n3", 0.5, False)
@@ -179,7 +179,7 @@ class FakeRaft:
     def counters(self) -> NodeCounters:
         return NodeCounters(elections_started=2, elections_won=1, leader_changes=3)
 
-    def figures(self) -> NodeFigures:
+    def figures(self) -> NodeStats:
         return self.measured
 
     def check_readable(self) -> None:
@@ -277,10 +277,10 @@ class FakeRaft:
                 return SessionClosed(True)
             case Evict():
                 return Evicted(15_000)
-            case EnterPlace():
+            case AcquireLock():
                 return Entered(17)
-            case LeavePlace():
-                return PlaceLeft(True)
+            case ReleaseLock():
+                return LockReleased(True)
         self.membership = self._changed(operation)
         self.index += 1
         return MembershipDone(LogId(LeaderId(1, self.id), self.index), self.membership)

@@ -20,7 +20,7 @@ from raftkit_core.node.raft import Raft
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.kv import Put
 from raftkit_core.types.locks import Enter
-from raftkit_core.types.operations import EnterPlace, OpenSession
+from raftkit_core.types.operations import AcquireLock, OpenSession
 from raftkit_core.types.session import SessionSerial
 from raftkit_http.api.middleware import Route
 from raftkit_http.api.openapi import path_of
@@ -157,7 +157,9 @@ async def ask_all(url: str, method: str, path: str, request: Request) -> None:
 async def fill_a_registry(raft: Raft) -> None:
     for _ in range(5):
         session = (await raft.call(OpenSession(60_000))).session
-        entering = [EnterPlace(Enter("register/web", b"v" * 100, 0), SessionSerial(session, n)) for n in range(1, 1001)]
+        entering = [
+            AcquireLock(Enter("register/web", b"v" * 100, 0), SessionSerial(session, n)) for n in range(1, 1001)
+        ]
         await asyncio.gather(*map(raft.call, entering))
 
 

@@ -9,14 +9,14 @@ from typing import Any
 import pytest
 
 from raftkit_core.errors import Overloaded
-from raftkit_http.api.byte_budget import Room
+from raftkit_http.api.byte_budget import ByteBudget
 from raftkit_http.api.groups import GroupApis
 from raftkit_http.api.middleware import ApiLimits, Call, ClientApi
 
 BODY = b"v" * 90_000
 
 
-async def is_empty(room: Room) -> None:
+async def is_empty(room: ByteBudget) -> None:
     async with asyncio.timeout(60):
         while room.used_bytes:  # noqa: ASYNC110 (what is waited for is plain data)
             await asyncio.sleep(0.001)
@@ -107,7 +107,7 @@ async def test_a_write_that_comes_late_to_a_crowded_node_is_refused(
 
 
 async def test_an_address_gets_three_quarters_and_any_size_fits_into_an_empty_room() -> None:
-    room = Room(100, "held")
+    room = ByteBudget(100, "held")
     assert room.take("a", 500)
     assert not room.take("b", 1)
     room.leave("a", 500)
@@ -116,7 +116,7 @@ async def test_an_address_gets_three_quarters_and_any_size_fits_into_an_empty_ro
 
 
 async def test_those_that_wait_are_let_in_in_order_and_addresses_take_turns() -> None:
-    room, order = Room(10, "held"), list[str]()
+    room, order = ByteBudget(10, "held"), list[str]()
 
     async def hold(host: str, name: str) -> None:
         await room.wait(host, 10, 60)
@@ -135,7 +135,7 @@ async def test_those_that_wait_are_let_in_in_order_and_addresses_take_turns() ->
 
 
 async def test_who_gives_up_leaves_its_turn_to_the_next() -> None:
-    room = Room(10, "held")
+    room = ByteBudget(10, "held")
     assert room.take("a", 6)
     large = asyncio.create_task(room.wait("b", 8, 0.001))
     small = asyncio.create_task(room.wait("c", 4, 60))
@@ -146,7 +146,7 @@ async def test_who_gives_up_leaves_its_turn_to_the_next() -> None:
 
 
 async def test_who_is_cancelled_at_its_turn_gives_it_back() -> None:
-    room = Room(10, "held")
+    room = ByteBudget(10, "held")
     assert room.take("a", 10)
     waiting = asyncio.create_task(room.wait("b", 10, 60))
     await asyncio.sleep(0)

@@ -41,7 +41,7 @@ async def test_a_client_forgets_sessions_that_are_over(api_node: Any) -> None:
 async def test_a_busy_client_does_not_take_its_node_for_a_silent_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(attempt, "PATIENCE_SECONDS", 0.2)
+    monkeypatch.setattr(attempt, "ATTEMPT_SECONDS", 0.2)
     async with cluster(tmp_path) as nodes, Client([nodes.urls["n1"]]) as client, client.open_session() as session:
         await session.write(encode(Add(1)))
         first = connection_of(client)

@@ -16,7 +16,7 @@ import pytest
 from echo_server import AMPLE, HEAD, exchange, listening, opened
 from peer_pairs import until
 
-from raftkit_core.util.checkpoint import take_turn
+from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.server import connection_limits as places
 from raftkit_http.server import descriptors
 from raftkit_http.server import listener as listener_module
@@ -200,7 +200,7 @@ async def test_without_file_descriptors_a_client_connection_is_closed_and_never_
 
 async def test_new_connections_do_not_wait_behind_long_work() -> None:
     async with listening() as server, AsyncExitStack() as stack:
-        steps = [asyncio.create_task(take_turn()) for _ in range(2000)]
+        steps = [asyncio.create_task(checkpoint()) for _ in range(2000)]
         for _ in range(40):
             stack.enter_context(socket.create_connection(("127.0.0.1", server.port)))
         await steps[1000]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkit_http.server.connection_limits import IDLE_SECONDS, Places
+from raftkit_http.server.connection_limits import IDLE_SECONDS, ConnectionSlots
 
 
 class FakeConnection:
@@ -22,9 +22,11 @@ NOW = 100.0
 LONG_AGO = NOW - IDLE_SECONDS
 
 
-def places_with(*connections: FakeConnection, per_address_max: int = 10**6) -> Places[FakeConnection]:
+def places_with(*connections: FakeConnection, per_address_max: int = 10**6) -> ConnectionSlots[FakeConnection]:
     """Places with room for exactly these, and for two surplus connections."""
-    places: Places[FakeConnection] = Places(total_max=len(connections), per_address_max=per_address_max, surplus_max=2)
+    places: ConnectionSlots[FakeConnection] = ConnectionSlots(
+        total_max=len(connections), per_address_max=per_address_max, surplus_max=2
+    )
     for connection in connections:
         places.add(connection)
     return places

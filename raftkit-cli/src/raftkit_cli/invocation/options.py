@@ -230,7 +230,7 @@ def global_options(*, hidden: bool) -> list[click.Parameter]:
 _CONTEXT_SETTINGS: dict[str, Any] = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
 
 
-class Verb(click.Command):
+class Subcommand(click.Command):
     """A command with the shared options."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -252,7 +252,7 @@ class Verb(click.Command):
 
     def invoke(self, ctx: click.Context) -> Any:
         invocation = ctx.ensure_object(Invocation)
-        invocation.verb = verb_name(ctx)
+        invocation.verb = subcommand_name(ctx)
         if not invocation.verb.startswith("kv."):  # a value may be any URL
             self._refuse_secrets(ctx)
         return super().invoke(ctx)
@@ -292,10 +292,10 @@ def _no_secret_here(text: str, option: str) -> str:
     return f"a password in {option} is seen by everybody on this machine (ps); write {instead}"
 
 
-class VerbGroup(click.Group):
+class SubcommandGroup(click.Group):
     """A group of commands. An error for an unknown command suggests the most similar one."""
 
-    command_class = Verb
+    command_class = Subcommand
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         kwargs["context_settings"] = _CONTEXT_SETTINGS | (kwargs.get("context_settings") or {})
@@ -315,7 +315,7 @@ class VerbGroup(click.Group):
         return super().resolve_command(ctx, args)
 
 
-class LazyGroup(VerbGroup):
+class LazyGroup(SubcommandGroup):
     """A group that imports its commands when they are used: ``name -> (module:attribute, one line of help)``.
 
     The line of help is here, so that ``--help`` need not import the commands.
@@ -361,6 +361,6 @@ class LazyGroup(VerbGroup):
             formatter.write_dl(rows)
 
 
-def verb_name(ctx: click.Context) -> str:
+def subcommand_name(ctx: click.Context) -> str:
     """``kv.get`` for ``raftkit kv get``: the name in the JSON schema."""
     return ".".join(ctx.command_path.split()[1:])

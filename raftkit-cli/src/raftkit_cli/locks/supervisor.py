@@ -23,7 +23,7 @@ import sys
 import time
 from contextlib import suppress
 
-LOOK_S = 0.02
+POLL_S = 0.02
 KILLED_S = 5.0
 ECHO_S = 0.5
 """A signal that this process got too, so short a time before, was sent to the whole process group."""
@@ -107,10 +107,10 @@ class Supervisor:
         self._pid = process.pid
         self._report("started", self._pid)
         sources = [woken, self._channel]
-        while self._reap() and (left := self._deadline - time.monotonic()) > LOOK_S:
+        while self._reap() and (left := self._deadline - time.monotonic()) > POLL_S:
             if left <= self._margin:
                 self._end()
-            pause = LOOK_S if self._is_ending or self._has_exited else left - self._margin
+            pause = POLL_S if self._is_ending or self._has_exited else left - self._margin
             for source in select.select(sources, [], [], pause)[0]:
                 if source == woken:
                     os.read(woken, 4096)
@@ -121,7 +121,7 @@ class Supervisor:
         while self._reap() and time.monotonic() < until:
             self._end()
             self._signal_all(signal.SIGKILL)
-            time.sleep(LOOK_S / 4)
+            time.sleep(POLL_S / 4)
 
     def _catch_signals(self) -> int:
         """Return a descriptor that is readable after a signal. The command inherits ignored signals, not handlers."""

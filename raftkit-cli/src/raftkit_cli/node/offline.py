@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from raftkit_core.types.snapshot import SnapshotMeta
 
 T = TypeVar("T")
-Verb = TypeVar("Verb", bound=Callable[..., Any])
+Subcommand = TypeVar("Subcommand", bound=Callable[..., Any])
 
 TELL_EVERY_S = 1.0
 
@@ -39,7 +39,7 @@ class Parts(NamedTuple):
     context: AdapterContext
 
 
-def store_options(verb: Verb) -> Verb:
+def store_options(verb: Subcommand) -> Subcommand:
     """Add the options that select the store of a node."""
     for option in reversed(
         (

@@ -23,7 +23,7 @@ GRACE_S = 2.0
 """Seconds to wait for a request after its own timeout."""
 
 
-LOOK_S = 1.0
+POLL_S = 1.0
 """Seconds for learning the addresses of the members, once for each context."""
 
 
@@ -135,7 +135,7 @@ async def _remember_members(client: ClusterClient, context: str, target: Target)
     """Store the members, so that the next command finds the cluster if the nodes of the context are gone."""
     if target.members is None and not client.learned():
         try:
-            async with asyncio.timeout(LOOK_S):
+            async with asyncio.timeout(POLL_S):
                 await client.status()
         except (RaftError, TimeoutError):
             return

@@ -13,7 +13,7 @@ from typing import Any
 from raftkit_cli.invocation.failures import CliError
 from raftkit_core.admin.client import ClusterClient
 from raftkit_core.admin.health import (
-    Survey,
+    ClusterStatus,
     contact_ms,
     doubt_about,
     first_step,
@@ -30,9 +30,9 @@ PER_NODE_S = 2.0
 """Default time to wait for the answer of a member."""
 
 
-async def take_survey(
+async def collect_status(
     client: ClusterClient, *, per_node_s: float, digest: bool = False, endpoints: Sequence[str] = ()
-) -> Survey:
+) -> ClusterStatus:
     """Ask one endpoint, then every member that it or the leader names, and the other ``endpoints``: the first node may
     have been removed long ago, or belong to a second cluster.
 
@@ -42,7 +42,7 @@ async def take_survey(
     answers: dict[str, NodeStatus | None] = {asked.id: asked}
     errors: dict[str, str] = {}
     refusing: set[str] = set()
-    survey = Survey(asked, answers, errors, refusing)
+    survey = ClusterStatus(asked, answers, errors, refusing)
 
     async def ask_members() -> None:
         missing = [member for member in survey.members if member.id not in answers]
@@ -96,7 +96,7 @@ async def find_leader(client: ClusterClient, endpoints: Sequence[str] = ()) -> t
             return status, answer
     if not status.members:
         return status, None
-    return status, (await take_survey(client, per_node_s=PER_NODE_S, endpoints=endpoints)).leader_status
+    return status, (await collect_status(client, per_node_s=PER_NODE_S, endpoints=endpoints)).leader_status
 
 
 def _leads_a_quorum(status: NodeStatus) -> bool:
@@ -144,7 +144,7 @@ async def leader_view(client: ClusterClient, endpoints: Sequence[str] = ()) -> N
 async def _ask(
     client: ClusterClient,
     member: MemberStatus,
-    survey: Survey,
+    survey: ClusterStatus,
     refusing: set[str],
     *,
     per_node_s: float,
@@ -172,7 +172,7 @@ async def _ask(
             errors[member.id] = f"{member.node.client_address} answers as {answer.id}"
 
 
-def as_data(survey: Survey) -> dict[str, Any]:
+def as_data(survey: ClusterStatus) -> dict[str, Any]:
     """The survey as JSON. The names are documented with ``raftkit status``."""
     state, sentence = verdict(survey)
     working, needed, voters = survey.quorum()
@@ -191,7 +191,7 @@ def as_data(survey: Survey) -> dict[str, Any]:
     }
 
 
-def _node_data(survey: Survey, node_id: str) -> dict[str, Any]:
+def _node_data(survey: ClusterStatus, node_id: str) -> dict[str, Any]:
     answer = survey.answers[node_id]
     member = next((member for member in survey.members if member.id == node_id), None)
     leader = survey.leader_status
@@ -243,14 +243,14 @@ def _node_data(survey: Survey, node_id: str) -> dict[str, Any]:
 
 
 __all__ = [
-    "Survey",
+    "ClusterStatus",
     "as_data",
+    "collect_status",
     "contact_ms",
     "find_leader",
     "first_step",
     "lag_entries",
     "lag_ms",
     "next_step",
-    "take_survey",
     "verdict",
 ]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from raftkit_cli.invocation.output import Output, human_ms, printable, shortened
 
 if TYPE_CHECKING:
-    from raftkit_cli.remote.cluster_status import Survey
+    from raftkit_cli.remote.cluster_status import ClusterStatus
     from raftkit_core.admin.client import ClusterClient
     from raftkit_core.admin.status import PlacesStatus, PlaceStatus, SessionStatus
 
@@ -18,7 +18,7 @@ WIDTHS = (30, 24, 22)
 """With the gaps 80 columns."""
 
 
-async def ask_places(client: ClusterClient, survey: Survey, seconds: float) -> PlacesStatus | None:
+async def ask_locks(client: ClusterClient, survey: ClusterStatus, seconds: float) -> PlacesStatus | None:
     """Ask the member that has applied the most. None if it does not answer, or its release has no locks."""
     from raftkit_core.errors import RaftError
 
@@ -66,7 +66,7 @@ def _summary(out: Output, places: PlacesStatus) -> None:
     out.line(f"locks and registrations: {places.held} held, {places.waiting} waiting{some}")
 
 
-def show_places(out: Output, places: PlacesStatus) -> None:
+def show_locks(out: Output, places: PlacesStatus) -> None:
     """Print a summary, and a row for each name, within 80 columns."""
     _summary(out, places)
     name, holder, waiter = WIDTHS

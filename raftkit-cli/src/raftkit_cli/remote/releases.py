@@ -8,11 +8,11 @@ from raftkit_core.system.machine import SYSTEM_MACHINE
 from raftkit_core.types.kv import KV_MACHINE
 
 if TYPE_CHECKING:
-    from raftkit_cli.remote.cluster_status import Survey
+    from raftkit_cli.remote.cluster_status import ClusterStatus
     from raftkit_core.admin.status import LevelStatus
 
 
-def release_lines(survey: Survey) -> list[str]:
+def release_lines(survey: ClusterStatus) -> list[str]:
     """A line about the versions of raftkit, and one for each state machine with more than one level."""
     answers = {node_id: answer for node_id, answer in survey.answers.items() if answer is not None}
     nodes_of: dict[str, list[str]] = {}
@@ -42,7 +42,7 @@ def _is_ready(level: LevelStatus | None, newest: int) -> bool:
     return level is not None and level.newest == newest and not level.held
 
 
-def _behind(survey: Survey, name: str, newest: int) -> list[str]:
+def _behind(survey: ClusterStatus, name: str, newest: int) -> list[str]:
     """Why the machine ``name`` is below its newest level, for each node."""
     found = []
     first: str | None = None

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 LIMIT_SECONDS = 480.0
 RESERVE_SECONDS = 25.0
-PATIENCE_SECONDS = 1200.0
+ATTEMPT_SECONDS = 1200.0
 """Time limit for the minimum of seeds, on a slow or busy machine."""
 TRACE_SEEDS = range(20)
 TRACE_SECONDS = 10.0
@@ -67,10 +67,10 @@ class CiRun:
 
     def compare_traces(self) -> None:
         """Check that a seed has the same trace in every process."""
-        from raftkit_core.testing.simulation.harnesses import RINGS
+        from raftkit_core.testing.simulation.harnesses import HARNESSES
 
         self.step(f"{len(TRACE_SEEDS)} seeds of {TRACE_SECONDS:g} simulated seconds in two processes")
-        run = SeedRun(self.invocation, rings=tuple(RINGS), seconds=TRACE_SECONDS)
+        run = SeedRun(self.invocation, rings=tuple(HARNESSES), seconds=TRACE_SECONDS)
         traces: list[dict[tuple[str, int], str]] = []
         for hash_seed in (1, 4242):
             with WorkerPool(self.jobs, hash_seed=hash_seed) as pool:
@@ -114,7 +114,7 @@ class CiRun:
         """Check that every planted bug is detected by the seeds recorded for it. Not possible with the native
         engine."""
         from raftkit_core.engine import COMPILED
-        from raftkit_core.testing.simulation.harnesses import RINGS
+        from raftkit_core.testing.simulation.harnesses import HARNESSES
         from raftkit_core.testing.simulation.mutants.score import countable, load
         from raftkit_core.testing.simulation.worker import Job
 
@@ -131,7 +131,7 @@ class CiRun:
                 continue  # it is listed as not detected
             for kill in record.kills:
                 names[len(jobs)] = mutant.id
-                seconds = RINGS[mutant.ring].seconds
+                seconds = HARNESSES[mutant.ring].seconds
                 jobs.append(Job(len(jobs), mutant.ring, kill.seed, record.profile, seconds, mutant.id))
         self.step(f"{len(set(names.values()))} mutants on {len(jobs)} seeds that kill them")
         with WorkerPool(self.jobs) as pool:
@@ -151,12 +151,12 @@ class CiRun:
 
     @staticmethod
     def _mutant_job(number: int, mutant: str, seed: int) -> Job:
-        from raftkit_core.testing.simulation.harnesses import RINGS
+        from raftkit_core.testing.simulation.harnesses import HARNESSES
         from raftkit_core.testing.simulation.mutants import MUTANTS
         from raftkit_core.testing.simulation.worker import Job
 
         each = MUTANTS[mutant]
-        return Job(number, each.ring, seed, each.profile, RINGS[each.ring].seconds, mutant)
+        return Job(number, each.ring, seed, each.profile, HARNESSES[each.ring].seconds, mutant)
 
     # --- fresh seeds ------------------------------------------------------------------------------------------------
 
@@ -179,7 +179,7 @@ class CiRun:
         while any(given[ring] < WANTED[ring] for ring in WANTED):
             late = self.elapsed > LIMIT_SECONDS - RESERVE_SECONDS
             enough = all(given[ring] >= LEAST[ring] for ring in WANTED)
-            if (late and enough) or self.elapsed > PATIENCE_SECONDS:
+            if (late and enough) or self.elapsed > ATTEMPT_SECONDS:
                 return
             # Take the ring that is further from its target, or, if time is short, from its minimum.
             goal = LEAST if late else WANTED

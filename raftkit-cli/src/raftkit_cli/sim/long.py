@@ -82,7 +82,7 @@ class LongRun:
     def left(self) -> Iterator[tuple[Job, str]]:
         """The remaining seeds and mutants, mixed, so that an early end covers a part of everything."""
         from raftkit_core.engine import COMPILED
-        from raftkit_core.testing.simulation.harnesses import RINGS
+        from raftkit_core.testing.simulation.harnesses import HARNESSES
         from raftkit_core.testing.simulation.mutants import score
         from raftkit_core.testing.simulation.worker import Job
 
@@ -91,7 +91,7 @@ class LongRun:
         number = 0
         for share in range(100):
             for ring, total in SEEDS.items():
-                seconds = RUNTIME_SECONDS if ring == "runtime" else RINGS[ring].seconds
+                seconds = RUNTIME_SECONDS if ring == "runtime" else HARNESSES[ring].seconds
                 for place in _share(total, share):
                     seed = self.seed_base + place
                     if (ring, seed, "") not in self.done:
@@ -100,7 +100,7 @@ class LongRun:
             for mutant, seed in (tries[place] for place in _share(len(tries), share)):
                 if (mutant.ring, seed, mutant.id) not in self.done:
                     number += 1
-                    seconds = RINGS[mutant.ring].seconds
+                    seconds = HARNESSES[mutant.ring].seconds
                     yield Job(number, mutant.ring, seed, mutant.profile, seconds, mutant.id), mutant.id
 
     def run(self) -> None:

@@ -80,11 +80,11 @@ class SeedRun:
 
     def job(self, number: int, ring: str, seed: int, profile: str | None = None) -> Job:
         """``profile`` replaces that of the run."""
-        from raftkit_core.testing.simulation.harnesses import RINGS
+        from raftkit_core.testing.simulation.harnesses import HARNESSES
         from raftkit_core.testing.simulation.worker import Job
 
         wanted = self.seconds.get(ring) if isinstance(self.seconds, dict) else self.seconds
-        seconds = wanted or RINGS[ring].seconds
+        seconds = wanted or HARNESSES[ring].seconds
         profile = profile or self.profile
         command = command_for(ring, seed, profile, seconds, self.mutant)
         return Job(number, ring, seed, profile, seconds, self.mutant, command=command)

@@ -50,7 +50,7 @@ class Found:
         }
 
 
-class RingTally:
+class HarnessTally:
     """The sum over the seeds of one ring."""
 
     def __init__(self) -> None:
@@ -79,7 +79,7 @@ class Tally:
     """All rings together."""
 
     def __init__(self) -> None:
-        self.rings: dict[str, RingTally] = {}
+        self.rings: dict[str, HarnessTally] = {}
         self.found: list[Found] = []
 
     @property
@@ -95,23 +95,23 @@ class Tally:
         return sum(ring.undecided for ring in self.rings.values())
 
     def add(self, done: Done) -> None:
-        self.rings.setdefault(done.report.ring, RingTally()).add(done)
+        self.rings.setdefault(done.report.ring, HarnessTally()).add(done)
 
     def missing(self) -> dict[str, list[str]]:
         """Events that should have occurred but did not, for each ring that has run enough seeds."""
-        from raftkit_core.testing.simulation.harnesses import RINGS
+        from raftkit_core.testing.simulation.harnesses import HARNESSES
 
         found = {}
         for name, tally in self.rings.items():
-            missing = RINGS[name].missing(tally.coverage, tally.profiles)
-            if missing and tally.seeds >= RINGS[name].judged_from:
+            missing = HARNESSES[name].missing(tally.coverage, tally.profiles)
+            if missing and tally.seeds >= HARNESSES[name].judged_from:
                 found[name] = missing
         return found
 
     def is_coverage_judged(self) -> bool:
-        from raftkit_core.testing.simulation.harnesses import RINGS
+        from raftkit_core.testing.simulation.harnesses import HARNESSES
 
-        return all(tally.seeds >= RINGS[name].judged_from for name, tally in self.rings.items())
+        return all(tally.seeds >= HARNESSES[name].judged_from for name, tally in self.rings.items())
 
     def verdict(self) -> str:
         if self.found:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftkit_cli.invocation.failures import CliError
-from raftkit_cli.invocation.options import Duration, Invocation, Verb, pass_invocation
+from raftkit_cli.invocation.options import Duration, Invocation, Subcommand, pass_invocation
 from raftkit_cli.remote.client import with_client
 from raftkit_cli.remote.load import Load
 
@@ -20,7 +20,7 @@ PROGRESS_S = 1.0
 WHAT = {"put": "writes", "get": "linearizable reads", "lease": "lease reads", "stale": "stale reads"}
 
 
-@click.command("bench", cls=Verb)
+@click.command("bench", cls=Subcommand)
 @click.option("--operation", type=click.Choice(["put", "get", "lease", "stale"]), default="put", show_default=True)
 @click.option("--callers", type=click.IntRange(1, 4096), default=16, show_default=True, metavar="N", help="At once.")
 @click.option("--duration", type=Duration(), default="5s", show_default=True, metavar="TIME", help="How long.")

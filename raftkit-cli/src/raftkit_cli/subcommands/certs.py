@@ -6,12 +6,12 @@ from pathlib import Path
 
 import click
 
-from raftkit_cli.invocation.options import Invocation, VerbGroup, check_node_id, pass_invocation
+from raftkit_cli.invocation.options import Invocation, SubcommandGroup, check_node_id, pass_invocation
 
 DEFAULT_FOLDER = Path("certs")
 
 
-@click.group(cls=VerbGroup, name="certs", no_args_is_help=True)
+@click.group(cls=SubcommandGroup, name="certs", no_args_is_help=True)
 def certs() -> None:
     """Make and show TLS certificates."""
 

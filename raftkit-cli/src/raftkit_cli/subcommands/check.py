@@ -13,7 +13,7 @@ import click
 
 from raftkit_cli.invocation.endpoints import Target, resolve
 from raftkit_cli.invocation.failures import CliError, Terminated
-from raftkit_cli.invocation.options import Duration, Invocation, VerbGroup, pass_invocation
+from raftkit_cli.invocation.options import Duration, Invocation, SubcommandGroup, pass_invocation
 from raftkit_cli.remote.client import make_client, run, told_where
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ _budget = click.option(
 )
 
 
-@click.group(cls=VerbGroup, name="check", no_args_is_help=True)
+@click.group(cls=SubcommandGroup, name="check", no_args_is_help=True)
 def check() -> None:
     """Record what clients see, and judge whether it was right."""
 

@@ -13,7 +13,7 @@ from raftkit_cli.invocation.options import (
     Duration,
     Invocation,
     NodeAssignment,
-    VerbGroup,
+    SubcommandGroup,
     check_node_id,
     pass_invocation,
     split_client,
@@ -27,7 +27,7 @@ FOREVER_S = 10 * 365 * 86400.0
 """Limit for --follow, which ends when it is interrupted."""
 
 
-@click.group(cls=VerbGroup, name="cluster", no_args_is_help=True)
+@click.group(cls=SubcommandGroup, name="cluster", no_args_is_help=True)
 def cluster() -> None:
     """Begin a cluster, and see what happened to it."""
 

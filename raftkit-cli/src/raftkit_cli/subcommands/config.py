@@ -6,10 +6,10 @@ from pathlib import Path
 
 import click
 
-from raftkit_cli.invocation.options import Invocation, VerbGroup, pass_invocation
+from raftkit_cli.invocation.options import Invocation, SubcommandGroup, pass_invocation
 
 
-@click.group(cls=VerbGroup, name="config", no_args_is_help=True)
+@click.group(cls=SubcommandGroup, name="config", no_args_is_help=True)
 def config() -> None:
     """Check a raftkit.toml."""
 

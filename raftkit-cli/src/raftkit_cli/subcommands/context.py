@@ -6,10 +6,10 @@ from pathlib import Path
 
 import click
 
-from raftkit_cli.invocation.options import Invocation, VerbGroup, complete_context, pass_invocation
+from raftkit_cli.invocation.options import Invocation, SubcommandGroup, complete_context, pass_invocation
 
 
-@click.group(cls=VerbGroup, name="context", no_args_is_help=True)
+@click.group(cls=SubcommandGroup, name="context", no_args_is_help=True)
 def context() -> None:
     """Clusters known by name."""
 

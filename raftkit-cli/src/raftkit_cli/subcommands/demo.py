@@ -18,14 +18,14 @@ from raftkit_cli.demo.report import Report
 from raftkit_cli.demo.scenario import Scenario
 from raftkit_cli.invocation.contexts import remember_local
 from raftkit_cli.invocation.failures import CliError, Terminated
-from raftkit_cli.invocation.options import Duration, Invocation, Verb, pass_invocation
+from raftkit_cli.invocation.options import Duration, Invocation, Subcommand, pass_invocation
 from raftkit_cli.invocation.plugins import check_schemes
 
 CONTEXT = "demo"
 TAIL_LINES = 12
 
 
-@click.command(cls=Verb, name="demo")
+@click.command(cls=Subcommand, name="demo")
 @click.option("--nodes", type=click.IntRange(1, 9), default=3, show_default=True, help="How many.")
 @click.option(
     "--storage",

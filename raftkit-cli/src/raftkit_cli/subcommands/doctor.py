@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftkit_cli.invocation.failures import CliError
-from raftkit_cli.invocation.options import Invocation, Verb, pass_invocation
+from raftkit_cli.invocation.options import Invocation, Subcommand, pass_invocation
 from raftkit_cli.invocation.plugins import loaded_plugins
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 _COLOURS = {"ok": "green", "warning": "yellow", "error": "red"}
 
 
-@click.command(cls=Verb, name="doctor")
+@click.command(cls=Subcommand, name="doctor")
 @click.option(
     "--data-dir",
     type=click.Path(path_type=Path, file_okay=False),

@@ -8,11 +8,11 @@ import click
 
 from raftkit_cli.invocation.endpoints import resolve
 from raftkit_cli.invocation.failures import CliError
-from raftkit_cli.invocation.options import Invocation, Verb, pass_invocation
+from raftkit_cli.invocation.options import Invocation, Subcommand, pass_invocation
 from raftkit_cli.remote.client import with_client
 
 if TYPE_CHECKING:
-    from raftkit_cli.remote.cluster_status import Survey
+    from raftkit_cli.remote.cluster_status import ClusterStatus
     from raftkit_core.admin.client import ClusterClient
 
 _CODES = {
@@ -26,7 +26,7 @@ _CODES = {
 """The error code for each state that ``raftkit status`` shows."""
 
 
-@click.command(cls=Verb, name="health")
+@click.command(cls=Subcommand, name="health")
 @click.option(
     "--node", "only_node", is_flag=True, help="Only the node at -e: can it serve a request now? Needs no token."
 )
@@ -44,12 +44,12 @@ def health(invocation: Invocation, only_node: bool) -> None:
     if only_node:
         _show_node(invocation)
         return
-    from raftkit_cli.remote.cluster_status import as_data, next_step, take_survey
+    from raftkit_cli.remote.cluster_status import as_data, collect_status, next_step
 
     per_node_s = min(2.0, invocation.timeout_s)
 
-    async def look(client: ClusterClient) -> Survey:
-        return await take_survey(client, per_node_s=per_node_s, endpoints=resolve(invocation).endpoints)
+    async def look(client: ClusterClient) -> ClusterStatus:
+        return await collect_status(client, per_node_s=per_node_s, endpoints=resolve(invocation).endpoints)
 
     survey = with_client(invocation, look, limit_s=invocation.timeout_s + 2 * per_node_s)
     data = {key: value for key, value in as_data(survey).items() if key != "nodes"}

@@ -9,7 +9,7 @@ import click
 
 from raftkit_cli.completion import keys
 from raftkit_cli.invocation.failures import CliError
-from raftkit_cli.invocation.options import Invocation, VerbGroup, pass_invocation
+from raftkit_cli.invocation.options import Invocation, SubcommandGroup, pass_invocation
 from raftkit_cli.invocation.output import bytes_fields, is_terminal, printable
 from raftkit_cli.invocation.words import split_words
 from raftkit_cli.remote.client import with_client
@@ -38,7 +38,7 @@ class _Text(click.types.StringParamType):
         return text
 
 
-@click.group(cls=VerbGroup, name="kv", no_args_is_help=True)
+@click.group(cls=SubcommandGroup, name="kv", no_args_is_help=True)
 def kv() -> None:
     """Read and write keys.
 

@@ -7,11 +7,11 @@ import click
 from raftkit_cli.completion import members
 from raftkit_cli.invocation.endpoints import resolve
 from raftkit_cli.invocation.failures import CliError
-from raftkit_cli.invocation.options import Invocation, VerbGroup, pass_invocation
+from raftkit_cli.invocation.options import Invocation, SubcommandGroup, pass_invocation
 from raftkit_cli.remote.client import with_client
 
 
-@click.group(cls=VerbGroup, name="leader", no_args_is_help=True)
+@click.group(cls=SubcommandGroup, name="leader", no_args_is_help=True)
 def leader() -> None:
     """Show or hand over leadership."""
 

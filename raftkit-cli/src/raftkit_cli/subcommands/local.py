@@ -21,7 +21,7 @@ from raftkit_cli.cluster.layout import (
 from raftkit_cli.completion import local_nodes
 from raftkit_cli.invocation.contexts import forget_directory, remember_local
 from raftkit_cli.invocation.failures import CliError
-from raftkit_cli.invocation.options import Duration, Invocation, VerbGroup, pass_invocation
+from raftkit_cli.invocation.options import Duration, Invocation, SubcommandGroup, pass_invocation
 from raftkit_cli.invocation.plugins import check_schemes
 
 DEFAULT_NODES = 3
@@ -38,7 +38,7 @@ _dir = click.option(
 )
 
 
-@click.group(cls=VerbGroup, name="local", no_args_is_help=True)
+@click.group(cls=SubcommandGroup, name="local", no_args_is_help=True)
 def local() -> None:
     """A persistent cluster on this machine.
 

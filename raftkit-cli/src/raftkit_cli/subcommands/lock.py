@@ -18,7 +18,7 @@ import click
 import msgspec
 
 from raftkit_cli.invocation.failures import CliError
-from raftkit_cli.invocation.options import Duration, Invocation, Verb, pass_invocation
+from raftkit_cli.invocation.options import Duration, Invocation, Subcommand, pass_invocation
 from raftkit_cli.invocation.output import printable
 from raftkit_cli.locks.command import LockedCommand
 from raftkit_cli.locks.supervisor import FORWARDED, environment
@@ -38,7 +38,7 @@ TERM_SHARE = 0.2
 """The command gets SIGTERM this part of the time to live before the lock can be lost."""
 LINGER_S = 1.0
 """Descendants that outlive the command by so long are mentioned."""
-LOOK_S = 0.05
+POLL_S = 0.05
 STDERR = 2
 TOKEN_VARIABLE = "RAFTKIT_FENCING_TOKEN"
 HELD_VARIABLE = "RAFTKIT_HELD_LOCKS"
@@ -55,7 +55,7 @@ class _Wait(Duration):
         return 0.0 if re.fullmatch(r"0+(\.0+)?(ms|s|m|h)?", str(value)) else super().convert(value, param, ctx)
 
 
-class _Runner(Verb):
+class _Runner(Subcommand):
     """A subcommand that runs COMMAND under a lock."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -268,9 +268,9 @@ async def _supervise(invocation: Invocation, running: LockedCommand, held: Held,
             running.forward(signals[forwarded])
             forwarded += 1
         lingered += running.status is not None
-        if lingered == round(LINGER_S / LOOK_S):
+        if lingered == round(LINGER_S / POLL_S):
             asyncio.get_running_loop().run_in_executor(None, _mention_descendants, invocation, running.pids())
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
 
 
 def _mention_descendants(invocation: Invocation, pids: list[int]) -> None:

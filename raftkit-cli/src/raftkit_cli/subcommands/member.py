@@ -12,7 +12,7 @@ import click
 from raftkit_cli.completion import members
 from raftkit_cli.invocation.endpoints import resolve
 from raftkit_cli.invocation.failures import CliError
-from raftkit_cli.invocation.options import Duration, Invocation, VerbGroup, check_node_id, pass_invocation
+from raftkit_cli.invocation.options import Duration, Invocation, SubcommandGroup, check_node_id, pass_invocation
 from raftkit_cli.remote.client import with_client
 from raftkit_cli.remote.cluster_status import PER_NODE_S, leader_view, warn_about
 from raftkit_cli.remote.member_changes import MemberChanges
@@ -31,7 +31,7 @@ _dry_run = click.option("--dry-run", is_flag=True, help="Only say what it would 
 _force = click.option("--force", is_flag=True, help="Also if the running nodes would no longer be a majority.")
 
 
-@click.group(cls=VerbGroup, name="member", no_args_is_help=True)
+@click.group(cls=SubcommandGroup, name="member", no_args_is_help=True)
 def member() -> None:
     """List, add, promote, demote and remove members."""
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftkit_cli.invocation.options import Invocation, NodeAssignment, VerbGroup, check_node_id, pass_invocation
+from raftkit_cli.invocation.options import Invocation, NodeAssignment, SubcommandGroup, check_node_id, pass_invocation
 from raftkit_cli.node import spare_memory
 from raftkit_cli.node.event_loop import CHOICES, INSTALL, LoopChoice, loop_factory
 from raftkit_cli.node.log import NodeLog, bare_address
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from raftkit_core import Raft
 
-LOOK_AGAIN_S = 0.02
+POLL_AGAIN_S = 0.02
 """Minimum interval between two looks at the metrics, which change with every batch of writes."""
 
 
@@ -46,7 +46,7 @@ class _Members(NodeAssignment):
         return dict(pairs)
 
 
-@click.group(cls=VerbGroup, name="node", no_args_is_help=True)
+@click.group(cls=SubcommandGroup, name="node", no_args_is_help=True)
 def node() -> None:
     """Run one node, or prepare machines for it."""
 
@@ -247,7 +247,7 @@ async def _tell_changes(raft: Raft, log: NodeLog) -> None:
         log.changed(value)
         if value.fatal is not None:
             raise Fatal(f"node {raft.id} has stopped: {value.fatal}") from raft.fatal
-        await asyncio.sleep(LOOK_AGAIN_S)
+        await asyncio.sleep(POLL_AGAIN_S)
 
 
 class _StopSignal:

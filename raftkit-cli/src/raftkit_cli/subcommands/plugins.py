@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftkit_cli.invocation.failures import CliError
-from raftkit_cli.invocation.options import Invocation, VerbGroup, pass_invocation
+from raftkit_cli.invocation.options import Invocation, SubcommandGroup, pass_invocation
 from raftkit_cli.invocation.plugins import loaded_plugins
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 _KINDS = ("storage", "snapshots", "network", "clients", "state_machine")
 
 
-@click.group(cls=VerbGroup, name="plugins", no_args_is_help=True)
+@click.group(cls=SubcommandGroup, name="plugins", no_args_is_help=True)
 def plugins() -> None:
     """What is installed and what it provides."""
 

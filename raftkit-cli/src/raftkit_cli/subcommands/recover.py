@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftkit_cli.invocation.failures import CliError
-from raftkit_cli.invocation.options import Invocation, Verb, pass_invocation
+from raftkit_cli.invocation.options import Invocation, Subcommand, pass_invocation
 from raftkit_cli.node.offline import Parts, check_free, log_id_fields, parts_of, run, settings_of
 from raftkit_cli.subcommands.storage import back_up_parts
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from raftkit_core.offline.recover import Candidate, RecoveryPlan
 
 
-@click.command(cls=Verb, name="recover")
+@click.command(cls=Subcommand, name="recover")
 @click.argument("sources", nargs=-1, required=True, metavar="SOURCE…")
 @click.option("--storage", metavar="URL", help="Where the logs live. [default: sqlite:raft.db, in each folder]")
 @click.option("--cluster", metavar="NAME", help="Name of the cluster. [default: default]")

@@ -6,7 +6,7 @@ import click
 import msgspec
 
 from raftkit_cli.invocation.endpoints import resolve
-from raftkit_cli.invocation.options import Invocation, VerbGroup, pass_invocation
+from raftkit_cli.invocation.options import Invocation, SubcommandGroup, pass_invocation
 from raftkit_cli.invocation.output import human_ms, printable
 from raftkit_cli.remote.client import with_client
 from raftkit_cli.remote.cluster_status import freshest_address
@@ -16,7 +16,7 @@ from raftkit_core.admin.status import SessionsStatus
 from raftkit_core.types.session import MAX_SERIAL
 
 
-@click.group(cls=VerbGroup, name="session", no_args_is_help=True)
+@click.group(cls=SubcommandGroup, name="session", no_args_is_help=True)
 def session() -> None:
     """List client sessions, or evict one with its locks."""
 

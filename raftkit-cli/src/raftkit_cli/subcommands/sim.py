@@ -10,13 +10,13 @@ from pathlib import Path
 import click
 
 from raftkit_cli.invocation.failures import CliError
-from raftkit_cli.invocation.options import Invocation, Verb, pass_invocation
+from raftkit_cli.invocation.options import Invocation, Subcommand, pass_invocation
 
 BOTH = ("engine", "runtime")
 DEFAULT_SEEDS = 20
 
 
-@click.command(cls=Verb, name="sim")
+@click.command(cls=Subcommand, name="sim")
 @click.option("--seeds", type=click.IntRange(1), metavar="N", help="How many seeds of each ring. [default: 20]")
 @click.option("--seed", type=click.IntRange(0), metavar="S", help="This one seed.")
 @click.option("--minutes", type=click.FloatRange(0, min_open=True), metavar="M", help="As many seeds as that allows.")
@@ -132,7 +132,7 @@ def _rings(ring: str, profile: str, mutant: str | None) -> tuple[str, ...]:
     import difflib
 
     from raftkit_core.engine import COMPILED
-    from raftkit_core.testing.simulation.harnesses import RINGS
+    from raftkit_core.testing.simulation.harnesses import HARNESSES
     from raftkit_core.testing.simulation.mutants import MUTANTS
 
     wanted = BOTH if ring == "both" else (ring,)
@@ -146,9 +146,9 @@ def _rings(ring: str, profile: str, mutant: str | None) -> tuple[str, ...]:
         if COMPILED:
             raise click.UsageError("no bug can be planted in an engine of native code: install the pure wheel")
         wanted = (MUTANTS[mutant].ring,)
-    rings = tuple(name for name in wanted if profile in RINGS[name].profiles)
+    rings = tuple(name for name in wanted if profile in HARNESSES[name].profiles)
     if not rings:
-        known = "; ".join(f"{name} ring: {', '.join(RINGS[name].profiles)}" for name in wanted)
+        known = "; ".join(f"{name} ring: {', '.join(HARNESSES[name].profiles)}" for name in wanted)
         raise click.UsageError(f"there is no profile {profile!r}. {known}")
     return rings
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftkit_cli.completion import members
-from raftkit_cli.invocation.options import Duration, Invocation, VerbGroup, pass_invocation, split_client
+from raftkit_cli.invocation.options import Duration, Invocation, SubcommandGroup, pass_invocation, split_client
 from raftkit_cli.invocation.output import human_bytes
 from raftkit_cli.node.offline import (
     Meter,
@@ -36,7 +36,7 @@ _node = click.option(
 )
 
 
-@click.group(cls=VerbGroup, name="snapshot", no_args_is_help=True)
+@click.group(cls=SubcommandGroup, name="snapshot", no_args_is_help=True)
 def snapshot() -> None:
     """Make, save, look into and restore snapshots."""
 

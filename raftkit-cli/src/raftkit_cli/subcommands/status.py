@@ -10,19 +10,19 @@ import click
 
 from raftkit_cli.invocation.endpoints import resolve
 from raftkit_cli.invocation.failures import CliError
-from raftkit_cli.invocation.options import Duration, Invocation, Verb, pass_invocation
+from raftkit_cli.invocation.options import Duration, Invocation, Subcommand, pass_invocation
 from raftkit_cli.invocation.output import Output, human_bytes, human_ms
 from raftkit_cli.remote.client import opened, run, told_where, with_client
-from raftkit_cli.remote.holders import ask_places, show_places
+from raftkit_cli.remote.holders import ask_locks, show_locks
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from raftkit_cli.remote.cluster_status import Survey
+    from raftkit_cli.remote.cluster_status import ClusterStatus
     from raftkit_core.admin.client import ClusterClient
     from raftkit_core.admin.status import PlacesStatus
 
-    Seen = tuple[Survey, PlacesStatus | None]
+    Seen = tuple[ClusterStatus, PlacesStatus | None]
 
 HEADERS = ("NODE", "ROLE", "UP", "TERM", "LAST", "COMMIT", "APPLIED", "BEHIND", "SEEN", "SNAP", "SIZE")
 SPARE = ("SNAP", "SIZE", "LAST", "COMMIT", "TERM", "APPLIED", "SEEN", "BEHIND", "ROLE")
@@ -31,7 +31,7 @@ SPARE = ("SNAP", "SIZE", "LAST", "COMMIT", "TERM", "APPLIED", "SEEN", "BEHIND", 
 _COLOURS = {"healthy": "green", "degraded": "yellow"}
 
 
-@click.command(cls=Verb, name="status")
+@click.command(cls=Subcommand, name="status")
 @click.option("--watch", is_flag=True, help="Look again and again until Ctrl-C; with --json one document a line.")
 @click.option("--interval", type=Duration(), default="1s", show_default=True, help="How often --watch looks.")
 @click.option("--digest", is_flag=True, help="Also a digest of every node's state (reads all of it).")
@@ -43,14 +43,14 @@ def status(invocation: Invocation, watch: bool, interval: float, digest: bool) -
     Locks, elections and registrations follow: the ten with the most waiters.
     The exit status is 5 if the state of a node differs from that of the others, or if two clusters have one name.
     """
-    from raftkit_cli.remote.cluster_status import take_survey
+    from raftkit_cli.remote.cluster_status import collect_status
 
     per_node_s = min(2.0, invocation.timeout_s)
     endpoints = resolve(invocation).endpoints
 
     async def once(client: ClusterClient) -> Seen:
-        survey = await take_survey(client, per_node_s=per_node_s, digest=digest, endpoints=endpoints)
-        return survey, await ask_places(client, survey, per_node_s)
+        survey = await collect_status(client, per_node_s=per_node_s, digest=digest, endpoints=endpoints)
+        return survey, await ask_locks(client, survey, per_node_s)
 
     if not watch:
         survey, places = with_client(invocation, once, limit_s=invocation.timeout_s + 3 * per_node_s)
@@ -83,7 +83,7 @@ async def _watch(invocation: Invocation, once: Callable[[ClusterClient], Awaitab
             await asyncio.sleep(interval)
 
 
-def show(invocation: Invocation, survey: Survey, places: PlacesStatus | None) -> None:
+def show(invocation: Invocation, survey: ClusterStatus, places: PlacesStatus | None) -> None:
     """Print a survey, as text or JSON."""
     from raftkit_cli.remote.cluster_status import next_step
 
@@ -95,7 +95,7 @@ def show(invocation: Invocation, survey: Survey, places: PlacesStatus | None) ->
     invocation.out.result("status", _data(survey, places), human)
 
 
-def _fail(invocation: Invocation, survey: Survey, places: PlacesStatus | None) -> NoReturn:
+def _fail(invocation: Invocation, survey: ClusterStatus, places: PlacesStatus | None) -> NoReturn:
     from raftkit_cli.remote.cluster_status import next_step
     from raftkit_core.admin.health import split_sentence
 
@@ -108,7 +108,7 @@ def _fail(invocation: Invocation, survey: Survey, places: PlacesStatus | None) -
     raise CliError("DIVERGED", "; ".join(map(str, survey.diverged)), hint=next_step(survey), data=_data(survey, places))
 
 
-def _data(survey: Survey, places: PlacesStatus | None) -> dict[str, Any]:
+def _data(survey: ClusterStatus, places: PlacesStatus | None) -> dict[str, Any]:
     import msgspec
 
     from raftkit_cli.remote.cluster_status import as_data
@@ -116,7 +116,7 @@ def _data(survey: Survey, places: PlacesStatus | None) -> dict[str, Any]:
     return {**as_data(survey), "places": msgspec.to_builtins(places)}
 
 
-def _show_human(out: Output, survey: Survey, places: PlacesStatus | None) -> None:
+def _show_human(out: Output, survey: ClusterStatus, places: PlacesStatus | None) -> None:
     from raftkit_cli.remote.cluster_status import verdict
     from raftkit_cli.remote.releases import release_lines
 
@@ -136,12 +136,12 @@ def _show_human(out: Output, survey: Survey, places: PlacesStatus | None) -> Non
             out.line(f"{node_id}  state at {_index(answer.applied)}: {answer.digest}")
     if places is not None and places.names:
         out.line("")
-        show_places(out, places)
+        show_locks(out, places)
     for node_id, error in survey.errors.items():
         out.note(f"{node_id}: {error}")
 
 
-def _row(out: Output, survey: Survey, node_id: str) -> list[str]:
+def _row(out: Output, survey: ClusterStatus, node_id: str) -> list[str]:
     from raftkit_cli.remote.cluster_status import contact_ms, lag_entries, lag_ms
 
     answer = survey.answers[node_id]

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftkit_cli.invocation.failures import CliError
-from raftkit_cli.invocation.options import Invocation, NodeAssignment, VerbGroup, pass_invocation, split_client
+from raftkit_cli.invocation.options import Invocation, NodeAssignment, SubcommandGroup, pass_invocation, split_client
 from raftkit_cli.invocation.output import human_bytes
 from raftkit_cli.node.offline import (
     Meter,
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 _dry_run = click.option("--dry-run", is_flag=True, help="Only say what it would do.")
 
 
-@click.group(cls=VerbGroup, name="storage", no_args_is_help=True)
+@click.group(cls=SubcommandGroup, name="storage", no_args_is_help=True)
 def storage() -> None:
     """Check, back up, restore and move a node's store.
 
@@ -335,7 +335,7 @@ def migrate(
     raftkit storage migrate --id n1 --from sqlite:raft.db --to redis://127.0.0.1:6379/0
     """
     from raftkit_core.offline.machine import cover_purged
-    from raftkit_core.offline.move import Place
+    from raftkit_core.offline.move import StoreLocation
     from raftkit_core.offline.move import migrate as move
     from raftkit_core.offline.store import open_store
     from raftkit_core.plugins.url import AdapterUrl
@@ -371,8 +371,8 @@ def migrate(
                 )
         fresh = parts_of(source_settings)
         return await move(
-            Place(fresh.log, fresh.snapshots, fresh.context, from_text),
-            Place(target.log, target.snapshots, target.context, to_text),
+            StoreLocation(fresh.log, fresh.snapshots, fresh.context, from_text),
+            StoreLocation(target.log, target.snapshots, target.context, to_text),
             copy_snapshots=not is_same_place,
             progress=meter,
         )

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from raftkit_cli.invocation.options import Invocation, VerbGroup, pass_invocation
+from raftkit_cli.invocation.options import Invocation, SubcommandGroup, pass_invocation
 
 DEFAULT_TOKENS = Path("tokens")
 
@@ -19,7 +19,7 @@ _tokens_option = click.option(
 )
 
 
-@click.group(cls=VerbGroup, name="token", no_args_is_help=True)
+@click.group(cls=SubcommandGroup, name="token", no_args_is_help=True)
 def token() -> None:
     """Make, list and revoke access tokens."""
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftkit_cli.invocation.options import Invocation, Verb, pass_invocation
+from raftkit_cli.invocation.options import Invocation, Subcommand, pass_invocation
 from raftkit_cli.remote.client import with_client
 
 if TYPE_CHECKING:
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from raftkit_core.admin.status import NodeStatus
 
 
-@click.command(cls=Verb, name="ui")
+@click.command(cls=Subcommand, name="ui")
 @click.option("--open", "opens", is_flag=True, help="Open it in the browser, too.")
 @pass_invocation
 def ui(invocation: Invocation, opens: bool) -> None:

@@ -7,7 +7,7 @@ from importlib.metadata import version as installed_version
 
 import click
 
-from raftkit_cli.invocation.options import Invocation, Verb, pass_invocation
+from raftkit_cli.invocation.options import Invocation, Subcommand, pass_invocation
 
 PACKAGES = ("raftkit-core", "raftkit-cli", "raftkit-sqlite", "raftkit-redis", "raftkit-http")
 
@@ -24,7 +24,7 @@ def _version_or_none(package: str) -> str | None:
         return None
 
 
-@click.command(cls=Verb, name="version")
+@click.command(cls=Subcommand, name="version")
 @click.option("--all", "everything", is_flag=True, help="Also Python, the adapters and what they stand on.")
 @pass_invocation
 def version(invocation: Invocation, everything: bool) -> None:

@@ -17,7 +17,7 @@ OTHER_CLUSTER_MS = 10_000
 """A node reports another cluster for this long after it has last met it."""
 
 
-class Survey:
+class ClusterStatus:
     """Status by node id; None for a member that gave none, with the reason in ``errors``.
 
     ``refusing`` members answered, but denied access to their status: they use other tokens or another CA.
@@ -190,7 +190,7 @@ def split_sentence(status: NodeStatus, others: list[OtherCluster]) -> str:
     return f"more than one cluster is named {status.cluster}: {status.cluster_id} at {status.id}, {theirs}"
 
 
-def verdict(survey: Survey) -> tuple[str, str]:
+def verdict(survey: ClusterStatus) -> tuple[str, str]:
     """State (``healthy``, ``degraded``, ``diverged``, ``split``, ``no leader``, ``no quorum`` or ``not initialized``)
     and a sentence about it."""
     state, sentence = _availability(survey)
@@ -202,7 +202,7 @@ def verdict(survey: Survey) -> tuple[str, str]:
     return state, sentence
 
 
-def _availability(survey: Survey) -> tuple[str, str]:
+def _availability(survey: ClusterStatus) -> tuple[str, str]:
     if not survey.members:
         asked = survey.asked
         lost = f", but had data in one: {asked.needs_rejoin}" if asked.needs_rejoin else " yet"
@@ -225,12 +225,12 @@ def _availability(survey: Survey) -> tuple[str, str]:
     return "degraded" if troubles else "healthy", "; ".join([tolerates, *troubles, *unseen])
 
 
-def _is_outdated(survey: Survey) -> bool:
+def _is_outdated(survey: ClusterStatus) -> bool:
     """Whether only removed nodes have answered."""
     return all(member.id != answer.id for member in survey.members for answer in survey.reachable)
 
 
-def _troubles(survey: Survey) -> list[str]:
+def _troubles(survey: ClusterStatus) -> list[str]:
     troubles = []
     for member in survey.members:
         answer = survey.answers.get(member.id)
@@ -271,7 +271,7 @@ def first_step(status: NodeStatus) -> str:
     )
 
 
-def next_step(survey: Survey) -> str | None:
+def next_step(survey: ClusterStatus) -> str | None:
     """Advice for the current state; None if nothing needs to be done."""
     state, _ = verdict(survey)
     if state == "not initialized":
@@ -327,7 +327,7 @@ def _step_after_divergence(alarms: list[Divergence]) -> str:
     return f"no majority agrees: start the missing nodes, or choose the node whose state shall stand; {page}"
 
 
-def lag_entries(survey: Survey, node_id: str) -> int | None:
+def lag_entries(survey: ClusterStatus, node_id: str) -> int | None:
     """How many entries a node is behind the leader's log, from its own status or the leader's."""
     leader, answer = survey.leader_status, survey.answers.get(node_id)
     if leader is None:
@@ -342,7 +342,7 @@ def lag_entries(survey: Survey, node_id: str) -> int | None:
     )  # unknown for a node that never answered
 
 
-def lag_ms(survey: Survey, node_id: str) -> int | None:
+def lag_ms(survey: ClusterStatus, node_id: str) -> int | None:
     """Difference in applied cluster time between the leader and this node; None if one of them did not answer."""
     leader, answer = survey.leader_status, survey.answers.get(node_id)
     if leader is None or answer is None:
@@ -350,7 +350,7 @@ def lag_ms(survey: Survey, node_id: str) -> int | None:
     return max(0, leader.applied_time_ms - answer.applied_time_ms)
 
 
-def contact_ms(survey: Survey, node_id: str) -> int | None:
+def contact_ms(survey: ClusterStatus, node_id: str) -> int | None:
     """Time since the leader last heard from this node. If the leader did not answer, time since the last contact
     between the node and a leader or follower."""
     leader, answer = survey.leader_status, survey.answers.get(node_id)

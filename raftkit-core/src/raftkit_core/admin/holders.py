@@ -6,23 +6,23 @@ from collections.abc import Iterable
 from itertools import islice
 
 from raftkit_core.admin.status import LineStatus, PlacesStatus, PlaceStatus, SessionsStatus, SessionStatus
-from raftkit_core.locks.state import Place, PlaceId
+from raftkit_core.locks.state import LockRecord, LockRequestId
 from raftkit_core.sessions.state import Sessions
 from raftkit_core.system.machine import SystemMachine
-from raftkit_core.util.checkpoint import take_turn
+from raftkit_core.util.checkpoint import checkpoint
 
-PLACES_SHOWN = 3
+REQUESTS_SHOWN = 3
 LABEL_CHARS = 64
 STEP_NAMES = 2000
 STEP_LINES = 100
 
 
-async def places_status(node_id: str, system: SystemMachine, prefix: str, limit: int, wall: float) -> PlacesStatus:
+async def locks_status(node_id: str, system: SystemMachine, prefix: str, limit: int, wall: float) -> PlacesStatus:
     """Summarise the lines with ``prefix``. Many names are read in steps, between which lines may change."""
     places, sessions = system.places, system.sessions
-    await take_turn(len(places) / STEP_NAMES)
+    await checkpoint(len(places) / STEP_NAMES)
     names = places.names(prefix)
-    await take_turn(len(places) / STEP_NAMES)  # sorting many names has used up a turn
+    await checkpoint(len(places) / STEP_NAMES)  # sorting many names has used up a turn
     held = 0
     waiting: dict[str, int] = {}
     for number, name in enumerate(names, start=1):
@@ -30,7 +30,7 @@ async def places_status(node_id: str, system: SystemMachine, prefix: str, limit:
             held += len(line.held)
             waiting[name] = len(line.waiting)
         if number % STEP_NAMES == 0:
-            await take_turn()
+            await checkpoint()
     lines: list[LineStatus] = []
     for number, name in enumerate(sorted(waiting, key=waiting.__getitem__, reverse=True)[:limit], start=1):
         if (line := places.line(name)) is not None:
@@ -39,7 +39,7 @@ async def places_status(node_id: str, system: SystemMachine, prefix: str, limit:
                 LineStatus(name=name, held=len(line.held), waiting=len(line.waiting), holders=holders, waiters=waiters)
             )
         if number % STEP_LINES == 0:
-            await take_turn()
+            await checkpoint()
     return PlacesStatus(node=node_id, names=len(waiting), held=held, waiting=sum(waiting.values()), lines=lines)
 
 
@@ -47,7 +47,7 @@ async def sessions_status(node_id: str, system: SystemMachine, after: int, limit
     """Summarise the sessions with an id above ``after``, in steps."""
     found: list[SessionStatus] = []
     for session in system.sessions.newer_than(after):
-        await take_turn(1 / STEP_LINES)
+        await checkpoint(1 / STEP_LINES)
         if session not in system.sessions:
             continue
         details, places = system.sessions.details(session), system.places.of_session(session).values()
@@ -63,8 +63,8 @@ async def sessions_status(node_id: str, system: SystemMachine, after: int, limit
                 evicted=details.is_evicted,
                 held=len(holds),
                 waiting=len(waits_for),
-                holds=holds[:PLACES_SHOWN],
-                waits_for=waits_for[:PLACES_SHOWN],
+                holds=holds[:REQUESTS_SHOWN],
+                waits_for=waits_for[:REQUESTS_SHOWN],
             )
         )
         if len(found) == limit:
@@ -72,7 +72,7 @@ async def sessions_status(node_id: str, system: SystemMachine, after: int, limit
     return SessionsStatus(node=node_id, total=len(system.sessions), sessions=found)
 
 
-def _first(places: Iterable[tuple[PlaceId, Place]], sessions: Sessions, wall: float) -> list[PlaceStatus]:
+def _first(places: Iterable[tuple[LockRequestId, LockRecord]], sessions: Sessions, wall: float) -> list[PlaceStatus]:
     return [
         PlaceStatus(
             session=session,
@@ -83,7 +83,7 @@ def _first(places: Iterable[tuple[PlaceId, Place]], sessions: Sessions, wall: fl
             age_ms=_age_ms(place.wall_ms, wall),
             evicted=details.is_evicted,
         )
-        for (session, _), place in islice(places, PLACES_SHOWN)
+        for (session, _), place in islice(places, REQUESTS_SHOWN)
         for details in (sessions.details(session),)
     ]
 

@@ -18,7 +18,7 @@ from raftkit_core.engine.handlers.membership import MembershipHandler
 from raftkit_core.engine.handlers.replication import ReplicationHandler
 from raftkit_core.engine.handlers.server_state import ServerStateHandler, forward_to_leader
 from raftkit_core.engine.handlers.snapshot import SnapshotHandler
-from raftkit_core.engine.handlers.transfer import HandOverHandler
+from raftkit_core.engine.handlers.transfer import TransferHandler
 from raftkit_core.engine.handlers.vote import VoteHandler
 from raftkit_core.engine.leader import PendingRead
 from raftkit_core.engine.parts import EngineParts
@@ -59,7 +59,7 @@ class Engine:
         self._log = LogHandler(parts)
         self._vote = VoteHandler(parts, self._server_state)
         self._snapshot = SnapshotHandler(parts, self._log)
-        self._hand_over = HandOverHandler(parts)
+        self._hand_over = TransferHandler(parts)
         self._replication = ReplicationHandler(parts, self._vote, self._snapshot, self._hand_over)
         self._leader = LeaderHandler(parts, self._log, self._vote, self._replication, self._server_state)
         self._membership = MembershipHandler(parts, self._leader)

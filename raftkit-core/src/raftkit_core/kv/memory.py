@@ -38,7 +38,7 @@ from raftkit_core.types.kv import (
 )
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
-from raftkit_core.util.checkpoint import in_turns, take_turn
+from raftkit_core.util.checkpoint import checkpoint, with_checkpoints
 from raftkit_core.util.digest import digest_of
 
 STEP_KEYS = 1000
@@ -205,7 +205,7 @@ class KvStateMachine(KvMachineBase):
 
     def snapshot(self) -> AsyncIterator[bytes]:
         """The view is taken at the call, without copying keys or values."""
-        return in_turns(encode_rows(self._view().rows()))
+        return with_checkpoints(encode_rows(self._view().rows()))
 
     def _view(self) -> KvView:
         """A new view, which the machine keeps up to date while it is referenced."""
@@ -228,7 +228,7 @@ class KvStateMachine(KvMachineBase):
         last_index = index_of(meta.last_log_id)
         size_bytes = 0
         async for chunk in chunks:
-            await take_turn()
+            await checkpoint()
             size_bytes += len(chunk)
             for key, value, revision in decoder.feed(chunk):
                 check_revision(revision, last_index)
@@ -248,7 +248,7 @@ class KvStateMachine(KvMachineBase):
     def digest_in_steps(self) -> str | Awaitable[str | None] | None:
         """See :meth:`RaftStateMachine.digest_in_steps`."""
         return (
-            digest_of(in_turns(encode_rows(self._view().rows())))
+            digest_of(with_checkpoints(encode_rows(self._view().rows())))
             if type(self).digest is KvStateMachine.digest
             else self.digest()
         )
@@ -261,7 +261,7 @@ async def _list_in_steps(view: KvView, query: ListKeys) -> list[KeyValue]:
     )
     found: list[KeyValue] = []
     while True:
-        await take_turn()
+        await checkpoint()
         step = list(islice(items, STEP_KEYS))
         if not step:
             return found

@@ -11,10 +11,10 @@ from types import TracebackType
 from typing import Literal, Self, TypeVar, overload
 
 from raftkit_core.errors import BadRequest, ConfigError, RaftError, WaitTimeout
-from raftkit_core.locks.client import PAUSE_SECONDS, Held, LockRequest, PlaceKeeper
+from raftkit_core.locks.client import PAUSE_SECONDS, Held, LockKeeper, LockRequest
 from raftkit_core.locks.exit_guard import guard, guarded_exit
 from raftkit_core.types.locks import MAX_CAPACITY, MAX_NAME_CHARS, MAX_VALUE_BYTES, Enter, Holder
-from raftkit_core.util.cancel_scope import Interruption
+from raftkit_core.util.cancel_scope import CancelScope
 from raftkit_core.util.lasting_watch import LastingWatch
 
 LOCK = "lock/"
@@ -32,7 +32,7 @@ class Use(LockRequest):
     is_block = False
     guard: object = None
     """See :func:`guard`."""
-    interruption: Interruption | None = None
+    interruption: CancelScope | None = None
 
     def raise_if_lost(self, cause: BaseException | None = None) -> None:
         """Raises: LockLost."""
@@ -62,7 +62,7 @@ def wait_of(blocking: object, timeout: float | None, default: float | None) -> f
 class Requests:
     """Makes and releases the requests of a lock or a registration."""
 
-    def __init__(self, keeper: PlaceKeeper, enter: Enter, wait: float | None = None) -> None:
+    def __init__(self, keeper: LockKeeper, enter: Enter, wait: float | None = None) -> None:
         if wait is not None and not _is_seconds(wait):
             raise BadRequest(f"wait is a number of seconds or None, not {wait!r}")
         self._keeper = keeper
@@ -76,7 +76,7 @@ class Requests:
             self._uses[use] = None
             if is_block:
                 use.is_block = True
-                use.interruption = Interruption()
+                use.interruption = CancelScope()
                 use.on_lost = use.interruption.request
                 use.guard = guard(self, use, partial(self._end_soon, asyncio.get_running_loop(), use))
             return await self._keeper.enter(use)
@@ -177,7 +177,7 @@ class LockClient:
     """Locks, elections and registries. They work beside any state machine. All places of one client end with it, or
     ``lock_ttl`` seconds (default: 15) after the leader last heard it."""
 
-    def _place_keeper(self) -> PlaceKeeper:
+    def _place_keeper(self) -> LockKeeper:
         """Raises: ConfigError."""
         raise ConfigError(f"{type(self).__name__} has no locks", hint="talk to the cluster over http")
 

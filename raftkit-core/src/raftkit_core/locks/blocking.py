@@ -15,7 +15,7 @@ from typing import Any, Literal, cast, overload
 
 from raftkit_core.errors import LockHeld, WaitTimeout
 from raftkit_core.locks.api import LockClient, Registration, Requests, Use, use_of, wait_of
-from raftkit_core.locks.client import Held, PlaceKeeper
+from raftkit_core.locks.client import Held, LockKeeper
 from raftkit_core.locks.exit_guard import guard, guarded_exit
 from raftkit_core.types.locks import Holder
 from raftkit_core.util.loop_thread import BlockingIterator, LoopEnded, LoopThread, is_exiting
@@ -208,8 +208,8 @@ class SyncRegistration(_SyncRequests):
         return cast(Registration, self._acquire(is_block=True).made)
 
 
-def close_locks(thread: LoopThread, keeper: PlaceKeeper) -> None:
-    """Tell other threads that their locks are lost, and wait for their blocks: see :meth:`PlaceKeeper.close`."""
+def close_locks(thread: LoopThread, keeper: LockKeeper) -> None:
+    """Tell other threads that their locks are lost, and wait for their blocks: see :meth:`LockKeeper.close`."""
     closer = threading.current_thread()
 
     def waits_for(caller: object) -> bool:

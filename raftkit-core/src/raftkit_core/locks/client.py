@@ -44,7 +44,7 @@ PAUSE_SECONDS = 0.2
 """Pause after a failed request."""
 SETTLE_SECONDS = 0.005
 """Interval at which a holder that leaves checks whether its writes have finished."""
-LOOK_SECONDS = 1.0
+POLL_SECONDS = 1.0
 """Longest time until a client notices that the cluster has ended its session early."""
 CLOSE_SECONDS = 10.0
 """A client that closes waits so long for its blocks to end. The locks of unfinished ones expire."""
@@ -60,7 +60,7 @@ def check_lock_ttl(ttl: float) -> None:
         )
 
 
-class PlaceCalls(ABC):
+class LockCalls(ABC):
     """How one kind of client talks to the cluster about places."""
 
     @abstractmethod
@@ -154,7 +154,7 @@ class LockRequest:
     """One acquisition, from the request to the release. It exists before anything is sent, so that it can be released
     wherever its caller is interrupted. A request with capacity 0 is a registration, which comes back after a loss."""
 
-    def __init__(self, keeper: PlaceKeeper, enter: Enter, wait: float | None, caller: object) -> None:
+    def __init__(self, keeper: LockKeeper, enter: Enter, wait: float | None, caller: object) -> None:
         self.keeper = keeper
         self.enter = enter
         self.wait = wait
@@ -227,10 +227,10 @@ class _Hearing:
                 waiter.set_result(error)
 
 
-class PlaceKeeper:
+class LockKeeper:
     """Enters and leaves places for one client, and tells their holders of a loss."""
 
-    def __init__(self, calls: PlaceCalls, *, timeout: float, ttl: float = SESSION_SECONDS) -> None:
+    def __init__(self, calls: LockCalls, *, timeout: float, ttl: float = SESSION_SECONDS) -> None:
         self.calls = calls
         self.timeout = timeout
         """Seconds for one request."""
@@ -480,7 +480,7 @@ class PlaceKeeper:
         if left <= 0:
             self._retire(session)
             return
-        self._timer = asyncio.get_running_loop().call_later(min(left, session.coalesced(LOOK_SECONDS)), self._look)
+        self._timer = asyncio.get_running_loop().call_later(min(left, session.coalesced(POLL_SECONDS)), self._look)
         # The node that was asked may never answer, and the whole line would wait. Only a change counts: an overloaded
         # cluster, where every keep-alive is late, must not get more requests.
         if self._hearing is not None and self._hearing.was_late != session.was_late:

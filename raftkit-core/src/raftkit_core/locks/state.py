@@ -14,30 +14,30 @@ from heapq import heapify, heappop, heappush
 import msgspec
 
 from raftkit_core.errors import StorageCorrupt, TooManyPlaces
-from raftkit_core.types.locks import Capacity, PlaceName, PlaceValue
+from raftkit_core.types.locks import Capacity, LockName, LockValue
 
-MAX_SESSION_PLACES = 1024
-MAX_PLACES = 20_000
+MAX_SESSION_LOCK_REQUESTS = 1024
+MAX_LOCK_REQUESTS = 20_000
 
-PLACE_RECORD = b"place/"
+LOCK_RECORD = b"place/"
 
 Change = tuple[bytes, bytes | None]
-PlaceId = tuple[int, int]
+LockRequestId = tuple[int, int]
 """Session and serial of the ``Enter``."""
 
 
 class Limits(msgspec.Struct, frozen=True):
     """Part of ``system/1``: they must be the same on all nodes. Tests use lower ones."""
 
-    session_places: int = MAX_SESSION_PLACES
-    places: int = MAX_PLACES
+    session_requests: int = MAX_SESSION_LOCK_REQUESTS
+    places: int = MAX_LOCK_REQUESTS
 
 
-class Place(msgspec.Struct, array_like=True):
+class LockRecord(msgspec.Struct, array_like=True):
     """One place. ``token`` is 0 while it waits."""
 
-    name: PlaceName
-    value: PlaceValue
+    name: LockName
+    value: LockValue
     capacity: Capacity
     """The holder accepts at most so many holders, itself included; 0: any number."""
     since: int
@@ -54,46 +54,46 @@ class Line:
     __slots__ = ("capacities", "free_slots", "held", "waiting")
 
     def __init__(self) -> None:
-        self.waiting: OrderedDict[PlaceId, Place] = OrderedDict()
-        self.held: OrderedDict[PlaceId, Place] = OrderedDict()
+        self.waiting: OrderedDict[LockRequestId, LockRecord] = OrderedDict()
+        self.held: OrderedDict[LockRequestId, LockRecord] = OrderedDict()
         """In the order in which they were granted."""
         self.capacities: Counter[int] = Counter()
         """How many holders asked for each capacity, without 0."""
         self.free_slots: list[int] = []
         """A heap of the slots below the number of slots in use, plus its own length."""
 
-    def has_room_for(self, place: Place) -> bool:
+    def has_room_for(self, place: LockRecord) -> bool:
         smallest = min(self.capacities, default=sys.maxsize)
         return len(self.held) < min(smallest, place.capacity or sys.maxsize)
 
-    def grant(self, place_id: PlaceId, place: Place, token: int) -> None:
+    def grant(self, request_id: LockRequestId, place: LockRecord, token: int) -> None:
         place.token = token
         place.slot = heappop(self.free_slots) if self.free_slots else len(self.held)
-        self._hold(place_id, place)
+        self._hold(request_id, place)
 
-    def _hold(self, place_id: PlaceId, place: Place) -> None:
-        self.held[place_id] = place
+    def _hold(self, request_id: LockRequestId, place: LockRecord) -> None:
+        self.held[request_id] = place
         if place.capacity:
             self.capacities[place.capacity] += 1
 
-    def restore(self, place_id: PlaceId, place: Place) -> None:
+    def restore(self, request_id: LockRequestId, place: LockRecord) -> None:
         if place.token:
-            self._hold(place_id, place)
+            self._hold(request_id, place)
         else:
-            self.waiting[place_id] = place
+            self.waiting[request_id] = place
 
     def restore_slots(self) -> None:
         used = {place.slot for place in self.held.values()}
-        if not all(0 <= slot <= MAX_PLACES for slot in used):
+        if not all(0 <= slot <= MAX_LOCK_REQUESTS for slot in used):
             raise ValueError("its slot is out of range")
         self.free_slots = [slot for slot in range(max(used, default=0)) if slot not in used]
         heapify(self.free_slots)
 
-    def remove(self, place_id: PlaceId, place: Place) -> None:
+    def remove(self, request_id: LockRequestId, place: LockRecord) -> None:
         if not place.token:
-            del self.waiting[place_id]
+            del self.waiting[request_id]
             return
-        del self.held[place_id]
+        del self.held[request_id]
         heappush(self.free_slots, place.slot)
         if place.capacity:
             self.capacities[place.capacity] -= 1
@@ -117,7 +117,7 @@ class News:
         self.sessions.clear()
 
 
-class Places:
+class LockTable:
     """All places of the cluster.
 
     After each change, :meth:`grant` must be called for the names it touched. Ends come before grants in an entry, so
@@ -127,9 +127,9 @@ class Places:
     def __init__(self, limits: Limits | None = None) -> None:
         self.limits = Limits() if limits is None else limits
         self._lines: dict[str, Line] = {}
-        self._by_session: dict[int, dict[int, Place]] = {}
+        self._by_session: dict[int, dict[int, LockRecord]] = {}
         self._count = 0
-        self._changed: set[PlaceId] = set()
+        self._changed: set[LockRequestId] = set()
         self.news = News()
         self.wall_ms = 0
         """Wall-clock time of the entry that is being applied; 0 if unknown."""
@@ -142,10 +142,10 @@ class Places:
 
     # --- looking ----------------------------------------------------------------------------------------------------
 
-    def get(self, session: int, serial: int) -> Place | None:
+    def get(self, session: int, serial: int) -> LockRecord | None:
         return self._by_session.get(session, {}).get(serial)
 
-    def of_session(self, session: int) -> Mapping[int, Place]:
+    def of_session(self, session: int) -> Mapping[int, LockRecord]:
         """The session's places by serial."""
         return self._by_session.get(session, {})
 
@@ -156,47 +156,49 @@ class Places:
         """Names with a place, sorted."""
         return iter(sorted(name for name in self._lines if name.startswith(prefix)))
 
-    def is_free(self, place: Place) -> bool:
+    def is_free(self, place: LockRecord) -> bool:
         """Whether ``place`` would be granted at once."""
         line = self._lines.get(place.name)
         return line is None or (not line.waiting and line.has_room_for(place))
 
     # --- changes ----------------------------------------------------------------------------------------------------
 
-    def enter(self, place_id: PlaceId, place: Place) -> TooManyPlaces | None:
+    def enter(self, request_id: LockRequestId, place: LockRecord) -> TooManyPlaces | None:
         """Put ``place`` at the end of its line."""
-        session = place_id[0]
-        if len(self._by_session.get(session, ())) >= self.limits.session_places:
-            return TooManyPlaces(f"the session {session} has {self.limits.session_places} places, the most it may have")
+        session = request_id[0]
+        if len(self._by_session.get(session, ())) >= self.limits.session_requests:
+            return TooManyPlaces(
+                f"the session {session} has {self.limits.session_requests} places, the most it may have"
+            )
         if self._count >= self.limits.places:
             return TooManyPlaces(f"the cluster has {self.limits.places} places, the most it may have")
         place.wall_ms = self.wall_ms
-        self._add(place_id, place)
-        self._lines[place.name].waiting[place_id] = place
-        self._changed.add(place_id)
+        self._add(request_id, place)
+        self._lines[place.name].waiting[request_id] = place
+        self._changed.add(request_id)
         self.news.names[place.name] = None
         return None
 
-    def _add(self, place_id: PlaceId, place: Place) -> None:
-        session, serial = place_id
+    def _add(self, request_id: LockRequestId, place: LockRecord) -> None:
+        session, serial = request_id
         self._by_session.setdefault(session, {})[serial] = place
         self._count += 1
         if place.name not in self._lines:
             self._lines[place.name] = Line()
 
-    def leave(self, place_id: PlaceId) -> Place | None:
+    def leave(self, request_id: LockRequestId) -> LockRecord | None:
         """Remove a place; return it if it existed."""
-        session, serial = place_id
+        session, serial = request_id
         places = self._by_session.get(session, {})
         place = places.pop(serial, None)
         if place is None:
             return None
         if not places:
             del self._by_session[session]
-        self._lines[place.name].remove(place_id, place)
+        self._lines[place.name].remove(request_id, place)
         self._count -= 1
-        self._changed.add(place_id)
-        self.news.sessions[place_id[0]] = None
+        self._changed.add(request_id)
+        self.news.sessions[request_id[0]] = None
         self.news.names[place.name] = None
         return place
 
@@ -212,14 +214,14 @@ class Places:
             if line is None:
                 continue
             while line.waiting:
-                place_id, place = next(iter(line.waiting.items()))
+                request_id, place = next(iter(line.waiting.items()))
                 if not line.has_room_for(place):
                     break
-                del line.waiting[place_id]
-                line.grant(place_id, place, token)
+                del line.waiting[request_id]
+                line.grant(request_id, place, token)
                 place.wall_ms = self.wall_ms
-                self._changed.add(place_id)
-                self.news.sessions[place_id[0]] = None
+                self._changed.add(request_id)
+                self.news.sessions[request_id[0]] = None
             if not line.waiting and not line.held:
                 del self._lines[name]
 
@@ -247,15 +249,15 @@ class Places:
         }
 
     @classmethod
-    def from_records(cls, records: Mapping[bytes, bytes], limits: Limits | None = None) -> Places:
+    def from_records(cls, records: Mapping[bytes, bytes], limits: Limits | None = None) -> LockTable:
         """Restore from the result of :meth:`records`, or from all changes together. Raises: StorageCorrupt."""
         places = cls(limits)
         try:
-            found = [(_place_id(key), _decoder.decode(value)) for key, value in records.items()]
+            found = [(_request_id(key), _decoder.decode(value)) for key, value in records.items()]
             # Places that one entry granted were granted in the order in which they had entered.
-            for place_id, place in sorted(found, key=lambda each: (each[1].token, each[1].since)):
-                places._add(place_id, place)
-                places._lines[place.name].restore(place_id, place)
+            for request_id, place in sorted(found, key=lambda each: (each[1].token, each[1].since)):
+                places._add(request_id, place)
+                places._lines[place.name].restore(request_id, place)
             for line in places._lines.values():
                 line.restore_slots()
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -265,21 +267,21 @@ class Places:
         return places
 
 
-def _encode(place: Place) -> bytes:
+def _encode(place: LockRecord) -> bytes:
     """Omits an unknown time, so that the bytes are the same as on older nodes."""
     return _encoder.encode(place if place.wall_ms else msgspec.structs.astuple(place)[:-1])
 
 
-def _key(place_id: PlaceId) -> bytes:
-    return PLACE_RECORD + b"".join(number.to_bytes(8, "big") for number in place_id)
+def _key(request_id: LockRequestId) -> bytes:
+    return LOCK_RECORD + b"".join(number.to_bytes(8, "big") for number in request_id)
 
 
-def _place_id(key: bytes) -> PlaceId:
-    rest = key[len(PLACE_RECORD) :]
+def _request_id(key: bytes) -> LockRequestId:
+    rest = key[len(LOCK_RECORD) :]
     if len(rest) != 16:
         raise ValueError(f"record key {key!r}")
     return int.from_bytes(rest[:8], "big"), int.from_bytes(rest[8:], "big")
 
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(Place)
+_decoder = msgspec.msgpack.Decoder(LockRecord)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from raftkit_core.admin.client import LINES_SHOWN, SESSIONS_SHOWN
-from raftkit_core.admin.holders import places_status, sessions_status
+from raftkit_core.admin.holders import locks_status, sessions_status
 from raftkit_core.admin.status import NodeReport, NodeStatus, PlacesStatus, SessionsStatus
 from raftkit_core.config import Config
 from raftkit_core.engine.engine import Engine
@@ -16,7 +16,7 @@ from raftkit_core.errors import BadRequest
 from raftkit_core.node.parts import Adapters, NodeParts
 from raftkit_core.runtime.events import EVENTS_KEPT
 from raftkit_core.runtime.metrics import Wait, Watch
-from raftkit_core.runtime.stats import NodeFigures
+from raftkit_core.runtime.stats import NodeStats
 from raftkit_core.services.divergence.member import Member
 from raftkit_core.services.space import SpaceMonitor
 from raftkit_core.services.status import NodeView, node_status
@@ -173,7 +173,7 @@ class RaftObserver:
         """Event counts since the process started."""
         return self._events.counters
 
-    def figures(self) -> NodeFigures:
+    def figures(self) -> NodeStats:
         """Durations of flushes, snapshots, calls and reads."""
         return self._core.stalls.figures
 
@@ -194,7 +194,7 @@ class RaftObserver:
         self._core.check_running()
         if limit < 1:
             raise BadRequest(f"limit is {limit}", hint="ask for at least 1 name")
-        return await places_status(self.id, self._core.worker.system, prefix, limit, self._core.clock.wall())
+        return await locks_status(self.id, self._core.worker.system, prefix, limit, self._core.clock.wall())
 
     async def list_sessions(self, *, after: int = 0, limit: int = SESSIONS_SHOWN) -> SessionsStatus:
         """At most ``limit`` open sessions with an id above ``after``. For display only: this node may lag.

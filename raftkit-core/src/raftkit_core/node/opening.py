@@ -13,7 +13,7 @@ from raftkit_core.errors import ConfigError, Fatal
 from raftkit_core.node.blocking import SyncRaft
 from raftkit_core.node.raft import Raft
 from raftkit_core.node.sigterm import exit_if_last, handled_by
-from raftkit_core.util.cancel_scope import Interruption
+from raftkit_core.util.cancel_scope import CancelScope
 
 GRACE_SECONDS = 1.0
 """Time for a block to handle the failure of its node by itself, before it is cancelled."""
@@ -93,7 +93,7 @@ class _Block:
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
-        self._interruption = Interruption()
+        self._cancel_scope = CancelScope()
         self._failure: Fatal | None = None
         self._is_terminated = False
         self._sigterm = ExitStack()
@@ -107,15 +107,15 @@ class _Block:
         if not self._raft.is_stopping:
             self._failure = Fatal(f"node {self._raft.id} has stopped: {cause}", hint=getattr(cause, "hint", None))
             self._failure.__cause__ = cause
-            self._interruption.request()
+            self._cancel_scope.request()
 
     def _terminate(self) -> None:
         self._is_terminated = True
-        self._interruption.request()
+        self._cancel_scope.request()
 
     async def leave(self, error: BaseException | None) -> None:
         """Raises: why this object has cancelled the block, if it has."""
-        is_ours = self._interruption.withdraw() and isinstance(error, asyncio.CancelledError)
+        is_ours = self._cancel_scope.withdraw() and isinstance(error, asyncio.CancelledError)
         with self._sigterm:
             await self._raft.shutdown()
         if is_ours and self._is_terminated:

@@ -19,7 +19,7 @@ from raftkit_core.errors import CommandRejected, ConfigError, RaftError, WaitTim
 from raftkit_core.instrument import Instruments
 from raftkit_core.kv.watch import KvWatch
 from raftkit_core.locks.api import LockClient
-from raftkit_core.locks.client import SESSION_SECONDS, PlaceKeeper, check_lock_ttl
+from raftkit_core.locks.client import SESSION_SECONDS, LockKeeper, check_lock_ttl
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.node.admin import RaftAdmin
 from raftkit_core.node.parts import Adapters, NodeParts, assemble, close_node, opened
@@ -30,13 +30,13 @@ from raftkit_core.services.divergence.comparison import Comparison
 from raftkit_core.services.divergence.confirmation import Confirmation
 from raftkit_core.services.forwarding import Forwarder
 from raftkit_core.services.level_raising import LevelRaising
-from raftkit_core.services.local_locks import OwnPlaces
-from raftkit_core.services.locks import PlaceService
+from raftkit_core.services.local_locks import LocalLockCalls
+from raftkit_core.services.locks import LockService
 from raftkit_core.services.membership import MEMBERSHIP_TIMEOUT
 from raftkit_core.services.query_watch import QueryWatch
 from raftkit_core.services.reads import LinearizableReads
 from raftkit_core.services.sessions import SessionService
-from raftkit_core.services.status import SURVEY_SECONDS, Surveyor
+from raftkit_core.services.status import SURVEY_SECONDS, StatusCollector
 from raftkit_core.services.watch_resume import skip_unchanged
 from raftkit_core.services.writes import Envelopes, HeldSessions, Session, Writes
 from raftkit_core.sessions.client import WRITE_TIMEOUT, ClientSession, OpeningSession
@@ -71,12 +71,12 @@ class Raft(RaftAdmin, LockClient):
         envelopes = self._envelopes = Envelopes(
             self.machine, levels, self._sessions, max_entry_bytes=core.config.max_entry_bytes
         )
-        self._place_service = PlaceService(
+        self._lock_service = LockService(
             core,
             self._reads,
             self._sessions,
             levels,
-            lambda timeout, level: raising.reach_places(timeout, level),
+            lambda timeout, level: raising.reach_locks(timeout, level),
             lambda: identity.current.cluster_id,
         )
         self._operations = OperationRunner(
@@ -85,7 +85,7 @@ class Raft(RaftAdmin, LockClient):
             envelopes,
             self._members,
             self._sessions,
-            self._place_service,
+            self._lock_service,
             self.report,
             lambda order: raising.prepare(order),
             self._member,
@@ -97,11 +97,11 @@ class Raft(RaftAdmin, LockClient):
         self._confirmation = Confirmation(core, self._comparison.ask)
         core.waiting.hold = self._confirmation.hold
         self._client_address = ClientAddress(core, self._forwarder)
-        self._surveyor = Surveyor(core, self._forwarder, self.report)
+        self._status_collector = StatusCollector(core, self._forwarder, self.report)
         self._writes = Writes(core, self.machine, envelopes, self._forwarder)
         self._held_sessions = HeldSessions(core, self._forwarder, self._writes)
-        own_places = OwnPlaces(self._place_service, self._forwarder, self._held_sessions, WRITE_TIMEOUT)
-        self._places = PlaceKeeper(own_places, timeout=WRITE_TIMEOUT, ttl=lock_ttl)
+        local_locks = LocalLockCalls(self._lock_service, self._forwarder, self._held_sessions, WRITE_TIMEOUT)
+        self._places = LockKeeper(local_locks, timeout=WRITE_TIMEOUT, ttl=lock_ttl)
         self._beside: list[asyncio.Task[None]] = []
         self._closing: asyncio.Task[None] | None = None
 
@@ -431,7 +431,7 @@ class Raft(RaftAdmin, LockClient):
 
     # --- locks, elections, registries (see LockClient) --------------------------------------------------------------
 
-    def _place_keeper(self) -> PlaceKeeper:
+    def _place_keeper(self) -> LockKeeper:
         if self._core.fatal is not None:  # a blocking lock is made outside the event loop
             self._core.check_running()
         return self._places
@@ -446,13 +446,13 @@ class Raft(RaftAdmin, LockClient):
         """For transports: the places of a client's session with a token above ``after``, as soon as there is one; none
         after ``timeout``. Works on any node. Raises: SessionExpired, QuorumNotEnough."""
         self._core.check_running()
-        return await self._place_service.granted(session, after, timeout)
+        return await self._lock_service.granted(session, after, timeout)
 
     async def line(self, name: str, *, after: int | None = None, timeout: float = WRITE_TIMEOUT) -> Line:
         """For transports: who holds ``name`` and how many wait; with ``after``, once the line's revision is greater, or
         as it is after ``timeout``. Works on any node. Raises: QuorumNotEnough."""
         self._core.check_running()
-        return await self._place_service.line(name, after, timeout)
+        return await self._lock_service.line(name, after, timeout)
 
     # --- other nodes and the leadership -------------------------------------------------------------------------------
 
@@ -468,7 +468,7 @@ class Raft(RaftAdmin, LockClient):
     ) -> list[NodeReport]:
         """Reports of all members, requested over peer connections; for one that does not answer, the error."""
         self._core.check_running()
-        return await self._surveyor.survey(events_after or {}, timeout)
+        return await self._status_collector.survey(events_after or {}, timeout)
 
     def leadership(self, *, timeout: float = 365 * 86400.0) -> AbstractAsyncContextManager[LeadershipTerm]:
         """``async with raft.leadership() as term``: a block that runs only while this node leads.
@@ -477,7 +477,7 @@ class Raft(RaftAdmin, LockClient):
         ``LeadershipLost`` is raised. ``term.write`` writes only within this leadership; ``term.token`` is a fencing
         token for writes to other systems.
         """
-        return hold_leadership(self._core, self.wait(timeout), self, self._place_service.raise_tokens)
+        return hold_leadership(self._core, self.wait(timeout), self, self._lock_service.raise_tokens)
 
     # --- the end ----------------------------------------------------------------------------------------------------
 

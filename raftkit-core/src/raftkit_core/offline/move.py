@@ -225,7 +225,7 @@ async def finish(target: OfflineStore) -> None:
 # --- migrate --------------------------------------------------------------------------------------------------------
 
 
-class Place(msgspec.Struct, frozen=True):
+class StoreLocation(msgspec.Struct, frozen=True):
     """Place of a store. ``url`` is for messages and has no passwords."""
 
     log: RaftLogStorage
@@ -235,7 +235,7 @@ class Place(msgspec.Struct, frozen=True):
 
 
 async def migrate(
-    source: Place, target: Place, *, copy_snapshots: bool, progress: ProgressListener = no_progress
+    source: StoreLocation, target: StoreLocation, *, copy_snapshots: bool, progress: ProgressListener = no_progress
 ) -> Copied:
     """Move a store. ``copy_snapshots`` is False if both sides keep snapshots in the same place.
 

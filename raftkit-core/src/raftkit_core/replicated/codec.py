@@ -13,7 +13,7 @@ from raftkit_core.replicated.refusals import may_be_local, refusal_of
 from raftkit_core.replicated.schema import MethodCall, Schema, encode_call
 from raftkit_core.replicated.values import encode
 from raftkit_core.state_machine.interface import MsgspecCodec
-from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, is_deeper, with_room
+from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, is_deeper, with_stack_headroom
 
 
 class CallCodec(MsgspecCodec):
@@ -64,7 +64,7 @@ class CallCodec(MsgspecCodec):
                 data, query = query, msgspec.convert(query, self._schema.query_type, str_keys=True)
                 self._check_known(data, query)
             body = msgspec.convert(query, bytes) if isinstance(query, str) else encode_call(query)
-            return self._whole(body, with_room(self._query.decode, body))
+            return self._whole(body, with_stack_headroom(self._query.decode, body))
         except ENCODING_ERRORS as error:
             raise BadCommand(f"this is no query of {self._schema.name}: {error}") from error
         except (BadCommand, MemoryError):
@@ -74,16 +74,16 @@ class CallCodec(MsgspecCodec):
 
     def _whole(self, body: bytes, call: Any) -> Any:
         """Return ``call``, which was decoded from ``body``. Raises: BadCommand if it lacks a field of that."""
-        if with_room(encode, call) != body:
+        if with_stack_headroom(encode, call) != body:
             try:
-                data = with_room(msgspec.msgpack.decode, body)
+                data = with_stack_headroom(msgspec.msgpack.decode, body)
             except ENCODING_ERRORS:  # records as keys cannot be decoded without their type
                 data = msgspec.msgpack.decode(body, type=dict[str, msgspec.Raw])
             self._check_known(data, call)
         return call
 
     def _check_known(self, data: Any, call: Any) -> None:
-        if (unknown := with_room(partial(unknown_field, data), call)) is not None:
+        if (unknown := with_stack_headroom(partial(unknown_field, data), call)) is not None:
             raise BadCommand(
                 f"{type(call).__name__}() of {self._schema.name} does not know {unknown!r} on this node;"
                 " nothing was done",

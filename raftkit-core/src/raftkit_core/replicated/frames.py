@@ -12,9 +12,9 @@ from typing import Any
 
 import msgspec
 
-from raftkit_core.state_machine.nesting import with_room
+from raftkit_core.state_machine.nesting import with_stack_headroom
 from raftkit_core.state_machine.state_parts import PART_BYTES
-from raftkit_core.util.checkpoint import take_turn
+from raftkit_core.util.checkpoint import checkpoint
 
 FRAME_BYTES = 64 * 1024
 """A part of a collection takes about this much."""
@@ -33,7 +33,7 @@ def frames_of(name: str, items: Iterable[Any], encode: Callable[[list[Any]], byt
     count, rest = 256, iter(items)
     while True:
         taken = list(islice(rest, count))
-        part = with_room(encode, taken)
+        part = with_stack_headroom(encode, taken)
         yield frame(name, part)
         if len(taken) < count:
             return
@@ -53,8 +53,8 @@ async def read_frames(chunks: AsyncIterator[bytes], take: Callable[[str, msgspec
     async for chunk in chunks:
         buffer += chunk
         while len(buffer) >= _LENGTH.size and len(buffer) >= (end := _LENGTH.size + _LENGTH.unpack_from(buffer)[0]):
-            take(*with_room(_decode, bytes(buffer[_LENGTH.size : end])))
+            take(*with_stack_headroom(_decode, bytes(buffer[_LENGTH.size : end])))
             del buffer[:end]
-            await take_turn()
+            await checkpoint()
     if buffer:
         raise ValueError("it ends too early")

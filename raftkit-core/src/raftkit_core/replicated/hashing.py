@@ -14,7 +14,7 @@ from zlib import crc32
 
 from raftkit_core.replicated.containers import Container
 from raftkit_core.replicated.values import NewerFields, Tracked, are_plain, canonical, encode
-from raftkit_core.state_machine.nesting import with_room
+from raftkit_core.state_machine.nesting import with_stack_headroom
 
 STEP_ENTRIES = 1024
 
@@ -34,7 +34,7 @@ def entry_hash(seed: int, key: Any, value: Any, newer: NewerFields) -> int:
     if isinstance(value, Tracked):
         return sum(partial_hashes(value, newer, committed))
     # A CRC is linear; its square keeps two changes from cancelling each other in the sum.
-    return crc32(with_room(lambda pair: encode(canonical(pair, newer)), (key, value)), seed) ** 2
+    return crc32(with_stack_headroom(lambda pair: encode(canonical(pair, newer)), (key, value)), seed) ** 2
 
 
 def items_hash(seed: int, items: list[Any], newer: NewerFields) -> int:

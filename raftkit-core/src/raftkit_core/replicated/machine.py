@@ -27,12 +27,12 @@ from raftkit_core.replicated.state import State
 from raftkit_core.replicated.values import PLAIN, POST_INIT, encode
 from raftkit_core.state_machine.interface import ApplyBatch, RaftStateMachine, commands_of
 from raftkit_core.state_machine.levels import Levels
-from raftkit_core.state_machine.nesting import with_room
+from raftkit_core.state_machine.nesting import with_stack_headroom
 from raftkit_core.state_machine.simple import SimpleStateMachine
 from raftkit_core.system.outcomes import MASK, MAY_BE_LOCAL, OUTCOMES_LEVEL, REFUSED, HashingMachine
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
-from raftkit_core.util.checkpoint import in_turns
+from raftkit_core.util.checkpoint import with_checkpoints
 from raftkit_core.util.digest import digest_of
 
 log = logging.getLogger("raftkit")
@@ -88,7 +88,9 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         method, state = self._methods[type(command)], self._state
         if isinstance(state, LegacyState):
             return state.apply(method, command, self._log), 0
-        body = None if method.is_immutable else with_room(encode, command)  # the method may change its arguments
+        body = (
+            None if method.is_immutable else with_stack_headroom(encode, command)
+        )  # the method may change its arguments
         try:
             state.begin(True)
             result = method.run(state.instance, command)
@@ -201,7 +203,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
 
     async def enter_level(self) -> int:
         await self._load(self.snapshot())
-        return int(await digest_of(in_turns(self._digested())), 16) & MASK
+        return int(await digest_of(with_checkpoints(self._digested())), 16) & MASK
 
     def get_state(self) -> Any:
         return self.schema.state_type(**self._state.values())
@@ -209,11 +211,11 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
     def set_state(self, state: Any) -> None:
         loaded = self._empty_state()
         for name, attribute in self.schema.attributes.items():
-            loaded.load(name, attribute.shape.decode(with_room(encode, getattr(state, name)))[0])
+            loaded.load(name, attribute.shape.decode(with_stack_headroom(encode, getattr(state, name)))[0])
         self._state = loaded
 
     def snapshot(self) -> AsyncIterator[bytes]:
-        return in_turns(chunks_of(self._state.frames()))
+        return with_checkpoints(chunks_of(self._state.frames()))
 
     async def restore(self, meta: SnapshotMeta, chunks: AsyncIterator[bytes]) -> None:
         """See :meth:`RaftStateMachine.restore`. Raises: StorageCorrupt; the state is then unchanged."""

@@ -26,7 +26,7 @@ from raftkit_core.replicated.losses import ENCODING_ERRORS
 from raftkit_core.replicated.shapes import is_immutable, members_of, plain_types, types_in
 from raftkit_core.replicated.values import PLAIN
 from raftkit_core.state_machine.levels import Levels
-from raftkit_core.state_machine.nesting import with_room
+from raftkit_core.state_machine.nesting import with_stack_headroom
 
 
 class MethodCall(msgspec.Struct, frozen=True):
@@ -49,7 +49,7 @@ def for_older_nodes(call: Any) -> Any:
 def encode_call(call: MethodCall) -> bytes:
     """The call as the machine's codec encodes it. Raises: BadCommand."""
     try:
-        return with_room(lambda call: msgspec.msgpack.encode(for_older_nodes(call)), call)
+        return with_stack_headroom(lambda call: msgspec.msgpack.encode(for_older_nodes(call)), call)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise BadCommand(f"{type(call).__name__}() cannot be encoded: {error}") from error
 

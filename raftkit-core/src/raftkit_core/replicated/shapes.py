@@ -17,7 +17,7 @@ from msgspec import inspect
 
 from raftkit_core.replicated.losses import Losses
 from raftkit_core.replicated.values import PLAIN, canonical, encode, record_type
-from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, is_deeper, with_room
+from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, is_deeper, with_stack_headroom
 
 TRACKED_DEPTH = 8
 """Dicts and sets are tracked down to this many dicts below an attribute; ``Any`` could nest them without end."""
@@ -81,7 +81,7 @@ class Shape:
         """Return a stored value, and why it does not fit the type (None: it fits). Releases up to 0.1.13 let such
         values into the state; they are kept. Raises: what decoding raises, if it is another kind of value."""
         try:
-            return with_room(self._decode, encoded), None
+            return with_stack_headroom(self._decode, encoded), None
         except msgspec.ValidationError as error:
             data = msgspec.msgpack.decode(encoded)
             if _member_for(self.info, data) is None:
@@ -119,9 +119,9 @@ class Shape:
             if before is not None and encode(canonical(before, {})) == encode(canonical(value, {})):
                 return before, len(encoded)  # the command has only read a value that did not fit; see decode()
             raise
-        loss = with_room(partial(losses.find, value), restored)
+        loss = with_stack_headroom(partial(losses.find, value), restored)
         if loss is None and self.has_post_init and (again := encode(restored)) != encoded:
-            loss = with_room(partial(Losses().find, restored), self._decode(again))
+            loss = with_stack_headroom(partial(Losses().find, restored), self._decode(again))
         if loss is not None:
             raise ValueError(loss)
         return restored, len(encoded)

@@ -8,7 +8,7 @@ from typing import Any
 from raftkit_core.replicated.containers import Container, StateDict, StateSet
 from raftkit_core.replicated.frames import frame, frames_of
 from raftkit_core.replicated.values import are_plain, encode
-from raftkit_core.state_machine.nesting import with_room
+from raftkit_core.state_machine.nesting import with_stack_headroom
 
 
 class View:
@@ -44,7 +44,7 @@ class View:
             elif may_be_cut and isinstance(value, list):
                 yield from frames_of(name, value, encode)
             else:
-                yield frame(name, with_room(encode, self.plain(value)))
+                yield frame(name, with_stack_headroom(encode, self.plain(value)))
 
     def _items(self, container: StateDict) -> Iterator[tuple[Any, Any]]:
         keys, values = self.content(container)

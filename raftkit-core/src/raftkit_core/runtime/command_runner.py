@@ -100,7 +100,7 @@ class CommandRunner:
         self._released: IoId = 0
         """Commands that wait for at most this io_id may run now; it only grows."""
         self._lane = writer.queue
-        self._orders = engine.commands
+        self._commands = engine.commands
         self._io = engine.state.io
         self.is_running = False
         """Whether :meth:`run` is active; it also reports what finishes meanwhile."""
@@ -165,7 +165,7 @@ class CommandRunner:
 
     def run(self, now: float) -> None:
         """Run the engine's commands in order, and those that follow from them; park the ones that wait for the log."""
-        orders, actions, engine = self._orders, self._actions, self._engine
+        orders, actions, engine = self._commands, self._actions, self._engine
         writer, worker = self._writer, self._worker
         self.is_running = True
         while orders and not self._halted:
@@ -481,7 +481,7 @@ class CommandRunner:
     def halt(self) -> None:
         """Stop at once: run, answer and send nothing more; drop what waits for the log."""
         self._halted = True
-        self._orders.clear()
+        self._commands.clear()
         self._parked.clear()
         for timer in (self._notice_timer, self._apply_timer):
             if timer is not None:

@@ -140,12 +140,12 @@ class Inbox:
         write.timeouts.append(timeout)
         return True
 
-    def check_room(self) -> None:
+    def check_capacity(self) -> None:
         """Raises: Overloaded."""
         if len(self.requests) + self._joined >= MAX_QUEUED:
             raise Overloaded(f"{MAX_QUEUED} requests wait for this node", hint="wait for earlier ones first")
 
-    def check_room_for_writes(self) -> None:
+    def check_write_capacity(self) -> None:
         """Raises: Overloaded."""
         if self.write_bytes >= MAX_QUEUED_BYTES:
             raise Overloaded(
@@ -159,7 +159,7 @@ class Inbox:
         """
         self._open = None
         if type(request) is ClientWrite:
-            self.check_room_for_writes()
+            self.check_write_capacity()
             self.write_bytes += request.size_bytes()
             if request.is_joined and request.condition is None:
                 self._open = request

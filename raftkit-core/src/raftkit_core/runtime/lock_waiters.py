@@ -15,7 +15,7 @@ CHANGES_KEPT = 50_000
 """Names whose last change is remembered. Of others it is only known that it was earlier."""
 
 
-class PlaceWaits:
+class LockWaiters:
     """The worker calls :meth:`feed` after each batch that may have changed places."""
 
     def __init__(self, system: SystemMachine) -> None:

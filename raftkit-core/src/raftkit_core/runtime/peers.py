@@ -16,7 +16,7 @@ from raftkit_core.network.interface import RaftNetwork, RaftNetworkFactory, Raft
 from raftkit_core.network.lanes import LaneNetwork
 from raftkit_core.network.reply import Reply, failed_reply
 from raftkit_core.runtime.stalls import StallDetector
-from raftkit_core.runtime.stats import NodeFigures
+from raftkit_core.runtime.stats import NodeStats
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.membership import Node
 from raftkit_core.types.messages import AppendEntriesResponse, HelloResponse, TransferLeaderResponse, VoteResponse
@@ -50,7 +50,7 @@ class PeerMethod:
         self._name = name
         self._peer = getattr(network, "target", "")
         self._stalls = stalls
-        self._figures: NodeFigures = stalls.figures
+        self._figures: NodeStats = stalls.figures
         self._function: Callable[[Any, float], Any] = getattr(network, name)
         self._adapted: dict[asyncio.Future[Any], tuple[float, Reply[Any], float]] = {}
         """Plugin calls in progress, by future: when to drop the call, its reply, and its start time."""

@@ -49,7 +49,7 @@ log = logging.getLogger("raftkit.runtime")
 T = TypeVar("T")
 
 TICKS_PER_HEARTBEAT = 5
-TURN_BYTES = 1024 * 1024
+ITERATION_BYTES = 1024 * 1024
 """Writes of this size end a turn: the peers' sockets take them in it."""
 SHUTDOWN_GRACE = 2.0
 
@@ -102,12 +102,12 @@ class RaftCore:
         """Why the node must not answer from its state. It still votes and stores entries."""
         self.write_limit = WriteLimit(engine, worker.machine, worker.system)
         self._writes = ClientWrites(engine, self.inbox, waiting, self.write_limit)
-        self._max_write_bytes = min(TURN_BYTES, config.max_uncommitted_bytes)
+        self._max_write_bytes = min(ITERATION_BYTES, config.max_uncommitted_bytes)
         """Size limit of one append; a burst of joined writes is split at it."""
         self._effects: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
         """Finished effects: ``function(*arguments, now)`` reports each to the engine."""
         self._balancer = Balancer()
-        self._turn_is_due = True
+        self._iteration_is_due = True
         """True while a turn is scheduled, running or held back by a cork, and while none may run: before the start and
         after the end."""
         self._corks = 0
@@ -123,7 +123,7 @@ class RaftCore:
         self._stopped: Future[None] = self._loop.create_future()
         self._is_tracing = instruments.is_tracing
         self._state = engine.state
-        self._orders = engine.commands
+        self._commands = engine.commands
         self.runner = CommandRunner(
             config=config,
             engine=engine,
@@ -189,7 +189,7 @@ class RaftCore:
 
     def _stop(self) -> None:
         """Schedule no more turns and wake the main task, which cleans up."""
-        self._turn_is_due = True
+        self._iteration_is_due = True
         self.inbox.close()
         if not self._stopped.done():
             self._stopped.set_result(None)
@@ -258,13 +258,13 @@ class RaftCore:
     def notify(self, function: Callable[..., None], *arguments: Any) -> None:
         """Queue a finished effect: ``function(*arguments, now)`` reports it to the engine in a turn."""
         self._effects.append((function, arguments))
-        if not self._turn_is_due:
+        if not self._iteration_is_due:
             self._schedule()
 
     def notify_now(self, function: Callable[..., None], *arguments: Any) -> None:
         """As :meth:`notify`, but run the turn at once if none is due."""
         self._effects.append((function, arguments))
-        if not self._turn_is_due:
+        if not self._iteration_is_due:
             self._turn()
 
     def call(self, function: Callable[..., None], *arguments: Any, future: Future[Any] | None = None) -> None:
@@ -281,7 +281,7 @@ class RaftCore:
 
     def _queue(self, request: Request) -> None:
         self.inbox.put(request)
-        if not self._turn_is_due:
+        if not self._iteration_is_due:
             self._schedule()
 
     def ask(self, timeout: float, function: Callable[..., None], *arguments: Any) -> Reply[Any]:
@@ -297,7 +297,7 @@ class RaftCore:
         self._check()
         request_id, reply = self.waiting.new_request(self._now() + timeout)
         self.inbox.put(Call(function, (*arguments, request_id)))
-        if not self._turn_is_due:
+        if not self._iteration_is_due:
             self._turn()
         return reply
 
@@ -318,7 +318,7 @@ class RaftCore:
             return future
         self._check()
         self.inbox.put(ClientWrite([payload], [command], [future], [timeout], self._now(), condition, is_joined=True))
-        if not self._turn_is_due:
+        if not self._iteration_is_due:
             if self._writes.come_alone():
                 self._turn()
                 if future.done():
@@ -350,7 +350,7 @@ class RaftCore:
     def _check(self) -> None:
         if self.fatal is not None or _running_loop() is not self._loop:
             self.check_running()
-        self.inbox.check_room()
+        self.inbox.check_capacity()
 
     # --- turns ------------------------------------------------------------------------------------------------------
 
@@ -368,7 +368,7 @@ class RaftCore:
 
     def _schedule(self) -> None:
         """Schedule a turn."""
-        self._turn_is_due = True
+        self._iteration_is_due = True
         if self._corks:
             self._is_corked = True
         else:
@@ -379,7 +379,7 @@ class RaftCore:
         the node."""
         if self.fatal is not None:
             return
-        self._turn_is_due = True
+        self._iteration_is_due = True
         waiting = self.inbox.requests
         try:
             now = self._now()
@@ -391,14 +391,14 @@ class RaftCore:
                     effects = self._take_effects(now, effects)
             if self._effects or waiting:
                 self._balancer.turned(requests, effects)
-            if self._orders:
+            if self._commands:
                 self._carry_out(now)
             if self._state.revision != self._announcements.revision:
                 self._announcements.tell()
             if self.watchers.waiting:
                 self.watchers.wake()
-            self._turn_is_due = self.fatal is not None
-            if not self._turn_is_due and (self._effects or waiting):
+            self._iteration_is_due = self.fatal is not None
+            if not self._iteration_is_due and (self._effects or waiting):
                 self._schedule()  # let other tasks run in between
         except BaseException as error:
             self.fail(error)
@@ -412,7 +412,7 @@ class RaftCore:
         while effects and taken < share and self.fatal is None:
             function, arguments = effects.popleft()
             function(*arguments, now)
-            if self._orders or self.lease_watchers:
+            if self._commands or self.lease_watchers:
                 self._carry_out(now)
             taken += 1
         return taken
@@ -422,7 +422,7 @@ class RaftCore:
         round."""
         inbox, waiting = self.inbox, self.inbox.requests
         taken, share = 0, self._balancer.requests
-        end_at_bytes = inbox.write_bytes - TURN_BYTES
+        end_at_bytes = inbox.write_bytes - ITERATION_BYTES
         while waiting and taken < share and inbox.write_bytes > end_at_bytes and self.fatal is None:
             first = waiting[0]
             if type(first) is Call:
@@ -449,7 +449,7 @@ class RaftCore:
             # A hand-over ends the lease: readers that rely on it must know before its message leaves.
             for check in list(self.lease_watchers):
                 check()
-        if self._orders:
+        if self._commands:
             self.runner.run(now)
 
     # --- steps of a turn ---------------------------------------------------------------------------------------------
@@ -461,7 +461,7 @@ class RaftCore:
                 self.sessions.note_wall_clock(self.engine, self.clock.wall, now)
             self.sessions.expire(self.engine, self.worker.applied, now)
         if self.contact.tick(now):
-            self.worker.place_waits.wake_all()
+            self.worker.lock_waiters.wake_all()
             if self.worker.changes is not None:
                 self.worker.changes.wake()
         self.waiting.sweep(now)

@@ -189,7 +189,7 @@ async def recover(
     snapshot = await snapshots.current()
     _check_vote(await storage.read_state())
     log = await fit_log_to_snapshot(storage, snapshot, await storage.read_state())
-    await _place_machine(worker, snapshot)
+    await _restore_machine(worker, snapshot)
     applied = worker.applied
     if index_of(applied) < index_of(log.last_purged):
         raise StoreLostWrites(
@@ -235,7 +235,7 @@ async def recover(
     )
 
 
-async def _place_machine(worker: StateMachineWorker, snapshot: SnapshotMeta | None) -> None:
+async def _restore_machine(worker: StateMachineWorker, snapshot: SnapshotMeta | None) -> None:
     """Restore the machine: a durable one continues from its own data, unless the snapshot is newer."""
     if worker.machine.durable:
         held = await worker.machine.applied_state()

@@ -18,7 +18,7 @@ from raftkit_core.clock import Clock, SystemClock
 from raftkit_core.errors import Fatal
 from raftkit_core.instrument import Instruments
 from raftkit_core.network.reply import Reply
-from raftkit_core.runtime.stats import NodeFigures
+from raftkit_core.runtime.stats import NodeStats
 
 T = TypeVar("T")
 
@@ -125,7 +125,7 @@ class StallDetector:
         self._node_id = node_id
         self.now: Callable[[], float] = (SystemClock() if clock is None else clock).monotonic
         self._instruments = Instruments() if instruments is None else instruments
-        self.figures = NodeFigures()
+        self.figures = NodeStats()
         self._logged: dict[str, tuple[float, int]] = {}
         """Time of the last warning for each method, and the number skipped since."""
         self._named_one = False

@@ -15,7 +15,7 @@ from typing import Any, Protocol, TypeVar
 from raftkit_core.errors import Fatal, Overloaded, RaftError, Stopped, StorageCorrupt
 from raftkit_core.kv.watch import ChangeRing
 from raftkit_core.runtime.batches import Batch, BatchMaker, MixedBatch
-from raftkit_core.runtime.lock_waiters import PlaceWaits
+from raftkit_core.runtime.lock_waiters import LockWaiters
 from raftkit_core.runtime.log_writer import LogWriter
 from raftkit_core.runtime.replay_check import ReplayCheck, skip_hint
 from raftkit_core.runtime.snapshots import SnapshotBuilder, restore
@@ -98,7 +98,7 @@ class StateMachineWorker:
         self._now = self._stalls.now
         self.changes: ChangeRing | None = ChangeRing() if machine.name == KV_MACHINE else None
         """Recent changes of keys, for watches; None if the machine is not the key-value one."""
-        self.place_waits = PlaceWaits(system)
+        self.lock_waiters = LockWaiters(system)
         """Those who wait for locks, elections and registrations."""
         self._snapshots = snapshots
         self._writer = writer
@@ -392,7 +392,7 @@ class StateMachineWorker:
         if self.changes is not None:
             self.changes.feed(batch.log, batch.commands(), results)
         if not batch.is_alike and self.system.places.news.names:
-            self.place_waits.feed()
+            self.lock_waiters.feed()
         if self._listener is not None:
             self._listener.applied(batch, results)
         if self._waits:
@@ -453,7 +453,7 @@ class StateMachineWorker:
             self.replay_check.continue_after(self.applied_index)
         if self.changes is not None:
             self.changes.continue_after(self.applied_index)
-        self.place_waits.continue_after(self.applied_index)
+        self.lock_waiters.continue_after(self.applied_index)
 
     # --- the end ----------------------------------------------------------------------------------------------------
 
@@ -463,7 +463,7 @@ class StateMachineWorker:
         self._jobs.clear()
         if self.changes is not None:
             self.changes.close()
-        self.place_waits.close()
+        self.lock_waiters.close()
 
     async def close(self, grace: float) -> None:
         """Stop. Work in progress gets ``grace`` seconds, then it is cancelled, and abandoned if it does not end."""

@@ -55,7 +55,7 @@ class Durations:
         return sum(self.counts)
 
 
-class NodeFigures:
+class NodeStats:
     """All measurements since the node started."""
 
     def __init__(self) -> None:
@@ -90,4 +90,4 @@ class NodeFigures:
             durations.count_new()
 
 
-__all__ = ["BOUNDS", "Durations", "NodeFigures"]
+__all__ = ["BOUNDS", "Durations", "NodeStats"]

@@ -32,7 +32,7 @@ from raftkit_core.types.metrics import RaftMetrics
 from raftkit_core.types.response import ClientWriteResponse
 from raftkit_core.types.snapshot import SnapshotSource
 from raftkit_core.types.vote import Vote
-from raftkit_core.util.cancel_scope import Interruption
+from raftkit_core.util.cancel_scope import CancelScope
 from raftkit_core.util.timeouts import seconds_for_bytes, within
 
 TRANSFER_TIMEOUT = 5.0
@@ -164,7 +164,7 @@ class _Watcher:
     def __init__(self, core: RaftCore, held: LeadershipTerm) -> None:
         self._core = core
         self._held = held
-        self._interruption = Interruption()
+        self._cancel_scope = CancelScope()
         self._timer: asyncio.TimerHandle | None = None
         self.lost = False
         core.lease_watchers[self.check] = None
@@ -176,7 +176,7 @@ class _Watcher:
         left = self._held.seconds_left
         if left <= 0:
             self.lost = True
-            self._interruption.request()
+            self._cancel_scope.request()
             self._forget()
         elif self._timer is None or self._timer.cancelled() or self._timer.when() <= asyncio.get_running_loop().time():
             self._timer = asyncio.get_running_loop().call_later(left, self.check)
@@ -184,7 +184,7 @@ class _Watcher:
     def stop(self) -> bool:
         """Call at the end of the block. Returns whether only this watcher cancelled it."""
         self._forget()
-        return self._interruption.withdraw()
+        return self._cancel_scope.withdraw()
 
     def _forget(self) -> None:
         self._core.lease_watchers.pop(self.check, None)

@@ -9,7 +9,7 @@ from raftkit_core.admin.status import NodeReport
 from raftkit_core.errors import ForwardToLeader
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.divergence.member import Member
-from raftkit_core.services.locks import PlaceService
+from raftkit_core.services.locks import LockService
 from raftkit_core.services.membership import MembershipChanges
 from raftkit_core.services.sessions import SessionService
 from raftkit_core.services.space import SpaceMonitor
@@ -17,24 +17,24 @@ from raftkit_core.services.writes import Envelopes
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.operations import (
+    AcquireLock,
     AddLearner,
     ChangeMembership,
     ClientAddressSet,
     CloseSession,
     CompareState,
-    EnterPlace,
     Evict,
+    GetReport,
     IfMembership,
     KeepSession,
-    LeavePlace,
     LevelReached,
     LevelsPrepared,
-    LookAt,
     MeasureSpace,
     MembershipDone,
     OpenSession,
     Operation,
     PrepareLevels,
+    ReleaseLock,
     RequestLevel,
     SetClientAddress,
     TransferDone,
@@ -55,7 +55,7 @@ class OperationRunner:
         envelopes: Envelopes,
         members: MembershipChanges,
         sessions: SessionService,
-        places: PlaceService,
+        places: LockService,
         report: Callable[[int], Awaitable[NodeReport]],
         prepare_levels: Callable[[PrepareLevels], Awaitable[LevelsPrepared]],
         member: Member,
@@ -84,7 +84,7 @@ class OperationRunner:
                 return await self._member.report(operation, timeout)
             case MeasureSpace():
                 return await self._space.measure()
-            case LookAt():
+            case GetReport():
                 return await self._report(operation.events_after)
             case TransferLeader():
                 return TransferDone(await self._members.transfer_leader(operation.to, timeout=timeout))
@@ -94,9 +94,9 @@ class OperationRunner:
                 return await self._sessions.keep(operation, timeout)
             case CloseSession():
                 return await self._sessions.close(operation, timeout)
-            case EnterPlace():
+            case AcquireLock():
                 return await self._places.enter(operation, timeout)
-            case LeavePlace():
+            case ReleaseLock():
                 return await self._places.leave(operation, timeout)
             case Evict():
                 return await self._places.evict(operation, timeout)

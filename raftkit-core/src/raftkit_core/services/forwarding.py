@@ -31,26 +31,26 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.locks import Entered
 from raftkit_core.types.messages import ForwardRequest, ForwardResponse
 from raftkit_core.types.operations import (
+    AcquireLock,
     AddLearner,
     ChangeMembership,
     ClientAddressSet,
     CloseSession,
     CompareState,
-    EnterPlace,
     Evict,
     Evicted,
+    GetReport,
     IfMembership,
     KeepSession,
-    LeavePlace,
     LevelReached,
     LevelsPrepared,
-    LookAt,
+    LockReleased,
     MeasureSpace,
     MembershipDone,
     OpenSession,
     Operation,
-    PlaceLeft,
     PrepareLevels,
+    ReleaseLock,
     RequestLevel,
     SessionClosed,
     SessionKept,
@@ -64,7 +64,7 @@ from raftkit_core.types.operations import (
     WriteDone,
 )
 from raftkit_core.types.vote import Vote
-from raftkit_core.util.checkpoint import take_turn
+from raftkit_core.util.checkpoint import checkpoint
 from raftkit_core.util.timeouts import within
 
 RESULTS: dict[type[Any], type[Any]] = {
@@ -73,7 +73,7 @@ RESULTS: dict[type[Any], type[Any]] = {
     ChangeMembership: MembershipDone,
     IfMembership: MembershipDone,
     TransferLeader: TransferDone,
-    LookAt: NodeReport,
+    GetReport: NodeReport,
     CompareState: StateReport,
     MeasureSpace: SpaceReport,
     OpenSession: SessionOpened,
@@ -82,8 +82,8 @@ RESULTS: dict[type[Any], type[Any]] = {
     PrepareLevels: LevelsPrepared,
     RequestLevel: LevelReached,
     SetClientAddress: ClientAddressSet,
-    EnterPlace: Entered,
-    LeavePlace: PlaceLeft,
+    AcquireLock: Entered,
+    ReleaseLock: LockReleased,
     Evict: Evicted,
 }
 NAMES: dict[str, type[Any]] = {
@@ -95,14 +95,14 @@ NAMES: dict[str, type[Any]] = {
     "open_session": OpenSession,
     "keep_session": KeepSession,
     "close_session": CloseSession,
-    "look_at": LookAt,
+    "look_at": GetReport,
     "compare_state": CompareState,
     "measure_space": MeasureSpace,
     "prepare_levels": PrepareLevels,
     "request_level": RequestLevel,
     "set_client_address": SetClientAddress,
-    "enter_place": EnterPlace,
-    "leave_place": LeavePlace,
+    "enter_place": AcquireLock,
+    "leave_place": ReleaseLock,
     "evict": Evict,
 }
 _NAME_OF = {operation: name for name, operation in NAMES.items()}
@@ -112,9 +112,9 @@ RETRY_SECONDS = 0.05
 OVERDUE_SECONDS = 0.1
 """Grace period after the deadline in which a transport may end a call by itself."""
 ASKED_SECONDS = 5.0
-PATIENCE_SECONDS = 1.0
+ATTEMPT_SECONDS = 1.0
 """Timeout of the first attempt at a repeatable operation; it doubles with each further one."""
-PATIENCE_SECONDS_MAX = 4.0
+ATTEMPT_SECONDS_MAX = 4.0
 OPERATION_SHARE = 1 / 64
 """What sending an operation takes of a turn of the event loop."""
 PAUSE_SECONDS_MAX = 0.4
@@ -199,7 +199,7 @@ class Pauses:
                 self._asked, min(seconds, PAUSE_SECONDS_MAX) if can_fail_over.get() else seconds
             )
         self._seconds = RETRY_SECONDS if leader != self._asked else min(2 * self._seconds, PAUSE_SECONDS_MAX)
-        await take_turn(OPERATION_SHARE)  # thousands may have waited for the same leader
+        await checkpoint(OPERATION_SHARE)  # thousands may have waited for the same leader
 
 
 class Forwarder:
@@ -231,7 +231,7 @@ class Forwarder:
         Raises: OutcomeUnknown if an answer was lost; the leader's own error; ForwardToLeader or QuorumNotEnough if no
         leader was found before the deadline.
         """
-        if isinstance(operation, OpenSession | KeepSession | CloseSession | LeavePlace | Evict):
+        if isinstance(operation, OpenSession | KeepSession | CloseSession | ReleaseLock | Evict):
             return await self.call_again(lambda: operation, timeout)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
@@ -287,7 +287,7 @@ class Forwarder:
     ) -> Any:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
-        patience = PATIENCE_SECONDS
+        patience = ATTEMPT_SECONDS
         pauses = Pauses(self._core, self._leaders, deadline)
         while True:
             left = deadline - loop.time()
@@ -307,7 +307,7 @@ class Forwarder:
                     if isinstance(error, ForwardToLeader | QuorumNotEnough | Unreachable):
                         error = self._no_leader(error)
                     raise error if attempts is None else attempts.given_up(error)  # noqa: B904 - it has its own cause
-                patience = min(2 * patience, PATIENCE_SECONDS_MAX)
+                patience = min(2 * patience, ATTEMPT_SECONDS_MAX)
             await pauses.wait()
 
     async def _once(self, operation: Operation, timeout: float, run: Callable[[Any, float], Awaitable[Any]]) -> Any:

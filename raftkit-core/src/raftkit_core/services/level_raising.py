@@ -19,7 +19,7 @@ from raftkit_core.services.forwarding import Forwarder
 from raftkit_core.services.store_identity import Identity
 from raftkit_core.system.commands import RaiseLevel
 from raftkit_core.system.levels import ClusterLevels
-from raftkit_core.system.machine import PLACES_LEVEL, SYSTEM_MACHINE, system_payload
+from raftkit_core.system.machine import LOCKS_LEVEL, SYSTEM_MACHINE, system_payload
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of, next_index
 from raftkit_core.types.operations import LevelsPrepared, PrepareLevels
@@ -98,7 +98,7 @@ class LevelRaising:
         settling = {name for name, since in self._known_since.items() if now - since < SETTLING_SECONDS} - levels.needed
         return {name: level for name, level in raised.items() if name not in settling}
 
-    async def reach_places(self, timeout: float, level: int = PLACES_LEVEL) -> None:
+    async def reach_locks(self, timeout: float, level: int = LOCKS_LEVEL) -> None:
         """Leader only: raise the system machine to ``level``, unless it is there.
 
         Raises: LevelTooLow if a member does not know it, or ``timeout`` is over.
@@ -106,7 +106,7 @@ class LevelRaising:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         while self._core.worker.system.level(SYSTEM_MACHINE) < level:
-            self._levels.check_places(level, is_last_word=loop.time() >= deadline)
+            self._levels.check_locks(level, is_last_word=loop.time() >= deadline)
             self._levels.needed.add(SYSTEM_MACHINE)
             await asyncio.sleep(WAIT_SECONDS)
             self._core.check_running()

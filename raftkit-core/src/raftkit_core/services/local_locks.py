@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from raftkit_core.locks.client import PlaceCalls
+from raftkit_core.locks.client import LockCalls
 from raftkit_core.services.forwarding import Forwarder
-from raftkit_core.services.locks import PlaceService
+from raftkit_core.services.locks import LockService
 from raftkit_core.services.writes import HeldSessions
 from raftkit_core.sessions.client import ClientSession
 from raftkit_core.types.locks import Granted, Line
-from raftkit_core.types.operations import LeavePlace
+from raftkit_core.types.operations import ReleaseLock
 from raftkit_core.types.session import SessionRef
 
 
-class OwnPlaces(PlaceCalls):
+class LocalLockCalls(LockCalls):
     """Talks to the own node, which forwards to the leader."""
 
-    def __init__(self, service: PlaceService, forwarder: Forwarder, sessions: HeldSessions, timeout: float) -> None:
+    def __init__(self, service: LockService, forwarder: Forwarder, sessions: HeldSessions, timeout: float) -> None:
         self._service = service
         self._forwarder = forwarder
         self._sessions = sessions
@@ -25,7 +25,7 @@ class OwnPlaces(PlaceCalls):
         return await self._sessions.open(ttl, self._timeout)
 
     async def leave(self, session: SessionRef, place: int, acknowledged_floor: int) -> None:
-        await self._forwarder.call(LeavePlace(session, place, acknowledged_floor), self._timeout)
+        await self._forwarder.call(ReleaseLock(session, place, acknowledged_floor), self._timeout)
 
     async def granted(self, session: SessionRef, after: int, timeout: float) -> list[Granted]:
         return await self._service.granted(session, after, timeout)

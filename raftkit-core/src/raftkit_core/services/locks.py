@@ -14,9 +14,9 @@ from raftkit_core.services.reads import LinearizableReads
 from raftkit_core.services.sessions import SessionService
 from raftkit_core.system.commands import EvictSession, Leave, RaiseTokens
 from raftkit_core.system.levels import ClusterLevels
-from raftkit_core.system.machine import EVICTION_LEVEL, PLACES_LEVEL, SYSTEM_MACHINE, system_payload
+from raftkit_core.system.machine import EVICTION_LEVEL, LOCKS_LEVEL, SYSTEM_MACHINE, system_payload
 from raftkit_core.types.locks import Entered, Granted, Holder, Line
-from raftkit_core.types.operations import EnterPlace, Evict, Evicted, LeavePlace, PlaceLeft
+from raftkit_core.types.operations import AcquireLock, Evict, Evicted, LockReleased, ReleaseLock
 from raftkit_core.types.session import MAX_SERIAL, SessionRef
 
 TOKENS_PER_SECOND = 2**20
@@ -28,7 +28,7 @@ CONFIRM_SECONDS = 5.0
 """Time to confirm that this node belongs to the cluster's majority side."""
 
 
-class PlaceService:
+class LockService:
     """Entering and leaving raise ForwardToLeader if this node does not lead."""
 
     def __init__(
@@ -37,18 +37,18 @@ class PlaceService:
         reads: LinearizableReads,
         sessions: SessionService,
         levels: ClusterLevels,
-        reach_places: Callable[[float, int], Awaitable[None]],
+        reach_locks: Callable[[float, int], Awaitable[None]],
         cluster_id: Callable[[], str | None],
     ) -> None:
         self._core = core
         self._reads = reads
         self._sessions = sessions
         self._levels = levels
-        self._reach_places = reach_places
+        self._reach_locks = reach_locks
         self._cluster_id = cluster_id
         self._first_request_at: float | None = None
 
-    async def enter(self, operation: EnterPlace, timeout: float) -> Entered:
+    async def enter(self, operation: AcquireLock, timeout: float) -> Entered:
         """Raises: LevelTooLow, TooManyPlaces, SessionExpired, and what a write raises."""
         deadline = asyncio.get_running_loop().time() + timeout
         await self._prepare(deadline)
@@ -75,7 +75,7 @@ class PlaceService:
     async def _prepare(self, deadline: float) -> None:
         """Reach the level that has places, and raise tokens above those of earlier clusters with this data."""
         if not self._are_tokens_raised():
-            await self._reach(PLACES_LEVEL, deadline)
+            await self._reach(LOCKS_LEVEL, deadline)
             await self.raise_tokens(self._left(deadline))
         core = self._core
         if core.sessions.needs_wall_clock(core.engine):
@@ -85,9 +85,9 @@ class PlaceService:
         engine = self._core.engine
         # A follower may remember an old hello of another follower, so it refuses only for a leader that could not.
         if engine.is_leader or self._levels.lacks_system_level(engine.known_leader, level):
-            self._levels.check_places(level, is_last_word=False)
+            self._levels.check_locks(level, is_last_word=False)
         await self._reads.ensure(ReadPolicy.LEASE, self._left(deadline))
-        await self._reach_places(self._left(deadline), level)
+        await self._reach_locks(self._left(deadline), level)
 
     async def evict(self, operation: Evict, timeout: float) -> Evicted:
         """Raises: BadRequest, NotFound, LevelTooLow, and what a write raises."""
@@ -104,7 +104,7 @@ class PlaceService:
         """Raise fencing tokens above those of an earlier cluster with this data. Returns True at once if that was done
         before, or the cluster's level has no such tokens yet. Raises: what a write raises."""
         system, core = self._core.worker.system, self._core
-        if self._are_tokens_raised() or system.level(SYSTEM_MACHINE) < PLACES_LEVEL:
+        if self._are_tokens_raised() or system.level(SYSTEM_MACHINE) < LOCKS_LEVEL:
             return True
         base = min(int(core.clock.wall() * TOKENS_PER_SECOND), MAX_BASE)
         if base <= system.tokens.base:
@@ -116,14 +116,14 @@ class PlaceService:
     def _are_tokens_raised(self) -> bool:
         return self._core.worker.system.tokens.cluster == self._cluster_id()
 
-    async def leave(self, operation: LeavePlace, timeout: float) -> PlaceLeft:
+    async def leave(self, operation: ReleaseLock, timeout: float) -> LockReleased:
         """Raises: SessionExpired for another cluster's session, LevelTooLow, SessionFull, and what a write raises."""
         deadline = asyncio.get_running_loop().time() + timeout
         self._sessions.check(operation.session)
         await self._prepare(deadline)
         leave = Leave(operation.session.id, operation.place, operation.acknowledged_floor)
         done = await self._core.propose(system_payload(leave), self._left(deadline))
-        return PlaceLeft(bool(done.data[0]))
+        return LockReleased(bool(done.data[0]))
 
     async def granted(self, session: SessionRef, after: int, timeout: float) -> list[Granted]:
         """Return the session's places with a token above ``after``, as soon as there is one; none after ``timeout``.
@@ -145,7 +145,7 @@ class PlaceService:
             if found or left <= 0:
                 return found
             self._core.contact.check()
-            await worker.place_waits.changed(session.id, left)
+            await worker.lock_waiters.changed(session.id, left)
 
     async def line(self, name: str, after: int | None, timeout: float) -> Line:
         """Return the line of ``name``; with ``after``, once its revision is greater, or as it is after ``timeout``.
@@ -155,12 +155,12 @@ class PlaceService:
         deadline = asyncio.get_running_loop().time() + timeout
         await self._reads.confirm(ReadPolicy.READ_INDEX, CONFIRM_SECONDS)
         worker = self._core.worker
-        while after is not None and worker.place_waits.changed_at(name) <= after:
+        while after is not None and worker.lock_waiters.changed_at(name) <= after:
             left = deadline - asyncio.get_running_loop().time()
             if left <= 0:
                 break
             self._core.contact.check()
-            await worker.place_waits.changed(name, left)
+            await worker.lock_waiters.changed(name, left)
         places = worker.system.places
         line = places.line(name)
         held = {} if line is None else line.held

@@ -44,7 +44,7 @@ from raftkit_core.types.messages import (
 )
 from raftkit_core.types.snapshot import is_snapshot_id
 from raftkit_core.types.vote import LeaderId, Vote
-from raftkit_core.util.cancel_scope import Interruption
+from raftkit_core.util.cancel_scope import CancelScope
 from raftkit_core.util.timeouts import seconds_for_bytes
 
 log = logging.getLogger("raftkit.runtime")
@@ -70,16 +70,16 @@ class _Reception:
         self.vote = vote
         self.is_reading = True
         """False when all bytes are here; from then on the engine decides."""
-        self._interruption = Interruption()
+        self._cancel_scope = CancelScope()
 
     def displace(self) -> None:
         """Cancel the reception; the received bytes are kept to resume."""
         if self.is_reading:
-            self._interruption.request()
+            self._cancel_scope.request()
 
     def end(self) -> bool:
         """Return whether only :meth:`displace` has cancelled it."""
-        return self._interruption.withdraw()
+        return self._cancel_scope.withdraw()
 
 
 class PeerService:

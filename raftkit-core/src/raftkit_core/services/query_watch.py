@@ -11,7 +11,7 @@ import msgspec
 from raftkit_core.config import ReadPolicy
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
 from raftkit_core.types.response import QueryAnswer
-from raftkit_core.util.checkpoint import take_turn
+from raftkit_core.util.checkpoint import checkpoint
 
 PAUSE_SECONDS = 0.05
 """The query is asked at most this often."""
@@ -75,7 +75,7 @@ class QueryWatch:
                 if self._check_contact is not None:
                     self._check_contact()
                 continue
-            await take_turn(line="watches")  # all watches may ask after the same entry
+            await checkpoint(line="watches")  # all watches may ask after the same entry
             applied = self._worker.applied_index
             result = await self._ask(self._policy)
             self._policy, self._next = ReadPolicy.STALE, applied + 1

@@ -36,7 +36,7 @@ from raftkit_core.types.metrics import (
     RaftServerMetrics,
     ServerState,
 )
-from raftkit_core.types.operations import LookAt
+from raftkit_core.types.operations import GetReport
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.types.space import Space
 from raftkit_core.util.timeouts import within
@@ -134,7 +134,7 @@ class NodeView:
 SURVEY_SECONDS = 1.5
 
 
-class Surveyor:
+class StatusCollector:
     """Collects reports from all members over peer connections, so that no client credentials are needed."""
 
     def __init__(self, core: RaftCore, forwarder: Forwarder, own: Callable[[int], Awaitable[NodeReport]]) -> None:
@@ -155,7 +155,7 @@ class Surveyor:
             return await self._own(after)
         try:
             async with asyncio.timeout(timeout):
-                report: NodeReport = await self._forwarder.ask(member, LookAt(after), timeout)
+                report: NodeReport = await self._forwarder.ask(member, GetReport(after), timeout)
         except RaftError as error:
             return NodeReport(id=member, error=error.message)
         except TimeoutError:
@@ -163,7 +163,7 @@ class Surveyor:
         return report if report.id == member else NodeReport(id=member, error=f"answers as {report.id}")
 
 
-__all__ = ["SURVEY_SECONDS", "Surveyor"]
+__all__ = ["SURVEY_SECONDS", "StatusCollector"]
 
 
 STORAGE_INFO_SECONDS = 0.5

@@ -11,7 +11,7 @@ from raftkit_core.kv.watch import RING_BYTES, RING_ENTRIES, SCAN_ENTRIES
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.types.entry import NORMAL, Entry, decode_envelope
 from raftkit_core.types.kv import KV_MACHINE, Transaction
-from raftkit_core.util.checkpoint import take_turn
+from raftkit_core.util.checkpoint import checkpoint
 
 STEP_BYTES = 256 * 1024
 
@@ -36,7 +36,7 @@ async def skip_unchanged(core: RaftCore, prefix: str, revision: int) -> int:
         except (StorageError, BadCommand, ValueError):  # purged meanwhile, or unreadable
             return revision
         start, size_bytes = entries.last.index + 1, size_bytes + entries.size_bytes
-        await take_turn(line="watches")
+        await checkpoint(line="watches")
     return start
 
 

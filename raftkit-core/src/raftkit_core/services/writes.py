@@ -33,8 +33,8 @@ from raftkit_core.types.entry import ENVELOPE_VERSION, Envelope, encode_body, en
 from raftkit_core.types.kv import Delete, Transaction
 from raftkit_core.types.locks import Enter, Entered
 from raftkit_core.types.operations import (
+    AcquireLock,
     CloseSession,
-    EnterPlace,
     KeepSession,
     LevelReached,
     OpenSession,
@@ -46,7 +46,7 @@ from raftkit_core.types.operations import (
 )
 from raftkit_core.types.response import ClientWriteResponse
 from raftkit_core.types.session import SessionSerial
-from raftkit_core.util.checkpoint import take_turn
+from raftkit_core.util.checkpoint import checkpoint
 from raftkit_core.util.timeouts import within
 
 SHORT_BYTES = 255
@@ -157,7 +157,7 @@ class Writes:
             return done
         if type(command) is Transaction:
             timeout = await self.reach_transactions(timeout)
-        self._core.inbox.check_room_for_writes()  # before the cost of encoding
+        self._core.inbox.check_write_capacity()  # before the cost of encoding
         body, decoded = self._envelopes.encode(command)
         if self._core.engine.is_leader:
             with suppress(ForwardToLeader, QuorumNotEnough):
@@ -182,7 +182,7 @@ class Writes:
         """Repeat an ``Enter`` until its outcome is known."""
         attempts = Attempts(f"the place in the line of {enter.name}")
         entered: Entered = await self._forwarder.call_again(
-            lambda: EnterPlace(enter, once()), timeout, attempts=attempts
+            lambda: AcquireLock(enter, once()), timeout, attempts=attempts
         )
         return entered
 
@@ -246,7 +246,7 @@ class Writes:
         for command, serial in zip(commands, once, strict=True):
             if size_bytes >= step_bytes or (made and len(made) % STEP_COMMANDS == 0):
                 size_bytes = 0
-                await take_turn()
+                await checkpoint()
             try:
                 if serial is None:
                     payload, decoded = self._envelopes.of(command)
@@ -269,7 +269,7 @@ class Writes:
                     with suppress(RaftError):
                         await future
                 elif len(results) % STEP_COMMANDS == STEP_COMMANDS - 1:
-                    await take_turn()
+                    await checkpoint()
                 results.append(_result_of(future))
         finally:
             for future in futures[len(results) :]:
@@ -296,7 +296,7 @@ class Writes:
     async def _outcome(
         self, command: Any, once: SessionSerial | None, timeout: float
     ) -> ClientWriteResponse | RaftError:
-        await take_turn(OPERATION_SHARE)
+        await checkpoint(OPERATION_SHARE)
         try:
             return await self.write(command, once, timeout)
         except RaftError as error:

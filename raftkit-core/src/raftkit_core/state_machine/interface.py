@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, Protocol, TypeVar, ove
 import msgspec
 
 from raftkit_core.errors import BadCommand, CommandRejected
-from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, is_deeper, with_room
+from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, is_deeper, with_stack_headroom
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.decoding import DECODE_ERRORS
 from raftkit_core.types.entry import Entries
@@ -83,23 +83,23 @@ class MsgspecCodec:
     def _encode_and_decode(self, command: Any) -> tuple[bytes, Any]:
         """Return the body and the command it decodes to. Raises: BadCommand."""
         try:
-            body = with_room(self._encoder.encode, command)
-            return body, with_room(self._command.decode, body)
+            body = with_stack_headroom(self._encoder.encode, command)
+            return body, with_stack_headroom(self._command.decode, body)
         except (TypeError, ValueError, OverflowError, RecursionError, msgspec.MsgspecError) as error:
             raise BadCommand(f"the command cannot be encoded: {error}") from error
 
     def decode_command(self, body: bytes) -> Any:
         """Raises: BadCommand, but not for its depth: logs of earlier versions may have deeper commands."""
         try:
-            return with_room(self._command.decode, body)
+            return with_stack_headroom(self._command.decode, body)
         except (*DECODE_ERRORS, TypeError) as error:  # TypeError: a value in a set or a key that cannot be hashed
             raise BadCommand(f"the command cannot be decoded: {error}") from error
 
     def encode_result(self, result: Any) -> bytes:
-        return with_room(self._encoder.encode, result)
+        return with_stack_headroom(self._encoder.encode, result)
 
     def decode_result(self, body: bytes) -> Any:
-        return with_room(self._result.decode, body)
+        return with_stack_headroom(self._result.decode, body)
 
 
 class AppliedEntry(msgspec.Struct, frozen=True, gc=False):

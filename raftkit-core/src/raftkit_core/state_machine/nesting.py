@@ -25,7 +25,7 @@ _ONE_AT_A_TIME = threading.Lock()
 """Both limits are settings of the whole process."""
 
 
-def with_room(function: Callable[[Any], T], argument: Any) -> T:
+def with_stack_headroom(function: Callable[[Any], T], argument: Any) -> T:
     """Call ``function(argument)``; if the stack is too small, again in a thread with a large one.
 
     Raises: RecursionError if that is too small as well. Python 3.12 stops at about 1,500 levels with any stack.

@@ -35,10 +35,10 @@ import msgspec
 from raftkit_core.errors import CommandRejected, StorageCorrupt
 from raftkit_core.state_machine.interface import ApplyBatch, MsgspecCodec, RaftStateMachine
 from raftkit_core.state_machine.levels import Levels
-from raftkit_core.state_machine.nesting import with_room
+from raftkit_core.state_machine.nesting import with_stack_headroom
 from raftkit_core.state_machine.state_parts import encoded_parts
 from raftkit_core.types.snapshot import SnapshotMeta
-from raftkit_core.util.checkpoint import in_turns
+from raftkit_core.util.checkpoint import with_checkpoints
 from raftkit_core.util.digest import digest_of
 
 
@@ -90,13 +90,13 @@ class SimpleStateMachine(RaftStateMachine[Any, Any]):
     def snapshot(self) -> AsyncIterator[bytes]:
         # Keep the order of dicts: with sorted keys, a machine that iterates over one would behave differently after a
         # restore.
-        return in_turns(encoded_parts(self.get_state()))
+        return with_checkpoints(encoded_parts(self.get_state()))
 
     async def restore(self, meta: SnapshotMeta, chunks: AsyncIterator[bytes]) -> None:
         """Decode the whole state, then call ``set_state``. Raises: StorageCorrupt."""
         encoded = b"".join([chunk async for chunk in chunks])
         try:
-            state = with_room(partial(msgspec.msgpack.decode, type=self.state_type), encoded)
+            state = with_stack_headroom(partial(msgspec.msgpack.decode, type=self.state_type), encoded)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise StorageCorrupt(
                 f"the state of {self.name} cannot be read: {error}",
@@ -116,7 +116,7 @@ class SimpleStateMachine(RaftStateMachine[Any, Any]):
         """See :meth:`RaftStateMachine.digest_in_steps`."""
         if type(self).digest is not SimpleStateMachine.digest:
             return self.digest()
-        return digest_of(in_turns(self._digested()))
+        return digest_of(with_checkpoints(self._digested()))
 
     def _digested(self) -> Iterator[bytes]:
         state, levels = self.get_state(), Levels.of(self)

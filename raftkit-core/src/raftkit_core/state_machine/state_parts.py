@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from raftkit_core.state_machine.nesting import with_room
+from raftkit_core.state_machine.nesting import with_stack_headroom
 
 Order = Literal["deterministic"] | None
 LARGE_ITEMS = 10_000
@@ -33,7 +33,7 @@ def encoded_parts(state: Any, order: Order = None) -> Iterator[bytes]:
     """
     for attempt in count():
         large: dict[bytes, dict[Any, Any] | list[Any]] = {}
-        encoded = _encode(_with_places(state, partial(_place_of, large, order, attempt)), order)
+        encoded = _encode(_with_locks(state, partial(_place_of, large, order, attempt)), order)
         if all(encoded.count(name) == 1 for name in large):
             return _parts(encoded, large, order)
     raise AssertionError("a state has finitely many bytes")
@@ -53,7 +53,7 @@ def _place_of(large: dict[bytes, dict[Any, Any] | list[Any]], order: Order, atte
     return name
 
 
-def _with_places(state: Any, place_of: Callable[[Any], Any]) -> Any:
+def _with_locks(state: Any, place_of: Callable[[Any], Any]) -> Any:
     place = place_of(state)
     if place is not state:
         return place
@@ -79,7 +79,7 @@ def _encode(value: Any, order: Order) -> bytes:
         plain = msgspec.to_builtins(value, builtin_types=(bytes,), str_keys=True, order=order)
         return msgspec.msgpack.encode(plain, order=order)
 
-    return with_room(encode, value)
+    return with_stack_headroom(encode, value)
 
 
 def _parts(encoded: bytes, large: dict[bytes, Any], order: Order) -> Iterator[bytes]:

@@ -15,7 +15,7 @@ from raftkit_core.state_machine.interface import MsgspecCodec, RaftStateMachine
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.system.commands import RaiseLevel
 from raftkit_core.system.machine import (
-    PLACES_LEVEL,
+    LOCKS_LEVEL,
     SYSTEM_LEVELS,
     SYSTEM_MACHINE,
     SystemMachine,
@@ -185,13 +185,13 @@ class ClusterLevels:
                 retryable=can_rise,
             )
 
-    def check_places(self, level: int = PLACES_LEVEL, *, is_last_word: bool) -> None:
+    def check_locks(self, level: int = LOCKS_LEVEL, *, is_last_word: bool) -> None:
         """Check that this system level can be reached; ``is_last_word``: that it is. Raises: LevelTooLow, which is
         retryable if no member is known to prevent it."""
         reached = self._system.level(SYSTEM_MACHINE)
         behind = self._behind(SYSTEM_MACHINE, level, is_last_word=is_last_word)
         if reached < level and (behind or is_last_word):
-            what = "locks, elections and registrations" if level == PLACES_LEVEL else "evictions"
+            what = "locks, elections and registrations" if level == LOCKS_LEVEL else "evictions"
             why = f" ({', '.join(behind)})" if behind else ""
             raise LevelTooLow(
                 f"{what} need level {level} of {SYSTEM_MACHINE}, the cluster is at {reached}{why}; nothing was written",

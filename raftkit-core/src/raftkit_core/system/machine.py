@@ -17,7 +17,7 @@ from typing import Any, assert_never
 import msgspec
 
 from raftkit_core.errors import CommandRejected, StorageCorrupt
-from raftkit_core.locks.state import PLACE_RECORD, Place, Places
+from raftkit_core.locks.state import LOCK_RECORD, LockRecord, LockTable
 from raftkit_core.sessions.state import RESULT_RECORD, SESSION_RECORD, Details, Sessions
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.system.commands import (
@@ -43,18 +43,18 @@ from raftkit_core.types.session import Owner, SessionSerial
 
 SYSTEM_MACHINE = "system/1"
 
-PLACES_LEVEL = 3
+LOCKS_LEVEL = 3
 """The level that added places and fencing tokens."""
 EVICTION_LEVEL = 4
 """The level that added eviction, the owners of sessions and the ages of locks."""
 
 SYSTEM_LEVELS = Levels(
     SYSTEM_MACHINE,
-    {"command": SystemCommand, "state": Place},
+    {"command": SystemCommand, "state": LockRecord},
     {
         2: [],
-        PLACES_LEVEL: [Enter, Leave, RaiseTokens, Place],
-        EVICTION_LEVEL: [OpenOwnedSession, Owner, EvictSession, NoteWallClock, (Place, "wall_ms")],
+        LOCKS_LEVEL: [Enter, Leave, RaiseTokens, LockRecord],
+        EVICTION_LEVEL: [OpenOwnedSession, Owner, EvictSession, NoteWallClock, (LockRecord, "wall_ms")],
     },
 )
 """What each level added. New commands need a new level."""
@@ -107,7 +107,7 @@ class SystemMachine:
         self.time_ms = 0
         self._sealed_time_ms = 0
         self.sessions = Sessions()
-        self.places = Places()
+        self.places = LockTable()
         self.tokens = Tokens()
         self._levels: dict[str, Reached] = {}
         self._is_level_sealed = True
@@ -149,7 +149,7 @@ class SystemMachine:
             command = decode_system_command(body)
         except (msgspec.MsgspecError, ValueError, RecursionError):
             return _unknown(log_id)
-        if isinstance(command, Enter | Leave | RaiseTokens) and self.level(SYSTEM_MACHINE) < PLACES_LEVEL:
+        if isinstance(command, Enter | Leave | RaiseTokens) and self.level(SYSTEM_MACHINE) < LOCKS_LEVEL:
             return _unknown(log_id)  # as older members do
         if (
             isinstance(command, OpenOwnedSession | EvictSession | NoteWallClock)
@@ -205,7 +205,7 @@ class SystemMachine:
     def _enter(self, log_id: LogId, command: Enter, once: tuple[int, int] | None) -> Any:
         if once is None:
             return CommandRejected("a place is entered in a session")
-        place = Place(command.name, command.value, command.capacity, log_id.index)
+        place = LockRecord(command.name, command.value, command.capacity, log_id.index)
         if command.now_or_never and not self.places.is_free(place):
             return None
         refused = self.places.enter(once, place)
@@ -297,7 +297,7 @@ class SystemMachine:
 
     def _replace(self, time_ms: int, records: Mapping[bytes, bytes]) -> None:
         levels = _starting_with(LEVEL_RECORD, records)
-        places = _starting_with(PLACE_RECORD, records)
+        places = _starting_with(LOCK_RECORD, records)
         sessions = _starting_with(SESSION_RECORD, records) | _starting_with(RESULT_RECORD, records)
         known = levels.keys() | places.keys() | sessions.keys() | {TOKENS_RECORD, WALL_RECORD, OUTCOMES_RECORD}
         unknown = [key for key in records if key not in known]
@@ -314,7 +314,7 @@ class SystemMachine:
         tokens = _decode(records[TOKENS_RECORD], Tokens) if TOKENS_RECORD in records else Tokens()
         wall_offset_ms = _decode(records[WALL_RECORD], int) if WALL_RECORD in records else None
         outcome_hash = _decode(records[OUTCOMES_RECORD], int) if OUTCOMES_RECORD in records else 0
-        restored = Sessions.from_records(sessions), Places.from_records(places)
+        restored = Sessions.from_records(sessions), LockTable.from_records(places)
         self.sessions, self.places = restored
         self._levels, self._is_level_sealed = reached, True
         self.tokens, self._are_tokens_sealed = tokens, True

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftkit_core.engine.engine import Engine
-from raftkit_core.locks.state import Places
+from raftkit_core.locks.state import LockTable
 from raftkit_core.node.raft import Raft
 from raftkit_core.runtime.inbox import ClientWrite
 from raftkit_core.services.peer_rpc import PeerService
@@ -37,7 +37,7 @@ class Inside:
         return self._core.worker.system.sessions
 
     @property
-    def places(self) -> Places:
+    def places(self) -> LockTable:
         """The places in the lines of names as of ``applied``."""
         return self._core.worker.system.places
 
@@ -62,7 +62,7 @@ class Inside:
         return len(self._core.worker._jobs)
 
     @property
-    def held_orders(self) -> int:
+    def parked_commands(self) -> int:
         """Orders of the engine that wait until the log is durable."""
         return len(self._core.runner._parked)
 

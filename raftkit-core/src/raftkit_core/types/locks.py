@@ -10,8 +10,8 @@ MAX_NAME_CHARS = 512
 MAX_VALUE_BYTES = 1024
 MAX_CAPACITY = 2**31 - 1
 
-PlaceName: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_NAME_CHARS)]
-PlaceValue: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=MAX_VALUE_BYTES)]
+LockName: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_NAME_CHARS)]
+LockValue: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=MAX_VALUE_BYTES)]
 Capacity: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=MAX_CAPACITY)]
 
 
@@ -22,8 +22,8 @@ class Enter(msgspec.Struct, frozen=True, array_like=True, tag="place_enter"):
     not wait in line.
     """
 
-    name: PlaceName
-    value: PlaceValue = b""
+    name: LockName
+    value: LockValue = b""
     capacity: Capacity = 1
     now_or_never: bool = False
 

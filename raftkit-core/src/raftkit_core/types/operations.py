@@ -61,7 +61,7 @@ class TransferLeader(msgspec.Struct, frozen=True, array_like=True, tag="transfer
     to: NodeId | None = None
 
 
-class LookAt(msgspec.Struct, frozen=True, array_like=True, tag="look_at"):
+class GetReport(msgspec.Struct, frozen=True, array_like=True, tag="look_at"):
     """Ask any member, leader or not, for its state and its events with a number above ``events_after``. Result:
     ``NodeReport``."""
 
@@ -111,23 +111,23 @@ class Evicted(msgspec.Struct, frozen=True, array_like=True):
     ttl_ms: int
 
 
-class EnterPlace(msgspec.Struct, frozen=True, array_like=True, tag="enter_place"):
+class AcquireLock(msgspec.Struct, frozen=True, array_like=True, tag="enter_place"):
     """Enter the line of a name, in a client session. Result: ``Entered``, even if it is repeated."""
 
     enter: Enter
     once: SessionSerial
 
 
-class LeavePlace(msgspec.Struct, frozen=True, array_like=True, tag="leave_place"):
+class ReleaseLock(msgspec.Struct, frozen=True, array_like=True, tag="leave_place"):
     """Leave the place that the session's write ``place`` made, or refuse that write if it arrives later. Result:
-    :class:`PlaceLeft`, even if there is no such place."""
+    :class:`LockReleased`, even if there is no such place."""
 
     session: SessionRef
     place: int
     acknowledged_floor: int = 0
 
 
-class PlaceLeft(msgspec.Struct, frozen=True, array_like=True):
+class LockReleased(msgspec.Struct, frozen=True, array_like=True):
     existed: bool
 
 
@@ -220,13 +220,13 @@ Operation = (
     | OpenSession
     | KeepSession
     | CloseSession
-    | LookAt
+    | GetReport
     | CompareState
     | MeasureSpace
     | PrepareLevels
     | RequestLevel
     | SetClientAddress
-    | EnterPlace
-    | LeavePlace
+    | AcquireLock
+    | ReleaseLock
     | Evict
 )

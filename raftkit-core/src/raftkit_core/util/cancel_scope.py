@@ -8,7 +8,7 @@ INSIST_SECONDS = 0.05
 """Interval at which an interrupted block is checked for a cancellation that was taken back."""
 
 
-class Interruption:
+class CancelScope:
     """Cancels the task that created it, within a block. As in ``asyncio.timeout``, cancellations by others are kept
     apart."""
 

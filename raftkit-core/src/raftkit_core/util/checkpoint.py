@@ -1,6 +1,6 @@
 """Shares the event loop: work that grows with what is stored or asked for runs in steps.
 
-Callers of :func:`take_turn` go on in the order of their calls, as many in each turn of the loop as fit. So all their
+Callers of :func:`checkpoint` go on in the order of their calls, as many in each turn of the loop as fit. So all their
 steps together leave time for heartbeats, however many callers there are. Work that comes in crowds, such as watches,
 waits in a line of its own, and lines alternate: a write or a new connection does not wait for the whole crowd.
 """
@@ -63,7 +63,7 @@ class _Turns:
 _turns: WeakKeyDictionary[asyncio.AbstractEventLoop, _Turns] = WeakKeyDictionary()
 
 
-async def take_turn(share: float = 1.0, *, line: str = "") -> None:
+async def checkpoint(share: float = 1.0, *, line: str = "") -> None:
     """Wait until the event loop has time for another step of long work. ``share``: what the step takes of a turn, in
     which about a millisecond is for such work. ``line``: the name of the line to wait in."""
     loop = asyncio.get_running_loop()
@@ -73,12 +73,12 @@ async def take_turn(share: float = 1.0, *, line: str = "") -> None:
     await turns.take(share, line)
 
 
-async def in_turns(parts: Iterable[bytes]) -> AsyncIterator[bytes]:
+async def with_checkpoints(parts: Iterable[bytes]) -> AsyncIterator[bytes]:
     """Make each of ``parts`` in a turn of its own. Empty ones are left out."""
     for part in parts:
         if part:
             yield part
-        await take_turn()
+        await checkpoint()
 
 
-__all__ = ["in_turns", "take_turn"]
+__all__ = ["checkpoint", "with_checkpoints"]

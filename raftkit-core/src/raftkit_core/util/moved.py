@@ -2,7 +2,7 @@
 
     "old.module": "new.module"              importing the old path gives the same module object
     "old.package": ""                       a package that only held modules which have moved
-    "module:old": "other.module:new"        reading, setting and deleting the old name reach the new one
+    "module:old": "other.module:new"        reading and patching the old name reach the new one
     "package:*": "package.module"           a module has become a package, which has all of its names
 
 A name's row has today's path of the module that it was in. This module is imported with every package, so it imports
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 _modules: dict[str, str] = {}
 _names: dict[str, dict[str, str]] = {}
+_replaced: dict[tuple[str, str], Any] = {}
 
 
 def keep_importable(moved: Mapping[str, str]) -> None:
@@ -88,14 +89,16 @@ class _Forwarding(ModuleType):
         if home is None:
             super().__setattr__(name, value)
         else:
+            _replaced.setdefault((self.__name__, name), getattr(*home))
             setattr(*home, value)
 
     def __delattr__(self, name: str) -> None:
+        """Tools that patch a name delete it afterwards if the module had not defined it: that undoes the patch."""
         home = self._home_of(name)
-        if home is None:
+        if home is None or (self.__name__, name) not in _replaced:
             super().__delattr__(name)
         else:
-            delattr(*home)
+            setattr(*home, _replaced.pop((self.__name__, name)))
 
     def _home_of(self, name: str) -> tuple[ModuleType, str] | None:
         rows = _names[self.__name__]

@@ -7,7 +7,7 @@ from collections import OrderedDict, deque
 from typing import NamedTuple
 
 from raftkit_core.errors import Overloaded
-from raftkit_core.util.checkpoint import take_turn
+from raftkit_core.util.checkpoint import checkpoint
 
 REFUSAL_SHARE = 1 / 16
 """What a refused request takes of a turn of the event loop."""
@@ -18,7 +18,7 @@ class _Waiting(NamedTuple):
     turn: asyncio.Future[None]
 
 
-class Room:
+class ByteBudget:
     """Bytes that may be occupied at once; one address gets at most three quarters.
 
     Requests that do not fit wait for a moment, in order; addresses take turns. An empty room takes a request of any
@@ -84,7 +84,7 @@ class Room:
                 turn.cancel()
                 self._let_in()  # the next one may fit
         if turn.cancelled():
-            await take_turn(REFUSAL_SHARE)  # those that came together give up together
+            await checkpoint(REFUSAL_SHARE)  # those that came together give up together
             raise Overloaded(
                 f"{self.used_bytes} bytes are {self._purpose}; the limit is {self._total_bytes}, and three quarters of"
                 " it for one address",
@@ -120,4 +120,4 @@ class Room:
         return self.used_bytes + size <= self._total_bytes and (not own or own + size <= self._share_bytes)
 
 
-__all__ = ["Room"]
+__all__ = ["ByteBudget"]

@@ -17,7 +17,7 @@ from aiohttp import web
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadRequest, RequestTooLarge
 from raftkit_core.types.ids import is_node_id
-from raftkit_core.util.checkpoint import take_turn
+from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.protocol.printable import clean, quoted
 from raftkit_http.protocol.schema import MAX_LIST_KEYS, MAX_SAFE_INT
 
@@ -86,7 +86,7 @@ async def discard_body(request: web.Request, limit_bytes: int) -> None:
                 size += len(chunk)
                 if size > limit_bytes:
                     return
-                await take_turn(CHUNK_SHARE)
+                await checkpoint(CHUNK_SHARE)
 
 
 def _too_large(limit_bytes: int) -> RequestTooLarge:

@@ -30,7 +30,7 @@ class GroupApis:
     def add(self, group: str, api: ClientApi) -> None:
         """``api`` replaces that of a node of the same group that was shut down before."""
         for other in self._apis.values():
-            api.share_room(other)
+            api.share_budget(other)
         self._apis[group] = api
         for route in self._routes:
             self._handlers.setdefault((route.method, route.path), {})[group] = api.guarded(route)

@@ -12,7 +12,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from raftkit_core.admin.status import NodeStatus
-from raftkit_core.runtime.stats import BOUNDS, Durations, NodeFigures
+from raftkit_core.runtime.stats import BOUNDS, Durations, NodeStats
 from raftkit_core.types.metrics import NodeCounters
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -24,7 +24,7 @@ class Measured(NamedTuple):
     """Counters and measurements of a node, which are available even if its status is not."""
 
     counters: NodeCounters
-    figures: NodeFigures
+    figures: NodeStats
     is_storage_stalled: bool
     watches: int
     sessions: int

@@ -17,7 +17,7 @@ from aiohttp import web
 
 from raftkit_core import errors
 from raftkit_core.runtime.leader_contact import can_fail_over
-from raftkit_http.api.byte_budget import Room
+from raftkit_http.api.byte_budget import ByteBudget
 from raftkit_http.api.decode import (
     BodyTooSlow,
     Query,
@@ -112,7 +112,7 @@ class Route(msgspec.Struct, frozen=True):
     also if there are too many connections."""
     long_lived: bool = False
     """Has no deadline and does not count as a request: what is asked over it has and does. Its handler must call
-    :meth:`Call.require_place`."""
+    :meth:`Call.require_slot`."""
     answers: dict[str, Any] = {}
     """The type of ``data`` by the name of the answer's schema."""
     body: Any = None
@@ -185,14 +185,14 @@ class Call:
             self._timeout.due += seconds
         return seconds
 
-    def require_place(self) -> None:
+    def require_slot(self) -> None:
         """Raises: Overloaded if the node has too many connections to serve this one."""
         if is_surplus(self.request):
             raise errors.Overloaded(
                 f"{self.raft.id} has too many connections at work", hint="share connections, or ask another node"
             )
 
-    def require_answer_room(self) -> None:
+    def require_response_budget(self) -> None:
         """Must be called right before values are looked up. Raises: Overloaded."""
         if self.api.unsent.is_full_for(self.host):
             raise errors.Overloaded(
@@ -206,7 +206,7 @@ class Call:
             return await operation
         return await asyncio.shield(self.api.own(operation))
 
-    async def enter(self, room: Room, size: int) -> None:
+    async def enter(self, room: ByteBudget, size: int) -> None:
         """Occupy ``size`` bytes of ``room``. Raises: Overloaded."""
         if room.take_next(self.host, size):
             return
@@ -282,14 +282,14 @@ class ClientApi:
         self.watches: set[asyncio.Task[None]] = set()
         self.listing = asyncio.Lock()
         """Held while a list is made, so that only one at a time takes memory."""
-        self.received = Room(self.limits.max_received_bytes, "being received")
-        self.writing = Room(self.limits.max_writing_bytes, "being written")
-        self.unsent = Room(self.limits.max_unsent_bytes, "waiting to be read")
+        self.received = ByteBudget(self.limits.max_received_bytes, "being received")
+        self.writing = ByteBudget(self.limits.max_writing_bytes, "being written")
+        self.unsent = ByteBudget(self.limits.max_unsent_bytes, "waiting to be read")
         self._running = 0
         self._waiting = 0
         self._tasks: set[asyncio.Task[Any]] = set()
 
-    def share_room(self, other: ClientApi) -> None:
+    def share_budget(self, other: ClientApi) -> None:
         """Count what clients occupy together with ``other``, which serves another group in the same process."""
         self.listing, self.received = other.listing, other.received
         self.writing, self.unsent = other.writing, other.unsent
@@ -369,7 +369,7 @@ class ClientApi:
             if route.long_lived:
                 return await self._stream(route, call)
             if not route.any_host:
-                call.require_place()
+                call.require_slot()
             with self.admitted(count=route.role != "open" and not route.light), call.timeout():
                 size = call.to_receive()
                 if size <= UNCOUNTED_BODY_BYTES:

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from aiohttp import web
 
-from raftkit_core.util.checkpoint import take_turn
+from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.api.decode import discard_body
 
 PIECE_BYTES = 1024 * 1024
@@ -22,7 +22,7 @@ async def send_in_pieces(request: web.Request, response: web.StreamResponse, bod
     with suppress(ConnectionError):
         await sent.prepare(request)
         for start in range(0, len(body), PIECE_BYTES):
-            await take_turn()
+            await checkpoint()
             await sent.write(memoryview(body)[start : start + PIECE_BYTES])
         await sent.write_eof()
     return sent

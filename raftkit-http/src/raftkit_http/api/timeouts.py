@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from types import TracebackType
 
-from raftkit_core.util.cancel_scope import Interruption
+from raftkit_core.util.cancel_scope import CancelScope
 from raftkit_core.util.deadlines import Deadlines
 
 
@@ -29,7 +29,7 @@ class Timeout:
     def __init__(self, running: dict[int, Timeout], due: float) -> None:
         self._running = running
         self.due = due
-        self.interruption = Interruption()
+        self.interruption = CancelScope()
 
     def __enter__(self) -> None:
         self._running[id(self)] = self

@@ -9,7 +9,7 @@ from typing import Protocol, TypeVar
 from urllib.parse import quote
 
 from raftkit_core.errors import Fatal, LevelTooLow, NeedsRejoin, NotFound, RaftError
-from raftkit_core.locks.client import PlaceCalls
+from raftkit_core.locks.client import LockCalls
 from raftkit_core.sessions.client import ClientSession
 from raftkit_core.types.locks import Enter, Granted, Line
 from raftkit_core.types.session import SessionRef, SessionSerial
@@ -46,7 +46,7 @@ class Ask(Protocol):
     async def __call__(self, outgoing: Outgoing, into: type[T], *, timeout: float) -> T: ...
 
 
-class HttpPlaces(PlaceCalls):
+class HttpLockCalls(LockCalls):
     def __init__(self, ask: Ask, open_session: Callable[[float], Awaitable[ClientSession]], timeout: float) -> None:
         self._ask = ask
         self._open_session = open_session

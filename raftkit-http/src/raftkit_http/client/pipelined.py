@@ -15,7 +15,7 @@ from raftkit_core.admin.client import Consistency
 from raftkit_core.clock import SystemClock
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadRequest, RaftError
-from raftkit_core.locks.client import SESSION_SECONDS, PlaceKeeper, check_lock_ttl
+from raftkit_core.locks.client import SESSION_SECONDS, LockKeeper, check_lock_ttl
 from raftkit_core.replicated.schema import MethodCall, encode_call
 from raftkit_core.sessions.client import ClientSession, OpeningSession, this_process
 from raftkit_core.sessions.retry import Attempts
@@ -40,7 +40,7 @@ from raftkit_http.client.base import (
     write_results,
 )
 from raftkit_http.client.exchange import Answer, Outgoing, Post, QueueTimeout, exchange
-from raftkit_http.client.locks import Ask, HttpPlaces, enter_request, older_nodes_named
+from raftkit_http.client.locks import Ask, HttpLockCalls, enter_request, older_nodes_named
 from raftkit_http.client.queue import Kind
 from raftkit_http.client.retry import Attempt, Send, crowded
 from raftkit_http.client.transport import SEEK_WRITES, DataPath
@@ -86,15 +86,15 @@ class Client(HttpClusterClient):
         check_lock_ttl(lock_ttl)
         self._lock_ttl = lock_ttl
         self._data_path: DataPath | None = None
-        self._places: PlaceKeeper | None = None
+        self._places: LockKeeper | None = None
         self._sessions: set[HttpSession] = set()
         """Those that are kept alive."""
 
     async def __aenter__(self) -> Client:
         await super().__aenter__()
         self._data_path = DataPath(self._http(), self._endpoints)
-        calls = HttpPlaces(self._ask, self._open_for_places, self._timeout)
-        self._places = PlaceKeeper(calls, timeout=self._timeout, ttl=self._lock_ttl)
+        calls = HttpLockCalls(self._ask, self._open_for_locks, self._timeout)
+        self._places = LockKeeper(calls, timeout=self._timeout, ttl=self._lock_ttl)
         self._endpoints.discover = self._discover
         return self
 
@@ -184,7 +184,7 @@ class Client(HttpClusterClient):
         opened = await Attempt(self._endpoints, self._timeout).run(send)
         return HttpSession(self, opened, sent_at)
 
-    async def _open_for_places(self, ttl: float) -> HttpSession:
+    async def _open_for_locks(self, ttl: float) -> HttpSession:
         """Places are best kept at the leader: it takes the keep-alives, and is the first to know of a grant.
 
         Only their session is kept alive over the WebSocket. Another one may live shorter than it takes to replace one.
@@ -203,7 +203,7 @@ class Client(HttpClusterClient):
             lambda endpoint, timeout, patience: data.post(endpoint, outgoing, into, timeout, patience)
         )
 
-    def _place_keeper(self) -> PlaceKeeper:
+    def _place_keeper(self) -> LockKeeper:
         self._http()
         assert self._places is not None, "it is made together with the HTTP session"
         return self._places

@@ -38,9 +38,9 @@ wait in this client; ``patience`` is for the node, from when the request was sen
 PROBE_SECONDS = 1.0
 BACKOFF_SECONDS = 0.05
 BACKOFF_SECONDS_MAX = 0.5
-PATIENCE_SECONDS = 1.0
+ATTEMPT_SECONDS = 1.0
 """How long the first round waits for each answer to a write under a session. Doubled in each further round."""
-PATIENCE_SECONDS_MAX = 4.0
+ATTEMPT_SECONDS_MAX = 4.0
 _MIN_SHARE_SECONDS = 0.25
 
 
@@ -65,7 +65,7 @@ class Attempt:
         self._endpoints = endpoints
         self._changes = changes or again is not None
         self._again = again
-        self._patience = PATIENCE_SECONDS
+        self._patience = ATTEMPT_SECONDS
         self._only = None if only is None else endpoints.checked(only)
         self._now = asyncio.get_running_loop().time
         self._deadline = self._now() + timeout
@@ -87,7 +87,7 @@ class Attempt:
             if self._remaining() <= delay + self._needed:
                 refusal = self._unreachable() if self._refusal is None else self._refusal
                 raise refusal if self._again is None else self._again.given_up(refusal)
-            self._patience = min(2 * self._patience, PATIENCE_SECONDS_MAX)
+            self._patience = min(2 * self._patience, ATTEMPT_SECONDS_MAX)
             # Jitter: clients refused together must not come back together.
             await asyncio.sleep(delay * (0.5 + random.random() / 2))
             delay = min(delay * 2, BACKOFF_SECONDS_MAX)

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from raftkit_core.errors import BadRequest
-from raftkit_core.types.locks import MAX_VALUE_BYTES, Capacity, Enter, Holder, Line, PlaceName
+from raftkit_core.types.locks import MAX_VALUE_BYTES, Capacity, Enter, Holder, Line, LockName
 from raftkit_http.protocol.schema import MAX_SAFE_INT, Request, Serial, SessionText, one_of_bytes, text_of
 
 MAX_WAIT_MS = 60_000
@@ -25,7 +25,7 @@ class EnterRequest(Request, kw_only=True):
     session: SessionText
     serial: Serial
     acknowledged_floor: Annotated[int, Meta(ge=0, lt=MAX_SAFE_INT)] = 0
-    name: PlaceName
+    name: LockName
     value: str | UnsetType = UNSET
     value_b64: bytes | UnsetType = UNSET
     capacity: Capacity = 1

@@ -43,7 +43,7 @@ def cluster_routes() -> list[Route]:
             "/v1/places",
             "read",
             "Who holds what, and who waits",
-            overview.get_places,
+            overview.get_locks,
             query=("prefix", "limit"),
             answers={"places": PlacesStatus},
             about="For display only: this node answers from what it has applied, also without a quorum.",

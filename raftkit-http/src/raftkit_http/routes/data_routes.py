@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftkit_core.admin.status import SessionsStatus
 from raftkit_http.api.middleware import Route
-from raftkit_http.protocol import lock_schema as place_schema
+from raftkit_http.protocol import lock_schema as lock_schema
 from raftkit_http.protocol import schema
 from raftkit_http.protocol.schema import MSGPACK_TYPE
 from raftkit_http.routes import kv, sessions, watch, write
@@ -115,10 +115,10 @@ def data_routes() -> list[Route]:
             "/v1/places",
             "write",
             "Enter the line of a name",
-            places.post_place,
-            body=place_schema.EnterRequest,
+            places.post_lock_request,
+            body=lock_schema.EnterRequest,
             example={"session": SESSION_EXAMPLE, "serial": 1, "name": "lock/report"},
-            answers={"place-entered": place_schema.EnteredAnswer},
+            answers={"place-entered": lock_schema.EnteredAnswer},
             about="Locks, elections and registries are made of places. A session holds a place until it leaves it or"
             " ends. Clients call the lines lock/NAME, semaphore/NAME, elect/NAME and register/NAME.",
         ),
@@ -129,9 +129,9 @@ def data_routes() -> list[Route]:
             "Wait for places to be granted",
             places.post_granted,
             light=True,
-            body=place_schema.GrantedRequest,
+            body=lock_schema.GrantedRequest,
             example={"session": SESSION_EXAMPLE, "wait_ms": 3000},
-            answers={"places-granted": place_schema.GrantedAnswer},
+            answers={"places-granted": lock_schema.GrantedAnswer},
             about="Answers when the session has a place with a token above `after`, or after `wait_ms`. Let other"
             " systems refuse requests with a smaller token than they have seen.",
         ),
@@ -141,9 +141,9 @@ def data_routes() -> list[Route]:
             "write",
             "Leave a place",
             places.post_leave,
-            body=place_schema.LeaveRequest,
+            body=lock_schema.LeaveRequest,
             example={"session": SESSION_EXAMPLE, "place": 1},
-            answers={"place-left": place_schema.PlaceLeftAnswer},
+            answers={"place-left": lock_schema.PlaceLeftAnswer},
         ),
         Route(
             "GET",
@@ -154,7 +154,7 @@ def data_routes() -> list[Route]:
             light=True,
             query=("after", "wait_ms"),
             path_example="/v1/places/lock/report",
-            answers={"line": place_schema.LineAnswer},
+            answers={"line": lock_schema.LineAnswer},
             about="With `after`, a revision, and `wait_ms` it answers when the line has changed since.",
         ),
         Route(

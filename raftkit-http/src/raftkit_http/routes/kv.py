@@ -13,7 +13,7 @@ from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadRequest, NotFound, PreconditionFailed, RequestTooLarge
 from raftkit_core.types.kv import Delete, Get, KeyValue, ListKeys, Put
 from raftkit_core.types.session import SessionSerial
-from raftkit_core.util.checkpoint import take_turn
+from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.api.decode import ANY_REVISION, AnyRevision, decode_json, key_in_path, precondition
 from raftkit_http.api.envelope import success
 from raftkit_http.api.middleware import Call
@@ -130,7 +130,7 @@ async def post_transaction(call: Call) -> web.Response:
 async def read_key(call: Call, key: str, policy: ReadPolicy) -> KeyValueAnswer:
     require_kv(call.raft)
     await confirm_position(call, policy)
-    call.require_answer_room()
+    call.require_response_budget()
     found: KeyValue | None = await call.raft.read(Get(key), ReadPolicy.STALE, timeout=call.remaining)
     return KeyValueAnswer(item=None if found is None else KeyValueBody.of(found))
 
@@ -138,7 +138,7 @@ async def read_key(call: Call, key: str, policy: ReadPolicy) -> KeyValueAnswer:
 async def read_keys(call: Call, keys: Sequence[str], policy: ReadPolicy) -> list[Any]:
     """Read several keys at one read position. Raises: RequestTooLarge above ``MAX_LIST_BYTES``."""
     require_kv(call.raft)
-    call.require_answer_room()
+    call.require_response_budget()
 
     found: list[KeyValue | None] = []
     size = 0
@@ -187,7 +187,7 @@ async def encoded(call: Call, found: Sequence[KeyValue | None]) -> list[Any]:
     for item in found:
         if len(items) % STEP_ITEMS == 0 or size >= STEP_BYTES:
             size = 0
-            await take_turn()
+            await checkpoint()
         if item is None:
             items.append(None)
         else:
@@ -217,7 +217,7 @@ async def read_list(call: Call, query: ListKeys, policy: ReadPolicy) -> ListAnsw
 
 
 async def _make_list(call: Call, query: ListKeys) -> ListAnswer:
-    call.require_answer_room()
+    call.require_response_budget()
     revision = call.raft.metrics().value.applied_index or 0
     bounded = replace(query, max_bytes=MAX_LIST_BYTES)
     found: list[KeyValue] = await call.raft.read(bounded, ReadPolicy.STALE, timeout=call.remaining)

@@ -9,7 +9,7 @@ from msgspec import UNSET
 
 from raftkit_core.errors import RaftError, SessionExpired
 from raftkit_core.types.locks import Entered
-from raftkit_core.types.operations import EnterPlace, LeavePlace, PlaceLeft
+from raftkit_core.types.operations import AcquireLock, LockReleased, ReleaseLock
 from raftkit_core.types.session import SessionSerial
 from raftkit_http.api.decode import key_in_path
 from raftkit_http.api.envelope import success
@@ -30,13 +30,13 @@ from raftkit_http.protocol.schema import MAX_SAFE_INT
 from raftkit_http.routes.write import session_ref
 
 
-async def post_place(call: Call) -> web.Response:
+async def post_lock_request(call: Call) -> web.Response:
     return success(call.request, "place-entered", await enter(call, await call.json(EnterRequest)))
 
 
 async def enter(call: Call, body: EnterRequest) -> EnteredAnswer:
     once = SessionSerial(session_ref(body.session), body.serial, body.acknowledged_floor)
-    operation = EnterPlace(body.to_enter(), once)
+    operation = AcquireLock(body.to_enter(), once)
     entered: Entered = await call.change(call.raft.call(operation, timeout=call.remaining))
     if entered.token == 0 and body.wait_ms:
         return await _wait_for_grant(call, once, body.wait_ms)
@@ -81,8 +81,8 @@ async def post_leave(call: Call) -> web.Response:
 
 
 async def leave(call: Call, body: LeaveRequest) -> PlaceLeftAnswer:
-    operation = LeavePlace(session_ref(body.session), body.place, body.acknowledged_floor)
-    left: PlaceLeft = await call.change(call.raft.call(operation, timeout=call.remaining))
+    operation = ReleaseLock(session_ref(body.session), body.place, body.acknowledged_floor)
+    left: LockReleased = await call.change(call.raft.call(operation, timeout=call.remaining))
     return PlaceLeftAnswer(existed=left.existed)
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from aiohttp import web
 
-from raftkit_core.admin.health import Survey, contact_ms, lag_entries, next_step, verdict
+from raftkit_core.admin.health import ClusterStatus, contact_ms, lag_entries, next_step, verdict
 from raftkit_core.admin.status import MemberStatus, NodeReport, NodeStatus, PlacesStatus
 from raftkit_core.errors import BadRequest
 from raftkit_core.types.ids import is_node_id
@@ -29,10 +29,10 @@ async def get_cluster(call: Call) -> web.Response:
     return success(call.request, "cluster", cluster_answer(call.raft.id, told, await call.raft.list_places()))
 
 
-async def get_places(call: Call) -> web.Response:
-    call.require_answer_room()
+async def get_locks(call: Call) -> web.Response:
+    call.require_response_budget()
     places = await call.raft.list_places(call.query.text("prefix") or "", limit=call.query.limit())
-    call.require_answer_room()  # other answers were made meanwhile
+    call.require_response_budget()  # other answers were made meanwhile
     return success(call.request, "places", places)
 
 
@@ -63,7 +63,7 @@ def cluster_answer(asked: str, reports: list[NodeReport], places: PlacesStatus |
     own = next(report.status for report in reports if report.id == asked)
     assert own is not None, "a node always reports itself"
     answers: dict[str, NodeStatus | None] = {report.id: report.status for report in reports}
-    survey = Survey(own, answers, {report.id: report.error for report in reports if report.error})
+    survey = ClusterStatus(own, answers, {report.id: report.error for report in reports if report.error})
     state, sentence = verdict(survey)
     working, needed, voters = survey.quorum()
     members: dict[str, MemberStatus] = {member.id: member for member in survey.members}

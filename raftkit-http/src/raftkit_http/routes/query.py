@@ -35,6 +35,6 @@ def query_of(raft: Raft, data: Any) -> Any:
 
 async def ask(call: Call, query: Any, policy: ReadPolicy) -> QueryResult:
     """Raises: as ``Raft.read``."""
-    call.require_answer_room()
+    call.require_response_budget()
     found = await call.raft.read(query, policy, timeout=call.remaining)
     return QueryResult(result=msgspec.to_builtins(found))

@@ -16,7 +16,7 @@ CHUNK_TIMEOUT = 60.0
 
 async def get_snapshot(call: Call) -> web.StreamResponse:
     """The digest is in a header, so that the client can check whether the stream is complete."""
-    call.require_place()
+    call.require_slot()
     if call.api.closing:
         raise Stopped(f"{call.raft.id} is shutting down", hint="ask another node", retryable=True)
     call.raft.check_readable()

@@ -34,7 +34,7 @@ from raftkit_core.runtime.leader_contact import can_fail_over
 from raftkit_core.services.query_watch import QueryWatch
 from raftkit_core.types.kv import KvEvent
 from raftkit_core.types.response import QueryAnswer
-from raftkit_core.util.checkpoint import take_turn
+from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.api.decode import decode_json, one_header
 from raftkit_http.api.envelope import ErrorBody
 from raftkit_http.api.middleware import Call
@@ -90,7 +90,7 @@ async def get_watch(call: Call) -> web.StreamResponse:
 
 async def _open(call: Call) -> KvWatch | QueryWatch:
     """Raises: Compacted, Stopped, Overloaded; BadRequest, NotFound."""
-    call.require_place()
+    call.require_slot()
     api = call.api
     asked = call.query.text("query")
     if asked is None:
@@ -174,7 +174,7 @@ class WatchStream:
             _check_contact(self._call)
 
     async def _send_all(self, events: Sequence[KvEvent | QueryAnswer]) -> None:
-        await take_turn(1 / 4, line="watches")  # all watches may have the same events to send
+        await checkpoint(1 / 4, line="watches")  # all watches may have the same events to send
         pending = bytearray()
         self._sent = events[-1].revision
         for event in events:

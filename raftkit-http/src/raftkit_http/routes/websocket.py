@@ -35,7 +35,7 @@ from aiohttp import WSMsgType, web
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadRequest, OutcomeUnknown, Overloaded, RaftError, RPCTimeout
 from raftkit_core.types.session import SessionSerial
-from raftkit_core.util.checkpoint import take_turn
+from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.api.decode import check_depth
 from raftkit_http.api.envelope import ErrorBody, status_of
 from raftkit_http.api.middleware import Call, log
@@ -113,7 +113,7 @@ def decode_socket_frame(data: bytes) -> Frame:
 
 async def get_socket(call: Call) -> web.WebSocketResponse:
     api = call.api
-    call.require_place()
+    call.require_slot()
     call.query.integer("version", minimum=1, maximum=SOCKET_VERSION)
     if len(api.sockets) >= api.limits.max_sockets:
         raise Overloaded(f"{api.raft.id} serves {api.limits.max_sockets} WebSockets already", hint="close some")
@@ -236,7 +236,7 @@ class SocketConnection:
 
     async def _serve(self, taken: Taken) -> None:
         try:
-            await take_turn(taken.weight / MAX_IN_FRAME + taken.size / STEP_BYTES)
+            await checkpoint(taken.weight / MAX_IN_FRAME + taken.size / STEP_BYTES)
             await self._send(await self._answer(taken))
         finally:
             self._ended(taken)

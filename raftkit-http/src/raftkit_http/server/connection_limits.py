@@ -33,7 +33,7 @@ class Connection(Protocol):
 C = TypeVar("C", bound=Connection)
 
 
-class Places(Generic[C]):
+class ConnectionSlots(Generic[C]):
     """The open connections of a listener. Times are those of the event loop."""
 
     def __init__(self, *, total_max: int, per_address_max: int, surplus_max: int) -> None:
@@ -101,4 +101,4 @@ class Places(Generic[C]):
         return False
 
 
-__all__ = ["IDLE_SECONDS", "Connection", "Places"]
+__all__ = ["IDLE_SECONDS", "Connection", "ConnectionSlots"]

@@ -32,10 +32,10 @@ from asyncio.sslproto import SSLProtocol
 from collections.abc import Callable
 from typing import Any
 
-from raftkit_core.util.checkpoint import take_turn
+from raftkit_core.util.checkpoint import checkpoint
 from raftkit_core.util.forks import close_in_children
 from raftkit_http.server.connection import GuardedConnection
-from raftkit_http.server.connection_limits import Places
+from raftkit_http.server.connection_limits import ConnectionSlots
 from raftkit_http.server.descriptors import connections_allowed
 
 logger = logging.getLogger("raftkit_http.listener")
@@ -58,7 +58,7 @@ CONNECTIONS_PER_ADDRESS_MAX = 4096
 SURPLUS_MAX = 256
 """Connections beyond these limits, on which a request is refused with 503."""
 BACKLOG = 512
-ACCEPTS_PER_TURN = 16
+ACCEPTS_PER_ITERATION = 16
 """New connections in one turn of the event loop. With a turn for each, a busy node accepts fewer than arrive."""
 ACCEPT_PAUSE = 0.2
 """Seconds to wait before accepting again after the system has run out of file descriptors."""
@@ -187,7 +187,7 @@ class Listener:
         total_max = min(CONNECTIONS_MAX, allowed - surplus_max)
         # One address cannot take all connections.
         per_address_max = min(CONNECTIONS_PER_ADDRESS_MAX, total_max - total_max // 4)
-        self._places: Places[_Accepted] = Places(
+        self._places: ConnectionSlots[_Accepted] = ConnectionSlots(
             total_max=total_max, per_address_max=per_address_max, surplus_max=surplus_max
         )
         self._sockets: list[socket.socket] = []
@@ -284,8 +284,8 @@ class Listener:
     async def _accept(self, sock: socket.socket) -> None:
         complained, failures = False, 0
         for number in itertools.count(1):
-            if number % ACCEPTS_PER_TURN == 0:
-                await take_turn(line="connections")
+            if number % ACCEPTS_PER_ITERATION == 0:
+                await checkpoint(line="connections")
             try:
                 connection, address = await next_connection(sock)
             except OSError as error:

@@ -15,7 +15,7 @@ from raftkit_core.engine.commands import (
     SendHeartbeat,
 )
 from raftkit_core.engine.handlers.snapshot import SnapshotHandler
-from raftkit_core.engine.handlers.transfer import HandOverHandler
+from raftkit_core.engine.handlers.transfer import TransferHandler
 from raftkit_core.engine.handlers.vote import VoteHandler
 from raftkit_core.engine.inflight import Inflight
 from raftkit_core.engine.leader import Leader
@@ -37,7 +37,7 @@ NEVER: Final = float("-inf")
 
 class ReplicationHandler:
     def __init__(
-        self, parts: EngineParts, vote: VoteHandler, snapshot: SnapshotHandler, hand_over: HandOverHandler
+        self, parts: EngineParts, vote: VoteHandler, snapshot: SnapshotHandler, hand_over: TransferHandler
     ) -> None:
         self._parts = parts
         self._vote = vote

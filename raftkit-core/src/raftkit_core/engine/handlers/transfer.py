@@ -13,7 +13,7 @@ from raftkit_core.types.log_id import index_of
 from raftkit_core.types.messages import TransferLeaderRequest, TransferLeaderResponse
 
 
-class HandOverHandler:
+class TransferHandler:
     """Transfers leadership. Writes are refused meanwhile. The request is answered at the end: with the last node asked
     to campaign, or with ``TransferFailed``."""
 

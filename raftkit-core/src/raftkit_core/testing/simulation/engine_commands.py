@@ -29,10 +29,10 @@ from raftkit_core.engine.commands import (
     SendVote,
 )
 from raftkit_core.engine.engine import Engine
-from raftkit_core.testing.simulation.engine_environment import RingEnvironment
-from raftkit_core.testing.simulation.engine_network import RingRequests
-from raftkit_core.testing.simulation.engine_node import Asked, RingNode
-from raftkit_core.testing.simulation.engine_storage import RingMachines
+from raftkit_core.testing.simulation.engine_environment import HarnessEnvironment
+from raftkit_core.testing.simulation.engine_network import HarnessRequests
+from raftkit_core.testing.simulation.engine_node import Asked, HarnessNode
+from raftkit_core.testing.simulation.engine_storage import HarnessMachines
 from raftkit_core.testing.simulation.invariants import InvariantBroken
 from raftkit_core.types.entry import MEMBERSHIP
 from raftkit_core.types.log_id import LogId, index_of, log_id_lt
@@ -47,22 +47,22 @@ from raftkit_core.types.messages import (
 )
 
 
-class RingCommands:
+class HarnessCommands:
     """Runs one command at a time. The caller parks commands that wait for a log write."""
 
-    def __init__(self, ring: RingEnvironment) -> None:
+    def __init__(self, ring: HarnessEnvironment) -> None:
         self.ring = ring
-        self._requests = RingRequests(ring)
-        self._machines = RingMachines(ring)
+        self._requests = HarnessRequests(ring)
+        self._machines = HarnessMachines(ring)
 
-    def look_at_committed(self, each: RingNode, engine: Engine) -> None:
+    def look_at_committed(self, each: HarnessNode, engine: Engine) -> None:
         """Check a newly committed position. Entries that are not durable here are not applied yet."""
         committed = engine.state.committed
         if committed is not None and committed.index > index_of(each.committed):
             self.ring.invariants.committing(each, each.committed, committed)
             each.committed = committed
 
-    def run(self, each: RingNode, engine: Engine, command: Command) -> None:
+    def run(self, each: HarnessNode, engine: Engine, command: Command) -> None:
         match command:
             case AppendInputEntries(entries=entries):
                 self.ring.invariants.appending(each, entries)
@@ -130,7 +130,7 @@ class RingCommands:
             case _:
                 assert_never(command)
 
-    def _lead(self, each: RingNode, command: BecomeLeader) -> None:
+    def _lead(self, each: HarnessNode, command: BecomeLeader) -> None:
         others = (other.engine for other in self.ring.nodes.values() if other is not each)
         if any(other is not None and other.is_leader for other in others):
             self.ring.seen["two leaders at a time"] += 1
@@ -139,7 +139,7 @@ class RingCommands:
 
     # --- answers ------------------------------------------------------------------------------------------------------
 
-    def _respond(self, each: RingNode, engine: Engine, command: Respond) -> None:
+    def _respond(self, each: HarnessNode, engine: Engine, command: Respond) -> None:
         read = each.reads.pop(command.request_id, None)
         if read is not None:
             if isinstance(command.response, LogId):
@@ -155,7 +155,7 @@ class RingCommands:
         self._check_answer(each, engine, command, asked)
         asked.reply(command.response)
 
-    def _check_answer(self, each: RingNode, engine: Engine, command: Respond, asked: Asked) -> None:
+    def _check_answer(self, each: HarnessNode, engine: Engine, command: Respond, asked: Asked) -> None:
         invariants, request = self.ring.invariants, asked.request
         match command.response:
             case VoteResponse(granted=granted):
@@ -191,7 +191,7 @@ class RingCommands:
             case _:
                 pass
 
-    def _promise(self, each: RingNode, asked: Asked) -> None:
+    def _promise(self, each: HarnessNode, asked: Asked) -> None:
         lease_s = max(asked.request.lease_ms, self.ring.config.leader_lease_ms) / 1000
         self.ring.invariants.followed(each, asked.request.vote.leader_id, asked.arrived_at + lease_s, asked.at)
 

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from heapq import heappop, heappush
 
 from raftkit_core.config import Config, LogsSinceLast
-from raftkit_core.testing.simulation.engine_invariants import RingInvariants
-from raftkit_core.testing.simulation.engine_node import RingNode
+from raftkit_core.testing.simulation.engine_invariants import HarnessInvariants
+from raftkit_core.testing.simulation.engine_node import HarnessNode
 from raftkit_core.testing.simulation.engine_scenario import EngineScenario
 from raftkit_core.testing.simulation.invariants import InvariantBroken
 from raftkit_core.testing.simulation.script import EngineActionKind
@@ -19,7 +19,7 @@ MAX_STEPS = 100_000
 """V10: about twenty times the steps of an ordinary run. Finds messages that cause each other without end."""
 
 
-class RingEnvironment(ABC):
+class HarnessEnvironment(ABC):
     """An event queue and the state it acts on. Each purpose has its own random stream."""
 
     def __init__(self, scenario: EngineScenario) -> None:
@@ -28,14 +28,14 @@ class RingEnvironment(ABC):
         self.now = 0.0
         self.steps = 0
         self.operations = 0
-        self.nodes = {node_id: RingNode(node_id) for node_id in scenario.node_ids}
+        self.nodes = {node_id: HarnessNode(node_id) for node_id in scenario.node_ids}
         self.mute: dict[NodeId, float] = {}
         """Nodes whose messages are lost, and until when."""
         self.deaf: dict[NodeId, float] = {}
         """Nodes that receive nothing, and until when."""
         self.parted: list[tuple[frozenset[NodeId], float]] = []
         """Groups that are partitioned from all other nodes, and until when."""
-        self.invariants = RingInvariants(self.nodes, single_term_leader=scenario.single_term)
+        self.invariants = HarnessInvariants(self.nodes, single_term_leader=scenario.single_term)
         self.seen = self.invariants.seen
         self.config = Config(
             snapshot_policy=LogsSinceLast(scenario.snapshot_every),
@@ -54,11 +54,11 @@ class RingEnvironment(ABC):
         self._request_id = 0
 
     @abstractmethod
-    def carry_out(self, each: RingNode) -> None:
+    def carry_out(self, each: HarnessNode) -> None:
         """Run the commands that the node's engine has emitted."""
 
     @abstractmethod
-    def spring(self, kind: EngineActionKind, each: RingNode) -> None:
+    def spring(self, kind: EngineActionKind, each: HarnessNode) -> None:
         """Trigger an ambush that waits for ``kind``, which has just happened to ``each``."""
 
     def stream(self, name: str) -> random.Random:
@@ -68,7 +68,7 @@ class RingEnvironment(ABC):
             found = self._streams[name] = random.Random(f"{self.scenario.seed} {name}")
         return found
 
-    def clock(self, each: RingNode) -> float:
+    def clock(self, each: HarnessNode) -> float:
         """The node's own monotonic clock."""
         return self.now * each.rate + each.offset
 

@@ -2,7 +2,7 @@
 
 Messages are delayed, lost, repeated and reordered. Disks finish writes late. Nodes crash and lose unflushed writes,
 restart, are paused or partitioned, change the membership, build and install snapshots. Every step is checked by
-:class:`~.engine_invariants.RingInvariants`.
+:class:`~.engine_invariants.HarnessInvariants`.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from raftkit_core.engine.commands import AppendInputEntries, DeleteConflictLog, 
 from raftkit_core.engine.engine import Engine
 from raftkit_core.engine.engine_config import EngineConfig
 from raftkit_core.testing.builders import membership, node, store_of
-from raftkit_core.testing.simulation.engine_commands import RingCommands
-from raftkit_core.testing.simulation.engine_environment import RingEnvironment
-from raftkit_core.testing.simulation.engine_node import AskedRead, RingNode, load_state
+from raftkit_core.testing.simulation.engine_commands import HarnessCommands
+from raftkit_core.testing.simulation.engine_environment import HarnessEnvironment
+from raftkit_core.testing.simulation.engine_node import AskedRead, HarnessNode, load_state
 from raftkit_core.testing.simulation.engine_scenario import EngineScenario
-from raftkit_core.testing.simulation.engine_storage import RingDisks
+from raftkit_core.testing.simulation.engine_storage import HarnessDisks
 from raftkit_core.testing.simulation.invariants import InvariantBroken
 from raftkit_core.testing.simulation.script import FOLLOWER, LEADER, NO_FAULTS, EngineAction, EngineActionKind
 from raftkit_core.types.entry import MEMBERSHIP
@@ -32,7 +32,7 @@ from raftkit_core.types.membership import AddNodes, ReplaceAllVoters
 TICK = 0.05
 
 
-class EngineRing(RingEnvironment):
+class EngineHarness(HarnessEnvironment):
     """A cluster of engines. ``run`` advances virtual time; ``settle`` ends all faults and waits until the nodes
     agree."""
 
@@ -43,8 +43,8 @@ class EngineRing(RingEnvironment):
         self.armed: list[tuple[EngineAction, float]] = []
         """Ambushes that still wait, and until when."""
         self._trace = blake2b(digest_size=16)
-        self._disks = RingDisks(self)
-        self._commands = RingCommands(self)
+        self._disks = HarnessDisks(self)
+        self._commands = HarnessCommands(self)
         step_down_s = (self.config.leader_lease_ms + self.config.election_timeout_max_ms) / 1000
         self._patience = step_down_s * (1 + scenario.clock_drift) + 2 * TICK
         """V14: how long a leader may lead without a quorum."""
@@ -66,7 +66,7 @@ class EngineRing(RingEnvironment):
     def trace_hash(self) -> str:
         return self._trace.hexdigest()
 
-    def _initialize(self, each: RingNode) -> None:
+    def _initialize(self, each: HarnessNode) -> None:
         """Initialize the cluster, again if a crash removed the first attempt."""
         if each.engine is not None and each.engine.state.is_pristine and each.id == "n1":
             each.engine.handle_initialize(self._members, self.clock(each))
@@ -121,7 +121,7 @@ class EngineRing(RingEnvironment):
 
     # --- life of a node ---------------------------------------------------------------------------------------------
 
-    def start(self, each: RingNode) -> None:
+    def start(self, each: HarnessNode) -> None:
         """Start a node on its disk, as the runtime does."""
         state = load_state(each)
         self.invariants.begun(each)
@@ -131,7 +131,7 @@ class EngineRing(RingEnvironment):
         each.engine.startup(self.clock(each))
         self.carry_out(each)
 
-    def crash(self, each: RingNode, for_s: float, pick: int) -> None:
+    def crash(self, each: HarnessNode, for_s: float, pick: int) -> None:
         """Kill a node. Any prefix of its queued writes may have reached the disk."""
         if each.engine is None:
             return
@@ -144,12 +144,12 @@ class EngineRing(RingEnvironment):
         each.forget()
         self.after(for_s, lambda: self._restart(each))
 
-    def _restart(self, each: RingNode) -> None:
+    def _restart(self, each: HarnessNode) -> None:
         if each.engine is None and each.id not in self.dead:
             self.start(each)
             self._initialize(each)
 
-    def _tick(self, each: RingNode) -> None:
+    def _tick(self, each: HarnessNode) -> None:
         jitter = 0.0 if self.scenario.in_step else self.stream(f"tick {each.id}").uniform(-0.2, 0.2)
         self.after(TICK * (1 + jitter), lambda: self._tick(each))
         engine = each.engine
@@ -162,7 +162,7 @@ class EngineRing(RingEnvironment):
         self.carry_out(each)
         self.invariants.ticked(each, self.now, self._patience)
 
-    def spring(self, kind: EngineActionKind, each: RingNode) -> None:
+    def spring(self, kind: EngineActionKind, each: HarnessNode) -> None:
         """Trigger an ambush that waits for ``kind``. The fault happens after this step."""
         for place, (action, until) in enumerate(self.armed):
             if action.kind == kind and until > self.now:
@@ -172,7 +172,7 @@ class EngineRing(RingEnvironment):
 
     # --- orders -----------------------------------------------------------------------------------------------------
 
-    def carry_out(self, each: RingNode) -> None:
+    def carry_out(self, each: HarnessNode) -> None:
         """Run the commands of the node's engine. Commands that wait for a log write are parked."""
         engine = each.engine
         assert engine is not None
@@ -208,7 +208,7 @@ class EngineRing(RingEnvironment):
         self._disks.kick(each)
 
 
-def perform(ring: EngineRing, action: EngineAction) -> None:
+def perform(ring: EngineHarness, action: EngineAction) -> None:
     """Perform ``action``. Actions for the leader go to every node that believes it leads. Impossible actions are
     skipped."""
     until = ring.now + action.for_s
@@ -256,7 +256,7 @@ def perform(ring: EngineRing, action: EngineAction) -> None:
             ring.carry_out(each)
 
 
-def _part(ring: EngineRing, draw: random.Random, node_id: str, count: int, until: float) -> None:
+def _part(ring: EngineHarness, draw: random.Random, node_id: str, count: int, until: float) -> None:
     """Partition ``node_id`` with ``count`` nodes in its group, or two random groups if it is empty."""
     ids = sorted(ring.nodes)
     if len(ids) < 2:
@@ -271,7 +271,7 @@ def _part(ring: EngineRing, draw: random.Random, node_id: str, count: int, until
     ring.seen["partition"] += 1
 
 
-def ambush(ring: EngineRing, action: EngineAction, node_id: str) -> None:
+def ambush(ring: EngineHarness, action: EngineAction, node_id: str) -> None:
     """Cause the fault of an ambush at ``node_id``. If the action names another node, partition these two from the
     rest."""
     draw = random.Random(action.pick)
@@ -289,7 +289,7 @@ def ambush(ring: EngineRing, action: EngineAction, node_id: str) -> None:
             _part(ring, draw, node_id, draw.randint(1, max(1, (len(ring.nodes) - 1) // 2)), until)
 
 
-def _ask_leader(ring: EngineRing, each: RingNode, engine: Engine, action: EngineAction) -> None:
+def _ask_leader(ring: EngineHarness, each: HarnessNode, engine: Engine, action: EngineAction) -> None:
     now = ring.clock(each)
     match action.kind:
         case "write":
@@ -309,7 +309,7 @@ def _ask_leader(ring: EngineRing, each: RingNode, engine: Engine, action: Engine
     ring.carry_out(each)
 
 
-def _change(ring: EngineRing, engine: Engine, action: EngineAction, now: float) -> None:
+def _change(ring: EngineHarness, engine: Engine, action: EngineAction, now: float) -> None:
     """Add a missing node, else choose random voters. A joint membership is left first."""
     draw = random.Random(action.pick)
     members = engine.effective
@@ -327,7 +327,7 @@ def _change(ring: EngineRing, engine: Engine, action: EngineAction, now: float) 
         ring.seen[f"change refused: {outcome.code}"] += 1
 
 
-def join(ring: EngineRing, leader: Engine) -> None:
+def join(ring: EngineHarness, leader: Engine) -> None:
     """One step towards a membership in which every node votes."""
     each = ring.nodes[leader.config.id]
     missing = [other for other in ring.nodes if other not in leader.effective.nodes]

@@ -30,7 +30,7 @@ class WatchedNode(Watched, Protocol):
     applied: LogId | None
 
 
-class RingInvariants(Invariants):
+class HarnessInvariants(Invariants):
     """``seen`` counts what has happened, for coverage."""
 
     def __init__(self, nodes: Mapping[NodeId, WatchedNode], *, single_term_leader: bool = False) -> None:

@@ -17,8 +17,8 @@ from raftkit_core.engine.commands import (
 )
 from raftkit_core.engine.engine import Engine
 from raftkit_core.testing.builders import store_of
-from raftkit_core.testing.simulation.engine_environment import RingEnvironment
-from raftkit_core.testing.simulation.engine_node import Asked, RingNode
+from raftkit_core.testing.simulation.engine_environment import HarnessEnvironment
+from raftkit_core.testing.simulation.engine_node import Asked, HarnessNode
 from raftkit_core.types.ids import NodeId, RequestId
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.messages import (
@@ -33,10 +33,10 @@ from raftkit_core.types.messages import (
 TIMEOUT = 0.4
 
 
-class RingWires:
+class HarnessWires:
     """Connections between nodes. Each request gets one answer or one failure."""
 
-    def __init__(self, ring: RingEnvironment) -> None:
+    def __init__(self, ring: HarnessEnvironment) -> None:
         self.ring = ring
 
     def is_cut(self, source: NodeId, target: NodeId) -> bool:
@@ -49,7 +49,7 @@ class RingWires:
 
     def call(
         self,
-        source: RingNode,
+        source: HarnessNode,
         target: NodeId,
         request: Any,
         handle: Callable[[Engine, RequestId, float], None],
@@ -121,14 +121,14 @@ MAX_ENTRIES = 6
 """Entries per request. Longer commands are split."""
 
 
-class RingRequests:
+class HarnessRequests:
     """Turns commands into requests, and passes the answers to the engine."""
 
-    def __init__(self, ring: RingEnvironment) -> None:
+    def __init__(self, ring: HarnessEnvironment) -> None:
         self.ring = ring
-        self._wires = RingWires(ring)
+        self._wires = HarnessWires(ring)
 
-    def send_vote(self, each: RingNode, command: SendVote | SendPreVote) -> None:
+    def send_vote(self, each: HarnessNode, command: SendVote | SendPreVote) -> None:
         is_pre_vote = isinstance(command, SendPreVote)
         store_id = store_of(each.id)
         for target in command.targets:
@@ -143,7 +143,7 @@ class RingRequests:
 
             self._wires.call(each, target, command.request, handle, answered, is_pre_vote=is_pre_vote)
 
-    def heartbeat(self, each: RingNode, command: SendHeartbeat) -> None:
+    def heartbeat(self, each: HarnessNode, command: SendHeartbeat) -> None:
         lease_ms = self.ring.config.leader_lease_ms
         for target, matching in command.peers:
             request = HeartbeatRequest(command.vote, matching, command.leader_commit, lease_ms)
@@ -158,7 +158,7 @@ class RingRequests:
 
             self._wires.call(each, target, request, handle, answered)
 
-    def replicate(self, each: RingNode, command: Replicate) -> None:
+    def replicate(self, each: HarnessNode, command: Replicate) -> None:
         """Send the entries of a command in small requests, all at once. They may arrive in any order."""
         prev, start = command.prev_log_id, index_of(command.prev_log_id) + 1
 
@@ -199,12 +199,12 @@ class RingRequests:
                 return
             prev, start = entries[-1].log_id, stop
 
-    def _fail_later(self, each: RingNode, life: int, failed: Callable[[Engine], None]) -> None:
+    def _fail_later(self, each: HarnessNode, life: int, failed: Callable[[Engine], None]) -> None:
         if each.life == life and each.engine is not None:
             failed(each.engine)
             self.ring.carry_out(each)
 
-    def replicate_snapshot(self, each: RingNode, command: ReplicateSnapshot) -> None:
+    def replicate_snapshot(self, each: HarnessNode, command: ReplicateSnapshot) -> None:
         meta = each.disk.snapshot
         assert meta is not None
         request = InstallSnapshotRequest(command.vote, meta)
@@ -226,7 +226,7 @@ class RingRequests:
             lambda me: me.on_replication_failed(command.session, command.target, command.epoch, self.ring.clock(each)),
         )
 
-    def hand_over(self, each: RingNode, command: SendTransferLeader) -> None:
+    def hand_over(self, each: HarnessNode, command: SendTransferLeader) -> None:
         self._wires.call(
             each,
             command.target,

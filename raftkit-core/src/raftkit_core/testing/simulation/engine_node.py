@@ -42,7 +42,7 @@ class AskedRead(NamedTuple):
     at: float
 
 
-class RingNode:
+class HarnessNode:
     """A disk and an engine, with the queued log writes, the log and the state machine."""
 
     def __init__(self, node_id: NodeId) -> None:
@@ -79,7 +79,7 @@ class RingNode:
         self.last_flush = 0
 
 
-def load_state(each: RingNode) -> RaftState:
+def load_state(each: HarnessNode) -> RaftState:
     """Recover from the disk as the runtime does, and set the node's log, state machine and positions."""
     disk = each.disk
     snapshot = disk.snapshot

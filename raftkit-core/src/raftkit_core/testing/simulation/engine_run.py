@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from raftkit_core.testing.simulation.engine_harness import EngineRing, join, perform
+from raftkit_core.testing.simulation.engine_harness import EngineHarness, join, perform
 from raftkit_core.testing.simulation.engine_scenario import EngineScenario, plan
 from raftkit_core.testing.simulation.invariants import InvariantBroken
 from raftkit_core.testing.simulation.report import SeedReport, Violation
@@ -26,7 +26,7 @@ def run(scenario: EngineScenario) -> SeedReport:
     violation = None
     ring = None
     try:
-        ring = EngineRing(scenario)
+        ring = EngineHarness(scenario)
         play(ring)
     except Exception as error:
         violation = Violation.of(error, 0.0 if ring is None else round(ring.now, 6))
@@ -44,7 +44,7 @@ def run(scenario: EngineScenario) -> SeedReport:
     )
 
 
-def play(ring: EngineRing) -> None:
+def play(ring: EngineHarness) -> None:
     """Play the actions, then check the recovery: V1 and V4 (no writes), V11 (no election), V2 (writes and reads
     succeed). Unless the ending is "all", only a quorum takes part (V3).
 
@@ -82,7 +82,7 @@ def play(ring: EngineRing) -> None:
     ring.seen[f"recovered: {scenario.ending}"] += 1
 
 
-def _hand_over_to_the_deaf(ring: EngineRing) -> None:
+def _hand_over_to_the_deaf(ring: EngineHarness) -> None:
     """A leadership transfer to a node that does not answer must end."""
     leader = ring.leader()
     assert leader is not None
@@ -96,7 +96,7 @@ def _hand_over_to_the_deaf(ring: EngineRing) -> None:
         ring.settle()
 
 
-def _lose_the_leader(ring: EngineRing) -> None:
+def _lose_the_leader(ring: EngineHarness) -> None:
     """V5: after a leader crash there is a new leader in time."""
     leader = ring.leader()
     assert leader is not None
@@ -112,7 +112,7 @@ def _lose_the_leader(ring: EngineRing) -> None:
     ring.dead.discard(lost)
 
 
-def _purge_everything(ring: EngineRing) -> None:
+def _purge_everything(ring: EngineHarness) -> None:
     """The leader builds a snapshot and purges its log while one node receives nothing."""
     leader = ring.leader()
     others = [each for each in sorted(ring.nodes) if leader is None or each != leader.config.id]
@@ -131,7 +131,7 @@ def _purge_everything(ring: EngineRing) -> None:
             ring.carry_out(each)
 
 
-def _let_everybody_vote(ring: EngineRing) -> None:
+def _let_everybody_vote(ring: EngineHarness) -> None:
     """V7: the membership can be changed until every node votes, and is not joint then."""
     everybody = tuple(sorted(ring.nodes))
     for _ in range(8):
@@ -143,7 +143,7 @@ def _let_everybody_vote(ring: EngineRing) -> None:
     raise InvariantBroken(f"V7: the membership does not become {everybody}: {ring.describe()}")
 
 
-def _end(ring: EngineRing) -> frozenset[NodeId]:
+def _end(ring: EngineHarness) -> frozenset[NodeId]:
     """End the temporary faults and begin the permanent ones. Returns the nodes that do not take part in the
     recovery."""
     ring.mute.clear()
@@ -164,7 +164,7 @@ def _end(ring: EngineRing) -> frozenset[NodeId]:
     return outside
 
 
-def _core(ring: EngineRing) -> frozenset[NodeId]:
+def _core(ring: EngineHarness) -> frozenset[NodeId]:
     """Nodes that are a quorum of every membership that any node may follow."""
     memberships = []
     for each in ring.nodes.values():

@@ -14,21 +14,21 @@ from raftkit_core.engine.commands import (
     SaveLease,
     SaveVote,
 )
-from raftkit_core.testing.simulation.engine_environment import RingEnvironment
-from raftkit_core.testing.simulation.engine_node import RingNode
+from raftkit_core.testing.simulation.engine_environment import HarnessEnvironment
+from raftkit_core.testing.simulation.engine_node import HarnessNode
 from raftkit_core.testing.simulation.invariants import InvariantBroken
 from raftkit_core.types.entry import MEMBERSHIP, decode_membership
 from raftkit_core.types.log_id import index_of, max_log_id
 from raftkit_core.types.snapshot import SnapshotMeta
 
 
-class RingDisks:
+class HarnessDisks:
     """Writes some of the queued log commands at a time, and reports them to the engine."""
 
-    def __init__(self, ring: RingEnvironment) -> None:
+    def __init__(self, ring: HarnessEnvironment) -> None:
         self.ring = ring
 
-    def kick(self, each: RingNode) -> None:
+    def kick(self, each: HarnessNode) -> None:
         """Schedule a write if commands are queued."""
         if each.lane and not each.flushing:
             each.flushing = True
@@ -36,7 +36,7 @@ class RingDisks:
             delay = 0.001 + self.ring.stream(f"disk {each.id}").random() ** 2 * self.ring.faults.disk_delay
             self.ring.after(delay, lambda: self._flush(each, life))
 
-    def _flush(self, each: RingNode, life: int) -> None:
+    def _flush(self, each: HarnessNode, life: int) -> None:
         """Write some of the queued commands, in order."""
         if each.life != life or each.engine is None:
             return
@@ -56,7 +56,7 @@ class RingDisks:
         each.last_flush = io_id
         self.ring.carry_out(each)
 
-    def write(self, each: RingNode, command: LogCommand) -> None:
+    def write(self, each: HarnessNode, command: LogCommand) -> None:
         disk = each.disk
         match command:
             case SaveVote(vote=vote):
@@ -79,13 +79,13 @@ class RingDisks:
             disk.committed = saved  # saved only together with another write
 
 
-class RingMachines:
+class HarnessMachines:
     """Applies entries at once. Snapshots take time."""
 
-    def __init__(self, ring: RingEnvironment) -> None:
+    def __init__(self, ring: HarnessEnvironment) -> None:
         self.ring = ring
 
-    def apply(self, each: RingNode, command: Commit) -> None:
+    def apply(self, each: HarnessNode, command: Commit) -> None:
         assert each.engine is not None
         # A snapshot may have been restored since the command was emitted.
         since = max(command.since, index_of(each.applied) + 1)
@@ -103,7 +103,7 @@ class RingMachines:
         if each.engine.is_leader and index_of(each.applied) >= index_of(each.engine.noop_log_id):
             self.ring.invariants.wrote(index_of(each.applied))
 
-    def build(self, each: RingNode) -> None:
+    def build(self, each: HarnessNode) -> None:
         """Build a snapshot of the current state, and publish it later."""
         applied, life = each.applied, each.life
         meta: SnapshotMeta | None = None
@@ -126,11 +126,11 @@ class RingMachines:
 
         self.ring.after(self._work_delay(each) * 3, publish)
 
-    def install(self, each: RingNode, command: InstallSnapshot) -> None:
+    def install(self, each: HarnessNode, command: InstallSnapshot) -> None:
         life = each.life
         self.ring.after(self._work_delay(each), lambda: self._install(each, life, command))
 
-    def _install(self, each: RingNode, life: int, command: InstallSnapshot) -> None:
+    def _install(self, each: HarnessNode, life: int, command: InstallSnapshot) -> None:
         if each.life != life or each.engine is None:
             return
         meta = command.meta
@@ -162,5 +162,5 @@ class RingMachines:
 
         self.ring.after(self._work_delay(each), tell)
 
-    def _work_delay(self, each: RingNode) -> float:
+    def _work_delay(self, each: HarnessNode) -> float:
         return 0.001 + self.ring.stream(f"machine {each.id}").random() ** 3 * self.ring.faults.machine_delay

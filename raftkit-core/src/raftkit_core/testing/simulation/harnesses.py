@@ -15,7 +15,7 @@ class Plan(Protocol):
     def __call__(self, seed: int, profile: str = "mixed", *, seconds: float = 10.0) -> Any: ...
 
 
-class Ring:
+class Harness:
     """``seconds`` is the default length of a scenario. The ``important`` events must each occur at least once in
     ``judged_from`` seeds."""
 
@@ -45,7 +45,7 @@ class Ring:
         return [name for name in important if not coverage.get(name)]
 
 
-_IMPORTANT_IN_THE_ENGINE_RING = (
+_IMPORTANT_IN_THE_ENGINE_HARNESS = (
     "election won",
     "election timed out",
     "two leaders at a time",
@@ -86,7 +86,7 @@ _IMPORTANT_IN_THE_ENGINE_RING = (
     "recovered: core_mute",
     "recovered: core_deaf",
 )
-_IMPORTANT_IN_THE_RUNTIME_RING = (
+_IMPORTANT_IN_THE_RUNTIME_HARNESS = (
     "election.won",
     "election.asked",
     "election.transfer",
@@ -168,8 +168,8 @@ _IMPORTANT_IN_PROFILE: dict[frozenset[str], tuple[str, ...]] = {
     frozenset({"locks"}): _IMPORTANT_WITH_LOCKS,
     frozenset({"rejoins"}): _IMPORTANT_WITH_REJOINS,
 }
-RINGS: dict[str, Ring] = {
-    "engine": Ring(
+HARNESSES: dict[str, Harness] = {
+    "engine": Harness(
         "engine",
         engine_scenario.plan,
         engine_run.run,
@@ -177,9 +177,9 @@ RINGS: dict[str, Ring] = {
         engine_scenario.PROFILES,
         15.0,
         100,
-        _IMPORTANT_IN_THE_ENGINE_RING,
+        _IMPORTANT_IN_THE_ENGINE_HARNESS,
     ),
-    "runtime": Ring(
+    "runtime": Harness(
         "runtime",
         runtime_scenario.plan,
         runtime_run.run,
@@ -187,6 +187,6 @@ RINGS: dict[str, Ring] = {
         runtime_scenario.PROFILES,
         10.0,
         60,
-        _IMPORTANT_IN_THE_RUNTIME_RING,
+        _IMPORTANT_IN_THE_RUNTIME_HARNESS,
     ),
 }

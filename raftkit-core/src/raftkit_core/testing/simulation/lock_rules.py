@@ -10,25 +10,25 @@ from math import inf
 
 import msgspec
 
-from raftkit_core.locks.state import Places
+from raftkit_core.locks.state import LockTable
 from raftkit_core.system.commands import RaiseTokens
 from raftkit_core.system.machine import TOKENS_APART
 from raftkit_core.testing.simulation.trace import Trace
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.locks import Enter
 
-PlaceId = tuple[int, int]
+LockRequestId = tuple[int, int]
 
 
 class _Place(msgspec.Struct):
-    id: PlaceId
+    id: LockRequestId
     name: str
     capacity: int
     token: int = 0
     slot: int = 0
 
 
-class PlaceRules:
+class LockRules:
     """All places as of ``index``, in the order in which they were entered."""
 
     def __init__(self, trace: Trace, breach: Callable[[str, NodeId, str], None]) -> None:
@@ -43,16 +43,16 @@ class PlaceRules:
         if command.cluster != self._cluster:
             self._cluster, self._base = command.cluster, max(self._base + TOKENS_APART, command.base)
 
-    def entered(self, place_id: PlaceId, command: Enter, index: int) -> None:
-        place = _Place(place_id, command.name, command.capacity)
+    def entered(self, request_id: LockRequestId, command: Enter, index: int) -> None:
+        place = _Place(request_id, command.name, command.capacity)
         self._places.append(place)
         self._grant(index)
         if command.now_or_never and not place.token:
             self._places.remove(place)
         self._trace.seen("place.granted_at_once" if place.token else "place.waits")
 
-    def left(self, place_ids: Iterable[PlaceId], index: int) -> None:
-        gone = frozenset(place_ids)
+    def left(self, request_ids: Iterable[LockRequestId], index: int) -> None:
+        gone = frozenset(request_ids)
         self._places = [place for place in self._places if place.id not in gone]
         self._grant(index)
 
@@ -73,7 +73,7 @@ class PlaceRules:
                 place.token = self._base + index
                 place.slot = min(set(range(len(held))) - {each.slot for each in held if each is not place})
 
-    def look_at(self, node: NodeId, applied_index: int, places: Places) -> None:
+    def look_at(self, node: NodeId, applied_index: int, places: LockTable) -> None:
         """S34: the places of ``node`` are those that follow from the log."""
         if applied_index != self.index:
             return

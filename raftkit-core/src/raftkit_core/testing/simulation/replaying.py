@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from raftkit_core.testing.simulation.harnesses import RINGS
+from raftkit_core.testing.simulation.harnesses import HARNESSES
 from raftkit_core.testing.simulation.mutants import applied
 from raftkit_core.testing.simulation.report import SeedReport, Violation
 
@@ -15,7 +15,7 @@ from raftkit_core.testing.simulation.report import SeedReport, Violation
 def run_one(ring: str, scenario: Any, mutant: str | None = None) -> SeedReport:
     """Run ``scenario``, with a planted bug if ``mutant`` is given."""
     with applied(mutant) if mutant else nullcontext():
-        return RINGS[ring].run(scenario)
+        return HARNESSES[ring].run(scenario)
 
 
 def replay(ring: str, scenario: str | bytes, *, mutant: str | None = None) -> SeedReport:
@@ -23,7 +23,7 @@ def replay(ring: str, scenario: str | bytes, *, mutant: str | None = None) -> Se
 
     Raises: msgspec.ValidationError for invalid text; KeyError for an unknown ring or mutant.
     """
-    return run_one(ring, msgspec.json.decode(scenario, type=RINGS[ring].scenario), mutant)
+    return run_one(ring, msgspec.json.decode(scenario, type=HARNESSES[ring].scenario), mutant)
 
 
 def to_text(scenario: Any) -> str:

@@ -31,7 +31,7 @@ from raftkit_core.testing.simulation.sim_machine import NEWEST, Count, CountedPu
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.kv import CompareAndSet, Delete, Get, KeyValue, Put
 from raftkit_core.types.locks import Enter
-from raftkit_core.types.operations import CloseSession, EnterPlace, KeepSession, OpenSession, SessionOpened, Write
+from raftkit_core.types.operations import AcquireLock, CloseSession, KeepSession, OpenSession, SessionOpened, Write
 from raftkit_core.types.session import SessionSerial
 
 RETRY_SECONDS = 0.05
@@ -139,7 +139,7 @@ class SimSession(ClientSession):
     async def _send(self, command: Any, serial: SessionSerial, timeout: float) -> Any:
         if isinstance(command, Enter):
             try:
-                return await self._node().call(EnterPlace(command, serial), timeout=timeout)
+                return await self._node().call(AcquireLock(command, serial), timeout=timeout)
             except asyncio.CancelledError:
                 self._repeat_later(command, serial)  # the request may be on its way
                 raise

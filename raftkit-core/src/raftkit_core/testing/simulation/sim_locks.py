@@ -8,15 +8,15 @@ from typing import Any, Protocol
 
 from raftkit_core.errors import LockLost, RaftError
 from raftkit_core.locks.api import LOCK, Lock
-from raftkit_core.locks.client import Held, PlaceCalls, PlaceKeeper
+from raftkit_core.locks.client import Held, LockCalls, LockKeeper
 from raftkit_core.node.raft import Raft
 from raftkit_core.sessions.client import ClientSession
 from raftkit_core.testing.simulation.sim_cluster import SimCluster
 from raftkit_core.types.locks import Enter, Granted, Line
-from raftkit_core.types.operations import LeavePlace
+from raftkit_core.types.operations import ReleaseLock
 from raftkit_core.types.session import SessionRef
 
-PATIENCE_SECONDS = 1.0
+ATTEMPT_SECONDS = 1.0
 LOCK_SECONDS = 5.0
 """How long a client waits for a lock."""
 CAPACITIES = {"k1": 2}
@@ -33,22 +33,22 @@ class Client(Protocol):
     async def at_a_node(self, ask: Callable[[Raft], Awaitable[Any]]) -> Any: ...
 
 
-class SimPlaces(PlaceCalls):
+class SimLockCalls(LockCalls):
     """Asks any node that runs."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
 
     async def open_session(self, ttl: float) -> ClientSession:
-        return await self._client.new_session(f"places/{self._client.name}", PATIENCE_SECONDS)
+        return await self._client.new_session(f"places/{self._client.name}", ATTEMPT_SECONDS)
 
     async def leave(self, session: SessionRef, place: int, acknowledged_floor: int) -> None:
-        leave = LeavePlace(session, place, acknowledged_floor)
-        await self._client.at_a_node(lambda raft: raft.call(leave, timeout=PATIENCE_SECONDS))
+        leave = ReleaseLock(session, place, acknowledged_floor)
+        await self._client.at_a_node(lambda raft: raft.call(leave, timeout=ATTEMPT_SECONDS))
 
     async def granted(self, session: SessionRef, after: int, timeout: float) -> list[Granted]:
         found: list[Granted] = await self._client.at_a_node(
-            lambda raft: raft.granted_places(session, after=after, timeout=min(timeout, PATIENCE_SECONDS))
+            lambda raft: raft.granted_places(session, after=after, timeout=min(timeout, ATTEMPT_SECONDS))
         )
         return found
 
@@ -82,7 +82,7 @@ class SimLocks:
 
     def __init__(self, sim: SimCluster) -> None:
         self._sim = sim
-        self._keepers: dict[str, PlaceKeeper] = {}
+        self._keepers: dict[str, LockKeeper] = {}
         self._names: dict[str, None] = {}
         self._tokens: dict[str, int] = {}
         """The last token of each slot."""
@@ -101,7 +101,7 @@ class SimLocks:
         sim = self._sim
         keeper = self._keepers.get(client.name)
         if keeper is None:
-            keeper = self._keepers[client.name] = PlaceKeeper(SimPlaces(client), timeout=PATIENCE_SECONDS)
+            keeper = self._keepers[client.name] = LockKeeper(SimLockCalls(client), timeout=ATTEMPT_SECONDS)
         self._names[name] = None
         capacity = CAPACITIES.get(name, 1)
         try:
@@ -135,7 +135,7 @@ class SimLocks:
         """Evict a present or recent holder. Raises: RaftError."""
         if sessions := list(self._sessions.values()):
             await client.at_a_node(
-                lambda raft: raft.evict_session(sessions[pick % len(sessions)], timeout=PATIENCE_SECONDS)
+                lambda raft: raft.evict_session(sessions[pick % len(sessions)], timeout=ATTEMPT_SECONDS)
             )
 
     async def are_free(self, client: Client, seconds: float) -> None:

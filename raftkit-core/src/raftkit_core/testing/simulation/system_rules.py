@@ -22,7 +22,7 @@ from raftkit_core.system.commands import (
     decode_system_command,
 )
 from raftkit_core.system.machine import SYSTEM_MACHINE, raises_level
-from raftkit_core.testing.simulation.lock_rules import PlaceRules
+from raftkit_core.testing.simulation.lock_rules import LockRules
 from raftkit_core.testing.simulation.trace import Trace
 from raftkit_core.types.entry import NORMAL, Entry, Envelope, decode_envelope
 from raftkit_core.types.ids import NodeId
@@ -58,7 +58,7 @@ class SessionRules:
         self._counted_on: dict[int, Callable[[], bool]] = {}
         self._ended: dict[int, str] = {}
         self.evicted: set[int] = set()
-        self.places = PlaceRules(trace, breach)
+        self.places = LockRules(trace, breach)
 
     # --- what the log says ------------------------------------------------------------------------------------------
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from raftkit_core.testing.simulation.harnesses import RINGS
+from raftkit_core.testing.simulation.harnesses import HARNESSES
 from raftkit_core.testing.simulation.replaying import pytest_file, run_one
 from raftkit_core.testing.simulation.report import SeedReport
 from raftkit_core.testing.simulation.shrink import shrink
@@ -49,7 +49,7 @@ class Done(msgspec.Struct):
 
 
 def carry_out(job: Job) -> Done:
-    ring = RINGS[job.ring]
+    ring = HARNESSES[job.ring]
     if job.scenario is None:
         scenario = ring.plan(job.seed, job.profile, seconds=job.seconds or ring.seconds)
     else:

@@ -41,7 +41,7 @@ def _(patch: Patch) -> None:
     original = CommandRunner.run
 
     def run(self: CommandRunner, now: float) -> None:
-        commands = self._orders.copy()
+        commands = self._commands.copy()
         original(self, now)
         for command in commands:
             if not isinstance(command, DeleteConflictLog):

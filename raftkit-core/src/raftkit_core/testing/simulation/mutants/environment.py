@@ -13,10 +13,10 @@ from raftkit_core.engine.engine import Engine
 from raftkit_core.testing.builders import store_of
 from raftkit_core.testing.simulation import engine_harness as engine_ring
 from raftkit_core.testing.simulation import engine_node
-from raftkit_core.testing.simulation.engine_harness import EngineRing
-from raftkit_core.testing.simulation.engine_network import RingRequests, RingWires
-from raftkit_core.testing.simulation.engine_node import RingNode
-from raftkit_core.testing.simulation.engine_storage import RingDisks, RingMachines
+from raftkit_core.testing.simulation.engine_harness import EngineHarness
+from raftkit_core.testing.simulation.engine_network import HarnessRequests, HarnessWires
+from raftkit_core.testing.simulation.engine_node import HarnessNode
+from raftkit_core.testing.simulation.engine_storage import HarnessDisks, HarnessMachines
 from raftkit_core.testing.simulation.mutants.mutant import Patch, mutant
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.messages import Success, VoteResponse
@@ -32,27 +32,27 @@ from raftkit_core.types.vote import ZERO_VOTE
     "A disk reports writes as durable before they are.",
 )
 def _(patch: Patch) -> None:
-    original = EngineRing.carry_out
+    original = EngineHarness.carry_out
 
-    def carry_out(self: EngineRing, each: RingNode) -> None:
+    def carry_out(self: EngineHarness, each: HarnessNode) -> None:
         original(self, each)
         engine = each.engine
         if engine is not None and each.lane and engine.flushed_io < engine.state.io.last_io:
             engine.on_log_flushed(engine.state.io.last_io, self.clock(each))
             original(self, each)
 
-    patch.set(EngineRing, "carry_out", carry_out)
+    patch.set(EngineHarness, "carry_out", carry_out)
 
 
 def _on_write(patch: Patch, change: Any) -> None:
-    original = RingDisks.write
+    original = HarnessDisks.write
 
-    def write(self: RingDisks, each: RingNode, command: Any) -> None:
+    def write(self: HarnessDisks, each: HarnessNode, command: Any) -> None:
         replacement = change(self.ring, each, command)
         if replacement is not None:
             original(self, each, replacement)
 
-    patch.set(RingDisks, "write", write)
+    patch.set(HarnessDisks, "write", write)
 
 
 @mutant(
@@ -62,7 +62,7 @@ def _on_write(patch: Patch, change: Any) -> None:
     "A disk reports a vote as written but drops it.",
 )
 def _(patch: Patch) -> None:
-    def change(ring: EngineRing, each: RingNode, command: Any) -> Any:
+    def change(ring: EngineHarness, each: HarnessNode, command: Any) -> Any:
         dropped = isinstance(command, SaveVote) and ring.stream(f"lie {each.id}").random() < 0.2
         return None if dropped else command
 
@@ -76,14 +76,14 @@ def _(patch: Patch) -> None:
     "A crash removes the durable vote.",
 )
 def _(patch: Patch) -> None:
-    original = RingNode.forget
+    original = HarnessNode.forget
 
-    def forget(self: RingNode) -> None:
+    def forget(self: HarnessNode) -> None:
         original(self)
         if self.life > 1:
             self.disk.vote = ZERO_VOTE
 
-    patch.set(RingNode, "forget", forget)
+    patch.set(HarnessNode, "forget", forget)
 
 
 @mutant(
@@ -93,14 +93,14 @@ def _(patch: Patch) -> None:
     "A crash removes the last durable entries.",
 )
 def _(patch: Patch) -> None:
-    original = RingNode.forget
+    original = HarnessNode.forget
 
-    def forget(self: RingNode) -> None:
+    def forget(self: HarnessNode) -> None:
         original(self)
         for index in sorted(self.disk.entries)[-2:]:
             del self.disk.entries[index]
 
-    patch.set(RingNode, "forget", forget)
+    patch.set(HarnessNode, "forget", forget)
 
 
 @mutant(
@@ -110,7 +110,7 @@ def _(patch: Patch) -> None:
     "A disk drops the entries of one write in twenty but reports them as written.",
 )
 def _(patch: Patch) -> None:
-    def change(ring: EngineRing, each: RingNode, command: Any) -> Any:
+    def change(ring: EngineHarness, each: HarnessNode, command: Any) -> Any:
         dropped = isinstance(command, AppendInputEntries) and ring.stream(f"lie {each.id}").random() < 0.05
         return None if dropped else command
 
@@ -134,13 +134,13 @@ def _(patch: Patch) -> None:
     "A purge does not store the purged log id.",
 )
 def _(patch: Patch) -> None:
-    original = RingNode.forget
+    original = HarnessNode.forget
 
-    def forget(self: RingNode) -> None:
+    def forget(self: HarnessNode) -> None:
         original(self)
         self.disk.purged = None
 
-    patch.set(RingNode, "forget", forget)
+    patch.set(HarnessNode, "forget", forget)
 
 
 @mutant(
@@ -150,14 +150,14 @@ def _(patch: Patch) -> None:
     "A purge removes one entry too many.",
 )
 def _(patch: Patch) -> None:
-    original = RingDisks.write
+    original = HarnessDisks.write
 
-    def write(self: RingDisks, each: RingNode, command: Any) -> None:
+    def write(self: HarnessDisks, each: HarnessNode, command: Any) -> None:
         original(self, each, command)
         if isinstance(command, PurgeLog):
             each.disk.entries.pop(command.upto.index + 1, None)
 
-    patch.set(RingDisks, "write", write)
+    patch.set(HarnessDisks, "write", write)
 
 
 @mutant(
@@ -167,15 +167,15 @@ def _(patch: Patch) -> None:
     "A crash keeps a later write but loses an earlier one.",
 )
 def _(patch: Patch) -> None:
-    original = EngineRing.crash
+    original = EngineHarness.crash
 
-    def crash(self: EngineRing, each: RingNode, for_s: float, pick: int) -> None:
+    def crash(self: EngineHarness, each: HarnessNode, for_s: float, pick: int) -> None:
         if len(each.lane) > 1:
             each.lane.popleft()
             pick = _all_of(len(each.lane))
         original(self, each, for_s, pick)
 
-    patch.set(EngineRing, "crash", crash)
+    patch.set(EngineHarness, "crash", crash)
 
 
 def _all_of(count: int) -> int:
@@ -192,7 +192,7 @@ def _all_of(count: int) -> int:
 def _(patch: Patch) -> None:
     original = engine_node.load_state
 
-    def load(each: RingNode) -> Any:
+    def load(each: HarnessNode) -> Any:
         for index, entry in each.disk.entries.items():
             if crc32(f"{each.id} {index}".encode()) % 200 == 0 and entry.kind == 1:
                 each.disk.entries[index] = msgspec.structs.replace(entry, payload=entry.payload + b"!")
@@ -208,13 +208,13 @@ def _(patch: Patch) -> None:
     "The last index is saved as the commit index.",
 )
 def _(patch: Patch) -> None:
-    original = RingDisks.write
+    original = HarnessDisks.write
 
-    def write(self: RingDisks, each: RingNode, command: Any) -> None:
+    def write(self: HarnessDisks, each: HarnessNode, command: Any) -> None:
         original(self, each, command)
         each.disk.committed = each.disk.last_log_id
 
-    patch.set(RingDisks, "write", write)
+    patch.set(HarnessDisks, "write", write)
 
 
 # --- wires ----------------------------------------------------------------------------------------------------------
@@ -227,11 +227,11 @@ def _(patch: Patch) -> None:
     "One answer in ten is attributed to another peer.",
 )
 def _(patch: Patch) -> None:
-    original = RingWires.call
+    original = HarnessWires.call
 
     def call(
-        self: RingWires,
-        source: RingNode,
+        self: HarnessWires,
+        source: HarnessNode,
         target: str,
         request: Any,
         handle: Any,
@@ -251,7 +251,7 @@ def _(patch: Patch) -> None:
         else:
             original(self, source, target, request, handle, answered, *rest, **options)
 
-    patch.set(RingWires, "call", call)
+    patch.set(HarnessWires, "call", call)
 
 
 @mutant(
@@ -261,9 +261,9 @@ def _(patch: Patch) -> None:
     "Some vote requests get a grant that no voter gave.",
 )
 def _(patch: Patch) -> None:
-    original = RingRequests.send_vote
+    original = HarnessRequests.send_vote
 
-    def send_vote(self: RingRequests, each: RingNode, command: Any) -> None:
+    def send_vote(self: HarnessRequests, each: HarnessNode, command: Any) -> None:
         original(self, each, command)
         life = each.life
         for target in command.targets:
@@ -277,7 +277,7 @@ def _(patch: Patch) -> None:
             if self.ring.stream(f"lie {each.id}").random() < 0.3:
                 self.ring.after(0.3, granted)
 
-    patch.set(RingRequests, "send_vote", send_vote)
+    patch.set(HarnessRequests, "send_vote", send_vote)
 
 
 @mutant(
@@ -338,14 +338,14 @@ def _(patch: Patch) -> None:
     "The state of a state machine depends on its node.",
 )
 def _(patch: Patch) -> None:
-    original = RingMachines.apply
+    original = HarnessMachines.apply
 
-    def apply(self: RingMachines, each: RingNode, command: Any) -> None:
+    def apply(self: HarnessMachines, each: HarnessNode, command: Any) -> None:
         if command.upto.index % 7 == 0:
             each.digest = crc32(each.id.encode(), each.digest)
         original(self, each, command)
 
-    patch.set(RingMachines, "apply", apply)
+    patch.set(HarnessMachines, "apply", apply)
 
 
 @mutant(
@@ -355,9 +355,9 @@ def _(patch: Patch) -> None:
     "A state machine sometimes skips entries.",
 )
 def _(patch: Patch) -> None:
-    original = RingMachines.apply
+    original = HarnessMachines.apply
 
-    def apply(self: RingMachines, each: RingNode, command: Any) -> None:
+    def apply(self: HarnessMachines, each: HarnessNode, command: Any) -> None:
         if self.ring.stream(f"lie {each.id}").random() < 0.01:
             each.applied = command.upto
             assert each.engine is not None
@@ -365,7 +365,7 @@ def _(patch: Patch) -> None:
             return
         original(self, each, command)
 
-    patch.set(RingMachines, "apply", apply)
+    patch.set(HarnessMachines, "apply", apply)
 
 
 @mutant(
@@ -375,14 +375,14 @@ def _(patch: Patch) -> None:
     "A state machine sometimes applies an entry twice.",
 )
 def _(patch: Patch) -> None:
-    original = RingMachines.apply
+    original = HarnessMachines.apply
 
-    def apply(self: RingMachines, each: RingNode, command: Any) -> None:
+    def apply(self: HarnessMachines, each: HarnessNode, command: Any) -> None:
         if each.applied is not None and self.ring.stream(f"lie {each.id}").random() < 0.01:
             each.digest = crc32(b"again", each.digest)
         original(self, each, command)
 
-    patch.set(RingMachines, "apply", apply)
+    patch.set(HarnessMachines, "apply", apply)
 
 
 @mutant(
@@ -392,11 +392,11 @@ def _(patch: Patch) -> None:
     "A snapshot contains a newer state than its log id says.",
 )
 def _(patch: Patch) -> None:
-    original = RingMachines.build
+    original = HarnessMachines.build
 
-    def build(self: RingMachines, each: RingNode) -> None:
+    def build(self: HarnessMachines, each: HarnessNode) -> None:
         digest, each.digest = each.digest, crc32(b"later", each.digest)
         original(self, each)
         each.digest = digest
 
-    patch.set(RingMachines, "build", build)
+    patch.set(HarnessMachines, "build", build)

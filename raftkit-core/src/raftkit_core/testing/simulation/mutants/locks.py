@@ -7,8 +7,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raftkit_core.locks.client import PlaceKeeper
-from raftkit_core.locks.state import Line, Place, Places
+from raftkit_core.locks.client import LockKeeper
+from raftkit_core.locks.state import Line, LockRecord, LockTable
 from raftkit_core.runtime.session_expiry import SessionKeeper
 from raftkit_core.services import locks as place_service
 from raftkit_core.sessions.state import Sessions
@@ -49,16 +49,16 @@ def _(patch: Patch) -> None:
     profile="locks",
 )
 def _(patch: Patch) -> None:
-    original = vars(Places)["from_records"].__func__
+    original = vars(LockTable)["from_records"].__func__
 
-    def from_records(cls: type[Places], records: Mapping[bytes, bytes], *arguments: Any) -> Places:
-        places: Places = original(cls, records, *arguments)
+    def from_records(cls: type[LockTable], records: Mapping[bytes, bytes], *arguments: Any) -> LockTable:
+        places: LockTable = original(cls, records, *arguments)
         for line in places._lines.values():
-            for place_id in sorted(line.waiting):
-                line.waiting.move_to_end(place_id)
+            for request_id in sorted(line.waiting):
+                line.waiting.move_to_end(request_id)
         return places
 
-    patch.set(Places, "from_records", classmethod(from_records))
+    patch.set(LockTable, "from_records", classmethod(from_records))
 
 
 @mutant(
@@ -69,7 +69,7 @@ def _(patch: Patch) -> None:
     profile="locks",
 )
 def _(patch: Patch) -> None:
-    patch.set(Places, "end", lambda self, session: [])
+    patch.set(LockTable, "end", lambda self, session: [])
 
 
 @mutant(
@@ -80,7 +80,7 @@ def _(patch: Patch) -> None:
     profile="locks",
 )
 def _(patch: Patch) -> None:
-    patch.set(PlaceKeeper, "_look", lambda self: None)
+    patch.set(LockKeeper, "_look", lambda self: None)
 
 
 @mutant(
@@ -91,10 +91,10 @@ def _(patch: Patch) -> None:
     profile="locks",
 )
 def _(patch: Patch) -> None:
-    async def leave(self: PlaceKeeper, *arguments: Any) -> None:
+    async def leave(self: LockKeeper, *arguments: Any) -> None:
         return None
 
-    patch.set(PlaceKeeper, "_leave", leave)
+    patch.set(LockKeeper, "_leave", leave)
 
 
 @mutant(
@@ -105,15 +105,15 @@ def _(patch: Patch) -> None:
     profile="locks",
 )
 def _(patch: Patch) -> None:
-    original = Places.enter
+    original = LockTable.enter
 
-    def enter(self: Places, place_id: tuple[int, int], place: Place) -> Any:
-        refused = original(self, place_id, place)
+    def enter(self: LockTable, request_id: tuple[int, int], place: LockRecord) -> Any:
+        refused = original(self, request_id, place)
         if refused is None:
-            self._lines[place.name].waiting.move_to_end(place_id, last=False)
+            self._lines[place.name].waiting.move_to_end(request_id, last=False)
         return refused
 
-    patch.set(Places, "enter", enter)
+    patch.set(LockTable, "enter", enter)
 
 
 @mutant(

@@ -15,7 +15,7 @@ from raftkit_core.errors import ConfigError
 
 PURE_HINT = "install the pure wheel of raftkit-core"
 Harm = Literal["safety", "liveness"]
-Ring = Literal["engine", "runtime"]
+Harness = Literal["engine", "runtime"]
 
 
 class Patch:
@@ -48,7 +48,7 @@ class Mutant:
         self,
         id: str,
         harm: Harm,
-        ring: Ring,
+        ring: Harness,
         what: str,
         apply: Callable[[Patch], None],
         equivalent: str = "",
@@ -68,7 +68,7 @@ MUTANTS: dict[str, Mutant] = {}
 
 
 def mutant(
-    id: str, harm: Harm, ring: Ring, what: str, *, equivalent: str = "", profile: str = "mixed"
+    id: str, harm: Harm, ring: Harness, what: str, *, equivalent: str = "", profile: str = "mixed"
 ) -> Callable[[Callable[[Patch], None]], Callable[[Patch], None]]:
     """Register the decorated function as a mutant."""
 

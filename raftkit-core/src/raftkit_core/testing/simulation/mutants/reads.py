@@ -9,7 +9,7 @@ from raftkit_core.engine.commands import Respond
 from raftkit_core.engine.engine import Engine
 from raftkit_core.engine.handlers import replication
 from raftkit_core.engine.handlers.replication import ReplicationHandler
-from raftkit_core.engine.handlers.transfer import HandOverHandler
+from raftkit_core.engine.handlers.transfer import TransferHandler
 from raftkit_core.testing.simulation.mutants.mutant import Patch, mutant
 from raftkit_core.types.log_id import LogId
 
@@ -171,9 +171,9 @@ def _(patch: Patch) -> None:
     "tests compare the commands",
 )
 def _(patch: Patch) -> None:
-    original = HandOverHandler.ask_if_ready
+    original = TransferHandler.ask_if_ready
 
-    def ask_if_ready(self: HandOverHandler, leader: Any) -> None:
+    def ask_if_ready(self: TransferHandler, leader: Any) -> None:
         transfer = leader.transfer
         entry = None if transfer is None else leader.progress.get(transfer.target)
         if entry is None:
@@ -184,7 +184,7 @@ def _(patch: Patch) -> None:
         finally:
             entry.matching = matching
 
-    patch.set(HandOverHandler, "ask_if_ready", ask_if_ready)
+    patch.set(TransferHandler, "ask_if_ready", ask_if_ready)
 
 
 @mutant(
@@ -194,7 +194,7 @@ def _(patch: Patch) -> None:
     "A leadership transfer without a successor blocks writes for ever.",
 )
 def _(patch: Patch) -> None:
-    patch.set(HandOverHandler, "_go_on", lambda self, leader, transfer, outcome, now: None)
+    patch.set(TransferHandler, "_go_on", lambda self, leader, transfer, outcome, now: None)
 
 
 @mutant(

@@ -9,8 +9,8 @@ from raftkit_core.engine.handlers.log import LogHandler
 from raftkit_core.engine.handlers.snapshot import SnapshotHandler
 from raftkit_core.engine.membership_state import MembershipState
 from raftkit_core.engine.raft_state import RaftState
-from raftkit_core.testing.simulation.engine_node import RingNode
-from raftkit_core.testing.simulation.engine_storage import RingMachines
+from raftkit_core.testing.simulation.engine_node import HarnessNode
+from raftkit_core.testing.simulation.engine_storage import HarnessMachines
 from raftkit_core.testing.simulation.mutants.mutant import Patch, mutant
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.membership import StoredMembership
@@ -146,9 +146,9 @@ def _(patch: Patch) -> None:
     "A snapshot contains the latest membership instead of the one at its last entry.",
 )
 def _(patch: Patch) -> None:
-    original = RingMachines.build
+    original = HarnessMachines.build
 
-    def build(self: Any, each: RingNode) -> None:
+    def build(self: Any, each: HarnessNode) -> None:
         state = each.engine.state.membership  # type: ignore[union-attr]
         kept = state.effective, state.committed
         applied = each.applied
@@ -159,7 +159,7 @@ def _(patch: Patch) -> None:
         finally:
             state.effective, state.committed = kept
 
-    patch.set(RingMachines, "build", build)
+    patch.set(HarnessMachines, "build", build)
 
 
 @mutant(
