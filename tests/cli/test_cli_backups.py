@@ -43,8 +43,8 @@ def test_nothing_is_saved_that_may_lack_writes_unless_stale_is_given(raftkit, se
 
 
 def test_a_folder_keeps_the_newest_backups_of_this_cluster_and_all_other_files(raftkit, served):
-    others = [f"raftkit-{'0' * 32}-20200101T000000Z.snapshot", "notes.txt"]
-    future = f"raftkit-{served.cluster_id}-20990101T000000Z.snapshot"
+    others = [f"raftkit-{'0' * 32}-20200101T000000Z-abcdef.snapshot", "notes.txt"]
+    future = f"raftkit-{served.cluster_id}-20990101T000000Z-abcdef.snapshot"
     for name in [*others, future]:
         Path("backups", name).touch()
     saved = [Path(raftkit.json("snapshot", "save", "backups", "--keep", "2")["data"]["file"]).name for _ in range(3)]
@@ -69,5 +69,31 @@ def test_an_older_snapshot_than_the_one_that_was_asked_for_is_not_saved(raftkit,
     assert names() == []
 
 
-def test_keep_needs_a_folder(raftkit, served):
-    assert "needs a folder" in raftkit.json("snapshot", "save", "typo", "--keep", "2", code=2)["error"]["message"]
+def test_a_stale_backup_never_displaces_a_complete_one(raftkit, served):
+    raftkit.json("snapshot", "save", "backups")
+    raftkit.json("snapshot", "save", "backups", "--stale")
+    assert raftkit.json("snapshot", "save", "backups", "--keep", "2")["data"]["deleted"] == []
+    assert [name.endswith("-stale.snapshot") for name in names()].count(True) == 1
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("typo --keep 2", "needs a folder"),
+        ("typo/", "no folder typo/"),
+        ("-", "standard output"),
+        ("backups --stale --keep 1", "cannot be combined"),
+        ("backups --metrics-file state.snapshot", "must end in .prom"),
+        ("backups --metrics-file typo/backup.prom", "folder must exist"),
+    ],
+)
+def test_a_mistake_is_refused_before_anything_is_written(raftkit, served, words, message):
+    before = sorted(Path().rglob("*"))
+    assert message in raftkit.json("snapshot", "save", *words.split(), code=2)["error"]["message"]
+    assert sorted(Path().rglob("*")) == before
+
+
+def test_the_start_command_after_a_restore_has_the_options_that_override_the_file(raftkit, served):
+    Path("node.toml").write_text('[node]\nid = "n7"\n')
+    done = raftkit("snapshot", "restore", "state.snapshot", "-c", "node.toml", "--state-machine", "sqlite-kv", "--yes")
+    assert "raftkit node run -c node.toml --state-machine sqlite-kv\n" in done.stderr

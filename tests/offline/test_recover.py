@@ -317,7 +317,7 @@ async def test_a_lock_that_the_survivor_never_saw_is_granted_again_only_after_a_
     async with memory_cluster(3) as cluster:
         leader = await recovered_without_its_last_writes(cluster, lambda leader: leader.lock("report").acquire())
         began = cluster.clock.monotonic()
-        with pytest.raises(WaitTimeout):
+        with pytest.raises(WaitTimeout, match=r"grants locks again in 1\d s"):
             await leader.lock("report", wait=0).acquire()
         async with leader.lock("report") as held:
             assert 13 < cluster.clock.monotonic() - began < 17

@@ -22,9 +22,9 @@ def raftkit(*words: str) -> dict[str, Any]:
     return data
 
 
-async def write(storage: str, folder: Path, hub: str, *keys: str) -> str:
+async def write(storage: str, folder: Path, hub: str, *keys: str, machine: str = "kv") -> str:
     """Run the node: it has the keys before ``keys``, and gets the last of them. Gives its store id."""
-    async with open_raft("n1", storage=storage, network=hub, data_dir=folder) as raft:
+    async with open_raft("n1", storage=storage, network=hub, data_dir=folder, state_machine=machine) as raft:
         if raft.is_pristine:
             await raft.initialize({"n1": Node(f"{hub}/n1")})
         await raft.wait(20).current_leader("n1")
@@ -56,3 +56,16 @@ def test_a_node_moves_to_redis_and_back(redis_server: Any, tmp_path: Path, snaps
     assert asyncio.run(write(url, folder, hub, "a", "b")) == store_id
     raftkit("storage", "migrate", *place, "--yes", "--from", url, "--to", "sqlite:back.db")
     assert asyncio.run(write("sqlite:back.db", folder, hub, "a", "b", "c")) == store_id
+
+
+@pytest.mark.parametrize("machine", ["kv", "redis-kv"])
+def test_a_node_on_redis_is_recovered(redis_server: Any, tmp_path: Path, machine: str) -> None:
+    import asyncio
+
+    folder, hub = tmp_path / "n1", f"memory:{uuid.uuid4().hex}"
+    storage = f"redis://127.0.0.1:{redis_server.port}/0?prefix={uuid.uuid4().hex}"
+    machine = storage.replace("redis:", "redis-kv:") + "-kv" if machine == "redis-kv" else machine
+    asyncio.run(write(storage, folder, hub, "a", machine=machine))
+    assert raftkit("recover", str(folder), "--storage", storage, "--state-machine", machine, "--yes")["applied"]
+    asyncio.run(write(storage, folder, hub, "a", "b", machine=machine))
+    asyncio.run(write(storage, folder, hub, "a", "b", "c", machine=machine))

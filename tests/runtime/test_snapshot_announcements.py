@@ -10,7 +10,6 @@ import pytest
 
 from raftkit_core.errors import PeerBusy, StorageCorrupt, StorageFull
 from raftkit_core.node.raft import Raft
-from raftkit_core.services.peer_rpc import SPACE_KEPT
 from raftkit_core.storage.file_snapshots import FileSnapshotStorage
 from raftkit_core.storage.memory import MemorySnapshotStorage
 from raftkit_core.testing.cluster import MemoryCluster, memory_cluster, outcome
@@ -48,7 +47,7 @@ async def test_a_snapshot_larger_than_the_free_space_is_refused_before_the_trans
 
     class SmallDisk(MemorySnapshotStorage):
         async def free_bytes(self) -> int:
-            return 10_000_000 + SPACE_KEPT
+            return 13_333_333  # a quarter of it is kept for the log
 
     async with memory_cluster(2, snapshots=SmallDisk) as cluster:
         leader, follower, peer = await _leader_and_follower(cluster)
@@ -58,6 +57,7 @@ async def test_a_snapshot_larger_than_the_free_space_is_refused_before_the_trans
         else:
             with pytest.raises(StorageFull, match=f"no room for a snapshot of {size} bytes"):
                 await asking
+        assert ((await follower.status()).refused_snapshot is None) == fits
         await leader.client_write(Put("k", b"v"))
         await cluster.applied(leader.metrics().value.last_log_index or 0)
 

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from kv_transactions import check_transactions
 from msgspec.structs import replace
 
-from kv_transactions import check_transactions
 from raftkit_core import Config, Node, Raft, ReadPolicy, SnapshotPolicy, open_raft
 from raftkit_core.errors import Compacted, Stopped, StoreLostWrites
 from raftkit_core.types.kv import Delete, Get, ListKeys, Put

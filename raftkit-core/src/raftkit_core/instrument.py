@@ -7,6 +7,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Protocol
 
+from raftkit_core.util.escaping import escape_traceback
+
 if TYPE_CHECKING:
     from raftkit_core.types.ids import NodeId
     from raftkit_core.types.membership import StoredMembership
@@ -14,6 +16,7 @@ if TYPE_CHECKING:
     from raftkit_core.types.snapshot import SnapshotMeta
 
 log = logging.getLogger("raftkit.instrument")
+log.addFilter(escape_traceback)
 
 
 class Instrument:

@@ -31,7 +31,7 @@ import msgspec
 
 from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError, StoreLostWrites
 from raftkit_core.types.decoding import strictly
-from raftkit_core.util.durable_files import open_file, sync_data, write_at, write_durably
+from raftkit_core.util.durable_files import make_durable_folder, open_file, sync_data, write_at, write_durably
 from raftkit_core.util.loop_thread import LastingExecutor
 
 SYNC_INTERVAL_S = 0.1
@@ -116,6 +116,7 @@ class HighWaterMark:
         """Open the file for writing; create it if needed. Raises: StorageError."""
         try:
             if not self.path.exists():
+                make_durable_folder(self.path.parent)
                 self._create()
             self._file = open_file(self.path, os.O_RDWR)
         except OSError as error:

@@ -30,6 +30,7 @@ Result = TypeVar("Result")
 _CHECKPOINT_BYTES = 1024 * 1024
 """When idle, checkpoint after this many written bytes, because recovery reads the whole write-ahead log."""
 _VACUUM_STEP_PAGES = 256
+_WAL_BYTES_KEPT = 256 * 1024
 _FREE_PAGES_KEPT = 1024
 """Free pages (4 MiB) kept in the file for new entries; further ones are returned to the disk step by step."""
 
@@ -241,7 +242,7 @@ class FileSession(ABC):
 
     # --- Housekeeping -----------------------------------------------------------------------------------------------
 
-    def tidy(self, connection: sqlite3.Connection) -> bool:
+    def tidy(self, connection: sqlite3.Connection, kept_pages: int = _FREE_PAGES_KEPT) -> bool:
         """Do one small step of maintenance while idle. Returns whether more is left.
 
         Raises: StorageError, after which the session is unusable, because a checkpoint syncs like a write.
@@ -253,7 +254,7 @@ class FileSession(ABC):
                 self._checkpoint(connection)
                 return True
             (free,) = connection.execute("PRAGMA freelist_count").fetchone()
-            if free <= _FREE_PAGES_KEPT:
+            if free <= kept_pages:
                 return False
             # This pragma returns a row per page, and `execute` would stop after the first.
             connection.executescript(f"PRAGMA incremental_vacuum({_VACUUM_STEP_PAGES})")
@@ -261,6 +262,23 @@ class FileSession(ABC):
         except sqlite3.Error as error:
             self._latch(connection, error, subject="store", verb="write")
         return True
+
+    def shrink(self, connection: sqlite3.Connection) -> bool:
+        """Return one step of unused space to the file system, the write-ahead log last. Returns whether more is left.
+
+        Raises: StorageError, as :meth:`tidy`.
+        """
+        if self.tidy(connection, kept_pages=0):
+            return True
+        if self.failure is None and WalLength.of(self._wal).size > _WAL_BYTES_KEPT:
+            try:
+                (busy_ms,) = connection.execute("PRAGMA busy_timeout").fetchone()
+                connection.execute("PRAGMA busy_timeout=0").fetchall()  # writes must not wait for a long reader
+                self._empty_wal(connection)
+                connection.execute(f"PRAGMA busy_timeout={busy_ms}").fetchall()
+            except sqlite3.Error as error:
+                self._latch(connection, error, subject="store", verb="write")
+        return False
 
     def _checkpoint(self, connection: sqlite3.Connection) -> None:
         """Copy the write-ahead log into the database. Raises: StorageError, after which the session is unusable."""

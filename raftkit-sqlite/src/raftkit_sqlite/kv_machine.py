@@ -179,7 +179,7 @@ class SqliteKvStateMachine(KvMachineBase):
 
     async def release_disk_space(self) -> None:
         while self._session is not None and self._database is not None:
-            if not await self._database.run(self._session.tidy):
+            if not await self._database.run(self._session.shrink):
                 return
 
     # --- Restoring --------------------------------------------------------------------------------------------------

@@ -49,7 +49,7 @@ def named_context(name: str) -> dict[str, Any]:
         known = ", ".join(sorted(contexts)) or "none"
         raise CliError(
             "UNKNOWN_CONTEXT",
-            f"there is no context {name!r}; known: {known}",
+            f"there is no context {name!r} in {_file('') or 'a home folder'}; known: {known}",
             hint="raftkit local up makes one, or name the nodes with -e URL",
         )
     context: dict[str, Any] = contexts[name]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import secrets
 import time
 from calendar import timegm
 from collections.abc import Callable
@@ -15,7 +16,7 @@ from raftkit_cli.remote.cluster_status import find_leader
 from raftkit_core.admin.client import ClusterClient
 from raftkit_core.admin.health import CONTACT_MS
 from raftkit_core.admin.status import NodeStatus
-from raftkit_core.errors import RaftError
+from raftkit_core.errors import RaftError, Unreachable
 from raftkit_core.offline.archive import NewFile, translated
 from raftkit_core.offline.seed import SavedSnapshot, inspect
 from raftkit_core.offline.store import Progress
@@ -45,7 +46,11 @@ class Source:
             raise CliError("UNKNOWN_NODE", f"{node} is not a member", hint="raftkit member list")
         source = cls(client, known, None if member is None else member.node.client_address)
         if node not in (None, known.id):
-            source.status = await client.status_of(source.address or "")
+            try:
+                source.status = await client.status_of(source.address or "")
+            except Unreachable as error:
+                error.hint = f"start {node}, or leave out --node"
+                raise
         return source
 
     async def refresh(self) -> None:
@@ -143,17 +148,21 @@ class BackupFolder:
 
     def backups(self) -> list[Path]:
         """The backups of this cluster, oldest first."""
-        name = re.compile(re.escape(self._prefix) + r"\d{8}T\d{6}Z\.snapshot")
+        name = re.compile(re.escape(self._prefix) + r"\d{8}T\d{6}Z-[0-9a-f]{6}\.snapshot")
         with translated(self._folder, "read"):
             return sorted(path for path in self._folder.iterdir() if name.fullmatch(path.name))
 
-    def new_file(self) -> Path:
-        """A name after all others, also if the clock was set back or two backups fall into one second."""
+    def new_file(self, *, is_stale: bool) -> Path:
+        """A name after all others, also if the clock was set back or two backups fall into one second.
+
+        A stale backup does not count among :meth:`backups`, so it never displaces a complete one.
+        """
         seconds = int(time.time())
         for newest in self.backups()[-1:]:
             with suppress(ValueError):
-                seconds = max(seconds, timegm(time.strptime(newest.stem.removeprefix(self._prefix), _TIME)) + 1)
-        return self._folder / f"{self._prefix}{time.strftime(_TIME, time.gmtime(seconds))}.snapshot"
+                seconds = max(seconds, timegm(time.strptime(newest.stem.split("-")[-2], _TIME)) + 1)
+        suffix = secrets.token_hex(3) + ("-stale" if is_stale else "")
+        return self._folder / f"{self._prefix}{time.strftime(_TIME, time.gmtime(seconds))}-{suffix}.snapshot"
 
     def prune(self, keep: int) -> list[Path]:
         """Delete all but the newest ``keep`` backups; return the deleted ones."""

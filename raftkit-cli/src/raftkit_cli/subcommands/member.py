@@ -171,7 +171,7 @@ async def _catch_up(invocation: Invocation, client: ClusterClient, node: str, wa
             raise CliError(
                 "TIMEOUT",
                 f"{node} is a learner, but {behind_text} after {wait_s:g} s",
-                hint=f"check that it runs and is reachable (raftkit status), then: raftkit member promote {node}",
+                hint=f"raftkit status says why; mend that, then: raftkit member promote {node}",
             )
         await asyncio.sleep(0.1)
 
@@ -381,11 +381,13 @@ def _tell(invocation: Invocation, change: dict[str, Any]) -> None:
     for moment in ("before", "after"):
         voters = change[f"voters_{moment}"]
         invocation.out.note(
-            f"{moment:6}: {len(voters)} voters ({', '.join(voters)}), quorum {change[f'quorum_{moment}']},"
+            f"{moment:6}: {len(voters)} voter{'s' * (len(voters) != 1)} ({', '.join(voters)}),"
+            f" quorum {change[f'quorum_{moment}']},"
             f" tolerates {change[f'tolerates_{moment}']} failed, counting those that are down now"
         )
-    if change["voters_before"] != change["voters_after"] and len(change["voters_after"]) == 2:
-        invocation.out.warn("two voters tolerate no failure; three tolerate one")
+    if change["voters_before"] != change["voters_after"] and len(change["voters_after"]) <= 2:
+        few = "two voters tolerate" if len(change["voters_after"]) == 2 else "one voter tolerates"
+        invocation.out.warn(f"{few} no failure; three tolerate one")
 
 
 def _report(

@@ -67,14 +67,17 @@ def recover(
     if not invocation.yes:
         invocation.out.result("recover", data, lambda: invocation.out.line("nothing was changed; repeat it with --yes"))
         return
+
+    def fresh() -> dict[str, Parts]:
+        """A closed storage cannot be opened again, so each pass gets new adapters."""
+        return {node_id: _parts(invocation, source, flags) for node_id, source in zip(stores, sources, strict=True)}
+
     if is_begun:
         invocation.out.note("going on with a recovery that broke off; the backup was written when it began")
     else:
-        run(back_up_parts(invocation, survivor, file))
+        run(back_up_parts(invocation, fresh()[plan.survivor], file))
         invocation.out.note(f"{plan.survivor} as it was: {file}")
-    # Closed storages cannot be opened again, so make new ones for each pass.
-    fresh = {_id: _parts(invocation, source, flags) for _id, source in zip(stores, sources, strict=True)}
-    run(_apply(fresh, plan))
+    run(_apply(fresh(), plan))
     data["applied"] = True
 
     def human() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import shlex
 from pathlib import Path
@@ -65,8 +66,16 @@ def create(invocation: Invocation, node: str | None, wait: float) -> None:
     )
 
 
+def _file_or_folder(context: click.Context, parameter: click.Parameter, text: str) -> Path:
+    if text == "-":
+        raise click.BadParameter("a backup is checked before it gets its name, so it cannot go to standard output")
+    if text.endswith(("/", os.sep)) and not Path(text).is_dir():
+        raise click.BadParameter(f"there is no folder {text}")
+    return Path(text)
+
+
 @snapshot.command("save")
-@click.argument("file", metavar="FILE|FOLDER", type=click.Path(path_type=Path))
+@click.argument("file", metavar="FILE|FOLDER", type=click.Path(), callback=_file_or_folder)
 @click.option("--keep", type=click.IntRange(min=1), metavar="N", help="Keep only this many backups in FOLDER.")
 @click.option("--stale", is_flag=True, help="Save what one node has, also without a quorum. It may lack writes.")
 @click.option(
@@ -97,6 +106,12 @@ def save(
     """
     from raftkit_cli.remote.backups import BackupFolder, Source, record_success, up_to_date_source
 
+    if stale and (keep is not None or metrics_file is not None):
+        raise click.UsageError(
+            "a --stale backup may lack writes, so it cannot be combined with --keep or --metrics-file"
+        )
+    if metrics_file is not None and (metrics_file.suffix != ".prom" or not metrics_file.parent.is_dir()):
+        raise click.UsageError("--metrics-file must end in .prom, and its folder must exist")
     is_folder = file.is_dir()
     if not is_folder:
         if keep is not None:
@@ -109,7 +124,7 @@ def save(
         else:
             source = await up_to_date_source(client, node, invocation.timeout_s)
         await source.build_snapshot(wait)
-        new = BackupFolder(file, source.status.cluster_id or "").new_file() if is_folder else file
+        new = BackupFolder(file, source.status.cluster_id or "").new_file(is_stale=stale) if is_folder else file
         return source.status, new, await source.download(new, Meter(invocation.out))
 
     status, new, saved = with_client(invocation, work, limit_s=wait + 3 * invocation.timeout_s)
@@ -219,16 +234,14 @@ def restore(invocation: Invocation, /, file: Path, network: str | None, **flags:
             out.line(f"would make a new cluster {settings.config.cluster} of {where}; repeat it with --yes")
             return
         out.line(f"new cluster {data['cluster_id']}: {where}")
-        out.note(f"start it: {_start_command(invocation, settings)}")
+        out.note(f"start it: {_start_command(invocation, settings, flags | {'network': network})}")
         out.note("then add members: raftkit member add ID URL --voter")
 
     invocation.out.result("snapshot.restore", data, human)
 
 
-def _start_command(invocation: Invocation, settings: NodeSettings) -> str:
+def _start_command(invocation: Invocation, settings: NodeSettings, flags: dict[str, Any]) -> str:
     """The command that starts the node, without options that have their default."""
-    if invocation.config_path is not None:
-        return f"raftkit node run -c {invocation.config_path}"
     given = {
         "--id": settings.node_id,
         "--cluster": settings.config.cluster,
@@ -237,6 +250,10 @@ def _start_command(invocation: Invocation, settings: NodeSettings) -> str:
         "--network": settings.network,
         "--state-machine": settings.state_machine,
     }
+    if invocation.config_path is not None:
+        typed = {f"--{name.removeprefix('node_').replace('_', '-')}" for name, value in flags.items() if value}
+        given = {"-c": str(invocation.config_path)} | {flag: value for flag, value in given.items() if flag in typed}
+        return shlex.join(["raftkit", "node", "run", *(part for flag in given.items() for part in flag)])
     usual = {"--cluster": "default", "--storage": DEFAULT_STORAGE, "--state-machine": "kv"}
     return shlex.join(
         ["raftkit", "node", "run", *(part for flag in given.items() if flag not in usual.items() for part in flag)]

@@ -244,6 +244,8 @@ def _troubles(survey: ClusterStatus) -> list[str]:
             troubles.append(f"{member.id} needs to rejoin: {answer.needs_rejoin}")
         elif member.id in survey.strangers:
             troubles.append(f"{member.id} lost its store and needs to rejoin: raftkit member rejoin {member.id}")
+        elif answer.refused_snapshot:
+            troubles.append(f"{member.id} cannot catch up: {answer.refused_snapshot}")
         elif member.id in survey.cut_off:
             troubles.append(f"{member.id} answers here, but the leader cannot reach it")
         elif (warning := answer.space.warning()) is not None:
@@ -306,12 +308,14 @@ def next_step(survey: ClusterStatus) -> str | None:
     rejoin = [status.id for status in survey.reachable if status.needs_rejoin or status.id in survey.strangers]
     if rejoin:
         return f"raftkit member rejoin {rejoin[0]}"
+    if unbound := [m.id for m in survey.members if m.id in gone and not m.voter and m.node.store_id is None]:
+        return f"start {unbound[0]} with an empty data folder, then: raftkit member rejoin {unbound[0]}"
     if gone:
         return f"start {_listed(gone, 'and')}"
+    if any(status.space.is_disk_low or status.refused_snapshot for status in survey.reachable):
+        return "delete data or enlarge the disk"
     if survey.cut_off:
         return f"check the network and the certificates between {survey.leader} and {_listed(survey.cut_off, 'and')}"
-    if any(status.space.is_disk_low for status in survey.reachable):
-        return "delete data or enlarge the disk"
     if any(status.space.is_quota_low for status in survey.reachable):
         return "delete data or raise max_state_bytes"
     return None

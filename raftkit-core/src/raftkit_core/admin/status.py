@@ -86,6 +86,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     diverged: list[Divergence] = []
     space: Space = Space()
     refuses_writes: str | None = None
+    refused_snapshot: str | None = None
     fatal: str | None = None
     needs_rejoin: str | None = None
     pending_writes: int = 0

@@ -18,9 +18,11 @@ from raftkit_core.locks.api import LockClient, Registration, Requests, Use, use_
 from raftkit_core.locks.client import Held, LockKeeper
 from raftkit_core.locks.exit_guard import guard, guarded_exit
 from raftkit_core.types.locks import Holder
+from raftkit_core.util.escaping import escape_traceback
 from raftkit_core.util.loop_thread import BlockingIterator, LoopEnded, LoopThread, is_exiting
 
 log = logging.getLogger("raftkit")
+log.addFilter(escape_traceback)
 
 
 class SyncHeld:

@@ -107,7 +107,7 @@ async def open_target(
         if found is not None and found.retired != identity.retired:
             raise IdentityError(
                 f"{location} already has the store {found.store_id} of node {found.node_id}: nothing is overwritten",
-                hint="name a place without a store, or move that one away",
+                hint="move that store away, or name an empty one: another --data-dir, or for Redis another ?prefix=",
             )
         if found is None and is_begun:
             raise IdentityError(

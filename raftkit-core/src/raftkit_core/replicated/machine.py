@@ -21,7 +21,7 @@ from raftkit_core.replicated.codec import CallCodec
 from raftkit_core.replicated.frames import chunks_of, read_frames
 from raftkit_core.replicated.legacy import LegacyState
 from raftkit_core.replicated.losses import ENCODING_ERRORS
-from raftkit_core.replicated.refusals import escape_traceback, escaped, may_be_local, refusal_of
+from raftkit_core.replicated.refusals import may_be_local, refusal_of
 from raftkit_core.replicated.schema import Method, Schema
 from raftkit_core.replicated.state import State
 from raftkit_core.replicated.values import PLAIN, POST_INIT, encode
@@ -34,6 +34,7 @@ from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.checkpoint import with_checkpoints
 from raftkit_core.util.digest import digest_of
+from raftkit_core.util.escaping import escape_traceback, escaped
 
 log = logging.getLogger("raftkit")
 log.addFilter(escape_traceback)

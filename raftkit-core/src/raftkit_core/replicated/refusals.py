@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import logging
-from contextlib import suppress
-
 from raftkit_core.errors import CommandRejected
+from raftkit_core.util.escaping import escaped
 
 TEXT_CHARACTERS = 64 * 1024
 _CAUSES = 16
@@ -32,21 +30,6 @@ def _text(thing: object) -> str:
         raise
     except Exception as failure:
         return f"(its text cannot be shown: {type(failure).__name__})"
-
-
-def escaped(text: str) -> str:
-    """Replace lone surrogates, which UTF-8 cannot encode, by their escape sequences."""
-    return text.encode(errors="backslashreplace").decode()
-
-
-def escape_traceback(record: logging.LogRecord) -> bool:
-    """A logging filter that escapes the traceback of ``record`` if a handler could not write it as UTF-8."""
-    if record.exc_info:
-        with suppress(Exception):  # the handler then fails likewise, and reports it
-            text = logging.Formatter().formatException(record.exc_info)
-            if escaped(text) != text:
-                record.exc_text = escaped(text)
-    return True
 
 
 def may_be_local(error: BaseException | None) -> bool:

@@ -42,9 +42,11 @@ from raftkit_core.types.ids import IoId, NodeId, RequestId
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.response import ClientWriteResponse
 from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.util.escaping import escape_traceback
 from raftkit_core.util.timeouts import bounded
 
 log = logging.getLogger("raftkit.runtime")
+log.addFilter(escape_traceback)
 
 T = TypeVar("T")
 
@@ -100,6 +102,8 @@ class RaftCore:
         """Why the node has stopped; :class:`Stopped` after a shutdown."""
         self.isolated: Divergence | None = None
         """Why the node must not answer from its state. It still votes and stores entries."""
+        self.refused_snapshot: str | None = None
+        """Why the last snapshot that a leader offered did not fit on the disk; None if it did."""
         self.write_limit = WriteLimit(engine, worker.machine, worker.system)
         self._writes = ClientWrites(engine, self.inbox, waiting, self.write_limit)
         self._max_write_bytes = min(ITERATION_BYTES, config.max_uncommitted_bytes)

@@ -28,6 +28,8 @@ class Limit(NamedTuple):
     total_bytes: float
     reason: str = ""
     hint: str = ""
+    is_used_up: bool = False
+    """Whether nothing was left when it was measured."""
 
 
 NO_LIMIT = Limit(inf)
@@ -53,10 +55,12 @@ class WriteLimit:
         limits = [NO_LIMIT]
         if (spare := space.spare_disk_bytes) is not None and space.needed_bytes:
             hint = "delete data or enlarge the disks; writes resume by themselves"
-            limits.append(Limit(start + spare / DISK_BYTES_PER_BYTE, f"{node} {space.describe_disk()}", hint))
+            limits.append(
+                Limit(start + spare / DISK_BYTES_PER_BYTE, f"{node} {space.describe_disk()}", hint, spare <= 0)
+            )
         if (spare := space.spare_quota_bytes) is not None:
             hint = "delete data or raise max_state_bytes; writes resume by themselves"
-            limits.append(Limit(start + spare, f"{node} {space.describe_quota()}", hint))
+            limits.append(Limit(start + spare, f"{node} {space.describe_quota()}", hint, spare <= 0))
         return min(limits)
 
     def set(self, limits: Mapping[NodeId, Limit], in_contact: Collection[NodeId]) -> None:
@@ -91,7 +95,8 @@ class WriteLimit:
         return refused if any(refused) else None
 
     def error(self) -> NoSpace:
-        return NoSpace(f"there is no space for this write: {self._limit.reason}", hint=self._limit.hint)
+        rest = "" if self._limit.is_used_up else ", and this write with those in progress may take more than the rest"
+        return NoSpace(f"there is no space for this write: {self._limit.reason}{rest}", hint=self._limit.hint)
 
     def _always_passes(self, payload: bytes) -> bool:
         """A retry of an applied write passes too, so that its caller learns the outcome."""

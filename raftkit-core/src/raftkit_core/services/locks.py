@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from raftkit_core.config import ReadPolicy
-from raftkit_core.errors import BadRequest, NotFound, Overloaded, SessionExpired
+from raftkit_core.errors import BadRequest, NotFound, Overloaded, SessionExpired, WaitTimeout
 from raftkit_core.locks.client import SESSION_SECONDS
 from raftkit_core.runtime.index_jump import jumped_at
 from raftkit_core.runtime.raft_core import RaftCore
@@ -55,10 +55,10 @@ class LockService:
         self._sessions.heard(operation.once)
         if operation.enter.capacity and (seconds := self._former_holders_seconds()) > 0:
             if operation.enter.now_or_never:
-                return Entered(None)
+                raise WaitTimeout(_not_yet(seconds), hint="try again later, or wait longer", outcome="not_applied")
             await asyncio.sleep(min(seconds, self._left(deadline) / 2))
             if (seconds := self._former_holders_seconds()) > 0:
-                raise Overloaded(f"the cluster was restored or recovered; it grants locks again in {seconds:.0f} s")
+                raise Overloaded(_not_yet(seconds))
         done = await self._core.propose(system_payload(operation.enter, operation.once), self._left(deadline))
         return Entered(None) if done.data is None else Entered(*done.data)
 
@@ -174,3 +174,7 @@ class LockService:
     @staticmethod
     def _left(deadline: float) -> float:
         return max(deadline - asyncio.get_running_loop().time(), 0.001)
+
+
+def _not_yet(seconds: float) -> str:
+    return f"the cluster was restored or recovered; it grants locks again in {seconds:.0f} s"

@@ -56,7 +56,7 @@ ANY_STORE = ""
 """Store id in a hello if the membership binds the node to no store."""
 
 SPACE_KEPT = 64 * 1024 * 1024
-"""Disk space that snapshots from peers must leave free for the log."""
+"""Disk space that snapshots from peers must leave free for the log; less on a small disk or with a smaller reserve."""
 
 TERM_JUMP_MAX = 2**40
 """A vote with a term further ahead than this is refused: no cluster ever holds that many elections, and a faulty node
@@ -408,13 +408,14 @@ class PeerService:
         finally:
             self._looking = False
         needed = request.meta.size_bytes - offset
-        if free is not None and needed > free - SPACE_KEPT:
-            log.warning("a snapshot from %s is refused: it needs %d bytes, %d are free", peer.node_id, needed, free)
-            raise StorageFull(
-                f"no room for a snapshot of {needed} bytes: {free} are free, {SPACE_KEPT} of them reserved for the log",
-                subject="snapshot",
-                verb="write",
-            )
+        kept = 0 if free is None else min(SPACE_KEPT, self.core.config.disk_reserve_bytes, free // 4)
+        before, self.core.refused_snapshot = self.core.refused_snapshot, None
+        if free is not None and needed > free - kept:
+            why = f"no room for a snapshot of {needed} bytes: {free} are free, {kept} of them reserved for the log"
+            self.core.refused_snapshot = why
+            if before is None:
+                log.warning("a snapshot from %s is refused: %s", peer.node_id, why)
+            raise StorageFull(why, subject="snapshot", verb="write")
         return offset
 
     def _check_receiving(self, request: InstallSnapshotRequest) -> None:

@@ -37,6 +37,8 @@ COMPACT_SECONDS = 2.0
 RELEASE_SECONDS = 60.0
 RESERVE_SHARE_MAX = 1 / 4
 """On a small disk the reserve is at most this share of it."""
+WORTH_SHARE = 0.02
+"""A disk that runs short is compacted early if that frees this share of it."""
 WORTH_BYTES = 1024 * 1024
 """A durable machine's snapshot is built again if the state has become this much smaller."""
 
@@ -136,22 +138,24 @@ class SpaceMonitor:
         self._lacks_snapshot_space = lacks
         return not lacks
 
-    def _must_compact(self) -> bool:
-        """Whether the disk is so full that the largest write would be refused."""
-        config, space = self._core.config, self.latest
-        if space.spare_disk_bytes is None or not space.needed_bytes or isinstance(config.snapshot_policy, Never):
-            return False
-        return space.spare_disk_bytes < DISK_BYTES_PER_BYTE * config.max_entry_bytes
+    def _free_space(self) -> None:
+        """Compact if that frees a good part of the disk or the largest write would be refused; shrink the files."""
+        core, space = self._core, self.latest
+        outdated_bytes = 0 if space.state_bytes is None else max(self._snapshot_bytes - space.state_bytes, 0)
+        is_worth_it = core.engine.state.log_sizes.held + outdated_bytes > (space.total_bytes or 0) * WORTH_SHARE
+        is_full = (space.spare_disk_bytes or 0) < DISK_BYTES_PER_BYTE * core.config.max_entry_bytes
+        if (is_worth_it or is_full) and not isinstance(core.config.snapshot_policy, Never):
+            self._compact()
+        if self._releasing is None or self._releasing.done():
+            self._releasing = asyncio.ensure_future(self._release())
 
     def _compact(self) -> None:
-        """Replace the snapshot by a current one, delete the log before it, and let adapters shrink their files."""
+        """Replace the snapshot by a current one, and delete the whole log before it."""
         core, now = self._core, self._core.clock.monotonic()
         if now >= self._compact_at and self._is_snapshot_outdated():
             self._compact_at = now + seconds_for_bytes(COMPACT_SECONDS, self._snapshot_bytes)
             core.notify(lambda now: core.engine.handle_trigger_snapshot())
         core.notify(core.engine.handle_trigger_purge, core.worker.applied_index)
-        if self._releasing is None or self._releasing.done():
-            self._releasing = asyncio.ensure_future(self._release())
 
     def _is_snapshot_outdated(self) -> bool:
         worker, state_bytes = self._core.worker, self.latest.state_bytes
@@ -176,8 +180,8 @@ class SpaceMonitor:
                 seen = core.engine.state.log.last
                 await self._update(forwarder)
                 self._report_changes()
-                if self._must_compact():
-                    self._compact()
+                if self.latest.is_disk_low and self.latest.needed_bytes:
+                    self._free_space()
                 await self._pause(seen)
         except Fatal:
             pass  # the node has stopped

@@ -279,6 +279,7 @@ async def node_status(
         digest=found,
         diverged=diverged,
         space=space,
+        refused_snapshot=core.refused_snapshot,
         refuses_writes=core.write_limit.refusal if core.engine.is_leader else None,
         fatal=m.fatal,
         needs_rejoin=m.needs_rejoin,

@@ -57,7 +57,7 @@ class Space(msgspec.Struct, frozen=True, kw_only=True):
 
     def describe_disk(self) -> str:
         free, needed = human_bytes(self.free_bytes or 0), human_bytes(self.needed_bytes)
-        return f"has {free} of free disk, and needs {needed} for its reserve and the next snapshot"
+        return f"has {free} of free disk, of which {needed} must stay free for its reserve and the next snapshot"
 
     def describe_quota(self) -> str:
         return f"uses {human_bytes(self.state_bytes or 0)} of its quota of {human_bytes(self.quota_bytes or 0)}"

@@ -1,0 +1,25 @@
+"""The files of a node shrink when it asks for that, and stay sound."""
+
+from raftkit_core import Node, open_raft
+from raftkit_core.types.kv import Delete, Get, Put
+
+
+async def test_deleted_keys_and_the_write_ahead_log_give_their_space_back(tmp_path):
+    def opened():
+        options = {"storage": "sqlite:raft.db", "state_machine": "sqlite-kv:kv.db", "network": "memory:space"}
+        return open_raft("n1", data_dir=tmp_path, initial_cluster={"n1": Node("memory:space/n1")}, **options)
+
+    def size_bytes():
+        return sum(file.stat().st_size for file in tmp_path.glob("kv.db*"))
+
+    async with opened() as raft:
+        await raft.write_many([Put(f"k{number}", bytes(500_000)) for number in range(6)], timeout=60)
+        assert await raft.machine.measure_state_bytes() > 3_000_000
+        await raft.write_many([Delete(f"k{number}") for number in range(1, 6)], timeout=60)
+        assert size_bytes() > 3_000_000
+        await raft.machine.release_disk_space()
+        assert 500_000 < await raft.machine.measure_state_bytes() <= size_bytes() < 700_000
+        await raft.write(Put("after", b"v"), timeout=60)
+    async with opened() as raft:
+        assert (await raft.read(Get("k0"), timeout=60)).value == bytes(500_000)
+        assert await raft.read(Get("after")) is not None
