@@ -18,6 +18,7 @@ from ..measure import Pace, Row, figure, resident_mib, share_of_a_core
 LONGER = 20
 """The factor on the timers of the larger number of groups: with the defaults they would need many cores."""
 OPENED_AT_ONCE = 10
+"""Multiplied by the factor on the timers, because opening takes longer with them."""
 OPENING_SECONDS = 80
 """No further groups are opened after this time, and the rows name the number that was reached."""
 SETTLE_SECONDS = 25
@@ -36,8 +37,9 @@ async def _idle(wanted: int, factor: int, seconds: float) -> list[Row]:
         async with running(*(Program("cases.groups", node_id=name, **common) for name in members)) as programs:
             count, deadline = 0, time.monotonic() + OPENING_SECONDS
             while count < wanted and time.monotonic() < deadline:
-                await asyncio.gather(*(program.ask("open", first=count) for program in programs))
-                count += OPENED_AT_ONCE
+                end = min(wanted, count + OPENED_AT_ONCE * factor)
+                await asyncio.gather(*(program.ask("open", first=count, end=end) for program in programs))
+                count = end
 
             async def leaders() -> set[tuple[int, int]]:
                 return {tuple(led) for program in programs for led in await program.ask("leading")}
@@ -69,8 +71,8 @@ class Host:
         self._config = Config(**{name: getattr(usual, name) * factor for name in timers})
         self._nodes: list[Raft] = []
 
-    async def open(self, first: int) -> None:
-        self._nodes += await asyncio.gather(*(self._open(f"g{first + number}") for number in range(OPENED_AT_ONCE)))
+    async def open(self, first: int, end: int) -> None:
+        self._nodes += await asyncio.gather(*(self._open(f"g{number}") for number in range(first, end)))
         gc.freeze()
 
     async def _open(self, group: str) -> Raft:
