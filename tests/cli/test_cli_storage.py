@@ -378,3 +378,11 @@ def test_a_source_without_a_store_is_refused(raftkit: Any, verb: str) -> None:
 def test_without_an_id_the_hint_names_the_verb_that_was_typed(raftkit: Any, verb: str) -> None:
     hint = raftkit.json("storage", verb, code=9)["error"]["hint"]
     assert hint.startswith(f"name it: raftkit storage {verb} --id n1")
+
+
+@pytest.mark.parametrize(("index", "why"), [(1, "entry 1"), (9999, "ends before entry 9999")])
+def test_a_refused_skip_is_a_failed_condition(raftkit: Any, keeper: Any, index: int, why: str) -> None:
+    keeper.make("n1")
+    error = raftkit.json("--yes", "storage", "skip", str(index), "--id", "n1", code=8)["error"]
+    assert (error["code"], error["outcome"]) == ("CONDITION_FAILED", "not_applied")
+    assert why in error["message"]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftkit_core.errors import NotAllowed
+from raftkit_core.errors import ConditionFailed
 from raftkit_core.offline.machine import standing_of
 from raftkit_core.offline.store import OfflineStore
 from raftkit_core.state_machine.interface import RaftStateMachine
@@ -14,7 +14,10 @@ from raftkit_core.types.log_id import index_of
 
 
 async def entry_to_skip(store: OfflineStore, machine: RaftStateMachine, context: AdapterContext, index: int) -> Entry:
-    """Return the entry ``index``. Raises: NotAllowed unless it is a command that this node has never applied."""
+    """Return the entry at ``index``.
+
+    Raises: ConditionFailed unless it is a command that this node has never applied.
+    """
     identity, log = store.identity, await store.log.read_state()
     receipts, unfinished = ReceiptFile(context.data_dir, lambda: identity).read() if context.data_dir else ([], None)
     hint = "start the node again: its log names the entry"
@@ -22,17 +25,17 @@ async def entry_to_skip(store: OfflineStore, machine: RaftStateMachine, context:
         hint = f"its last run ended in entry {unfinished}: raftkit storage skip {unfinished}"
     standing = await standing_of(store, machine, context)
     if index <= max(index_of(standing.applied), index_of(log.last_purged), *(each.log_index for each in receipts)):
-        raise NotAllowed(f"{identity.node_id} has applied entry {index}, and may have acknowledged it", hint=hint)
+        raise ConditionFailed(f"{identity.node_id} has applied entry {index}, and may have acknowledged it", hint=hint)
     if index > index_of(log.last_log_id):
-        raise NotAllowed(
+        raise ConditionFailed(
             f"the log of {identity.node_id} ends before entry {index}",
             hint="skip it on the nodes that have it; this one learns that from them" if unfinished is None else hint,
         )
     (entry,) = await store.log.read(index, index + 1, 0)
     if not _is_command(entry, identity.machine):
-        raise NotAllowed(f"entry {index} is no command of {identity.machine}", hint=hint)
+        raise ConditionFailed(f"entry {index} is not a command of {identity.machine}", hint=hint)
     if unfinished not in (None, index):
-        raise NotAllowed(f"entry {index} is not the one that stopped {identity.node_id}", hint=hint)
+        raise ConditionFailed(f"entry {index} is not the one that stopped {identity.node_id}", hint=hint)
     return entry
 
 
