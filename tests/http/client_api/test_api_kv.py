@@ -6,13 +6,14 @@ import asyncio
 import base64
 from contextlib import aclosing
 from typing import Any
+from urllib.parse import quote
 
 import msgspec
 import pytest
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH
-from raftkit_core.types.kv import CompareAndSet, Delete, Get, ListKeys, Put
+from raftkit_core.types.kv import MAX_KEY_BYTES, CompareAndSet, Delete, Get, ListKeys, Put
 from raftkit_http.client.base import HttpClusterClient
 from raftkit_http.protocol.schema import MAX_LIST_BYTES, KeyValueBody, text_of
 from raftkit_http.routes import kv
@@ -45,6 +46,25 @@ async def test_a_key_may_hold_slashes_and_any_percent_encoded_character(api_node
             status, _ = await node.ask("PUT", path, data=b"1")
             assert status == 200
     assert [command.key for command in node.raft.written] == ["a/b", "/? é", "cas", "x/cas"]
+
+
+async def test_the_longest_key_fits_into_a_url_when_every_byte_is_escaped(api_node: Any) -> None:
+    key = "é" * (MAX_KEY_BYTES // 2)
+    escaped = quote(key)
+    async with api_node() as node:
+        assert (await node.ask("PUT", f"/v1/kv/{escaped}?if_revision=0", data=b"1"))[0] == 200
+        assert (await node.ask("POST", f"/v1/kv/{escaped}/cas", json={"expected": "1", "value": "2"}))[0] == 200
+        _, got = await node.ask("GET", f"/v1/kv/{escaped}")
+        assert got["data"] == {"key": key, "value": "2", "revision": 2}
+        _, page = await node.ask("GET", f"/v1/kv?prefix={escaped}&after={escaped}&limit=1000&consistency=stale")
+        assert page["data"]["items"] == []
+        assert (await node.ask("DELETE", f"/v1/kv/{escaped}"))[0] == 200
+
+
+async def test_a_url_above_the_limit_is_refused_with_the_limit(api_node: Any) -> None:
+    async with api_node() as node, node.http.get(f"{node.url}/v1/kv/{'k' * 33_000}") as response:
+        assert response.status == 400
+        assert "a URL may have 32768 bytes" in await response.text()
 
 
 async def test_an_absent_key_is_not_found(api_node: Any) -> None:

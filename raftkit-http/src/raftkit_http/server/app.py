@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
 from aiohttp import web
+from aiohttp.http_exceptions import LineTooLong
 
 from raftkit_core.errors import AddressInUse, ConfigError
 from raftkit_http.protocol.settings import Address
@@ -28,6 +29,8 @@ SHUTDOWN_TIMEOUT = 2.0
 """Seconds for running handlers at :meth:`HttpServer.close` (aiohttp's default: 60)."""
 HEADERS_MAX = 64
 HEADER_LINE_BYTES_MAX = 8190
+URL_BYTES_MAX = 32 * 1024
+"""Enough for two keys of 4,096 bytes, percent-encoded: a list request has ``prefix`` and ``after``."""
 
 STREAMED_PREFIX = ("/raft/", "/v1/")
 """Handlers of these paths read the body themselves, with deadlines of their own."""
@@ -89,7 +92,7 @@ class HttpServer:
             "read_bufsize": READ_BYTES // 4,  # stop reading a body after the first read, until its handler takes it
             "auto_decompress": False,  # a small compressed body could unpack to gigabytes
             "max_headers": HEADERS_MAX,
-            "max_line_size": HEADER_LINE_BYTES_MAX,
+            "max_line_size": URL_BYTES_MAX,
             "max_field_size": HEADER_LINE_BYTES_MAX,
         }
         runner = web.AppRunner(self.app, handle_signals=False, shutdown_timeout=SHUTDOWN_TIMEOUT, **options)
@@ -138,7 +141,10 @@ class _QuietHandler(web.RequestHandler):
     ) -> web.StreamResponse:
         if status != 400:
             return super().handle_error(request, status, exc, message)
-        response = web.Response(status=400, text="this is no valid HTTP request\n")
+        text = "this is not a valid HTTP request"
+        if isinstance(exc, LineTooLong):
+            text = f"a line is too long: a URL may have {URL_BYTES_MAX} bytes, a header {HEADER_LINE_BYTES_MAX}"
+        response = web.Response(status=400, text=f"{text}\n")
         response.force_close()
         return response
 
