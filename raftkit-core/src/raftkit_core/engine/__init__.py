@@ -1,11 +1,13 @@
 """The Raft algorithm as a pure function: ``(state, event, now) → commands``. No clock, randomness, IO or tasks.
 
+The algorithm is kept apart from its effects so that tests and the simulator can replay any order of events exactly.
+
 ::
 
     clients   peers              Engine                     runtime
        |        |                  |                           |
        |--------+-- handle_* ----->|                           |
-       |                           |--- commands ------------->|  log lane:  SaveVote, Append, Delete…, Purge
+       |                           |--- commands ------------->|  log:       SaveVote, Append, Delete…, Purge
        |                           |                           |  network:   SendVote, Replicate, SendHeartbeat…
        |                           |                           |  machine:   Commit, BuildSnapshot, InstallSnapshot
        |                           |<-- on_log_flushed --------|  replies:   Respond, parked until `when` is flushed

@@ -1,4 +1,8 @@
-"""A campaign in progress and its votes."""
+"""The vote count of one election campaign.
+
+A campaign spans many events, so its votes are collected here. It counts each node once, and is won only with a majority
+of every configuration in the membership that it started with.
+"""
 
 from __future__ import annotations
 

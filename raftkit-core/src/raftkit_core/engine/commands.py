@@ -1,7 +1,8 @@
-"""Commands from the engine to the runtime, run in the order they are emitted.
+"""The commands that the engine emits and the runtime runs.
 
-Log commands (``SaveVote``, ``SaveLease``, ``AppendInputEntries``, ``DeleteConflictLog``, ``PurgeLog``) are written in
-order and wait for nothing else. Other commands wait until the log write ``when`` is flushed (0: run at once).
+The engine does no IO, so it describes each effect as an immutable value. Log commands (``SaveVote``, ``SaveLease``,
+``AppendInputEntries``, ``DeleteConflictLog``, ``PurgeLog``) are written in the order of emission and wait for nothing
+else. No other command may run before the log write ``when`` is flushed (0: run at once).
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ class SaveVote(msgspec.Struct, frozen=True, gc=False):
 
 
 class SaveLease(msgspec.Struct, frozen=True, gc=False):
-    """Log: make the largest acknowledged lease durable (``save_identity``), before it is acknowledged."""
+    """Log: save the longest leader lease that this node has accepted (``save_identity``), before acknowledging it."""
 
     when: ClassVar[IoId] = 0
     io_id: IoId
@@ -44,7 +45,8 @@ class AppendInputEntries(msgspec.Struct, frozen=True, gc=False):
 
 
 class DeleteConflictLog(msgspec.Struct, frozen=True, gc=False):
-    """Log: remove ``since`` and everything after it (``LogBatch.truncate_since``). Answers no client."""
+    """Log: remove ``since`` and everything after it (``LogBatch.truncate_since``). Clients that wait for the removed
+    entries keep waiting."""
 
     when: ClassVar[IoId] = 0
     io_id: IoId
@@ -79,8 +81,8 @@ class Replicate(msgspec.Struct, frozen=True, gc=False):
     """Send entries ``(prev_log_id, last_index]`` to ``target`` (``RaftNetwork.append_entries``).
 
     Sent in order, in as many requests as their size needs; a probe (``single``) is one request with what fits. With
-    ``last_index == prev_log_id.index`` the request is empty. ``seq`` and ``sent_at`` return with the answer and tell
-    which reads and which lease it confirms.
+    ``last_index == prev_log_id.index`` the request is empty. ``seq`` and ``sent_at`` come back with the response, and
+    determine which reads it confirms and how far it extends the lease.
     """
 
     when: IoId
@@ -202,7 +204,8 @@ class InstallSnapshot(msgspec.Struct, frozen=True):
 
 
 class Respond(msgspec.Struct, frozen=True):
-    """Answer ``request_id``. Dropped if ``under`` is set and no longer this node's vote when the answer can be sent."""
+    """Send the response to ``request_id``. It is dropped if ``under`` is set and is no longer this node's vote by the
+    time the response can be sent."""
 
     when: IoId
     request_id: RequestId

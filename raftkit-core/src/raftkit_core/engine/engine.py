@@ -1,5 +1,8 @@
 """The engine's entry point: events go in, commands come out.
 
+:class:`Engine` routes each event to its handlers, so the runtime and the tests need only this class. It does no IO and
+reads no clock: the same state, events, times and random numbers always give the same commands.
+
 ``handle_*`` methods take requests, ``on_*`` methods the results of earlier commands. ``now`` is the node's monotonic
 time in seconds. After every call the caller runs :attr:`Engine.commands` in order and empties it.
 """
@@ -122,7 +125,7 @@ class Engine:
         return None if self._parts.leader is None else self._parts.leader.progress
 
     def acked_at(self, node_id: NodeId) -> float | None:
-        """When the last message that ``node_id`` answered was sent; None if there is none."""
+        """Send time of the last message that ``node_id`` responded to; None if there is none."""
         return None if self._parts.leader is None else self._parts.leader.acked_at.get(node_id)
 
     def last_quorum_acked(self, now: float) -> float | None:
@@ -151,7 +154,8 @@ class Engine:
         return acked + self._parts.config.leader_lease * (1 - self._parts.config.max_clock_drift)
 
     def quorum_lease_until(self, now: float) -> float:
-        """Until when this node may propose, by the last answers of a quorum; minus infinity if it does not lead."""
+        """The time until which this node may propose, given the last responses of a quorum; minus infinity if it does
+        not lead."""
         return float("-inf") if self._parts.leader is None else self._vote.quorum_lease_until(now)
 
     def is_foreign_store(self, node_id: NodeId, store_id: str) -> bool:
@@ -159,13 +163,14 @@ class Engine:
         return self._parts.is_foreign_store(node_id, store_id)
 
     def refuses_store(self, node_id: NodeId, store_id: str, its_log_id: LogId | None) -> bool:
-        """Whether ``node_id`` has a foreign store, and no newer log that could explain it."""
+        """Whether to refuse the candidate ``node_id``: the membership binds it to another store, and its log is not
+        newer than this node's, so it cannot have rejoined unnoticed."""
         return self._parts.refuses_store(node_id, store_id, its_log_id)
 
     def log_id_at(self, index: int) -> LogId | None:
         return self._parts.state.log.get(index)
 
-    # --- life -------------------------------------------------------------------------------------------------------
+    # --- startup and timers -------------------------------------------------------------------------------------------
 
     def startup(self, now: float) -> None:
         """Start as follower or learner, even if the saved vote is this node's own: the earlier process may have sent
@@ -174,7 +179,8 @@ class Engine:
         state = parts.state
         state.check()
         if not state.is_pristine:
-            # It may have acknowledged a lease just before the stop: grant no vote for the longest one ever.
+            # The node may have acknowledged a lease just before it stopped, so it grants no vote for the duration of
+            # the longest lease it has ever acknowledged.
             state.hold_until = now + state.largest_lease_ms / 1000
         parts.redraw_election_timeout(now)
         self._server_state.refresh()
@@ -233,7 +239,7 @@ class Engine:
         if config.enable_heartbeat and now >= leader.next_heartbeat:
             leader.next_heartbeat += config.heartbeat_interval
             if leader.next_heartbeat <= now:
-                # Skip missed beats, so that a pause causes neither a burst nor drift.
+                # Skip missed heartbeats, so that a pause causes neither a burst nor drift.
                 missed = int((now - leader.next_heartbeat) / config.heartbeat_interval) + 1
                 leader.next_heartbeat += missed * config.heartbeat_interval
             self._replication.heartbeat(now)
@@ -255,7 +261,7 @@ class Engine:
         return state.membership.is_settled and index_of(state.applied) >= index_of(state.membership.effective.log_id)
 
     def _tick_reads(self, now: float) -> None:
-        """Refuse reads that no quorum has confirmed in time; repeat a round whose answers are late."""
+        """Refuse reads that no quorum has confirmed in time; repeat a round whose responses are late."""
         parts = self._parts
         leader = parts.leader
         assert leader is not None
@@ -331,8 +337,8 @@ class Engine:
                 parts.output.push(Respond(0, request_id, read_log_id))
             return
         if by_lease and now >= self._vote.quorum_lease_until(now):
-            # A message round may still confirm the leader: after its election, near the end of the lease, or after a
-            # transfer. Without a recent quorum of answers it is not worth trying.
+            # The lease for reads is over. A heartbeat round could confirm the leader right after its election, near the
+            # end of the lease, or after a transfer. But no quorum has responded recently, so refuse.
             for request_id in request_ids:
                 parts.output.push(Respond(0, request_id, self._leader.no_quorum(leader, now)))
             return
@@ -341,7 +347,7 @@ class Engine:
         self._replication.confirm_reads(now)
 
     def handle_transfer_leader(self, to: NodeId | None, request_id: RequestId, now: float) -> None:
-        """Transfer leadership; answered at the end of the transfer. Ends reads by lease for this leader."""
+        """Transfer leadership, and respond when the transfer ends. This leader serves no more reads by lease."""
         leader = self._parts.leader
         refusal = self._leader.refusal(now)
         if leader is None or refusal is not None:
@@ -352,7 +358,7 @@ class Engine:
     def on_transfer_response(
         self, session: int, target: NodeId, response: TransferLeaderResponse | None, now: float
     ) -> None:
-        """The target's answer to a transfer request; None if it did not answer."""
+        """The target's response to a transfer request; None if it did not answer."""
         leader = self._parts.leader
         if leader is not None and leader.session == session:
             self._hand_over.on_response(leader, target, response, now)
@@ -395,7 +401,7 @@ class Engine:
 
     def handle_transfer_request(self, request: TransferLeaderRequest, request_id: RequestId, now: float) -> None:
         """Campaign at once for the leader that asks, if it is still leader and this node has its whole log, durably.
-        The leader's vote goes along as proof, so that its followers may vote despite their lease."""
+        The vote requests carry the leader's vote as proof, so that its followers may vote despite their lease."""
         parts = self._parts
         state = parts.state
         accepted = (
@@ -412,7 +418,7 @@ class Engine:
         if accepted:
             self._establish.elect(now, transfer_of=request.vote)
 
-    # --- finished effects -------------------------------------------------------------------------------------------
+    # --- results of commands ------------------------------------------------------------------------------------------
 
     def on_log_flushed(self, io_id: IoId, now: float) -> None:
         """Log writes up to ``io_id`` are durable: count this node's own vote and entries, apply what is committed."""
@@ -429,13 +435,13 @@ class Engine:
             self._snapshot.go_on_purging(now)
 
     def on_commit_notice_due(self, now: float) -> None:
-        """Tell the commit index to idle peers that have not heard of it since ``ReplicateCommitted``."""
+        """Send the commit index to idle peers that have not received it since ``ReplicateCommitted`` was emitted."""
         leader = self._parts.leader
         if leader is not None and leader.owes_notice:
             self._replication.tell_committed(leader.noticed_commit, now)
 
     def handle_tell_committed(self, now: float) -> None:
-        """Tell the commit index at once to idle peers that have not heard of it, because a read there waits for it."""
+        """Send the commit index at once to idle peers that lack it, because a read on a peer waits for it."""
         if self._parts.leader is not None:
             self._replication.tell_committed(index_of(self._parts.state.committed), now)
 
@@ -449,7 +455,7 @@ class Engine:
                 self._snapshot.on_applied(now)
 
     def on_vote_response(self, sender: Vote, target: NodeId, response: VoteResponse, now: float) -> None:
-        """``sender`` is the vote of the campaign that asked."""
+        """Handle a peer's response to a vote request. ``sender`` is the vote that this node campaigned with."""
         self._establish.handle_vote_response(sender, target, response, now)
 
     def on_pre_vote_response(self, sender: Vote, target: NodeId, response: VoteResponse, now: float) -> None:
@@ -487,7 +493,7 @@ class Engine:
         response: InstallSnapshotResponse,
         now: float,
     ) -> None:
-        """The answer to a snapshot transfer; a greater vote in it ends this leadership."""
+        """The response to a snapshot transfer; a greater vote in it ends this leadership."""
         parts = self._parts
         if parts.leader is None or parts.leader.session != session:
             return

@@ -1,4 +1,8 @@
-"""The settings that the engine needs. Durations are in seconds, like ``now``."""
+"""The part of the configuration that the engine needs.
+
+Users give durations in milliseconds. They are converted here once, so that every duration in the engine is in seconds,
+like ``now``, unless its name ends in ``_ms``.
+"""
 
 from __future__ import annotations
 

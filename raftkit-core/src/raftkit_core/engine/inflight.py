@@ -1,4 +1,8 @@
-"""Requests in flight to a peer."""
+"""The record of one replication request that has no response yet.
+
+The leader uses these records to limit the requests in flight and to keep the entries that a peer still needs. A record
+is immutable and holds positions only, never entries.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,9 @@
-"""Tracks the writes sent to the log, and which of them are durable.
+"""Tracks which log writes are durable, because the engine runs ahead of the disk.
 
 Every write has a number, its ``io_id``. Whether an entry is flushed depends on the io_id of its write, not on its
 index: an index may be truncated and written again, and the old write must not count for the new entry.
+
+``flushed_log_id`` therefore never covers an entry of the current log that a crash could lose.
 """
 
 from __future__ import annotations
@@ -44,7 +46,8 @@ class IoState:
         return io_id
 
     def submit_purge(self, upto: LogId, now: float) -> int:
-        """Register a purge. When it is durable, everything up to ``upto`` is, by the snapshot that replaces it."""
+        """Register a purge. Once it is flushed, everything up to ``upto`` counts as durable, because a snapshot holds
+        it."""
         self.last_io += 1
         self._pending.append((self.last_io, now, 0, upto, 0))
         return self.last_io

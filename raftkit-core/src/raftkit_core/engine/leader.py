@@ -1,4 +1,8 @@
-"""The state of a leader. A node leads if and only if it has a :class:`Leader`, which only an election creates."""
+"""The state that exists only during one leadership: peer progress, waiting reads and a transfer in progress.
+
+A node leads if and only if it has a :class:`Leader`, which only an election creates. Stepping down drops the whole
+object, so nothing that one leadership learned can count for the next.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from raftkit_core.types.vote import Vote
 
 
 class PendingRead:
-    """A read waiting for a quorum of answers to messages sent after it arrived (with a greater ``seq``)."""
+    """A read waiting for a quorum of responses to messages sent after it arrived (with a greater ``seq``)."""
 
     __slots__ = ("arrived_at", "read_log_id", "request_id", "seq")
 
@@ -39,7 +43,8 @@ class Transfer:
 
 
 class Leader:
-    """One leadership. ``session`` is unique in this process, so that late answers to an earlier one can be dropped."""
+    """One leadership. ``session`` is unique in this process, so that late responses to an earlier one can be
+    dropped."""
 
     __slots__ = (
         "acked_at",
@@ -88,7 +93,7 @@ class Leader:
         self.base_time_ms = base_time_ms
         self.next_heartbeat = now
         self.seq = 0
-        """Grows with every message; answers return it."""
+        """Sequence number of the last message sent; each response is reported with the number of its request."""
         self.epoch = 0
         self.greatest_acked = -1
         """The greatest index acknowledged by any peer."""
@@ -104,7 +109,7 @@ class Leader:
         self.is_demoted = False
         """Whether the transfer that follows this leader's demotion has begun."""
         self.owes_notice = False
-        """Whether a notice of the commits up to ``noticed_commit`` is ordered for idle peers."""
+        """Whether a notice of the commits up to ``noticed_commit`` is scheduled for idle peers."""
         self.noticed_commit = -1
         self.uncommitted: deque[tuple[int, int]] = deque()
         self.uncommitted_bytes = 0

@@ -1,4 +1,8 @@
-"""All log ids of a log in little memory: one item per leader, because a leader's entries are consecutive."""
+"""The log ids of the whole log, kept in memory so that the engine never reads storage.
+
+One item for each leader is enough, because a leader's entries are consecutive. The list has no holes, and its leader
+ids never decrease.
+"""
 
 from __future__ import annotations
 

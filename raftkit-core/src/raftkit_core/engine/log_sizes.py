@@ -1,15 +1,19 @@
-"""Estimates how many bytes of log follow an index, to within 1 % of the log."""
+"""Estimates how many bytes of log follow an index, for the snapshot policy and the limits on kept entries.
+
+A size for each entry would take too much memory, so only checkpoints are kept, about 1 % of the log apart. An estimate
+may be too large, but never leaves out bytes that were added.
+"""
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 
 PRECISION = 128
-"""A new mark is set when the log has grown by this fraction."""
+"""A new checkpoint is added when the log has grown by 1/PRECISION of its size since the last one."""
 
 
 class LogSizes:
-    """Marks of an index and the bytes counted up to it. The first mark is the begin of the log."""
+    """Checkpoints, each an index and the bytes counted up to it. The first one is the start of the log."""
 
     __slots__ = ("_indexes", "_totals", "total")
 

@@ -1,4 +1,4 @@
-"""The committed membership and the effective one.
+"""Keeps the committed membership beside the effective one, because a membership entry can be truncated.
 
 A configuration is used as soon as its entry is appended, committed or not. There is at most one uncommitted membership,
 so that a truncation can always return to the committed one.
@@ -38,7 +38,7 @@ class MembershipState:
             self.committed = self.effective
 
     def move(self, given: StoredMembership) -> None:
-        """The members are at the addresses that ``given`` names, unless the log has a newer membership."""
+        """Use the addresses in ``given`` for the members, unless the log has a newer membership."""
         is_settled = self.committed is self.effective
         self.committed = self.committed.with_addresses(given)
         self.effective = self.committed if is_settled else self.effective.with_addresses(given)

@@ -1,4 +1,8 @@
-"""The engine's output queue: handlers add commands, the runtime takes them."""
+"""The engine's output queue: handlers add commands to it instead of doing IO, and the runtime takes them.
+
+Commands leave in the order they were added. ``queue`` is always the same list object, so the runtime may keep a
+reference to it.
+"""
 
 from __future__ import annotations
 

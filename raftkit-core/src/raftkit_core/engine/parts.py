@@ -1,4 +1,8 @@
-"""State, settings and output queue, shared by all handlers."""
+"""The state, settings and output queue that all handlers share, so that each fact is stored once.
+
+What the effective membership means for this node is cached in a :class:`View`. The view is recomputed on the first use
+after the membership changes, so handlers never see a stale one.
+"""
 
 from __future__ import annotations
 

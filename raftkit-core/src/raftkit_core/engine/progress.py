@@ -1,13 +1,15 @@
-"""The leader's knowledge of one peer's log.
+"""What the leader knows about one peer's log, which decides what to send next and what is committed.
+
+``matching`` rises only when the peer acknowledges entries. A peer is in one of four states:
 
 - ``PROBE``: it is unknown what matches beyond ``matching``; at most one request is in flight.
 - ``PIPELINE``: the log matches; up to ``max_inflight`` requests are in flight, and ``next_index`` advances on send.
 - ``SNAPSHOT``: the peer needs purged entries; one transfer is in flight. After a failure a probe checks first whether
-  the snapshot arrived and only the answer was lost.
+  the snapshot arrived and only the response was lost.
 - ``REVERTED``: the peer lost acknowledged entries under the same store id; it gets only heartbeats.
 
 A conflict, error or reconnect raises ``epoch``, drops what is in flight and returns to PROBE at ``matching + 1``.
-Answers count only under the current epoch.
+Responses count only under the current epoch.
 """
 
 from __future__ import annotations
@@ -30,11 +32,12 @@ class ProgressState(Enum):
 
 PIPELINE: Final = ProgressState.PIPELINE
 REVERTED: Final = ProgressState.REVERTED
-"""Module constants, because they are read for every answer."""
+"""Aliases of the enum members; they are read for every response, and a global is faster to look up."""
 
 
 class ProgressEntry:
-    """Invariants: ``matching`` never falls; ``matching.index < next_index``; ranges in flight are consecutive."""
+    """Replication progress of one peer. ``matching`` never falls unless the peer has lost data; ``matching.index <
+    next_index``; the ranges in flight are consecutive."""
 
     __slots__ = (
         "epoch",

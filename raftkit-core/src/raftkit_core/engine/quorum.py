@@ -1,7 +1,9 @@
-"""Finds the position that a quorum has reached.
+"""Finds the position that a quorum has reached, for commits, leases and reads.
 
-Sorts the values of each configuration, takes the majority-th greatest, and the minimum over all configurations.
-Computed anew each time: that is cheap, and an incremental version could commit to a minority by mistake.
+A result is always reached by a majority of every configuration, so in a joint membership by both the old and the new
+voters.
+
+It is computed anew each time: that is cheap, and an incremental version could commit to a minority by mistake.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""The state of a node as if every emitted command were done; :mod:`.io_state` tracks what is durable.
+"""The Raft state of a node, in memory so that the engine decides without IO.
+
+It is the state as if every emitted command were done; :mod:`.io_state` tracks what is durable.
 
 Invariants: ``purged ≤ committed ≤ last_log_id`` and ``submitted ≤ committed`` (see :meth:`RaftState.check`). ``purged``
 is at most the snapshot's end, or what a durable machine has applied.
@@ -73,7 +75,7 @@ class RaftState:
         self.last_time_ms = last_time_ms
         """Cluster time of the last entry seen; never falls."""
         self.accepted: LogId | None = None
-        """Last log id that the leader ``accepted_under`` has verified here; a follower commits no further."""
+        """The last log id known to match the log of the leader ``accepted_under``; a follower commits no further."""
         self.accepted_under: LeaderId = ZERO_LEADER_ID
         self.last_contact: float | None = None
         self.election_deadline = 0.0
@@ -114,7 +116,7 @@ class RaftState:
             self.accepted = log_id
 
     def check(self) -> None:
-        """Check the order of all positions."""
+        """Assert that the purged and submitted positions are committed, and that the commit index is in the log."""
         committed = index_of(self.committed)
         assert index_of(self.log.purged) <= max(committed, -1), f"purged {self.log.purged} beyond {self.committed}"
         assert committed <= self.log.last_index, f"committed {self.committed} beyond the log {self.log.last}"

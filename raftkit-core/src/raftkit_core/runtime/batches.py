@@ -1,7 +1,9 @@
 """Turns committed entries into batches for the state machine.
 
-Plain commands are decoded together. Other entries are handled one by one: memberships, commands for the system machine,
-and session writes, of which a repeated one gets the first one's outcome. Nothing here awaits.
+The log also holds entries that the application's machine must not see: memberships, commands for the system machine,
+and retries of session writes, which get the outcome of the first attempt. They are handled here one by one; plain
+commands are decoded together. Each entry has the same outcome on every node, wherever the batches are cut. Nothing here
+awaits.
 """
 
 from __future__ import annotations
@@ -48,7 +50,7 @@ _SKIPPED = object()
 
 
 class Duplicate:
-    """A session write that was carried out before: it gets the outcome of the first one."""
+    """A retry of a session write that was already applied; it gets the outcome of the first attempt."""
 
     __slots__ = ("_decode", "_remembered")
 
@@ -57,7 +59,8 @@ class Duplicate:
         self._decode = decode
 
     def outcome(self) -> tuple[LogId, Any]:
-        """Log id and result of the first write; a refusal is returned as a ``RaftError``. Only for settled batches."""
+        """Log id and result of the first write; a refusal is returned as a ``RaftError``. Call it only after
+        :meth:`Batch.settle`."""
         kept = self._remembered
         refusal = kept.refusal()
         if refusal is None:
@@ -86,9 +89,10 @@ class Batch:
     """Positions of commands in ``entries``, by log index."""
     is_sealed = False
     raises_level = False
-    """Whether it is one entry that raises a level."""
+    """Whether the batch is a single entry that raises a feature version."""
     outcomes = b""
-    """The packed outcomes of all its entries, once it is settled; empty if the cluster's level has none."""
+    """The packed outcomes of all entries, set by :meth:`settle`; empty if the cluster's feature version does not hash
+    outcomes."""
 
     def __init__(
         self, log: Entries, entries: Sequence[AppliedEntry], system: SystemMachine, read_outcomes: OutcomeReader
@@ -112,7 +116,8 @@ class Batch:
         return self._system.seal()
 
     def settle(self, results: Sequence[Any]) -> None:
-        """Add the machine's results to the system machine. Idempotent."""
+        """Record the machine's results in the system machine: in the outcome hash, and for client sessions.
+        Idempotent."""
         system = self._system
         if system.hashes_outcomes and not self.outcomes:
             self.outcomes = packed(self._outcomes_of(results))
@@ -165,7 +170,7 @@ class BatchMaker:
         self._system = system
         self._levels = Levels.of(machine)
         self._is_too_new = False
-        """Whether the machine's code no longer supports the cluster's level."""
+        """Whether the machine's code has dropped support for the cluster's feature version."""
         self._has_transactions = False
         self._decode_plain = plain_decoder(machine.name)
         self._codec: object = None
@@ -178,7 +183,7 @@ class BatchMaker:
         """Decode a batch from the first of ``entries``, which must follow ``applied_index``.
 
         An unreadable command is refused, on every node alike, instead of stopping them all. An entry that raises a
-        level is a batch of its own. Raises: LevelMismatch.
+        feature version is a batch of its own. Raises: LevelMismatch.
         """
         if self._has_transactions and (length := batch_length(entries.payloads, entries.size_bytes)) < len(entries):
             entries = entries.part(0, length)
@@ -207,7 +212,7 @@ class BatchMaker:
         return batch
 
     def take_up_level(self) -> None:
-        """Set the machine's level to the cluster's. Raises: LevelMismatch."""
+        """Set the machine's feature version to the cluster's. Raises: LevelMismatch."""
         levels = self._levels
         level = self._system.level(levels.name)
         levels.check(level)
@@ -266,7 +271,8 @@ class BatchMaker:
                 self._system.raise_level(machine, level, entry.index)
 
     def _decode(self, entry: Entry, envelope: Envelope) -> Any:
-        """A skipped command is not even decoded, since that runs the application's code. Raises: BadCommand."""
+        """Decode a command, or return ``_SKIPPED`` if an operator chose to skip the entry: decoding runs the
+        application's code, which may be what crashed. Raises: BadCommand."""
         return _SKIPPED if entry.log_id in self._skipped() else self._machine.codec.decode_command(envelope.body)
 
     def _add_command(self, batch: MixedBatch, entry: Entry, command: Any) -> None:
@@ -278,7 +284,7 @@ class BatchMaker:
             batch.listed.append(AppliedEntry(entry.log_id, entry.time_ms, command))
 
     def _prepare_once(self, batch: MixedBatch, entry: Entry, envelope: Envelope) -> None:
-        """Prepare a session write: only a new one reaches its machine. Raises: BadCommand."""
+        """Add a session write to ``batch``; it reaches its machine only if it is not a retry. Raises: BadCommand."""
         codec = self._machine.codec
         command: Any = None
         is_for_system = envelope.machine == SYSTEM_MACHINE
@@ -308,7 +314,7 @@ class BatchMaker:
             self._add_command(batch, entry, command)
 
     def _encode_result(self, result: Any) -> bytes:
-        """Encode a result as the cluster's level does, so that every node remembers the same bytes."""
+        """Encode a result in the form of the cluster's feature version, so that every node remembers the same bytes."""
         codec, level = self._machine.codec, self._machine.cluster_level
         if level < self._levels.newest and isinstance(codec, MsgspecCodec):
             result = self._levels.as_read_at(level, result)
@@ -321,7 +327,7 @@ class BatchMaker:
 
 
 def _unknown(first: LogId, last: LogId) -> None:
-    """During recovery, no proposed commands are known."""
+    """The default for ``commands_of``: during recovery, no decoded commands are known."""
 
 
 _body = attrgetter("body")

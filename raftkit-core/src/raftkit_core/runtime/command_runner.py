@@ -1,7 +1,8 @@
 """Runs the engine's commands: log writes at once, others when the log is durable up to their ``when``.
 
-Network, state machine and answers wait for the log, never the other way round. Commands that wait for the same write
-run in the order they were emitted.
+This is where "durable before it is sent" is enforced: a command whose log write is not flushed yet is parked. Network,
+state machine and responses wait for the log, never the other way round. Commands that wait for the same write run in
+the order they were emitted.
 """
 
 from __future__ import annotations
@@ -93,7 +94,8 @@ class CommandRunner:
         self._waiting = waiting
         self._instruments = instruments
         self._notify = notify
-        """Report a finished effect to the engine; ``_notify_now`` runs a turn for it if none is due."""
+        """Report a finished effect to the engine; ``_notify_now`` also runs a loop iteration at once if none is
+        scheduled."""
         self._notify_now = notify_now
         self._failed = failed
         self._parked: list[tuple[int, Command]] = []
@@ -103,7 +105,7 @@ class CommandRunner:
         self._commands = engine.commands
         self._io = engine.state.io
         self.is_running = False
-        """Whether :meth:`run` is active; it also reports what finishes meanwhile."""
+        """Whether :meth:`run` is active; if so, it reports entries applied meanwhile to the engine itself."""
         self.applied: LogId | None = None
         """Last entry applied during :meth:`run`, still to be reported to the engine."""
         self._requests = RequestCache()
@@ -183,7 +185,7 @@ class CommandRunner:
                 if self._parked:
                     self.release()
             if worker.is_ordered:
-                self.apply()  # after the answers to a leader, which need only the log
+                self.apply()  # after the responses to the leader, which need only the log
             applied = self.applied
             if applied is not None:
                 self.applied = None
@@ -281,7 +283,7 @@ class CommandRunner:
     def _respond(self, command: Respond) -> None:
         under = command.under
         if under is not None and under is not (vote := self._engine.vote) and under != vote:
-            # The answer was made under an older vote: nobody may believe it.
+            # The response was made under an older vote, so it is no longer valid.
             self._waiting.respond(command.request_id, PeerBusy("the vote changed before the answer was durable"))
             return
         self._waiting.respond(command.request_id, command.response)
@@ -294,7 +296,7 @@ class CommandRunner:
         )
         self._writer.retire(lambda: self._retire_store(reason), error)
 
-    # --- votes and hand-over ----------------------------------------------------------------------------------------
+    # --- votes and leadership transfer --------------------------------------------------------------------------------
 
     def _client(self, target: NodeId) -> RaftNetwork | None:
         node = self._engine.effective.nodes.get(target)
@@ -457,10 +459,10 @@ class CommandRunner:
         self._requests.clear()
         self._unconnected.clear()
 
-    # --- the end ----------------------------------------------------------------------------------------------------
+    # --- cleanup and shutdown -----------------------------------------------------------------------------------------
 
     def sweep(self, now: float) -> None:
-        """Drop calls that their transport should have ended long ago, and answers that no caller waits for."""
+        """Drop calls that their transport should have ended long ago, and responses that no caller waits for."""
         if now - self._swept_at < SWEEP_SECONDS:
             return
         self._swept_at = now

@@ -1,6 +1,7 @@
-"""Reports changes of a node to its instruments, and keeps recent events for operators.
+"""Reports changes of a node to its instruments, and keeps recent events so that operators can see what happened.
 
-``/v1/events`` and ``/ui`` show the events. They are information only: nothing depends on them.
+``/v1/events`` and ``/ui`` show the events. Each change is reported once, and only the last ``EVENTS_KEPT`` events are
+kept. They are information only: no decision of the node depends on them.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ class EventLog(Instrument):
         if state is ServerState.CANDIDATE:
             self.counters.elections_started += 1
         elif state is ServerState.LEADER:
-            # A single voter campaigns and wins in one turn, so its campaign was not reported.
+            # A single voter campaigns and wins in one loop iteration, so its campaign was not reported.
             self.counters.elections_started += before is not ServerState.CANDIDATE
             self.counters.elections_won += 1
         elif before is ServerState.CANDIDATE:

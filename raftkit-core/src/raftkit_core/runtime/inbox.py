@@ -1,4 +1,8 @@
-"""Bounded, ordered queue of requests from clients and peers; single writes next to each other are joined."""
+"""The queue of requests from clients and peers that wait for the node's next loop iteration.
+
+Consecutive single writes are joined into one request, so that they share one append. Requests leave in the order they
+arrived. The queue is bounded in requests and in bytes; beyond that, callers get ``Overloaded``.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +23,10 @@ from raftkit_core.types.ids import RequestId
 MAX_QUEUED = 65536
 """Limit of queued requests; above it, new ones get ``Overloaded``."""
 MAX_QUEUED_BYTES = 128 * 1024 * 1024
-"""Limit of queued writes in bytes; at it, new ones get ``Overloaded``. It is above what may be uncommitted, so that
-writes of one moment are judged by ``max_uncommitted_bytes``."""
+"""Limit of queued writes in bytes; at it, new ones get ``Overloaded``. It is larger than the default
+``max_uncommitted_bytes``, so that this setting, not the queue, limits a burst of writes."""
 MAX_JOINED = 256
-"""Limit of single writes joined into one request, so that one loop turn stays short."""
+"""Limit of single writes joined into one request, so that one loop iteration stays short."""
 
 
 class ClientWrite(msgspec.Struct):
@@ -42,7 +46,7 @@ class ClientWrite(msgspec.Struct):
     is_joined: bool = False
 
     def is_whole(self) -> bool:
-        """Whether the first and the last column are equally long: an interrupt may hit between two appends."""
+        """Whether all columns are equally long. A ``KeyboardInterrupt`` in :meth:`Inbox.join` can leave them uneven."""
         return len(self.payloads) == len(self.timeouts)
 
     def size_bytes(self) -> int:
@@ -84,7 +88,7 @@ Request: TypeAlias = ClientWrite | Read | Call
 
 
 class Balancer:
-    """Splits a turn between requests and effects; a side that uses its whole share gets a larger one."""
+    """Splits a loop iteration between requests and effects; a side that uses its whole share gets a larger one."""
 
     def __init__(self, total: int = 10000) -> None:
         self._total = total
@@ -92,7 +96,7 @@ class Balancer:
         self.effects = total - self.requests
 
     def turned(self, requests: int, effects: int) -> None:
-        """Adjust the shares to what the last turn took, if it left work over."""
+        """Adjust the shares after an iteration that left work over, given how many of each it processed."""
         if effects >= self.effects:
             self.requests = max(1, self.requests * 15 // 16)
         elif requests >= self.requests:
@@ -101,11 +105,12 @@ class Balancer:
 
 
 class Inbox:
-    """Used by one loop, in one thread."""
+    """The request queue of one node. It must be used only from the thread of the node's event loop."""
 
     def __init__(self) -> None:
         self.requests: deque[Request] = deque()
-        """In order. Only to be looked at from outside: :meth:`put` and the ``take`` methods change it."""
+        """Queued requests, oldest first. Read only for other classes: :meth:`put` and the ``take`` methods change
+        it."""
         self.write_bytes = 0
         """Payload bytes of queued writes."""
         self._joined = 0
@@ -123,10 +128,10 @@ class Inbox:
     def __iter__(self) -> Iterator[Request]:
         return iter(self.requests)
 
-    # --- in ---------------------------------------------------------------------------------------------------------
+    # --- adding requests ----------------------------------------------------------------------------------------------
 
     def join(self, payload: bytes, command: Any, future: Future[Any], timeout: float) -> bool:
-        """Add a write to the last request if that is open and has room; return whether it was added."""
+        """Add a write to the last request if that is open and not full; return whether it was added."""
         write = self._open
         if write is None or len(write.payloads) >= MAX_JOINED or get_ident() != self._thread_id:
             return False
@@ -141,21 +146,22 @@ class Inbox:
         return True
 
     def check_capacity(self) -> None:
-        """Raises: Overloaded."""
+        """Raise ``Overloaded`` if ``MAX_QUEUED`` requests are queued."""
         if len(self.requests) + self._joined >= MAX_QUEUED:
             raise Overloaded(f"{MAX_QUEUED} requests wait for this node", hint="wait for earlier ones first")
 
     def check_write_capacity(self) -> None:
-        """Raises: Overloaded."""
+        """Raise ``Overloaded`` if ``MAX_QUEUED_BYTES`` of writes are queued."""
         if self.write_bytes >= MAX_QUEUED_BYTES:
             raise Overloaded(
                 f"{self.write_bytes} bytes of writes wait for this node", hint="wait for earlier ones first"
             )
 
     def put(self, request: Request) -> None:
-        """Append ``request``. Nothing joins a write with a condition: neighbours would change what it depends on.
+        """Append ``request``. A conditional write is never joined with others, which would change the log that its
+        condition is checked against.
 
-        Raises: Overloaded for a write behind too many bytes of others.
+        Raises: Overloaded for a write if the queued writes are at their limit in bytes.
         """
         self._open = None
         if type(request) is ClientWrite:
@@ -171,7 +177,7 @@ class Inbox:
         self.write_bytes += sum(write.size_bytes() for write in writes)
         self.requests.extendleft(reversed(writes))
 
-    # --- out --------------------------------------------------------------------------------------------------------
+    # --- taking requests ----------------------------------------------------------------------------------------------
 
     def take(self) -> Request:
         """Remove and return the next request."""
@@ -237,14 +243,15 @@ class Inbox:
             self._open = None
         return first
 
-    # --- the end ----------------------------------------------------------------------------------------------------
+    # --- shutdown -----------------------------------------------------------------------------------------------------
 
     def close(self) -> None:
         """Let no write join the last request any more."""
         self._open = None
 
     def refuse_all(self, make_error: Callable[[], RaftError]) -> None:
-        """Fail all waiting callers. Requests in hand may be in the log; for the others ``not_applied`` is certain."""
+        """Fail all waiting callers. Requests that were being processed may be in the log; for the others
+        ``not_applied`` is certain."""
         for request in self.in_hand:
             refuse(_futures_of(request), make_error)
         for request in self.requests:

@@ -1,8 +1,10 @@
 """Lets the log of a restored or recovered cluster continue far ahead of the cluster that its data came from.
 
 Revisions are log indexes. The former cluster may have used indexes that this data lacks, and clients still hold them,
-in watches and in ``if_revision``. So the first node labels its state with an index that the wall clock gives, which no
-cluster has reached by writing. That index also tells every later leader when the cluster began.
+in watches and in ``if_revision``. So the first node labels its state with an index derived from the wall clock, which
+no cluster has reached by writing. That index also tells every later leader when the cluster began.
+
+The index only ever jumps forward, and only on a node that is the sole voter.
 """
 
 from __future__ import annotations
@@ -17,11 +19,12 @@ from raftkit_core.types.log_id import LogId
 from raftkit_core.types.snapshot import SnapshotMeta
 
 INDEXES_PER_SECOND = 2**20
-"""More than any cluster writes."""
+"""Log indexes for each second of wall time; more than any cluster writes in a second."""
 JUMP_MIN = 2**40
-"""The jump if the wall clock is behind the log. No cluster that has not jumped gets this far."""
+"""Size of the jump if the index from the wall clock is behind the log. No cluster reaches this index by writing."""
 CLOCK_INDEX_MAX = 3 * 2**50
-"""A fencing token is an index plus a base of at most 2**52, and JSON numbers are exact below 2**53."""
+"""The largest index taken from the wall clock. A fencing token is an index plus a base of at most 2**52, and must stay
+below 2**53 to be exact in JSON."""
 
 
 def index_after_jump(last_index: int, wall: float) -> int:
@@ -35,7 +38,8 @@ def jumped_at(index: int) -> float | None:
 
 
 def may_jump(identity: StoreIdentity, state: RaftState) -> bool:
-    """Only the sole voter may, and only with its own store: a copy may belong to a cluster that has gone on."""
+    """Whether this node may jump its log index: it is the sole voter, runs on the store that the membership names, and
+    has applied its whole log. A copied store may belong to a cluster that is still running."""
     membership = state.membership.effective.membership
     return (
         tuple(membership.voter_ids) == (identity.node_id,)

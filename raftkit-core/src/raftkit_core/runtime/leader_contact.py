@@ -1,4 +1,9 @@
-"""Notices that this node has lost contact with its cluster, so that callers do not wait here in vain."""
+"""Notices that this node has lost contact with its cluster, so that callers do not wait here in vain.
+
+A follower that is cut off sees no changes, which to a watch looks like an idle cluster. So, with heartbeats enabled, a
+waiting caller gets ``QuorumNotEnough`` after at most ``WATCH_TIMEOUTS`` election timeouts without a leader, at its next
+check. Nothing here changes the engine's state.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +58,8 @@ class LeaderContact:
         return can_fail_over.get() and self._is_silent_for(1)
 
     def check(self) -> None:
-        """Raises: QuorumNotEnough if a caller that waits for changes would miss them here."""
+        """Raise ``QuorumNotEnough`` if this node cannot follow its cluster, so that a waiting caller would miss
+        changes."""
         if can_fail_over.get() and self._is_stalled(self._now()):
             raise QuorumNotEnough(
                 f"{self._engine.config.id} cannot follow its cluster: its storage hangs", hint="ask another node"

@@ -1,7 +1,7 @@
-"""Wakes those who wait for a session's places, or for a change of a line, on this node.
+"""Wakes the callers on this node that wait for a session's lock requests, or for a change of a lock's wait queue.
 
-Every node applies every grant, so a client waits at the node that it talks to. A wake-up costs the same however many
-others wait.
+Every node applies every grant, so a client waits at the node that it talks to, without polling. A wake-up may be
+spurious, so callers check the state again, but no change is missed. A wake-up costs the same however many others wait.
 """
 
 from __future__ import annotations
@@ -12,30 +12,31 @@ from raftkit_core.errors import Stopped
 from raftkit_core.system.machine import SystemMachine
 
 CHANGES_KEPT = 50_000
-"""Names whose last change is remembered. Of others it is only known that it was earlier."""
+"""Limit of lock names whose last change is remembered. For the others only an upper bound of the index is known."""
 
 
 class LockWaiters:
-    """The worker calls :meth:`feed` after each batch that may have changed places."""
+    """The waiters of one node. The worker calls :meth:`feed` after each batch that changed lock requests."""
 
     def __init__(self, system: SystemMachine) -> None:
         self._system = system
         self._waiters: dict[str | int, dict[asyncio.Future[None], None]] = {}
-        """By name for changes of a line, by session for grants and ends of its places."""
+        """Waiters by lock name (for changes of its wait queue) or by session id (for grants and ends of its
+        requests)."""
         self._changed_at: dict[str, int] = {}
         self._known_since = 0
         """Names without an entry have not changed since this index."""
         self._is_closed = False
 
     def changed_at(self, name: str) -> int:
-        """Index after which the line has not changed."""
+        """An index after which the wait queue of ``name`` has not changed."""
         return self._changed_at.get(name, self._known_since)
 
     def feed(self) -> None:
-        """A batch is applied."""
+        """Wake the waiters of the locks and sessions that the last applied batch changed."""
         news, revision = self._system.places.news, self._system.places.revision
         for name in news.names:
-            self._changed_at.pop(name, None)  # the latest stand last
+            self._changed_at.pop(name, None)  # keep the dict ordered by last change
             self._changed_at[name] = revision
             self._wake(name)
         for session in news.sessions:
@@ -46,7 +47,7 @@ class LockWaiters:
             self._known_since = max(self._known_since, self._changed_at.pop(name))
 
     def continue_after(self, index: int) -> None:
-        """The whole state was replaced by that at ``index``."""
+        """Wake all waiters and forget the recorded changes: the state was replaced by a snapshot at ``index``."""
         self._system.places.revision = index
         self._changed_at.clear()
         self._known_since = index
@@ -66,7 +67,8 @@ class LockWaiters:
                 waiter.set_result(None)
 
     async def changed(self, key: str | int, timeout: float) -> None:
-        """Wait until the line of a name, or a place of a session, may have changed, at most ``timeout`` seconds.
+        """Wait until the wait queue of a lock name, or a lock request of a session id, may have changed, at most
+        ``timeout`` seconds.
 
         Raises: Stopped.
         """

@@ -1,7 +1,8 @@
 """Writes the log: joins queued commands into batches and awaits one durable write at a time, in order.
 
-While a write is in progress, further commands gather for the next batch (group commit). No write waits for anything but
-the one before it. A write is never cancelled; a failed one stops the node.
+A sync to disk is slow, so commands that arrive during a write gather for the next batch (group commit). A batch has the
+same effect as its commands run in order. No write waits for anything but the one before it. A write is never cancelled;
+a failed one stops the node.
 """
 
 from __future__ import annotations
@@ -284,7 +285,7 @@ class LogWriter:
         if self.tail.end_bytes > self.tail.trim_at:
             self.tail.trim(last_index)
         if not self._dead:
-            self._flushed(io_id)  # also for a part of a large append: the storage does not stand still
+            self._flushed(io_id)  # also for a part of a large append, to show that the storage is not stalled
         before = self.written
         try:
             self.kick()

@@ -1,4 +1,8 @@
-"""Watch a node's metrics and wait for conditions on them, without the engine's queue."""
+"""Lets callers watch a node's metrics and wait for conditions on them.
+
+Metrics are computed only when read and never pass through the node's request queue, so a slow watcher cannot delay the
+node. A watcher may skip intermediate values, but always gets the latest one.
+"""
 
 from __future__ import annotations
 

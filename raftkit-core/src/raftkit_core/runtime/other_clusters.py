@@ -1,4 +1,8 @@
-"""The alarm about a second cluster with the same name, such as one that a wiped founder has begun."""
+"""Raises an alarm when this node meets a second cluster with the same name.
+
+That happens when a founding node loses its data and initializes again; both clusters may then accept writes. The alarm
+only informs operators and never changes the node's state. At most ``ALARMS_KEPT`` alarms are kept.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +25,8 @@ _REFUSAL = re.compile(rf"belongs to cluster ({_CLUSTER_ID}), this node to ({_CLU
 
 
 def refusal(peer: NodeId, theirs: str, mine: str) -> IdentityError:
-    """The answer to a node of another cluster. Every release uses these words, and the refused node reads the ids from
-    them."""
+    """Build the error that refuses a node of another cluster. Its text must stay the same in every release, because the
+    refused node parses the ids from it."""
     return IdentityError(
         f"{peer} belongs to cluster {theirs}, this node to {mine}",
         hint="check the addresses, and that no data folder was copied",
@@ -44,7 +48,7 @@ class OtherClusters:
         return list(self._met_at)
 
     def met(self, peer: NodeId, cluster_id: str) -> None:
-        """``peer`` has this cluster's name, and another id."""
+        """Raise or renew the alarm about ``peer``, which has this cluster's name but another cluster id."""
         other, known = OtherCluster(node=peer, cluster_id=cluster_id), self.current()
         if other not in known:
             if len(known) >= ALARMS_KEPT or not is_node_id(peer) or not re.fullmatch(_CLUSTER_ID, cluster_id, re.ASCII):

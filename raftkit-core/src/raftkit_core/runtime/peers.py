@@ -1,7 +1,7 @@
-"""One network client per member, and the calls in progress on it.
+"""Keeps one network client for each member, and tracks the calls in progress on it.
 
-Connections outlive leaderships and follow address changes in the membership. A transport that raises, returns a wrong
-type or ignores its timeout costs one call, no more.
+Connections outlive leaderships and follow address changes in the membership. Transports are plugins, so the node is
+shielded from their faults here: one that raises, returns a wrong type or ignores its timeout fails only that call.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from raftkit_core.types.messages import AppendEntriesResponse, HelloResponse, Tr
 from raftkit_core.util.timeouts import forget, within
 
 ANSWERS = frozenset((*get_args(AppendEntriesResponse), VoteResponse, TransferLeaderResponse))
-"""Valid answer types of the calls made here."""
+"""Valid response types of the calls made here."""
 
 _OWN = frozenset(
     (
@@ -36,7 +36,7 @@ _OWN = frozenset(
 )
 
 OVERDUE_SECONDS = 1.0
-"""Grace period after which a call that did not end by its deadline (clause T4) is dropped."""
+"""Seconds after its deadline at which a call that the transport has not ended is dropped."""
 
 
 class PeerMethod:
@@ -132,7 +132,7 @@ class PeerMethod:
 
 
 Done = Callable[[Any, BaseException | None, Any], None]
-"""Called once with the argument of the call, its error or None, and its answer."""
+"""Called once with the argument of the call, its error or None, and its response."""
 
 
 class PeerCalls:
@@ -234,8 +234,8 @@ class PeerTable:
             self._close(client)
 
     async def who_answers(self, target: NodeId, node: Node, timeout: float) -> HelloResponse | None:
-        """The answer of ``target`` at ``node`` to a hello over a new connection; None if there is none, or another node
-        answers."""
+        """The response of ``target`` at ``node`` to a hello over a new connection; None if there is none, or another
+        node answers."""
         try:
             return await self.hello(target, node, timeout)
         except Exception as error:  # a network plugin may raise anything

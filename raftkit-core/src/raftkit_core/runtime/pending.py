@@ -1,8 +1,9 @@
-"""Callers waiting for an answer: writers by log id, other requests by request id.
+"""Tracks the callers that wait for a response: writers by log id, other requests by request id.
 
-A writer is told *applied*, *not applied* (another entry was committed in its place) or *unknown* (timeout, shutdown, or
-superseded by a snapshot). Truncation answers no writer, because a truncated entry can still commit later. The tick
-checks all timeouts, so that a call needs no timer.
+Each caller gets at most one outcome, and a definite one only when it is certain. For a writer that is *applied*, *not
+applied* (another entry was committed at its index) or *unknown* (timeout, shutdown, or superseded by a snapshot).
+Truncation resolves no writer, because a truncated entry can still commit later. The tick checks all timeouts, so that a
+call needs no timer.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class _Writers:
         self.since = since
 
     def waiting(self) -> Iterator[tuple[int, asyncio.Future[Any], float]]:
-        """Index, future and deadline of each caller that has no answer yet."""
+        """Index, future and deadline of each caller that has no response yet."""
         since = self.since
         for index, (future, timeout) in enumerate(zip(self.futures, self.timeouts, strict=True), self.first):
             if not future.done():
@@ -73,7 +74,7 @@ def _cut(queue: deque[_Writers], stop: int) -> _Writers:
 
 
 class WaitingClients:
-    """Answers each future once; cancelled ones are skipped."""
+    """The callers that wait on this node. Each future is resolved once; cancelled ones are skipped."""
 
     def __init__(self) -> None:
         self.writers: dict[LeaderId, deque[_Writers]] = {}
@@ -83,7 +84,8 @@ class WaitingClients:
         self._request_id = 0
         self._swept_at = float("-inf")
         self.hold: Callable[[asyncio.Future[Any], RaftError, float], None] | None = None
-        """Takes a caller, a refusal that a majority must confirm first, and the caller's deadline."""
+        """Called with a caller's future, a refusal and the caller's deadline if the refusal may be a fault of this node
+        alone. It withholds the refusal until a majority has confirmed it."""
 
     def __len__(self) -> int:
         return sum(len(writers.futures) for queue in self.writers.values() for writers in queue)
@@ -212,7 +214,7 @@ class WaitingClients:
         return self._request_id, reply
 
     def waits(self, request_id: RequestId) -> bool:
-        """Whether the request has no answer yet and was not given up."""
+        """Whether the request has no response yet and was not given up."""
         return request_id in self._requests
 
     def respond(self, request_id: RequestId, response: Any) -> None:
@@ -262,7 +264,7 @@ class WaitingClients:
             )
         return over
 
-    # --- the end ----------------------------------------------------------------------------------------------------
+    # --- shutdown -----------------------------------------------------------------------------------------------------
 
     def fail_all(self, make_error: Callable[[], RaftError]) -> None:
         """The node has stopped: requests get its error. The outcome of writes in the log is unknown, because they may

@@ -1,4 +1,8 @@
-"""Appends client writes to the log and answers them once they are applied."""
+"""Proposes client writes to the engine, and gives the callers their results once the writes are applied.
+
+Queued writes become one append, so that they share a disk write and a network message. Each write is either refused
+before it enters the log, or registered under its log id until its outcome is known.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +21,14 @@ from raftkit_core.types.log_id import LogId
 from raftkit_core.types.response import ClientWriteResponse
 
 LATE_SECONDS = 0.05
-"""Look at the deadlines of writes that have waited longer than this to be proposed."""
+"""Check the deadlines of writes only if they have waited longer than this to be proposed."""
 AFTER_ONE_AT_ONCE = -1000
-"""Value of ``_alone`` after a write that was answered within the call."""
+"""Value of ``_alone`` after a write finished within its own call; the next 1000 writes then wait for a loop
+iteration."""
 
 
 class ClientWrites:
-    """The loop's part for client writes."""
+    """Proposes the client writes of one node and resolves their futures."""
 
     def __init__(self, engine: Engine, inbox: Inbox, waiting: WaitingClients, limit: WriteLimit) -> None:
         self._engine = engine
@@ -115,7 +120,7 @@ class ClientWrites:
 
 
 def _in_time(write: ClientWrite, now: float) -> ClientWrite | None:
-    """Refuse what has waited here until its deadline, and drop what was given up; return the rest."""
+    """Refuse the writes whose deadline passed in the queue, and drop cancelled ones; return the rest."""
     late = [
         future.done() or now >= write.since + due for future, due in zip(write.futures, write.timeouts, strict=True)
     ]

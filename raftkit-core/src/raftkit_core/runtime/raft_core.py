@@ -1,7 +1,8 @@
-"""The event loop of one node: takes requests and finished effects, calls the engine, runs its commands.
+"""The main loop of one node: takes requests and finished effects, calls the engine, runs its commands.
 
-Everything that changes the engine is queued here. A turn takes effects of this node (``notify``) before requests of
-clients and peers (``ask``, ``propose``, ``call``); a balancer keeps either side from starving the other.
+Everything that changes the engine is queued here, so the engine sees one event at a time and needs no locks. An
+iteration never awaits, and any error in it stops the node. It takes this node's finished effects (``notify``) before
+requests of clients and peers (``ask``, ``propose``, ``call``); a balancer keeps either side from starving the other.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ T = TypeVar("T")
 
 TICKS_PER_HEARTBEAT = 5
 ITERATION_BYTES = 1024 * 1024
-"""Writes of this size end a turn: the peers' sockets take them in it."""
+"""A loop iteration ends after this many bytes of writes, about what the sockets to the peers accept at once."""
 SHUTDOWN_GRACE = 2.0
 
 
@@ -82,14 +83,14 @@ class RaftCore:
         self.worker = worker
         self.peers = peers
         self.waiting = waiting
-        """Callers that wait for a log entry to be applied, or for an answer to a request id."""
+        """Callers that wait for a log entry to be applied, or for a response to a request id."""
         self.instruments = instruments
         self.stalls = stalls
         self.inbox = Inbox()
         self.sessions = SessionKeeper(worker.system)
         self.contact = LeaderContact(engine, clock)
         self.watchers = Watchers()
-        """Tasks that wait for the next turn that may have changed the metrics."""
+        """Tasks that wait for the next loop iteration that may have changed the metrics."""
         self.lease_watchers: dict[Callable[[], None], None] = {}
         self.tick_enabled = config.enable_tick
         """If False, no elections and no heartbeats; timeouts of callers still run."""
@@ -112,11 +113,11 @@ class RaftCore:
         """Finished effects: ``function(*arguments, now)`` reports each to the engine."""
         self._balancer = Balancer()
         self._iteration_is_due = True
-        """True while a turn is scheduled, running or held back by a cork, and while none may run: before the start and
-        after the end."""
+        """True while an iteration is scheduled, running or held back by :meth:`cork`. Also True before the start and
+        after the stop, so that none is scheduled then."""
         self._corks = 0
         self._is_corked = False
-        """Whether a turn waits for the last :meth:`uncork`."""
+        """Whether a loop iteration waits for the last :meth:`uncork`."""
         self._announcements = Announcements(engine, instruments)
         self._stalled_since: float | None = None
         self._ended = ended
@@ -147,7 +148,7 @@ class RaftCore:
         writer.attach(self.log_flushed, self.fail)
         worker.attach(self, waiting.commands_of)
 
-    # --- life -------------------------------------------------------------------------------------------------------
+    # --- start and stop -----------------------------------------------------------------------------------------------
 
     def prepare(self) -> None:
         """Start the engine in the role its loaded state gives. Raises: AssertionError for an impossible state."""
@@ -158,7 +159,8 @@ class RaftCore:
         self._task = self._loop.create_task(self._main(), name=f"raft-core-{self.engine.config.id}")
 
     async def _main(self) -> None:
-        """Run the first turn, wait for the stop, clean up. Later turns are callbacks of the event loop."""
+        """Run the first loop iteration, wait for the stop, clean up. Later loop iterations are callbacks of the event
+        loop."""
         try:
             self._carry_out(self._now())
             self.worker.go_on()
@@ -192,7 +194,7 @@ class RaftCore:
             await asyncio.wait([self._task])
 
     def _stop(self) -> None:
-        """Schedule no more turns and wake the main task, which cleans up."""
+        """Schedule no more loop iterations and wake the main task, which cleans up."""
         self._iteration_is_due = True
         self.inbox.close()
         if not self._stopped.done():
@@ -237,7 +239,7 @@ class RaftCore:
         raise Fatal(f"the node has stopped: {text}", hint=hint, outcome="not_applied") from self.fatal
 
     def check_readable(self) -> None:
-        """Raises: Diverged if the node must not answer from its state; as :meth:`check_running`."""
+        """Raise ``Diverged`` if this node must not serve reads from its state; otherwise as :meth:`check_running`."""
         self.check_running()
         if self.isolated is not None:
             raise Diverged(f"{self.isolated}; it does not answer from that state")
@@ -257,16 +259,16 @@ class RaftCore:
                 " asyncio.run_coroutine_threadsafe(call, loop), with the loop it was started in"
             )
 
-    # --- what waits for a turn --------------------------------------------------------------------------------------
+    # --- queueing work ------------------------------------------------------------------------------------------------
 
     def notify(self, function: Callable[..., None], *arguments: Any) -> None:
-        """Queue a finished effect: ``function(*arguments, now)`` reports it to the engine in a turn."""
+        """Queue a finished effect: ``function(*arguments, now)`` reports it to the engine in a loop iteration."""
         self._effects.append((function, arguments))
         if not self._iteration_is_due:
             self._schedule()
 
     def notify_now(self, function: Callable[..., None], *arguments: Any) -> None:
-        """As :meth:`notify`, but run the turn at once if none is due."""
+        """As :meth:`notify`, but run a loop iteration at once if none is scheduled."""
         self._effects.append((function, arguments))
         if not self._iteration_is_due:
             self._turn()
@@ -289,15 +291,15 @@ class RaftCore:
             self._schedule()
 
     def ask(self, timeout: float, function: Callable[..., None], *arguments: Any) -> Reply[Any]:
-        """Call ``function(*arguments, request_id, now)`` in a turn. The reply is the engine's answer to that id, or
-        RPCTimeout after ``timeout`` seconds. Raises: as :meth:`call`."""
+        """Call ``function(*arguments, request_id, now)`` in a loop iteration. The reply is the engine's response to
+        that id, or RPCTimeout after ``timeout`` seconds. Raises: as :meth:`call`."""
         self._check()
         request_id, reply = self.waiting.new_request(self._now() + timeout)
         self._queue(Call(function, (*arguments, request_id)))
         return reply
 
     def ask_now(self, timeout: float, function: Callable[..., None], *arguments: Any) -> Reply[Any]:
-        """As :meth:`ask`, but run the turn at once if none is due."""
+        """As :meth:`ask`, but run a loop iteration at once if none is scheduled."""
         self._check()
         request_id, reply = self.waiting.new_request(self._now() + timeout)
         self.inbox.put(Call(function, (*arguments, request_id)))
@@ -315,8 +317,8 @@ class RaftCore:
     def propose(
         self, payload: bytes, timeout: float, condition: WriteCondition | None = None, command: Any = None
     ) -> Future[ClientWriteResponse]:
-        """Queue one write, joined with the last ones if there is room; the future gives its result. ``command`` is the
-        decoded body of ``payload``, if known. Raises: as :meth:`call`."""
+        """Queue one write, joined with the last ones unless their request is full; the future gives its result.
+        ``command`` is the decoded body of ``payload``, if known. Raises: as :meth:`call`."""
         future: Future[ClientWriteResponse] = Future(loop=self._loop)
         if condition is None and self.inbox.join(payload, command, future, timeout):
             return future
@@ -343,7 +345,7 @@ class RaftCore:
             except (Exception, asyncio.CancelledError) as error:
                 failure = error
             if not future.done():
-                future.set_result((result, failure))  # as a value: a future takes no StopIteration
+                future.set_result((result, failure))  # as a value, because a future cannot carry StopIteration
 
         self.call(run, future=future)
         result, failure = await future
@@ -356,22 +358,22 @@ class RaftCore:
             self.check_running()
         self.inbox.check_capacity()
 
-    # --- turns ------------------------------------------------------------------------------------------------------
+    # --- loop iterations ----------------------------------------------------------------------------------------------
 
     def cork(self) -> None:
-        """Hold back turns until :meth:`uncork`, while a transport hands over messages that arrived together."""
+        """Hold back loop iterations until :meth:`uncork`, while a transport delivers messages that arrived together."""
         self._corks += 1
 
     def uncork(self) -> None:
-        """Run the turn that was held back. One that was scheduled earlier stays scheduled, so that more can gather for
-        it."""
+        """Run the loop iteration that :meth:`cork` held back. One that was scheduled earlier stays scheduled, so that
+        more work can gather for it."""
         self._corks -= 1
         if self._is_corked and not self._corks:
             self._is_corked = False
             self._turn()
 
     def _schedule(self) -> None:
-        """Schedule a turn."""
+        """Schedule a loop iteration."""
         self._iteration_is_due = True
         if self._corks:
             self._is_corked = True
@@ -410,7 +412,7 @@ class RaftCore:
                 raise
 
     def _take_effects(self, now: float, taken: int) -> int:
-        """Process effects up to this turn's share; return ``taken`` plus their number."""
+        """Process effects up to this loop iteration's share; return ``taken`` plus their number."""
         share = self._balancer.effects
         effects = self._effects
         while effects and taken < share and self.fatal is None:
@@ -422,8 +424,8 @@ class RaftCore:
         return taken
 
     def _take_requests(self, now: float) -> int:
-        """Process requests in order up to this turn's share. Consecutive writes become one append, reads one quorum
-        round."""
+        """Process requests in order up to this loop iteration's share. Consecutive writes become one append, reads one
+        quorum round."""
         inbox, waiting = self.inbox, self.inbox.requests
         taken, share = 0, self._balancer.requests
         end_at_bytes = inbox.write_bytes - ITERATION_BYTES
@@ -450,13 +452,14 @@ class RaftCore:
 
     def _carry_out(self, now: float) -> None:
         if self.lease_watchers:
-            # A hand-over ends the lease: readers that rely on it must know before its message leaves.
+            # A leadership transfer ends the lease: readers that rely on it must know before the transfer request is
+            # sent.
             for check in list(self.lease_watchers):
                 check()
         if self._commands:
             self.runner.run(now)
 
-    # --- steps of a turn ---------------------------------------------------------------------------------------------
+    # --- ticks and callbacks ------------------------------------------------------------------------------------------
 
     def _tick(self, now: float) -> None:
         if self.tick_enabled:
@@ -485,7 +488,8 @@ class RaftCore:
             self.instruments.on_storage_stall(now - since)
 
     def log_flushed(self, io_id: IoId) -> None:
-        """The log is durable up to ``io_id``; called for writes that finished after the turn that began them."""
+        """The log is durable up to ``io_id``; called for writes that finished after the loop iteration that began
+        them."""
         self.notify_now(self._log_flushed, io_id)
 
     def _log_flushed(self, io_id: IoId, now: float) -> None:

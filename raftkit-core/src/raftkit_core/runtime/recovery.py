@@ -1,17 +1,17 @@
 """Recovers a node's state from its log, snapshot and state machine.
 
+A crash can leave the three at different points. The node starts only from a state in which they agree, and stops rather
+than start without data that it has acknowledged.
+
 Each case below leads to restore, replay, purge or Fatal. ``applied`` is the last entry applied by the state machine: a
 durable machine reports it, a volatile one starts from the snapshot, if there is one.
 
-| what is found                                   | what is done                                                    |
-|---|---|
-| applied below what the log has purged           | Fatal: the entries in between are missing                       |
-| committed beyond the log and the snapshot       | Fatal: the store lost acknowledged entries                      |
-| snapshot beyond the log, or not in it           | truncate what conflicts and purge up to it, before serving      |
-| two committed log ids at one index              | Fatal: the parts of the data do not belong together             |
-| entries without a vote, or of a later term      | Fatal: the store lost a vote                                    |
-| applied below committed                         | replay up to committed                                          |
-| applied beyond committed                        | raise committed to applied                                      |
+| what is found | what is done | |---|---| | applied below what the log has purged | Fatal: the entries in between are
+missing | | committed beyond the log and the snapshot | Fatal: the store lost acknowledged entries | | snapshot beyond
+the log, or not in it | truncate what conflicts and purge up to it, before serving | | two committed log ids at one
+index | Fatal: the parts of the data do not belong together | | entries without a vote, or of a later term | Fatal: the
+store lost a vote | | applied below committed | replay up to committed | | applied beyond committed | raise committed to
+applied |
 """
 
 from __future__ import annotations

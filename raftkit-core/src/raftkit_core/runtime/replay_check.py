@@ -1,6 +1,8 @@
 """Checks that a restarted node replays its log as it had applied it, and finds the entry that made it crash.
 
-Other nodes cannot notice code that was edited on all of them, so each node keeps receipts of its own.
+Other nodes cannot notice code that was edited on all of them, so each node keeps receipts: a log index with the hash of
+all outcomes up to it. A replay that differs from a receipt is never silent. It logs a warning, raises an alarm or stops
+the node.
 """
 
 from __future__ import annotations
@@ -26,7 +28,8 @@ def skip_hint(index: int) -> str:
 
 
 class ReplayCheck:
-    """``accepted`` is the setting ``accept_replay``; ``last_index`` the end of the log at the start."""
+    """Compares the replay with the receipts of earlier runs. ``accepted`` is the setting ``accept_replay``;
+    ``last_index`` is the end of the log at the start."""
 
     def __init__(
         self, node_id: NodeId, file: ReceiptFile, machine: RaftStateMachine, *, accepted: str, last_index: int
@@ -48,7 +51,7 @@ class ReplayCheck:
             log.error("node %s: its last run ended in entry %d; %s", node_id, unfinished, skip_hint(unfinished))
 
     def continue_after(self, index: int) -> None:
-        """The state was replaced by that at ``index``."""
+        """Skip the receipts up to ``index``: the state was replaced by a snapshot at that index."""
         self._matched = index
         while self._expected and self._expected[0].log_index <= index:
             self._expected.popleft()
@@ -67,14 +70,15 @@ class ReplayCheck:
         return min(stop, self._suspects.start) if start < self._suspects.start else stop
 
     def applied(self, index: int, outcome_hash: int, history: OutcomeHistory) -> None:
-        """A batch up to ``index`` was applied and will be answered next. Raises: ReplayDiffers."""
+        """Check and record the receipts for a batch up to ``index``, before its callers get their results. Raises:
+        ReplayDiffers."""
         while self._expected and self._expected[0].log_index <= index:
             receipt = self._expected.popleft()
             if history.hash_at(receipt.log_index) in (None, receipt.outcome_hash):
                 self._matched = receipt.log_index
             else:
                 self._differs(receipt)
-        # During an alarm there are no new receipts: a replay with the cause mended would differ from them.
+        # During an alarm there are no new receipts: a replay with the cause fixed would differ from them.
         if index > self._receipted and not self._is_outvoted and self.alarm is None:
             self._file.add(index, outcome_hash, self._code_hash)
 
@@ -95,7 +99,8 @@ class ReplayCheck:
             )
 
     def set_outvoted(self, is_outvoted: bool) -> None:
-        """A node that differs from the majority keeps no receipts: a replay with mended code must differ."""
+        """Set whether this node's state differs from the majority's. Such a node keeps no receipts, because a replay
+        with fixed code has to differ from them."""
         if is_outvoted and not self._is_outvoted:
             self._forget()
         self._is_outvoted = is_outvoted

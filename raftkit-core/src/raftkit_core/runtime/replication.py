@@ -1,8 +1,8 @@
 """Sends entries and heartbeats from a leader to its peers.
 
-A stream sends in order without waiting for answers; the engine limits the requests in flight, the stream their bytes. A
-failure ends the stream's epoch and is reported once, after a back-off. Heartbeats are sent separately, so that no
-append or snapshot delays them.
+Each peer has its own stream, so that a slow peer delays no other. A stream sends in order without waiting for
+responses; the engine limits the requests in flight, the stream their bytes. A failure ends the stream's epoch and is
+reported once, after a back-off. Heartbeats are sent separately, so that no append or snapshot delays them.
 """
 
 from __future__ import annotations
@@ -148,7 +148,7 @@ class ReplicationStream:
     # --- sending ----------------------------------------------------------------------------------------------------
 
     def replicate(self, command: Replicate) -> None:
-        """Send the ordered entries in as many requests as their size needs."""
+        """Send the entries of ``command``, in as many requests as their size needs."""
         if self._closed or command.epoch <= self._failed_epoch:
             return
         self._queue.append((command, command.prev_log_id))
@@ -156,11 +156,12 @@ class ReplicationStream:
             self._pump()
 
     def _pump(self) -> None:
-        """Send queued orders while the window has room. Orders of a failed epoch have been removed before."""
+        """Send queued commands until the limit of bytes in flight is reached. The queue holds no command of a failed
+        epoch."""
         queue = self._queue
         while queue and self._reading is None:
             if self._inflight_bytes >= self._max_bytes_inflight and self._inflight:
-                return  # continues when an answer frees the window
+                return  # continues when a response frees the window
             command, prev = queue[0]
             start = 0 if prev is None else prev.index + 1
             stop = command.last_index + 1
@@ -190,7 +191,7 @@ class ReplicationStream:
             return
         error = task.exception()
         if isinstance(error, StorageError) and start < self._writer.first_index:
-            # Purged meanwhile: the engine will send a snapshot instead, unless it has dropped this order already.
+            # Purged meanwhile: the engine will send a snapshot instead, unless it has dropped this command already.
             if self._queue and self._queue[0][0] is command:
                 self._fail_epoch(command.epoch, RETRY_SECONDS)
         elif error is not None:
@@ -199,7 +200,7 @@ class ReplicationStream:
         self._pump()
 
     def _send(self, command: Replicate, outgoing: Outgoing) -> None:
-        """Send one request; the rest of the order stays at the head of the queue."""
+        """Send one request; the rest of the command stays at the head of the queue."""
         if command.single or outgoing.last_index >= command.last_index:
             self._queue.popleft()
         else:
@@ -212,7 +213,7 @@ class ReplicationStream:
             reply = failed_reply(error)
         reply.then(self._answered, (command, outgoing))
 
-    # --- answers ----------------------------------------------------------------------------------------------------
+    # --- responses ----------------------------------------------------------------------------------------------------
 
     def _answered(self, reply: Reply[AppendEntriesResponse], sent: tuple[Replicate, Outgoing]) -> None:
         command, outgoing = sent
@@ -225,7 +226,7 @@ class ReplicationStream:
             self._append.failed()
             self._on_error(response, command.epoch, len(outgoing.request.entries))
             if self._queue:
-                self._pump()  # orders of a later epoch that waited for room
+                self._pump()  # commands of a later epoch that waited for the window
             return
         self._append.observe(reply.seconds)
         if isinstance(response, Busy):
@@ -235,11 +236,11 @@ class ReplicationStream:
             self._backoff = None
             self._lost = 0
             if self._entries_limit_left:
-                # Count answers, not sent requests: those of a failed epoch are sent again.
+                # Count responses, not sent requests: those of a failed epoch are sent again.
                 self._entries_limit_left -= 1
         if self._peers.last_error:
             self._peers.succeeded(self.target)
-        # A Busy answer counts as contact too; the engine changes no progress for it.
+        # A Busy response counts as contact too; the engine changes no progress for it.
         self._tell_answer(command, response)
         if self._queue:
             self._pump()
@@ -302,7 +303,7 @@ class ReplicationStream:
         self._backoff = None
         self._peers.succeeded(self.target)
 
-    # --- the end ----------------------------------------------------------------------------------------------------
+    # --- cleanup and shutdown -----------------------------------------------------------------------------------------
 
     def sweep(self, now: float) -> None:
         """Drop calls that the transport should have ended long ago."""

@@ -1,12 +1,13 @@
-"""Expires client sessions, on the leader. A session never expires before its time to live is over.
+"""Expires the sessions of dead clients, on the leader, so that their locks are released. A session never expires before
+its time to live is over.
 
 A new leader gives every session its full time to live, from when its own first entry is applied. So does a leader whose
 quorum lease was interrupted: a paused process cannot know which clients are alive. Sessions expire by a log entry,
 proposed under a valid quorum lease; while it is in the log, keep-alives of its sessions wait.
 
 A leadership transfer is the exception: the old leader passes on the remaining times. They count only if the new
-leader's first entry directly follows the log that they were sent with. Whoever renews a session afterwards commits an
-entry first, which makes them void.
+leader's first entry directly follows the log that they were sent with. A leader that renews a session afterwards
+commits an entry first, which invalidates them.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.messages import TransferLeaderRequest
 
 PASSED_ON_MAX = 240
-"""A transfer request must fit a frame of 4 KiB. It names the sessions that have used up most of their time."""
+"""Limit of sessions whose remaining time a transfer request carries, so that it fits a frame of 4 KiB. The sessions
+that have used up the largest part of their time to live are chosen."""
 EXPIRED_AT_ONCE = 1000
 """Maximum number of sessions in one expiry entry."""
 
@@ -57,7 +59,7 @@ class SessionKeeper:
         """The last leadership that wrote its wall clock into the log."""
 
     def pass_on(self, leadership: int, request: TransferLeaderRequest, now: float) -> TransferLeaderRequest:
-        """Add the remaining times to a transfer request."""
+        """Add the sessions' remaining times to live to a leadership transfer request."""
         if leadership != self._leadership or not self._is_granted:
             return request
         self._passed_on = leadership, index_of(request.last_log_id)
@@ -114,7 +116,8 @@ class SessionKeeper:
             return False
         inherited: dict[int, float] = {}
         if not self._is_granted or now - looked_at >= engine.config.leader_lease:
-            # The lease of a single voter is valid even after its process was paused.
+            # Restart all deadlines, also after a long gap between calls: the lease of a single voter stays valid while
+            # its process is paused, so it does not reveal the pause.
             self._is_granted = True
             self._newest = 0
             inherited = self._inherited_deadlines(engine, noop, now)

@@ -1,4 +1,8 @@
-"""Snapshots of the state machine: built in a task of their own, restored from the published one, sent to peers."""
+"""Builds snapshots of the state machine, restores from them, and sends them to peers.
+
+Snapshots can be large, so they are streamed in chunks, and builds and transfers run in tasks of their own. A snapshot
+holds the application's machine and the system machine at the same log id, and is published whole or not at all.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +80,7 @@ class SnapshotBuilder:
         self.busy = None
 
     def _build_done(self, task: asyncio.Task[SnapshotMeta]) -> None:
-        """Report the end last, since the engine may order the next build at once."""
+        """Finish a build. The listener is called last, since the engine may start the next build at once."""
         self.task = self.busy = None
         error = asyncio.CancelledError() if task.cancelled() else task.exception()
         if error is not None:

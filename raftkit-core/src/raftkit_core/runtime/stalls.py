@@ -1,7 +1,8 @@
 """Reports plugin methods that block the event loop or do not finish.
 
-Each step of plugin code is timed, not each entry. A coroutine is timed between its awaits, because only that code
-blocks.
+Plugins run in the node's event loop, so one that blocks delays heartbeats and can cause an election; the report names
+it. Timing never changes what a call returns or raises. Each step of plugin code is timed, not each entry. A coroutine
+is timed between its awaits, because only that code blocks.
 """
 
 from __future__ import annotations

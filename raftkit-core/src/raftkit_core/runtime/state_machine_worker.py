@@ -1,7 +1,8 @@
 """Owns the state machine: applies entries in order, builds snapshots between batches, installs received ones.
 
-Work that finishes at once is done in the same turn; work to be awaited runs in one task, one after the other. A
-snapshot is written by another task while entries are applied. Any exception stops the node.
+All changes of the machine pass through here, so each committed entry is applied once, and no batch overlaps another
+batch or a restore. Work that finishes at once is done in the same loop iteration; work that must be awaited runs in one
+task at a time. A snapshot is written by another task while entries are applied. Any exception stops the node.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from raftkit_core.types.snapshot import SnapshotMeta
 
 APPLY_BYTES = 1024 * 1024
 APPLY_ENTRIES = 1024
-"""Limits of a batch. Only one is applied in a turn of the event loop."""
+"""Limits of one batch for the state machine. A backlog is applied one batch for each iteration of the event loop."""
 JOBS_KEPT = 64
 """Limit of callers that wait for the machine, so that one that hangs does not fill the memory."""
 
@@ -99,7 +100,7 @@ class StateMachineWorker:
         self.changes: ChangeRing | None = ChangeRing() if machine.name == KV_MACHINE else None
         """Recent changes of keys, for watches; None if the machine is not the key-value one."""
         self.lock_waiters = LockWaiters(system)
-        """Those who wait for locks, elections and registrations."""
+        """The callers that wait for locks, elections and registrations."""
         self._snapshots = snapshots
         self._writer = writer
         self._upto = index_of(applied)
@@ -127,7 +128,7 @@ class StateMachineWorker:
         self._dead = False
         self._is_pumping = False
         self._is_pausing = False
-        """Whether the next batch waits for the next turn of the event loop."""
+        """Whether the next batch waits for the next iteration of the event loop."""
         self._waits: list[tuple[int, int, asyncio.Future[None]]] = []
         self._waits_kept = 64
         self._wait_number = 0
@@ -142,10 +143,11 @@ class StateMachineWorker:
         """Whether a caller waits for an entry to be applied."""
         return bool(self._waits)
 
-    # --- orders -----------------------------------------------------------------------------------------------------
+    # --- commands and waiting callers ---------------------------------------------------------------------------------
 
     def commit(self, upto: LogId) -> None:
-        """Apply everything up to ``upto`` at the next :meth:`go_on`; what needs only the log goes first."""
+        """Mark everything up to ``upto`` for applying at the next :meth:`go_on`, so that commands that need only the
+        log run first."""
         self._upto = upto.index
         self.is_ordered = True
 
@@ -155,7 +157,7 @@ class StateMachineWorker:
         self._pump()
 
     def build_snapshot(self) -> None:
-        """Queue a snapshot of the state that is applied when its turn comes."""
+        """Queue a snapshot build; it captures whatever is applied when the job starts."""
         self._pump()
         self._jobs.append(self._begin_build)
         self._pump()
@@ -186,10 +188,11 @@ class StateMachineWorker:
         await future
 
     async def between_batches(self, look: Callable[[], Found], *, after: int = -1) -> Found:
-        """Run ``look`` while no batch or restore is in progress, so that the machine's state is exactly that at
-        ``applied``. One caller at a time may have it run right ``after`` an index, unless a batch has passed that.
+        """Run ``read`` while no batch or restore is in progress, so that the machine's state is exactly that at
+        ``applied``. With ``after``, it runs right after that index is applied, unless a batch has passed the index
+        already; only one caller at a time may use this.
 
-        The caller bounds the time. Raises: Stopped, Overloaded, what ``look`` raises.
+        The caller bounds the time. Raises: Stopped, Overloaded, what ``read`` raises.
         """
         if self._dead:
             raise Stopped("the state machine has stopped")
@@ -455,7 +458,7 @@ class StateMachineWorker:
             self.changes.continue_after(self.applied_index)
         self.lock_waiters.continue_after(self.applied_index)
 
-    # --- the end ----------------------------------------------------------------------------------------------------
+    # --- shutdown -----------------------------------------------------------------------------------------------------
 
     def halt(self) -> None:
         """Start nothing more. Work in progress continues, but is not reported."""

@@ -1,6 +1,7 @@
-"""Timings and counts that a node measures: flushes, snapshots, calls to peers, read confirmations.
+"""Timings and counts that a node measures for its metrics: flushes, snapshots, calls to peers, read confirmations.
 
-One measurement per operation, none per entry.
+Measuring must not slow down writes, so there is one measurement for each operation, none for each entry. Counts only
+grow, and cover the time since the node started.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The periodic timer of the node's loop. Ticks keep their period, and missed ones are skipped."""
+"""The periodic timer that drives the node's heartbeats, elections and timeouts.
+
+Ticks are due at fixed multiples of the period, so they do not drift. Missed ticks are skipped, so a pause causes no
+burst.
+"""
 
 from __future__ import annotations
 
@@ -37,8 +41,8 @@ class Ticker:
         self._ticked()
 
     def _arm(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Set the timer to the next future point. Points are counted, because a timer that fires slightly early would
-        otherwise hit the same point again."""
+        """Set the timer to the next multiple of the period. The multiples are counted, because a timer that fires
+        slightly early would otherwise be set to the same one again."""
         self._point = max(self._point, int((loop.time() - self._started_at) / self._period)) + 1
         self._due = self._started_at + self._point * self._period
         self._timer = loop.call_at(self._due, self._tick)

@@ -19,7 +19,8 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.operations import SpaceReport
 
 DISK_BYTES_PER_BYTE = 4
-"""A written byte may be stored in the log, in a durable machine, in a write-ahead log and in the next snapshot."""
+"""Disk bytes reserved for each written byte: it may be stored in the log, in a durable machine, in a write-ahead log
+and in the next snapshot."""
 
 
 class Limit(NamedTuple):
@@ -36,7 +37,7 @@ NO_LIMIT = Limit(inf)
 
 
 class WriteLimit:
-    """The limit of one node. It has no effect until :meth:`set` is called."""
+    """The limit on log growth of one node. It has no effect until :meth:`set` is called."""
 
     def __init__(self, engine: Engine, machine: RaftStateMachine, system: SystemMachine) -> None:
         self._engine = engine
@@ -99,7 +100,8 @@ class WriteLimit:
         return NoSpace(f"there is no space for this write: {self._limit.reason}{rest}", hint=self._limit.hint)
 
     def _always_passes(self, payload: bytes) -> bool:
-        """A retry of an applied write passes too, so that its caller learns the outcome."""
+        """Whether ``payload`` is accepted even without space: a command of the system machine, one that frees space, or
+        a retry of an applied write, whose caller must learn the outcome."""
         envelope = decode_envelope(payload)
         if envelope.machine == SYSTEM_MACHINE or self._system.sessions.remembers(envelope.session, envelope.serial):
             return True

@@ -1,1 +1,1 @@
-"""Callers of the node's loop: writes, reads, sessions, locks, membership changes and the calls of peers."""
+"""Services on top of the node's loop: writes, reads, sessions, locks, membership changes and requests from peers."""

@@ -1,4 +1,4 @@
-"""Controls of a running node beside reads and writes: triggers, runtime switches, held leadership, full snapshots."""
+"""Controls of a running node: triggers, runtime settings, holding leadership, and export and import of snapshots."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ class LeadershipTerm:
         self._session = session
         self._raft = raft
         self.condition = WriteCondition(leader_id=noop.leader_id)
-        """Holds for writes within this leadership."""
+        """A write condition that is met only during this leadership."""
         self.leader_id: NodeId = noop.leader_id.node_id
         self.term = noop.term
         self.token = core.worker.system.tokens.base + noop.index
@@ -159,7 +159,8 @@ class LeadershipTerm:
 
 
 class _Watcher:
-    """Cancels the block when the lease expires, or before a message is sent that ends it."""
+    """Cancels the block of :func:`hold_leadership` when the read lease expires, or before a leadership transfer ends
+    it."""
 
     def __init__(self, core: RaftCore, held: LeadershipTerm) -> None:
         self._core = core
@@ -182,7 +183,8 @@ class _Watcher:
             self._timer = asyncio.get_running_loop().call_later(left, self.check)
 
     def stop(self) -> bool:
-        """Call at the end of the block. Returns whether only this watcher cancelled it."""
+        """Stop watching, at the end of the block. Returns whether this watcher, and nothing else, cancelled the
+        block."""
         self._forget()
         return self._cancel_scope.withdraw()
 
@@ -203,7 +205,8 @@ async def hold_leadership(
     """Enter when this node leads, has applied its own first entry and has a valid read lease; cancel the block when the
     lease ends.
 
-    ``are_tokens_raised`` does so if they were not; it returns at once if they were.
+    ``are_tokens_raised(timeout)`` returns True at once if the base of fencing tokens is raised for this cluster;
+    otherwise it raises the base and returns False.
 
     Raises: LeadershipLost if the lease ended inside the block; WaitTimeout if this node does not become leader in time.
     """
@@ -219,7 +222,7 @@ async def hold_leadership(
             if await are_tokens_raised(TOKENS_TIMEOUT):
                 break
         except (ForwardToLeader, QuorumNotEnough, NotApplied, OutcomeUnknown):
-            await asyncio.sleep(PAUSE_SECONDS)  # this node may lead no more: wait again
+            await asyncio.sleep(PAUSE_SECONDS)  # this node may have lost leadership: wait again
     noop = core.engine.noop_log_id
     assert noop is not None, "wait.metrics() checked this, and nothing ran since"
     held = LeadershipTerm(core, core.engine.session, noop, raft)
@@ -244,7 +247,7 @@ OPEN_TIMEOUT = 5.0
 
 
 class FullSnapshots:
-    """Implements ``Raft.get_snapshot`` and ``Raft.install_full_snapshot``, which have the contracts."""
+    """Implements ``Raft.get_snapshot`` and ``Raft.install_full_snapshot``; their docstrings describe the behaviour."""
 
     def __init__(self, core: RaftCore, snapshots: RaftSnapshotStorage, service: PeerService) -> None:
         self._core = core

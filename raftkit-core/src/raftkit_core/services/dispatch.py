@@ -1,4 +1,4 @@
-"""Runs an operation on this node, by its type. The module ``operations`` finds the node."""
+"""Runs an operation on this node, by its type. :mod:`.forwarding` finds the node that must run it."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ class OperationRunner:
         engine = self._core.engine
         if not engine.is_leader:
             raise ForwardToLeader(f"{engine.config.id} does not lead", leader=engine.known_leader)
-        self._envelopes.encode(self._envelopes.decode(operation.body))  # checks the level
+        self._envelopes.encode(self._envelopes.decode(operation.body))  # raises LevelTooLow, and starts the upgrade if it can
         return LevelReached(self._core.worker.system.raised_at(self._machine.name))
 
     async def _write(self, operation: Write, timeout: float) -> WriteDone:

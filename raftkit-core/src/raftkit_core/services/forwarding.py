@@ -113,21 +113,21 @@ OVERDUE_SECONDS = 0.1
 """Grace period after the deadline in which a transport may end a call by itself."""
 ASKED_SECONDS = 5.0
 ATTEMPT_SECONDS = 1.0
-"""Timeout of the first attempt at a repeatable operation; it doubles with each further one."""
+"""Timeout of the first attempt at an operation that is safe to retry; it doubles with each retry."""
 ATTEMPT_SECONDS_MAX = 4.0
 OPERATION_SHARE = 1 / 64
-"""What sending an operation takes of a turn of the event loop."""
+"""The share of one event loop iteration that sending an operation is charged at a ``checkpoint``."""
 PAUSE_SECONDS_MAX = 0.4
 """Longest pause before the same leader is asked again."""
 
 
 class LeaderWatch:
-    """Tells waiting operations when a leader can be asked, with one timer for all of them."""
+    """Wakes waiting operations when a leader becomes available; one polling timer serves all of them."""
 
     def __init__(self, core: RaftCore) -> None:
         self._core = core
         self._waiting: dict[Vote | None, asyncio.Future[None]] = {}
-        """By the leader that was asked last."""
+        """A future for the operations that wait, by the vote of the leader that they asked last."""
         self._count = 0
         self._seen: Vote | None = None
         self._is_looking = False
@@ -169,8 +169,8 @@ class LeaderWatch:
 
 
 class Pauses:
-    """The pauses between attempts at one operation. Each attempt encodes it, so there is none while nobody leads, and
-    the same leader is asked less and less often. A new leader ends a pause."""
+    """Back-off between attempts at one operation. Each attempt costs an encoding, so none is made while there is no
+    leader, and the pause before asking the same leader again doubles. A new leader ends a pause."""
 
     def __init__(self, core: RaftCore, leaders: LeaderWatch, deadline: float) -> None:
         self._core = core
@@ -180,7 +180,7 @@ class Pauses:
         self._asked: Vote | None = None
 
     def attempt(self) -> None:
-        """An attempt begins."""
+        """Record which leader the attempt that begins now will ask."""
         self._asked = self._leaders.leader()
 
     async def wait(self) -> None:
@@ -211,9 +211,9 @@ class Forwarder:
         self._run = run
         self._is_stopping = False
         self.under_way = 0
-        """Number of forwarded operations without an answer."""
+        """Number of forwarded operations without a response."""
         self._held_bytes = 0
-        """Bytes of the writes that wait here for a leader or its answer."""
+        """Bytes of the writes that wait here for a leader or its response."""
         self._served_at = float("-inf")
 
     @property
@@ -228,7 +228,7 @@ class Forwarder:
     async def call(self, operation: Operation, timeout: float) -> Any:
         """Return the operation's result.
 
-        Raises: OutcomeUnknown if an answer was lost; the leader's own error; ForwardToLeader or QuorumNotEnough if no
+        Raises: OutcomeUnknown if a response was lost; the leader's own error; ForwardToLeader or QuorumNotEnough if no
         leader was found before the deadline.
         """
         if isinstance(operation, OpenSession | KeepSession | CloseSession | ReleaseLock | Evict):

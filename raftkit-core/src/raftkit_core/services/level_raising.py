@@ -1,4 +1,4 @@
-"""Raises the cluster's level automatically once every member runs code that knows the next one.
+"""Raises the cluster's feature version (level) automatically once every member runs code that knows the next one.
 
 First every member marks its store so that older releases, which would ignore the new level, refuse to open it. Then the
 leader proposes the new level. Once that is applied, each node builds a snapshot and purges older entries, so that later
@@ -28,10 +28,10 @@ from raftkit_core.util.timeouts import within
 log = logging.getLogger("raftkit.runtime")
 
 SETTLING_SECONDS = 60.0
-"""The level of a built-in machine rises so long after every member knows the next one, or as soon as it is needed:
-until then a node that fails after its upgrade can run its former release again."""
+"""Seconds that the feature version of a built-in machine waits to rise after every member supports the next one, unless
+a caller needs it earlier. Until then, a node that fails after its upgrade can go back to its former release."""
 RAISE_SECONDS = 5.0
-"""Timeout for each step of a raise; a failed one is repeated."""
+"""Timeout in seconds for each step of raising a feature version; a failed attempt is retried."""
 WAIT_SECONDS = 0.02
 
 
@@ -53,7 +53,7 @@ class LevelRaising:
         self._known_since: dict[str, float] = {}
         """Since when this leader knows that the level of a built-in machine may rise."""
         self._asked = 0
-        """Index of the raise for which a snapshot was last requested."""
+        """Log index of the last ``RaiseLevel`` entry for which a snapshot was requested."""
 
     def start(self) -> None:
         self._task = asyncio.ensure_future(self._run())
@@ -92,7 +92,7 @@ class LevelRaising:
         return self._is_compacted() and levels.are_stored and levels.are_newest
 
     def _due(self, raised: dict[str, int]) -> dict[str, int]:
-        """``raised`` without the built-in machines that still settle."""
+        """``raised`` without the built-in machines that still wait for ``SETTLING_SECONDS`` to pass."""
         levels, now = self._levels, self._core.clock.monotonic()
         self._known_since = {name: self._known_since.get(name, now) for name in raised if name in levels.built_in}
         settling = {name for name, since in self._known_since.items() if now - since < SETTLING_SECONDS} - levels.needed
@@ -134,13 +134,15 @@ class LevelRaising:
             self._levels.unprepared.discard(member)
 
     async def prepare(self, order: PrepareLevels) -> LevelsPrepared:
-        """Prepare the store for a raise to these levels. Raises: LevelMismatch if this code does not know them."""
+        """Mark the store before the feature versions rise, so that older releases refuse it. Raises: LevelMismatch if
+        this code does not support them."""
         self._levels.check_known(order.levels)
         await self._core.writer.in_turn(self._identity.save_format)
         return LevelsPrepared()
 
     def _propose(self, engine: Engine, members: tuple[NodeId, ...], raised: dict[str, int], now: float) -> LogId | None:
-        """Propose the raise, unless a new member is not prepared yet. Returns the first log id."""
+        """Propose the ``RaiseLevel`` entries, unless the members have changed since they were prepared. Returns the
+        first log id, or None."""
         if members != tuple(engine.effective.nodes):
             return None
         payloads = [system_payload(RaiseLevel(name, level)) for name, level in raised.items()]
@@ -148,7 +150,8 @@ class LevelRaising:
         return proposed if isinstance(proposed, LogId) else None
 
     def _is_compacted(self) -> bool:
-        """Whether the log begins after the last raise; if not, take the next step towards that."""
+        """Whether the log is purged past the last ``RaiseLevel`` entry; if not, start the snapshot or purge that is
+        needed."""
         worker, log = self._core.worker, self._core.engine.state.log
         raised = max(worker.system.raised_at(name) for name in self._levels.names)
         if not raised or raised < next_index(log.purged):

@@ -13,7 +13,7 @@ from raftkit_core.types.session import SessionRef
 
 
 class LocalLockCalls(LockCalls):
-    """Talks to the own node, which forwards to the leader."""
+    """Sends lock calls to the node in this process, which forwards them to the leader."""
 
     def __init__(self, service: LockService, forwarder: Forwarder, sessions: HeldSessions, timeout: float) -> None:
         self._service = service

@@ -1,4 +1,4 @@
-"""Places in the lines of names on this node: the leader enters and leaves them, any node tells who holds one."""
+"""Serves lock requests on this node: the leader acquires and releases locks, and any node reports who holds one."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ from raftkit_core.types.operations import AcquireLock, Evict, Evicted, LockRelea
 from raftkit_core.types.session import MAX_SERIAL, SessionRef
 
 TOKENS_PER_SECOND = 2**20
-"""A cluster made from a backup begins with tokens above those that the former one can have given out since."""
+"""Fencing tokens for each second of wall time. A cluster restored from a backup takes its token base from the clock, so
+its tokens are above any that the former cluster can have issued since."""
 WITHOUT_CLOCK = 2**40
 """The base of tokens rises by this much if the wall clock is behind the former base."""
 MAX_BASE = 2**52
@@ -29,7 +30,7 @@ CONFIRM_SECONDS = 5.0
 
 
 class LockService:
-    """Entering and leaving raise ForwardToLeader if this node does not lead."""
+    """The lock operations of one node. Acquiring and releasing raise ForwardToLeader if this node does not lead."""
 
     def __init__(
         self,
@@ -49,7 +50,7 @@ class LockService:
         self._first_request_at: float | None = None
 
     async def enter(self, operation: AcquireLock, timeout: float) -> Entered:
-        """Raises: LevelTooLow, TooManyPlaces, SessionExpired, and what a write raises."""
+        """Propose a lock request. Raises: LevelTooLow, TooManyPlaces, SessionExpired, and what a write raises."""
         deadline = asyncio.get_running_loop().time() + timeout
         await self._prepare(deadline)
         self._sessions.heard(operation.once)
@@ -64,7 +65,8 @@ class LockService:
 
     def _former_holders_seconds(self) -> float:
         """For how long clients of the cluster that this one was restored or recovered from may still hold locks that
-        its data lacks. If the wall clock is wrong, this is one lifetime from the first request at this node."""
+        its data lacks. If the wall clock is wrong, this is one session time to live from the first request at this
+        node."""
         clock, began = self._core.clock, jumped_at(self._core.worker.applied_index)
         if began is None:
             return 0.0
@@ -73,7 +75,8 @@ class LockService:
         return SESSION_SECONDS - max(clock.wall() - began, clock.monotonic() - self._first_request_at)
 
     async def _prepare(self, deadline: float) -> None:
-        """Reach the level that has places, and raise tokens above those of earlier clusters with this data."""
+        """Raise the feature version to the one with locks, and the fencing tokens above those of earlier clusters with
+        this data."""
         if not self._are_tokens_raised():
             await self._reach(LOCKS_LEVEL, deadline)
             await self.raise_tokens(self._left(deadline))
@@ -83,7 +86,8 @@ class LockService:
 
     async def _reach(self, level: int, deadline: float) -> None:
         engine = self._core.engine
-        # A follower may remember an old hello of another follower, so it refuses only for a leader that could not.
+        # A follower's knowledge of other followers may be outdated, so it refuses only if the leader itself lacks the
+        # feature version.
         if engine.is_leader or self._levels.lacks_system_level(engine.known_leader, level):
             self._levels.check_locks(level, is_last_word=False)
         await self._reads.ensure(ReadPolicy.LEASE, self._left(deadline))
@@ -117,7 +121,8 @@ class LockService:
         return self._core.worker.system.tokens.cluster == self._cluster_id()
 
     async def leave(self, operation: ReleaseLock, timeout: float) -> LockReleased:
-        """Raises: SessionExpired for another cluster's session, LevelTooLow, SessionFull, and what a write raises."""
+        """Release or withdraw a lock request. Raises: SessionExpired for another cluster's session, LevelTooLow,
+        SessionFull, and what a write raises."""
         deadline = asyncio.get_running_loop().time() + timeout
         self._sessions.check(operation.session)
         await self._prepare(deadline)
@@ -126,7 +131,8 @@ class LockService:
         return LockReleased(bool(done.data[0]))
 
     async def granted(self, session: SessionRef, after: int, timeout: float) -> list[Granted]:
-        """Return the session's places with a token above ``after``, as soon as there is one; none after ``timeout``.
+        """Return the session's granted lock requests with a token above ``after``, as soon as there is one; none after
+        ``timeout``.
 
         Raises: SessionExpired, QuorumNotEnough.
         """
@@ -148,7 +154,8 @@ class LockService:
             await worker.lock_waiters.changed(session.id, left)
 
     async def line(self, name: str, after: int | None, timeout: float) -> Line:
-        """Return the line of ``name``; with ``after``, once its revision is greater, or as it is after ``timeout``.
+        """Return the holders and the number of waiters of the lock ``name``; with ``after``, once its revision is
+        greater, or as it is after ``timeout``.
 
         Raises: QuorumNotEnough.
         """

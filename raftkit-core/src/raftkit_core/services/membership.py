@@ -1,4 +1,4 @@
-"""Membership changes and leadership transfer: the steps around the engine's own."""
+"""Membership changes and leadership transfer: the steps that need IO, before and after the engine's part."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ class MembershipChanges:
     async def _bind_members(
         self, nodes: Mapping[NodeId, Node]
     ) -> tuple[dict[NodeId, Node], dict[NodeId, HelloResponse]]:
-        """Ask every other member for its store id. Returns the members with store ids, and the answers."""
+        """Ask every other member for its store id. Returns the members with store ids, and the responses."""
         nodes = {node_id: self._network.canonical(nodes[node_id]) for node_id in sorted(nodes)}
         others = [node_id for node_id in nodes if node_id != self._id]
         for node_id in others:
@@ -212,7 +212,8 @@ class MembershipChanges:
         return done
 
     def _check_leader(self) -> None:
-        """Raises: ForwardToLeader, before anything else is checked: a follower may not know the current membership."""
+        """Raise ``ForwardToLeader`` unless this node leads. Call it first: a follower may not know the current
+        membership."""
         self._core.check_running()
         engine = self._core.engine
         if not engine.is_leader:
@@ -405,10 +406,10 @@ class MembershipChanges:
             await self._change(change, retain=True, force=False, timeout=timeout, store_ids={})
 
     async def transfer_leader(self, to: NodeId | None = None, *, timeout: float) -> NodeId:
-        """Leader only: hand leadership to ``to``. None: to the most up-to-date voter that answers, and to the next one
-        if it does not take over. Returns the new leader's id.
+        """Leader only: transfer leadership to ``to``. None: to the most up-to-date voter that answers, and to the next
+        one if it does not take over. Returns the new leader's id.
 
-        Raises: ForwardToLeader, TransferFailed (writes go on here).
+        Raises: ForwardToLeader, TransferFailed (this node accepts writes again).
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout

@@ -1,8 +1,9 @@
-"""A cluster whose nodes have all moved: its members find each other at the addresses their nodes were started with.
+"""Lets the members of a cluster whose nodes have all moved find each other at the addresses their nodes were started
+with.
 
-The addresses in the membership come first. All of them are replaced together, or none is. So a copy of a whole cluster
-never calls a member of the original, and an old address in somebody's settings never stands in for a member that is
-down: an outdated copy of its store may still run there.
+The addresses in the membership take precedence. All of them are replaced together, or none is. So a copy of a whole
+cluster never calls a member of the original, and an old address in somebody's settings never stands in for a member
+that is down: an outdated copy of its store may still run there.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from raftkit_core.types.messages import HelloResponse
 log = logging.getLogger("raftkit.runtime")
 
 ANSWER_SECONDS = 2.0
-"""A member that says nothing for this long is not at an address."""
+"""Seconds to wait for a member's hello before concluding that it is not at that address."""
 
 
 class MovedCluster:
@@ -45,7 +46,7 @@ class MovedCluster:
             await asyncio.sleep(self._core.config.election_timeout_max_ms / 1000)
 
     def _names_new_addresses(self, given: Mapping[NodeId, Node]) -> bool:
-        """Whether ``given`` has another address for every member. An only voter needs none: it leads by itself."""
+        """Whether ``given`` has another address for every member. A sole voter needs none: it leads by itself."""
         members = self._core.engine.effective
         return len(members.voter_ids) > 1 and all(
             node_id in given and given[node_id].peer != self._canonical(node).peer
@@ -53,8 +54,8 @@ class MovedCluster:
         )
 
     async def _look(self, given: Mapping[NodeId, Node]) -> bool:
-        """Move if this node and a quorum answer at the given addresses, and nobody at the former ones. Gives whether it
-        is settled where the members are."""
+        """Switch to the given addresses if this node and a quorum respond there, and no member at the former ones.
+        Returns whether the search is over."""
         config = self._core.engine.config
         held = self._core.engine.state.membership.effective
         members = held.membership
@@ -72,7 +73,7 @@ class MovedCluster:
         return True
 
     async def _answers(self, nodes: Mapping[NodeId, Node]) -> dict[NodeId, HelloResponse]:
-        """Who answers at its address in ``nodes``."""
+        """The hello responses of the nodes that respond at their addresses in ``nodes``."""
         who_answers = self._core.peers.who_answers
         said = await asyncio.gather(*(who_answers(node_id, node, ANSWER_SECONDS) for node_id, node in nodes.items()))
         return {node_id: answer for node_id, answer in zip(nodes, said, strict=True) if answer is not None}

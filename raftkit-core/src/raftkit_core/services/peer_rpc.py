@@ -111,7 +111,7 @@ class PeerService:
         self._alarmed: set[NodeId] = set()
 
     def attach(self, core: RaftCore) -> None:
-        """Set the node that answers from now on."""
+        """Attach the running node, which handles the peers' requests from now on."""
         self._core = core
         self.processes = MemberProcesses(core)
         self.other_clusters = OtherClusters(lambda: self._identity.current, core.clock.monotonic)
@@ -215,7 +215,8 @@ class PeerService:
         )
 
     async def _skip_too(self, log_ids: Sequence[LogId], core: RaftCore) -> None:
-        """Skip what a member skips, before it sends those entries. What this node has applied stays applied."""
+        """Save the log ids of entries that a member skips, before it sends those entries, so that this node skips them
+        too. Entries already applied here stay applied."""
         if ahead := [each for each in log_ids if each.index > core.worker.applied_index]:
             await core.writer.in_turn(lambda: self._identity.save_skipped(ahead))
 
@@ -249,7 +250,8 @@ class PeerService:
             raise
 
     def check_may_begin(self) -> None:
-        """Raises: NeedsRejoin if this node has lost its data of an existing cluster."""
+        """Raise ``NeedsRejoin`` if this node has lost its data of an existing cluster, and so must not start a new
+        one."""
         me = self._identity.current
         if me.needs_rejoin:
             raise NeedsRejoin(
@@ -265,7 +267,7 @@ class PeerService:
         """
         core = self._core
         if core is None:
-            return True  # only hellos are answered yet
+            return True  # still starting: only hellos are served
         members, vote = core.engine.effective.nodes, core.engine.vote
         if not members or node_id in members or (vote.committed and node_id == vote.node_id):
             return True

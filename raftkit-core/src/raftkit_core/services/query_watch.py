@@ -1,4 +1,4 @@
-"""Watches a query: its answer, and again each time it has changed. For any state machine."""
+"""Watches a query on any state machine: yields its result, and again each time the result changes."""
 
 from __future__ import annotations
 
@@ -14,16 +14,17 @@ from raftkit_core.types.response import QueryAnswer
 from raftkit_core.util.checkpoint import checkpoint
 
 PAUSE_SECONDS = 0.05
-"""The query is asked at most this often."""
+"""Minimum pause between two runs of the query, in seconds."""
 CHECK_SECONDS = 1.0
 """An idle watch checks this often that its node still hears a leader."""
 
 
 class QueryWatch:
-    """``async for answer in watch``. Answers in between may be skipped; an older one never comes after a newer one.
+    """Iterate with ``async for result in watch``. Intermediate results may be skipped; an older one never comes after a
+    newer one.
 
-    It ends only by an exception: that of the query, ``Stopped`` or ``Fatal`` with the node, or, unless its policy
-    is ``stale``, ``QuorumNotEnough`` if the node has lost contact with its cluster. A watch needs no closing.
+    It ends only by an exception: that of the query, ``Stopped`` or ``Fatal`` with the node, or, unless its policy is
+    ``stale``, ``QuorumNotEnough`` if the node has lost contact with its cluster. A watch needs no closing.
     """
 
     def __init__(
@@ -38,14 +39,14 @@ class QueryWatch:
         self._check_contact = None if policy is ReadPolicy.STALE else check_contact
         self._worker = worker
         self._policy = policy
-        """For the next question: the first one is as consistent as the caller wants, later ones are asked here."""
+        """Read policy of the next run: the caller's for the first run, then ``STALE``, which reads locally."""
         self._next = from_revision
         self._last: bytes | None = None
         self._pause_until = 0.0
 
     @property
     def position(self) -> int:
-        """Up to this log index there is no other answer than the last one."""
+        """The log index up to which the last returned result is known to be current."""
         return max(self._next - 1, 0)
 
     def __aiter__(self) -> QueryWatch:
@@ -57,7 +58,8 @@ class QueryWatch:
                 return answer.result
 
     async def take(self, limit: int = 1, *, timeout: float | None = None) -> list[QueryAnswer]:
-        """Return the next answer; none if there is no other one within ``timeout`` seconds. Raises: as iterating."""
+        """Return the next changed result in a list, which is empty if nothing changes within ``timeout`` seconds.
+        Raises the same errors as iterating."""
         loop = asyncio.get_running_loop()
         deadline = None if timeout is None else loop.time() + timeout
         while True:
@@ -75,7 +77,7 @@ class QueryWatch:
                 if self._check_contact is not None:
                     self._check_contact()
                 continue
-            await checkpoint(line="watches")  # all watches may ask after the same entry
+            await checkpoint(line="watches")  # one entry may wake all watches at once
             applied = self._worker.applied_index
             result = await self._ask(self._policy)
             self._policy, self._next = ReadPolicy.STALE, applied + 1

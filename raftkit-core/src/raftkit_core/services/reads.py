@@ -21,8 +21,8 @@ from raftkit_core.util.timeouts import within
 
 
 class SharedReadIndex:
-    """Shares calls to the leader, one at a time for each read policy. After ``hurry`` seconds without an answer the
-    next call is sent anyway, since the first may be lost."""
+    """Lets reads share their read-index calls to the leader, one at a time for each read policy. After ``hurry``
+    seconds without a response the next call is sent anyway, since the first may be lost."""
 
     def __init__(
         self,
@@ -195,6 +195,6 @@ class LinearizableReads:
     async def serve_read_index(self, request: ReadIndexRequest) -> ReadIndexResponse:
         policy = ReadPolicy.LEASE if request.policy == ReadPolicy.LEASE.value else ReadPolicy.READ_INDEX
         read_log_id, _ = await self.read_log_id(policy, request.timeout_ms / 1000)
-        if policy is ReadPolicy.LEASE:  # no heartbeat has told the follower of this commit, and it waits for that
+        if policy is ReadPolicy.LEASE:  # no heartbeat round has sent the follower the commit index it needs
             self._core.notify(self._core.engine.handle_tell_committed)
         return ReadIndexResponse(read_log_id)

@@ -25,7 +25,7 @@ from raftkit_core.types.response import ClientWriteResponse
 from raftkit_core.types.session import MAX_SERIAL, MAX_TTL_MS, MIN_TTL_MS, SessionRef, SessionSerial
 
 OPENINGS_KEPT = 1024
-"""Number of recent openings remembered by nonce; a client repeats a request within seconds."""
+"""Number of recent requests to open a session that are remembered by nonce; a client retries within seconds."""
 NONCE_CHARS_MAX = 64
 
 
@@ -140,7 +140,8 @@ class SessionService:
             if core.sessions.is_evicted(session_id):
                 raise SessionEvicted(f"the session {session_id} was evicted")
             if core.sessions.has_passed_on(core.worker.applied):
-                # Refused during the transfer. After a failed one, this entry voids the times that were passed on.
+                # This write is refused during a leadership transfer. After a failed transfer, its entry invalidates the
+                # remaining times to live that were sent to the target.
                 await self._write(ExpireSessions(()), max(deadline - loop.time(), 0.001))
                 continue
             expiry = core.sessions.expiry_of(session_id)

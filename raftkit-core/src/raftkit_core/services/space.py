@@ -28,9 +28,9 @@ log = logging.getLogger("raftkit.runtime")
 
 PAUSE_SECONDS = 1.0
 IDLE_PAUSES = 5
-"""A node without writes and with enough space measures after this many pauses."""
+"""A node without writes and with enough space measures only once in this many ``PAUSE_SECONDS``."""
 PAUSE_SECONDS_MIN = 0.02
-"""The pause while writes use up the reported space."""
+"""Shortest pause between two measurements, used while writes fill the reported space quickly."""
 MEASURE_SECONDS = 0.5
 COMPACT_SECONDS = 2.0
 """Least time between two compactions; it grows with the snapshot."""
@@ -99,7 +99,8 @@ class SpaceMonitor:
             return None
 
     async def _measure_disk(self) -> tuple[int, int] | None:
-        """A disk that hangs gets one thread, however often it is asked."""
+        """Free and total bytes of the fullest disk, measured in a thread. While a measurement hangs, no second one is
+        started and the last values are returned."""
         if not self._folders:
             return None
         if self._disk is None or self._disk.done():
@@ -113,7 +114,8 @@ class SpaceMonitor:
         return None if free_bytes is None or total_bytes is None else (free_bytes, total_bytes)
 
     def _next_snapshot_bytes(self, state_bytes: int | None) -> int:
-        """If the machine does not know its size, assume that it has kept every byte since its last snapshot."""
+        """Estimate the size of the next snapshot. If the machine does not know its size, assume that it has kept every
+        byte since its last snapshot."""
         if state_bytes is not None:
             return state_bytes
         return self._snapshot_bytes + self._core.engine.state.log_sizes.after(self._snapshot_index)
@@ -240,7 +242,7 @@ class SpaceMonitor:
 
 
 def fullest_disk(folders: Sequence[Path]) -> tuple[int, int] | None:
-    """Free and total bytes of the disk with the least free space; None if no disk tells. Blocks."""
+    """Free and total bytes of the disk with the least free space; None if no disk can be measured. Blocks."""
     disks = []
     for folder in folders:
         with suppress(OSError):

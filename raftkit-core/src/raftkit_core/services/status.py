@@ -1,6 +1,6 @@
-"""A node's metrics, its ``NodeStatus`` and a survey of the cluster.
+"""Builds a node's metrics and ``NodeStatus``, and collects the status of all members.
 
-Read from memory, without the loop's queue or the disk.
+Metrics are read from memory, without the node's request queue or the disk.
 """
 
 from __future__ import annotations
@@ -167,10 +167,10 @@ __all__ = ["SURVEY_SECONDS", "StatusCollector"]
 
 
 STORAGE_INFO_SECONDS = 0.5
-"""After this time status shows no storage size: it never waits for a slow disk."""
+"""Seconds after which the status is returned without the storage's size, so that a slow disk cannot block it."""
 
 DIGEST_SECONDS = 10.0
-"""After this time status shows no digest of the state machine."""
+"""Seconds after which the status is returned without a digest of the state machine."""
 
 
 def _index(log_id: LogId | None) -> int | None:

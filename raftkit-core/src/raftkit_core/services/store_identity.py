@@ -144,7 +144,8 @@ class MemberProcesses:
         """Half the time that a candidate waits for a vote."""
         self._heartbeat_gap_max = core.config.leader_lease_ms / 1000
         self._rivalry_min = core.config.election_timeout_min_ms / 1000
-        """How long heartbeats must continue beside a rival: late ones of a dead leader stop sooner."""
+        """Seconds for which a leader's heartbeats must continue while another process of the same member asks for
+        votes, before that process is refused. Late heartbeats of a dead leader stop sooner."""
         self._asked: dict[NodeId, PeerIdentity] = {}
         """The last accepted candidate of each member. A ``PeerIdentity`` stands for one connection and a campaign opens
         new ones, so each campaign is checked once."""

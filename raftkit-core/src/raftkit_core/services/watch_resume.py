@@ -1,4 +1,4 @@
-"""Lets a watch continue after a restart, which empties the node's ring of recent changes.
+"""Lets a watch continue after a restart, which empties the node's ring buffer of recent changes.
 
 The log has the commands, but not their results. It can only show that no command named a watched key.
 """
@@ -19,8 +19,8 @@ _codec = KvCodec()
 
 
 async def skip_unchanged(core: RaftCore, prefix: str, revision: int) -> int:
-    """Return the ring's oldest revision if no key with ``prefix`` changed from ``revision`` until then; otherwise, or
-    if the log cannot tell, ``revision``."""
+    """Return the oldest revision in the buffer of recent changes if no key with ``prefix`` changed from ``revision``
+    until then; otherwise, or if the log cannot tell, ``revision``."""
     ring, start, size_bytes = core.worker.changes, revision, 0
     while ring is not None and start < ring.oldest:
         if (

@@ -1,6 +1,6 @@
 """Client writes beyond the plain one: several in one append, from any node, in a session.
 
-The plain write on the leader is ``Raft.client_write``; ``session_service`` is the leader's part of sessions.
+The plain write on the leader is ``Raft.client_write``; :mod:`.sessions` is the leader's part of sessions.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ STEP_COMMANDS = 1024
 STEP_BYTES = 1024 * 1024
 _LED_ELSEWHERE = (ForwardToLeader, QuorumNotEnough)
 _ANY_TRANSACTION = Transaction([Delete("key")])
-"""Stands for all transactions when their level is checked; never written."""
+"""A sample transaction for checking whether the cluster's feature version allows transactions; never written."""
 
 
 class Envelopes:
@@ -88,8 +88,8 @@ class Envelopes:
         return self._short_heads[size] + body if size <= self._short_bytes else self.around(body), decoded
 
     def encode_once(self, command: Any) -> bytes:
-        """Encode a session command. Older and newer code must give the same bytes, since a repetition is recognised by
-        them. Raises: BadCommand, LevelTooLow."""
+        """Encode a session command. Older and newer code must give the same bytes, since a retry is recognised by them.
+        Raises: BadCommand, LevelTooLow."""
         body, _ = self.encode(command)
         plain = self._levels.without_defaults(command)
         return body if plain is command else self.encode(plain)[0]
@@ -127,8 +127,8 @@ class Writes:
         self._forwarder = forwarder
 
     async def reach_transactions(self, timeout: float) -> float:
-        """Let the leader raise the level for transactions, if it still settles. Waits half of ``timeout`` at most, and
-        returns the time left. Raises: BadCommand, LevelTooLow, QuorumNotEnough."""
+        """Let the leader raise the feature version for transactions now, if it only waits for its settling time. Waits
+        half of ``timeout`` at most, and returns the time left. Raises: BadCommand, LevelTooLow, QuorumNotEnough."""
         try:
             self._envelopes.encode(_ANY_TRANSACTION)
         except LevelTooLow as error:
@@ -148,7 +148,7 @@ class Writes:
     async def write(
         self, command: Any, session: ClientSession | SessionSerial | None, timeout: float
     ) -> ClientWriteResponse:
-        """Write from any node; ``Raft.write`` has the contract."""
+        """Write from any node; ``Raft.write`` describes the behaviour."""
         self._core.check_running()
         if isinstance(session, SessionSerial):
             return await self.write_once(command, lambda: session, timeout)
@@ -165,7 +165,7 @@ class Writes:
         return self._response(await self._forwarder.call(Write(body), timeout))
 
     async def write_once(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> ClientWriteResponse:
-        """Repeat a session write until its outcome is known; ``once`` gives the serial for each attempt."""
+        """Retry a session write until its outcome is known; ``once`` gives the sequence number for each attempt."""
         if type(command) is Transaction:
             timeout = await self.reach_transactions(timeout)
         body = self._envelopes.encode_once(command)
@@ -179,7 +179,7 @@ class Writes:
         return self._response(done)
 
     async def enter(self, enter: Enter, once: Callable[[], SessionSerial], timeout: float) -> Entered:
-        """Repeat an ``Enter`` until its outcome is known."""
+        """Retry a lock request until its outcome is known."""
         attempts = Attempts(f"the place in the line of {enter.name}")
         entered: Entered = await self._forwarder.call_again(
             lambda: AcquireLock(enter, once()), timeout, attempts=attempts
@@ -223,7 +223,7 @@ class Writes:
             except RaftError as error:
                 appended = [error] * len(numbers)
             for number, result in zip(numbers, appended, strict=True):
-                # Definite: in no log. Another node may lead, so these are sent again below.
+                # These refusals mean that the write is in no log. Another node may lead, so it is sent again below.
                 results[number] = None if isinstance(result, _LED_ELSEWHERE) else result
         if None in results:
             rest = [number for number, result in enumerate(results) if result is None]

@@ -1,1 +1,2 @@
-"""The system machine: state that every cluster replicates beside the application's, and the levels of both."""
+"""The system machine: state that every cluster replicates beside the application's, and the feature versions of
+both."""

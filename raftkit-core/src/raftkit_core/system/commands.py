@@ -16,36 +16,36 @@ Floor = Annotated[int, msgspec.Meta(ge=0, le=MAX_SERIAL)]
 
 
 class OpenSession(msgspec.Struct, frozen=True, array_like=True, tag="session_open"):
-    """Result: the session's id, which is the entry's index; or ``TooManySessions``."""
+    """Open a client session. Result: the session's id, which is the entry's index; or ``TooManySessions``."""
 
     ttl_ms: Annotated[int, msgspec.Meta(ge=MIN_TTL_MS, le=MAX_TTL_MS)]
 
 
 class CloseSession(msgspec.Struct, frozen=True, array_like=True, tag="session_close"):
-    """Result: whether there was such a session."""
+    """Close a client session. Result: whether there was such a session."""
 
     session: SessionId
 
 
 class ExpireSessions(msgspec.Struct, frozen=True, array_like=True, tag="session_expire"):
-    """Proposed by a leader with a valid lease, for sessions without a sign of life during their time to live. Result:
-    number of closed sessions."""
+    """Close sessions that were not renewed during their time to live. Proposed by a leader with a valid lease. Result:
+    the number of closed sessions."""
 
     sessions: tuple[SessionId, ...]
 
 
 class RaiseLevel(msgspec.Struct, frozen=True, array_like=True, tag="level_raise"):
-    """From this entry on, the cluster applies ``machine`` at ``level``. Proposed by a leader when every member's code
-    knows the level. Result: the current level, which never falls."""
+    """From this entry on, the cluster applies ``machine`` at the feature version ``level``. Proposed by a leader when
+    every member's code knows the level. Result: the current level, which never falls."""
 
     machine: str
     level: Annotated[int, msgspec.Meta(ge=2)]
 
 
 class Leave(msgspec.Struct, frozen=True, array_like=True, tag="place_leave"):
-    """End the place that the session's write ``place`` made, or refuse that write if it arrives later. ``floor``
-    acknowledges results of the session, as with its writes. May be repeated. Result: ``(existed, was_granted)``, or
-    ``SessionFull``: then nothing was changed."""
+    """Release or withdraw the lock request whose sequence number in the session is ``place``; if that request arrives
+    later, it is refused. ``floor`` acknowledges results of the session, as with its writes. Safe to retry. Result:
+    ``(existed, was_granted)``, or ``SessionFull`` if nothing was changed."""
 
     session: SessionId
     place: Serial
@@ -81,7 +81,8 @@ class NoteWallClock(msgspec.Struct, frozen=True, array_like=True, tag="wall_cloc
     wall_ms: int
 
 
-# Result of Enter: ``(token, slot)``, with token 0 while it waits; None if it did not enter; or ``TooManyPlaces``.
+# The result of Enter (a lock request) is ``(token, slot)``, with token 0 while it waits; None if the lock is taken and
+# the request must not wait; or ``TooManyPlaces``.
 SystemCommand: TypeAlias = (
     OpenSession
     | CloseSession

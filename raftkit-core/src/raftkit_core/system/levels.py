@@ -1,7 +1,8 @@
-"""Levels in a cluster whose nodes run different releases: which nodes work together, which commands may be written.
+"""Feature versions (levels) in a cluster whose nodes run different releases: which nodes work together, and which
+commands may be written.
 
 Each node sends the levels that its code knows in its hello. Two nodes work together if they define the cluster's
-current level alike. ``level_raising`` raises it.
+current level alike. :mod:`raftkit_core.services.level_raising` raises it.
 """
 
 from __future__ import annotations
@@ -28,9 +29,9 @@ from raftkit_core.types.kv import KV_NEW_IN, CompareAndSet, Delete, Put
 from raftkit_core.types.levels import CodeLevels, StoredLevel
 
 HEARD_KEPT = 16
-"""Levels remembered from nodes that are not members; one of them may be about to join."""
+"""Number of non-members whose feature versions are remembered; one of them may be about to join."""
 OLDER = CodeLevels(1, {})
-"""Levels of a node that sends none, because its release is older than levels."""
+"""The feature versions assumed for a node that sends none, because its release predates them."""
 
 
 def check_stored_levels(identity: StoreIdentity, machine: RaftStateMachine) -> None:
@@ -82,13 +83,14 @@ class ClusterLevels:
         self.built_in = (SYSTEM_MACHINE, machine.name) if machine.new_in == KV_NEW_IN else (SYSTEM_MACHINE,)
         """The machines whose levels come with raftkit. These rise after a settling time, or when they are needed."""
         self.needed: set[str] = set()
-        """Those of them whose newest level a caller has asked for."""
+        """The built-in machines whose newest feature version a caller needs, so that it rises without the settling
+        time."""
         self.is_typed = isinstance(machine.codec, MsgspecCodec)
         """Whether the codec encodes commands by their types alone."""
         self.never_new = frozenset((Put, Delete, CompareAndSet) if isinstance(machine.codec, KvCodec) else ())
         """Types of commands that every level has, so that they need no check."""
         self.unprepared: set[NodeId] = set()
-        """Members that have not answered this leader's last order to prepare for a raise."""
+        """Members that have not responded to this leader's last ``PrepareLevels`` request."""
         self._system = system
         self._stored = stored
         self._is_held = is_held
@@ -118,7 +120,8 @@ class ClusterLevels:
         }
 
     def stored(self, stored: Mapping[str, StoredLevel]) -> dict[str, int]:
-        """``stored`` was saved in the store. Returns the levels that have risen since the last time, by machine."""
+        """Record that ``stored`` was saved in the store. Returns the levels that have risen since the last save, by
+        machine."""
         before, self._stored = self._stored, stored
         return {
             name: now.level for name, now in stored.items() if now.level > (before[name].level if name in before else 1)
@@ -141,7 +144,8 @@ class ClusterLevels:
         def encode_checked(command: Any) -> tuple[bytes, Any]:
             body, decoded = encode(command)
             if type(decoded) not in self.never_new and self._system.level(levels.name) < levels.most_needed:
-                # As the codec knows it: the caller's classes may come from another import of the same module.
+                # Check the command as the codec decodes it: the caller's classes may come from another import of the
+                # same module.
                 self.check(self._state_machine.codec.decode_command(body) if decoded is None else decoded)
             return body, decoded
 
@@ -166,8 +170,8 @@ class ClusterLevels:
         return self._machine.as_read_at(1, command)
 
     def check(self, command: Any) -> None:
-        """Check that a command may be written. Raises: LevelTooLow, which is retryable if the level only waits for
-        its settling time; that ends now."""
+        """Check that a command may be written. Raises: LevelTooLow, which is retryable if the level only waits for its
+        settling time; this call ends that wait."""
         levels = self._machine
         reached = max(self._system.level(levels.name), levels.oldest)  # this code runs in no cluster below that
         if reached < levels.most_needed and (needed := levels.needed(command)) > reached:
@@ -186,8 +190,8 @@ class ClusterLevels:
             )
 
     def check_locks(self, level: int = LOCKS_LEVEL, *, is_last_word: bool) -> None:
-        """Check that this system level can be reached; ``is_last_word``: that it is. Raises: LevelTooLow, which is
-        retryable if no member is known to prevent it."""
+        """Check that the system machine can still reach ``level``, or with ``must_be_reached``, that it has. Raises:
+        LevelTooLow, which is retryable if no member is known to prevent it."""
         reached = self._system.level(SYSTEM_MACHINE)
         behind = self._behind(SYSTEM_MACHINE, level, is_last_word=is_last_word)
         if reached < level and (behind or is_last_word):
@@ -199,7 +203,7 @@ class ClusterLevels:
                 retryable=not self._behind(SYSTEM_MACHINE, level, is_last_word=False),
             )
 
-    # --- the others -------------------------------------------------------------------------------------------------
+    # --- other nodes --------------------------------------------------------------------------------------------------
 
     def hear(self, peer: NodeId, theirs: Mapping[str, CodeLevels]) -> None:
         """Record the levels from a peer's hello. Raises: LevelMismatch if the two nodes cannot work together."""
@@ -281,8 +285,8 @@ class ClusterLevels:
     def to_begin_at(self, founders: Sequence[Mapping[str, CodeLevels]]) -> dict[str, int]:
         """The levels above 1 for the first entry of a cluster with these other ``founders``: the newest that all know.
 
-        Empty if one holds the levels, or runs a release that does not read them there. They rise by entries of their
-        own then, without a settling time.
+        Empty if a founder is set to hold its levels back, or runs a release that does not read levels from the first
+        entry. In the second case they rise through ``RaiseLevel`` entries, without a settling time.
         """
         levels = {}
         for name, mine in self.said().items():
@@ -306,8 +310,8 @@ class ClusterLevels:
         }
 
     def _behind(self, name: str, level: int, *, is_last_word: bool = True) -> list[str]:
-        """The reasons why ``name`` cannot reach ``level``, one for each member concerned. Without ``is_last_word``,
-        members that were not heard yet are no reason."""
+        """The reasons why ``name`` cannot reach ``level``, one for each member concerned. Members that have sent no
+        hello yet count only with ``count_unheard``."""
         mine = self.said()[name]
         found, silent = [], []
         for member in sorted(self._members()):

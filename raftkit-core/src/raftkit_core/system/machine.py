@@ -1,7 +1,8 @@
 """The system machine: state that every cluster replicates beside the user's machine.
 
-It has cluster time, the levels of the machines, the client sessions (:mod:`.sessions`) with their places in lines
-(:mod:`.places`), and the base of fencing tokens. Unknown commands are refused, on every node alike.
+It has cluster time, the feature versions (levels) of the machines, the client sessions
+(:mod:`raftkit_core.sessions.state`) with their lock requests (:mod:`raftkit_core.locks.state`), and the base of fencing
+tokens. Unknown commands are refused, on every node alike.
 
 For each entry in log order, the node calls :meth:`observe`, then ``sessions.admit`` for session writes, and
 :meth:`apply` for entries addressed to :data:`SYSTEM_MACHINE`. When the user's machine has applied the batch, it calls
@@ -44,9 +45,9 @@ from raftkit_core.types.session import Owner, SessionSerial
 SYSTEM_MACHINE = "system/1"
 
 LOCKS_LEVEL = 3
-"""The level that added places and fencing tokens."""
+"""The feature version of the system machine that added locks and fencing tokens."""
 EVICTION_LEVEL = 4
-"""The level that added eviction, the owners of sessions and the ages of locks."""
+"""The feature version of the system machine that added eviction, the owners of sessions and the ages of locks."""
 
 SYSTEM_LEVELS = Levels(
     SYSTEM_MACHINE,
@@ -57,7 +58,7 @@ SYSTEM_LEVELS = Levels(
         EVICTION_LEVEL: [OpenOwnedSession, Owner, EvictSession, NoteWallClock, (LockRecord, "wall_ms")],
     },
 )
-"""What each level added. New commands need a new level."""
+"""What each feature version of the system machine added. New commands need a new version."""
 
 TIME_RECORD = b"time"
 """Key of the record with cluster time."""
@@ -75,8 +76,8 @@ OUTCOMES_RECORD = b"outcomes"
 """Key of the record with the hash of all outcomes."""
 
 TOKENS_APART = 2**10
-"""A new cluster's tokens are at least so far above those of the snapshot or store it was made from. It is small, so
-that the proposed base decides: two clusters made from one backup must not get the same."""
+"""A restored cluster's token base is at least this far above that of its source data. The gap is small, so that the
+base from the wall clock normally decides: two clusters made from one backup must not get the same base."""
 
 
 class _SystemState(msgspec.Struct, frozen=True):
@@ -101,7 +102,8 @@ class Tokens(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SystemMachine:
-    """``time_ms`` is the cluster time of the last entry."""
+    """The replicated state of sessions, locks and feature versions. ``time_ms`` is the cluster time of the last
+    entry."""
 
     def __init__(self) -> None:
         self.time_ms = 0
@@ -116,7 +118,7 @@ class SystemMachine:
         self._is_wall_sealed = True
         self.hashes_outcomes = False
         self.outcome_hash = self._sealed_hash = 0
-        """See :mod:`.outcomes`."""
+        """CRC-32 over the outcomes of all applied entries; see :mod:`.outcomes`."""
 
     def observe(self, time_ms: int) -> None:
         """Update cluster time from an applied entry. It never falls."""
@@ -143,8 +145,8 @@ class SystemMachine:
         return self._levels[machine].index if machine in self._levels else 0
 
     def apply(self, log_id: LogId, time_ms: int, body: bytes, once: tuple[int, int] | None = None) -> Any:
-        """Apply a command of the system machine. ``once`` is the session and serial of a session write. A refusal is
-        returned, not raised."""
+        """Apply a command of the system machine. ``once`` is the session id and sequence number of a session write. A
+        refusal is returned, not raised."""
         try:
             command = decode_system_command(body)
         except (msgspec.MsgspecError, ValueError, RecursionError):
@@ -195,8 +197,8 @@ class SystemMachine:
                 assert_never(command)
 
     def _end(self, log_id: LogId, sessions: Sequence[int]) -> int:
-        """End ``sessions``; return how many there were. All places are left before others are granted: nobody whose
-        session ends in this entry gets a token."""
+        """End ``sessions``; return how many there were. All their lock requests are removed before others are granted,
+        so no session that ends in this entry gets a token."""
         names = [name for session in sessions for name in self.places.end(session)]
         ended = sum(self.sessions.end(session) for session in sessions)
         self.places.grant(names, self.tokens.base + log_id.index)
@@ -226,7 +228,8 @@ class SystemMachine:
         return True, place.token > 0
 
     def seal(self) -> Sequence[tuple[bytes, bytes | None]]:
-        """Records that changed since the last seal."""
+        """Return the records that changed since the last call, for a durable machine to store; None marks a deleted
+        one."""
         changes = self.sessions.take_changes() + self.places.take_changes()
         if self.time_ms != self._sealed_time_ms:
             self._sealed_time_ms = self.time_ms

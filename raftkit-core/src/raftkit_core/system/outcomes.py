@@ -26,8 +26,8 @@ REFUSED = MASK
 """The outcome of a refused command. An entry that is no command of the machine has the outcome 0."""
 
 MAY_BE_LOCAL = "this kind of error can depend on the host: a command must not do I/O or recurse deeply"
-"""The hint of a refusal that is reported only when a majority has it too. Sessions remember hints, so the mark holds
-for a repeated write as well."""
+"""The hint that marks a refusal which is reported only after a majority has confirmed it. Sessions remember hints, so a
+retried write carries the mark too."""
 
 HISTORY_ENTRIES = 128 * 1024
 
@@ -44,15 +44,16 @@ class HashingMachine(ABC):
     outcomes: Sequence[int] = ()
     """The outcomes of the last batch."""
     log_index = time_ms = 0
-    """The node keeps them current between batches, for queries."""
+    """Index and cluster time of the last applied entry; the node updates them after each batch, for queries."""
 
     @abstractmethod
     def reset(self) -> None:
-        """Take the state before the first entry."""
+        """Reset the machine to its state before the first entry."""
 
     @abstractmethod
     async def enter_level(self) -> int:
-        """A level has risen. Returns the outcome of that entry: a hash of the whole state."""
+        """Handle an entry that raised a feature version. Returns the outcome of that entry: a hash of the whole
+        state."""
 
 
 def outcome_reader(machine: RaftStateMachine) -> OutcomeReader:
@@ -65,7 +66,8 @@ def outcome_reader(machine: RaftStateMachine) -> OutcomeReader:
 
 
 def _kv_outcomes(results: Sequence[Any]) -> Sequence[int]:
-    """The log has the new values, so the revision that a command has replaced tells the rest."""
+    """The outcome of a kv command is the revision that it replaced; the new value is in the log, so it needs no
+    hash."""
     if type(results) is Overwritten:
         return results.revisions
     return [each.previous_revision if type(each) is WriteResult else _kv_outcome(each) for each in results]
@@ -88,7 +90,7 @@ class OutcomeHistory:
         self._index = index
         self._hash = hash_at_index
         self._outcomes = bytearray()
-        """Of the entries after ``_index``."""
+        """The packed outcomes of the entries after ``_index``."""
         self._last = 0, hash_at_index
         """Offset and result of the last call of :meth:`hash_at`."""
 

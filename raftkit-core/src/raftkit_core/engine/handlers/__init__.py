@@ -1,1 +1,5 @@
-"""The Raft algorithm, one topic per handler. Handlers share :class:`..parts.EngineParts`."""
+"""The Raft algorithm, split into one handler for each topic so that each can be read alone.
+
+All handlers of an engine share one :class:`..parts.EngineParts`. They act only by changing state and emitting commands,
+never by doing IO.
+"""

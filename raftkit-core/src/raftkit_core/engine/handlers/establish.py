@@ -1,4 +1,8 @@
-"""Elections: from the first pre-vote to the new leader's own first entry."""
+"""Leader election on the candidate's side, from the first pre-vote to the new leader's first entry.
+
+This is the only code that makes a node leader. It does so only after a quorum of every configuration has granted the
+vote, and it counts the node's own vote only once that is durable.
+"""
 
 from __future__ import annotations
 
@@ -97,7 +101,7 @@ class EstablishHandler:
             parts.output.push(SendVote(vote_io, others, VoteRequest(vote, last, transfer_of)))
 
     def handle_vote_response(self, sender: Vote, target: NodeId, response: VoteResponse, now: float) -> None:
-        """Count a granted vote, or learn from a refusal. Answers to another campaign than ``sender`` are dropped."""
+        """Count a granted vote, or learn from a refusal. Responses to another campaign than ``sender`` are dropped."""
         parts = self._parts
         candidate = parts.candidate
         if candidate is None or candidate.is_pre_vote or candidate.vote != sender:
@@ -111,7 +115,8 @@ class EstablishHandler:
             return
         if log_id_lt(candidate.last_log_id, response.last_log_id):
             parts.seen_greater_log = True
-        # Take it as uncommitted: a node that lost its log must not become leader again through its own old vote.
+        # Treat the peer's vote as uncommitted: a node that lost its log must not become leader again through its own
+        # old vote.
         refused_by = response.vote.as_uncommitted()
         if refused_by != parts.state.vote and parts.accepts(refused_by):
             self._vote.update_vote(refused_by, now)

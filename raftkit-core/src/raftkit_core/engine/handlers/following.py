@@ -1,4 +1,8 @@
-"""The follower's side: checks and appends what a leader sends (Raft paper, section 5.3)."""
+"""The follower's side of replication: checks and stores what a leader sends (Raft paper, section 5.3).
+
+This handler keeps the log a copy of the leader's. It appends only after an entry that matches the leader's, commits
+only what the current leader has verified here, and acknowledges entries only once they are durable.
+"""
 
 from __future__ import annotations
 
@@ -77,13 +81,13 @@ class FollowingHandler:
         return True
 
     def _refuse(self, request_id: RequestId) -> None:
-        """Answer with this node's vote, once that is durable."""
+        """Reject the sender with ``HigherVote``, once this node's vote is durable."""
         parts = self._parts
         response = HigherVote(parts.config.store_id, parts.state.vote)
         parts.output.push(Respond(parts.state.vote_io, request_id, response, parts.state.vote))
 
     def _answer(self, request_id: RequestId, response: AppendEntriesResponse, entries_io: int = 0) -> None:
-        """Answer under the accepted vote, once that vote, the leader's lease and the write ``entries_io`` are
+        """Respond under the accepted vote, once that vote, the leader's lease and the write ``entries_io`` are
         durable."""
         state = self._parts.state
         when = entries_io
@@ -206,7 +210,7 @@ class FollowingHandler:
         if last is None or last.index <= index_of(state.committed):
             # `has_log_id` stops the node if a committed entry at this index has another log id.
             assert last is None or state.has_log_id(last)
-            # The leader counts this answer as an acknowledgement up to ``last``, so those entries must be durable.
+            # The leader counts this response as an acknowledgement up to ``last``, so those entries must be durable.
             entries_io = 0 if last is None else state.io.io_of(last.index)
             self._respond_snapshot(request_id, max(state.vote_io, state.lease_io, entries_io))
             return

@@ -1,4 +1,8 @@
-"""Proposals: the leader assigns log ids to new entries and appends them."""
+"""Proposals: the leader assigns log ids to new entries and appends them.
+
+Every entry that a leader creates passes through here, so no log id is used twice. A batch is appended whole or refused
+whole, and a refusal means that nothing entered the log.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +62,7 @@ class LeaderHandler:
         return None
 
     def no_quorum(self, leader: Leader, now: float) -> QuorumNotEnough:
-        """The error that names the answering voters and the number needed."""
+        """Build the error that lists the voters that respond, and says how many are needed."""
         parts = self._parts
         horizon = now - parts.config.leader_lease
         answering = {node for node, at in leader.acked_at.items() if at > horizon} | {parts.config.id}

@@ -1,4 +1,8 @@
-"""Appends, truncates and purges the log; no other handler emits commands for entries."""
+"""Appends to, truncates and purges the log.
+
+No other handler emits commands for entries. Each method updates the log ids, the log sizes and the pending writes
+together with its command, so they always agree. A committed entry is never truncated.
+"""
 
 from __future__ import annotations
 

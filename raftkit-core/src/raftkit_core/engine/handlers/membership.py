@@ -1,4 +1,8 @@
-"""Membership changes: computes and proposes the next membership."""
+"""Membership changes: computes and proposes the next membership (joint consensus, Raft paper, section 6).
+
+The old and the new voters must never be able to decide separately. So voters change only through a joint configuration,
+and a change is proposed only after the previous one and the leader's first entry are committed.
+"""
 
 from __future__ import annotations
 

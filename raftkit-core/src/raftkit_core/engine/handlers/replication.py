@@ -1,4 +1,9 @@
-"""The leader's replication: what to send to each peer, how to read the answers, when an entry is committed."""
+"""The leader's side of replication: what to send to each peer, and what the responses mean.
+
+This handler decides when an entry is committed and when a read is confirmed. The commit index only rises, and a leader
+moves it only to an entry of its own that a quorum holds durably. Responses to an earlier leadership, or from another
+store than the member's, never count.
+"""
 
 from __future__ import annotations
 
@@ -216,15 +221,15 @@ class ReplicationHandler:
         )
 
     def _replicate_committed(self, leader: Leader) -> None:
-        """Order a notice of the commit index for idle peers; others get it with their next append."""
+        """Schedule a message with the commit index for idle peers; the others get it with their next append."""
         if not leader.owes_notice:
             leader.owes_notice = True
             leader.noticed_commit = index_of(self._parts.state.committed)
             self._parts.output.push(ReplicateCommitted(leader.session))
 
     def tell_committed(self, upto: int, now: float) -> None:
-        """Tell idle peers that have not heard of the commit of ``upto``. For later commits order another notice, since
-        appends usually carry them first."""
+        """Send the commit index to idle peers that do not know that ``upto`` is committed. For later commits, schedule
+        another notice instead, since an append usually carries them first."""
         leader = self._leader()
         leader.owes_notice = False
         state = self._parts.state
@@ -245,10 +250,10 @@ class ReplicationHandler:
         if len(told) < len(behind):
             self._replicate_committed(leader)
 
-    # --- answers ----------------------------------------------------------------------------------------------------
+    # --- responses ----------------------------------------------------------------------------------------------------
 
     def _entry_of(self, session: int, target: NodeId, response: AppendEntriesResponse) -> ProgressEntry | None:
-        """The progress that an answer belongs to. None if it comes from an earlier leadership, or from another store
+        """The progress that a response belongs to. None if it comes from an earlier leadership, or from another store
         than the member's: acknowledgements of a node that lost its data must not count."""
         parts = self._parts
         leader = parts.leader
@@ -269,8 +274,8 @@ class ReplicationHandler:
         response: AppendEntriesResponse,
         now: float,
     ) -> None:
-        """The answer to a ``Replicate``. ``Success`` covers what was sent, which may be less than the command asked
-        for."""
+        """Handle the response to a ``Replicate``. ``Success`` covers what was sent, which may be less than the command
+        asked for."""
         entry = self._entry_of(session, target, response)
         if entry is None:
             return
@@ -332,7 +337,7 @@ class ReplicationHandler:
     def on_heartbeat_response(
         self, session: int, target: NodeId, seq: int, sent_at: float, response: AppendEntriesResponse, now: float
     ) -> None:
-        """Count the answer to a heartbeat as contact. A conflict shows lost data, since the peer had acknowledged the
+        """Count the response to a heartbeat as contact. A conflict shows lost data, since the peer had acknowledged the
         heartbeat's ``prev``."""
         entry = self._entry_of(session, target, response)
         if entry is None:

@@ -1,5 +1,8 @@
-"""The node's role: leader, candidate, follower or learner. Stepping down needs no IO and changes neither vote nor
-log."""
+"""The node's role: leader, candidate, follower or learner.
+
+Many events end a leadership or a campaign, and all of them step down through here, so that no waiting read or transfer
+is left without a response. Stepping down needs no IO and changes neither the vote nor the log.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ class ServerStateHandler:
         self.refresh()
 
     def refresh(self) -> None:
-        """Update the role's name after a change of role or effective membership."""
+        """Recompute ``state.server_state`` after a change of role or of the effective membership."""
         parts = self._parts
         parts.state.revision += 1
         if parts.leader is not None:

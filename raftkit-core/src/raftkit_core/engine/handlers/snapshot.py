@@ -1,4 +1,6 @@
-"""Snapshots and purging: when to build one, which entries to remove.
+"""Decides when to build a snapshot and which entries to purge, so that the log does not grow without bound.
+
+An entry is purged only if a snapshot covers it or a durable machine has applied it. At most one build runs at a time.
 
 A volatile machine is restored from the snapshot, so the policy builds snapshots and purges only what they cover. A
 durable machine keeps its own data: the policy purges entries it has applied, and a snapshot is built only when a peer
@@ -24,10 +26,12 @@ from raftkit_core.types.snapshot import SnapshotMeta
 
 PURGE_STEP_ENTRIES = 1024
 PURGE_STEP_BYTES = 64 * 1024
-"""A store deletes this many entries, or bytes, in about the time of two small writes, which may wait for it."""
+"""Limits of one purge step. A store deletes this much in about the time of two small writes, so writes queued behind
+the step are barely delayed."""
 KEPT_SNAPSHOTS = 2
 KEPT_LEAST_BYTES = 128 * 1024 * 1024
-"""Twice the log size at which the default policy builds a snapshot."""
+"""A leader keeps at least this many bytes of log for a peer that is catching up: twice the log size at which the
+default policy builds a snapshot."""
 
 
 class SnapshotHandler:
@@ -39,7 +43,7 @@ class SnapshotHandler:
         """The last write of a purge that has more steps to come; 0 if no purge is in progress."""
         self._step_at = 0.0
         self._last_at_step = 0
-        """The last index of the log at that step."""
+        """The last index of the log when the previous purge step was taken."""
         self._due_when_applied = False
         self.looks_at_applied = parts.config.machine_is_durable
         """Whether :meth:`on_applied` must be called."""
@@ -119,7 +123,7 @@ class SnapshotHandler:
             self.try_purge(now)
 
     def _exceeds_kept_bytes(self, planned: int) -> bool:
-        """Whether the log after ``planned`` has the policy's limit in bytes, beside the bytes that are kept."""
+        """Whether the log after index ``planned`` has reached the policy's limit in bytes plus the bytes to keep."""
         config = self._parts.config
         policy, sizes = config.snapshot_policy, self._parts.state.log_sizes
         if not isinstance(policy, LogBytesSinceLast) or sizes.held < policy.minimum_bytes:
@@ -158,7 +162,8 @@ class SnapshotHandler:
         self.check_policy(after_build=True)
 
     def look_again(self) -> None:
-        """A build or installation has ended: build again if a request during it is not covered."""
+        """After a build or installation, start another build if one was requested meanwhile and the current snapshot
+        does not cover all committed entries."""
         parts = self._parts
         snapshot = parts.state.snapshot
         covered = -1 if snapshot is None else index_of(snapshot.last_log_id)
@@ -260,7 +265,8 @@ class SnapshotHandler:
     def first_index_for(self, start: int, *, is_answering: bool) -> int:
         """The first index that can be sent to a peer that needs ``start``.
 
-        Entries about to be purged count only for a peer that answers, or two dead peers could keep them in turns.
+        Entries about to be purged are offered only to a peer that responds. Otherwise probes to two dead peers could
+        alternate and block the purge forever.
         """
         first = self._parts.state.log.first_index
         if is_answering and self._is_kept_after(start - 1):

@@ -1,4 +1,9 @@
-"""Leadership transfer: chooses the target, asks it to campaign, and recovers if it does not take over."""
+"""Leadership transfer (Raft dissertation, section 3.10): moves leadership without waiting for an election timeout.
+
+The target is asked to campaign only once it holds the leader's whole log. A transfer ends reads by lease for the rest
+of the leadership, because the target may be elected before the lease is over. If no target takes over in time, the
+transfer ends and the leader accepts writes again.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +77,7 @@ class TransferHandler:
         )
 
     def on_response(self, leader: Leader, target: NodeId, response: TransferLeaderResponse | None, now: float) -> None:
-        """The target's answer; None if it did not answer."""
+        """The target's response; None if it did not answer."""
         if leader.transfer is None or leader.transfer.target != target:
             return
         if response is None or not response.accepted:
@@ -105,7 +110,7 @@ class TransferHandler:
 
     def _best_voter(self, leader: Leader, now: float, tried: Collection[NodeId] = ()) -> NodeId | None:
         """The voter with the most matching entries among those that answered within the lease; ties go to the latest
-        answer. A new leader also counts voters that have not answered yet."""
+        response. A new leader also counts voters that have not answered yet."""
         horizon = now - self._parts.config.leader_lease
         ranked = [
             (index_of(leader.progress[voter].matching), leader.acked_at.get(voter, leader.established_at), voter)

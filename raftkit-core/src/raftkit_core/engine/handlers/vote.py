@@ -1,4 +1,8 @@
-"""Votes: accepts greater votes from messages, and decides who gets this node's vote (Raft paper, section 5.2)."""
+"""Changes this node's vote, and decides which candidate gets it (Raft paper, sections 5.2 and 5.4.1).
+
+Every change of the vote passes through here. The vote never decreases, a grant is sent only once it is durable, and a
+candidate whose log is behind this node's is refused. The handler also computes the leader's quorum lease.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ class VoteHandler:
         self._server_state = server_state
 
     def update_vote(self, vote: Vote, now: float) -> bool:
-        """Take over ``vote`` unless it is lower than this node's; return whether it was accepted.
+        """Adopt ``vote`` unless it is lower than this node's; return whether it was accepted.
 
         A greater vote ends leadership and campaign. ``SaveVote`` is emitted before anything that depends on it.
         """

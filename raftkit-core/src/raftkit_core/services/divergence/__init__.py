@@ -1,5 +1,5 @@
 """Notices when the state of a node differs from that of the others, or from its own past.
 
-``comparison`` runs on the leader, asks each ``member``, and draws conclusions by ``verdicts``. ``confirmation`` holds
-back refusals that may be local. None of them writes to the log.
+``comparison`` runs on the leader, collects a report from each node's ``member``, and decides with ``verdicts`` which
+nodes differ. ``confirmation`` withholds refusals that may be a fault of one node alone. None of them writes to the log.
 """

@@ -1,4 +1,4 @@
-"""The leader compares the states of all members every second, and tells them the alarms.
+"""The leader compares the states of all members every second, and sends them the resulting alarms.
 
 The hash of outcomes shows a command that nodes applied differently. A digest of the whole state also shows data that
 changed without a command; it costs more, so it is taken less often.
@@ -26,11 +26,11 @@ from raftkit_core.util.timeouts import cancelled
 PAUSE_SECONDS = 1.0
 ASK_SECONDS = 1.0
 SEARCH_SECONDS = 0.5
-"""Time for finding the first entry that differs."""
+"""Time limit of the search for the first entry whose outcome differs, in seconds."""
 
 
 class Comparison:
-    """A background task of each node; it works while the node leads."""
+    """A background task on each node that compares the members' states while the node leads."""
 
     def __init__(self, core: RaftCore, member: Member, forwarder: Forwarder, members: MembershipChanges) -> None:
         self._core = core
@@ -87,7 +87,7 @@ class Comparison:
         # No node has applied more than the leader's log, so all can stop at its end for the digest.
         digest_index = engine.state.log.last_index if self._member.is_digest_due or self._needs_digest else None
         reports = await self._ask_all(nodes, CompareState(self._core.worker.applied_index, digest_index))
-        # A node knows best what it was told about itself, also by an earlier leader.
+        # Take each node's alarms about itself from its own report: it may have got them from an earlier leader.
         known = [each for node, report in reports.items() for each in report.alarms if node in (self._id, each.node)]
         alarms = {(each.node, each.check): each for each in known if each.node in engine.effective.nodes}
         alarms = self._judge_digests(await self._judge_outcomes(alarms, reports), reports)
@@ -136,13 +136,15 @@ class Comparison:
             elif (node, DIGEST) in alarms.keys() - before.keys():
                 first = min(self._equal_digests.get(node, -1) + 1, index)
                 alarms[node, DIGEST] = replace(alarms[node, DIGEST], first_index=first)
-        # A node that was restarted or replaced should not wait long for the end of its alarm.
+        # Ask for digests again in the next round if a node with a digest alarm sent none: after a restart or
+        # replacement its alarm should end soon.
         is_waited_for = any((node, DIGEST) in alarms and node not in digests for node in reports)
         self._needs_digest = is_waited_for and self._id in digests
         return alarms
 
     async def _give_up_the_lead(self) -> None:
-        """An isolated node still campaigns, because it may have the longest log. So this may happen again."""
+        """Transfer leadership to a voter without an alarm. An isolated node still campaigns, because it may have the
+        longest log, so it may have to do this again."""
         engine, named = self._core.engine, {each.node for each in self._member.alarms}
         for node in self._core.in_contact():
             if engine.is_leader and engine.effective.is_voter(node) and node not in named:

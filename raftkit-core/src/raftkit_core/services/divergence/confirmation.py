@@ -1,4 +1,5 @@
-"""Holds back a refusal that may be local, such as an ``OSError``, until a majority has had the same outcomes."""
+"""Withholds a refusal that may be a fault of this node alone, such as an ``OSError``, until a majority has had the same
+outcomes."""
 
 from __future__ import annotations
 

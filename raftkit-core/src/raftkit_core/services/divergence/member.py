@@ -1,4 +1,4 @@
-"""A node's own part in comparisons: it reports its hash and digest, and acts on the alarms that it is told."""
+"""A node's own part in state comparisons: it reports its hash and digest, and acts on the leader's alarms."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from raftkit_core.util.timeouts import cancelled, within
 log = logging.getLogger("raftkit.runtime")
 
 DIGEST_SHARE = 1 / 500
-"""Digests take at most this share of a node's time, within the limits below."""
+"""Digests take at most this share of a node's time, as far as ``DIGEST_PAUSE_MIN`` and ``DIGEST_PAUSE_MAX`` allow."""
 DIGEST_PAUSE_MIN, DIGEST_PAUSE_MAX = 1.5, 3600.0
 DIGEST_SECONDS = 600.0
 REACH_SECONDS = 2.0
-"""A node that takes longer to reach the index of a digest takes none."""
+"""A node skips a digest if it needs more than this many seconds to apply the log up to the digest's index."""
 
 
 class Member:
@@ -42,7 +42,7 @@ class Member:
 
     @property
     def alarms(self) -> list[Divergence]:
-        """The alarms of the cluster as this node was told them, and that of its own replay."""
+        """The alarms last received from a leader, plus the alarm of this node's own replay check."""
         replay = self._core.worker.replay_check
         return self._told if replay is None or replay.alarm is None else [*self._told, replay.alarm]
 
@@ -51,7 +51,8 @@ class Member:
         return self._core.clock.monotonic() >= self._digest_due
 
     async def report(self, request: CompareState, timeout: float) -> StateReport:
-        """Answer a node that compares. Waits half of ``timeout`` for its index. Raises: Fatal."""
+        """Build this node's report for a comparison. Waits at most half of ``timeout`` for the requested index to be
+        applied. Raises: Fatal."""
         self._core.check_running()
         worker = self._core.worker
         if request.alarms is not None:

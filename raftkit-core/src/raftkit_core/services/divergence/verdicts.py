@@ -1,4 +1,4 @@
-"""Decides from the values that nodes have at one index which of them differ. Pure."""
+"""Pure functions that decide which nodes have diverged, given their hashes or digests at one log index."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.membership import Membership
 
 Alarms: TypeAlias = dict[tuple[NodeId, str], Divergence]
-"""By node and check."""
+"""Divergence alarms, by node id and kind of check."""
 
 
 def majority_value(values: Mapping[NodeId, object], membership: Membership) -> object:
@@ -22,8 +22,8 @@ def majority_value(values: Mapping[NodeId, object], membership: Membership) -> o
 
 
 def judge(alarms: Alarms, check: str, index: int, values: Mapping[NodeId, object], membership: Membership) -> Alarms:
-    """Return the alarms after a comparison. Silence neither raises an alarm nor ends one: only agreement with a
-    majority does. A new alarm has the ``first_index`` 0."""
+    """Return the alarms after a comparison. A node that sent no value gets no new alarm and keeps an old one; only
+    agreement with a majority ends an alarm. A new alarm has the ``first_index`` 0."""
     alarms, majority = dict(alarms), majority_value(values, membership)
     if majority is None:
         outvoted = {each.node for each in alarms.values() if each.is_minority}
