@@ -21,7 +21,7 @@ A = CODEC.encode_command(Put("a", b"1"))
 
 
 class Machines:
-    """A kv machine and the system machine. Entry 0, which makes a cluster, is behind them."""
+    """A kv machine and the system machine, after entry 0 (the first membership)."""
 
     def __init__(self) -> None:
         self.kv = KvStateMachine()
@@ -30,7 +30,7 @@ class Machines:
         self.applied = 0
 
     def take(self, *payloads: bytes | Entry) -> tuple[Batch, dict[int, Any]]:
-        """One batch of normal entries; gives it with what each of them is told, by index."""
+        """Apply one batch of normal entries; return it with each entry's result, by index."""
         first = self.applied + 1
         log = [
             given if isinstance(given, Entry) else entry(log_id(1, "n1", index), given, time_ms=10 * index)
@@ -38,7 +38,7 @@ class Machines:
         ]
         batch = self.maker.prepare(entries_of(log), self.applied)
         results = self.kv.apply(batch)
-        if not batch.is_alike:
+        if not batch.is_all_plain:
             batch.settle(results)
         self.applied = log[-1].index
         told = dict(zip((each.log_id.index for each in batch.entries), results, strict=True)) | dict(batch.refused)
@@ -60,7 +60,7 @@ def machines() -> Machines:
 
 def test_commands_for_the_machine_are_decoded_together(machines: Machines) -> None:
     batch, told = machines.take(in_envelope(A), in_envelope(A))
-    assert (batch.is_alike, batch.commands(), len(batch.entries)) == (True, batch.log, 2)
+    assert (batch.is_all_plain, batch.commands(), len(batch.entries)) == (True, batch.log, 2)
     assert told == {1: WriteResult(1, 0), 2: WriteResult(2, 1)}
     assert machines.system.time_ms == 20
 
@@ -129,7 +129,7 @@ def test_a_command_of_the_system_machine_is_carried_out_once_under_a_session_too
     assert other not in machines.system.sessions
 
 
-def test_a_remembered_result_that_cannot_be_read_was_applied_all_the_same(machines: Machines) -> None:
+def test_an_unreadable_remembered_result_is_reported_as_applied(machines: Machines) -> None:
     session = machines.opened()
     once = in_envelope(A, session=session, serial=1)
     machines.take(once)
@@ -148,7 +148,7 @@ def test_cluster_time_is_the_greatest_of_a_batch(machines: Machines) -> None:
     assert machines.system.time_ms == 40
 
 
-def test_entries_that_do_not_follow_what_is_applied_are_not_taken(machines: Machines) -> None:
+def test_entries_that_do_not_follow_the_applied_index_are_rejected(machines: Machines) -> None:
     machines.take(in_envelope(A))
     for index in (1, 3):
         with pytest.raises(AssertionError, match="does not follow"):

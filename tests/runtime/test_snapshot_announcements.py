@@ -55,7 +55,7 @@ async def test_a_snapshot_larger_than_the_free_space_is_refused_before_the_trans
         if fits:
             assert await asking == 0
         else:
-            with pytest.raises(StorageFull, match=f"no room for a snapshot of {size} bytes"):
+            with pytest.raises(StorageFull, match=f"no space for a snapshot of {size} bytes"):
                 await asking
         assert ((await follower.status()).refused_snapshot is None) == fits
         await leader.client_write(Put("k", b"v"))
@@ -63,7 +63,8 @@ async def test_a_snapshot_larger_than_the_free_space_is_refused_before_the_trans
 
 
 async def test_a_transfer_ends_at_the_announced_size() -> None:
-    """What finds room is what was announced; transports of plugins need not count."""
+    """Free space is checked against the announced size, so the node enforces it; transport plugins need not count
+    bytes."""
     async with memory_cluster(2) as cluster:
         leader, follower, peer = await _leader_and_follower(cluster)
         request = _announced(leader.metrics().value.vote, 100)
@@ -84,7 +85,8 @@ async def test_a_transfer_ends_at_the_announced_size() -> None:
 
 
 async def test_a_duplicated_announcement_stops_no_node(tmp_path: Path) -> None:
-    """The network may double it, and files are opened in a thread: the second must not find the first one's file."""
+    """The network may duplicate an announcement, and files are opened in a thread: the second must not find the first
+    one's file."""
     async with memory_cluster(2, snapshots=lambda disk: FileSnapshotStorage(tmp_path / disk.name)) as cluster:
         leader, follower, peer = await _leader_and_follower(cluster)
         request = _announced(leader.metrics().value.vote, 100)
@@ -100,7 +102,7 @@ async def test_a_duplicated_announcement_stops_no_node(tmp_path: Path) -> None:
 
 @pytest.mark.claim("threat-T7")
 async def test_a_newer_leader_displaces_a_stalled_transfer() -> None:
-    """The former leader's machine lost power: its connection stands still and nothing says that it ended."""
+    """The former leader's host lost power: its connection is silent, and nothing signals that it ended."""
     async with memory_cluster(2) as cluster:
         leader, follower, peer = await _leader_and_follower(cluster)
         vote = leader.metrics().value.vote

@@ -62,8 +62,8 @@ class Engine:
         self._log = LogHandler(parts)
         self._vote = VoteHandler(parts, self._server_state)
         self._snapshot = SnapshotHandler(parts, self._log)
-        self._hand_over = TransferHandler(parts)
-        self._replication = ReplicationHandler(parts, self._vote, self._snapshot, self._hand_over)
+        self._transfer = TransferHandler(parts)
+        self._replication = ReplicationHandler(parts, self._vote, self._snapshot, self._transfer)
         self._leader = LeaderHandler(parts, self._log, self._vote, self._replication, self._server_state)
         self._membership = MembershipHandler(parts, self._leader)
         self._establish = EstablishHandler(parts, self._server_state, self._vote, self._leader, self._replication)
@@ -195,7 +195,7 @@ class Engine:
             self._tick_leader(now)
         elif self._parts.config.enable_elect and now >= self._election_due(now):
             self._campaign_if_allowed(now)
-        self._snapshot.go_on_purging(now)
+        self._snapshot.continue_purge(now)
 
     def _election_due(self, now: float) -> float:
         parts = self._parts
@@ -230,10 +230,10 @@ class Engine:
             self._server_state.step_down("a quorum has not answered for a lease and an election timeout", now)
             return
         if self._is_removed():
-            self._hand_over.on_removal(leader, now)
+            self._transfer.on_removal(leader, now)
             self._server_state.step_down("this node was removed from the membership", now)
             return
-        if self._is_demoted() and not self._hand_over.on_demotion(leader, now):
+        if self._is_demoted() and not self._transfer.on_demotion(leader, now):
             self._server_state.step_down("this node is a learner now, and no voter took over", now)
             return
         if config.enable_heartbeat and now >= leader.next_heartbeat:
@@ -245,7 +245,7 @@ class Engine:
             self._replication.heartbeat(now)
         self._tick_reads(now)
         self._replication.drop_left(now)
-        self._hand_over.tick(leader, now)
+        self._transfer.tick(leader, now)
         self._membership.tick(leader, now)
 
     def _is_removed(self) -> bool:
@@ -353,7 +353,7 @@ class Engine:
         if leader is None or refusal is not None:
             self._parts.output.push(Respond(0, request_id, refusal))
             return
-        self._hand_over.begin(leader, to, request_id, now)
+        self._transfer.begin(leader, to, request_id, now)
 
     def on_transfer_response(
         self, session: int, target: NodeId, response: TransferLeaderResponse | None, now: float
@@ -361,7 +361,7 @@ class Engine:
         """The target's response to a transfer request; None if it did not answer."""
         leader = self._parts.leader
         if leader is not None and leader.session == session:
-            self._hand_over.on_response(leader, target, response, now)
+            self._transfer.on_response(leader, target, response, now)
 
     def handle_trigger_snapshot(self) -> None:
         """Build a snapshot now."""
@@ -432,12 +432,12 @@ class Engine:
         if state.submitted is not state.committed:
             self._replication.apply_durable()
         if self._snapshot.step_io:
-            self._snapshot.go_on_purging(now)
+            self._snapshot.continue_purge(now)
 
     def on_commit_notice_due(self, now: float) -> None:
         """Send the commit index to idle peers that have not received it since ``ReplicateCommitted`` was emitted."""
         leader = self._parts.leader
-        if leader is not None and leader.owes_notice:
+        if leader is not None and leader.is_notice_scheduled:
             self._replication.tell_committed(leader.noticed_commit, now)
 
     def handle_tell_committed(self, now: float) -> None:
@@ -451,7 +451,7 @@ class Engine:
         applied = state.applied
         if applied is None or log_id.index > applied.index:
             state.applied = log_id
-            if self._snapshot.looks_at_applied:
+            if self._snapshot.needs_on_applied:
                 self._snapshot.on_applied(now)
 
     def on_vote_response(self, sender: Vote, target: NodeId, response: VoteResponse, now: float) -> None:

@@ -54,11 +54,11 @@ class Leader:
         "established_at",
         "greatest_acked",
         "is_demoted",
+        "is_notice_scheduled",
         "membership_since",
         "next_heartbeat",
         "noop_log_id",
         "noticed_commit",
-        "owes_notice",
         "progress",
         "quorum_known_until",
         "read_round_at",
@@ -108,7 +108,7 @@ class Leader:
         self.transfer: Transfer | None = None
         self.is_demoted = False
         """Whether the transfer that follows this leader's demotion has begun."""
-        self.owes_notice = False
+        self.is_notice_scheduled = False
         """Whether a notice of the commits up to ``noticed_commit`` is scheduled for idle peers."""
         self.noticed_commit = -1
         self.uncommitted: deque[tuple[int, int]] = deque()

@@ -48,10 +48,10 @@ class ProgressEntry:
         "next_index",
         "node",
         "probed",
+        "removal_commit_seq",
         "searching_end",
         "sent_committed",
         "state",
-        "told_seq",
     )
 
     def __init__(
@@ -73,14 +73,14 @@ class ProgressEntry:
         """When the stream of a removed node closes, even if the node has not learned of its removal."""
         self.leaving_from = -1
         """Index of the entry that removed the node."""
-        self.told_seq: int | None = None
+        self.removal_commit_seq: int | None = None
         """Messages with a greater ``seq`` carry the commit of the node's removal."""
 
     def has_left(self, acked_seq: float) -> bool:
         """Whether the peer has the entry that removed it, and knows that it is committed."""
-        if self.told_seq is None or index_of(self.matching) < self.leaving_from:
+        if self.removal_commit_seq is None or index_of(self.matching) < self.leaving_from:
             return False
-        return acked_seq > self.told_seq
+        return acked_seq > self.removal_commit_seq
 
     def reset(self, epoch: int) -> None:
         """Drop what is in flight and probe again: after ``matching``, or at the end of the snapshot in flight."""
@@ -97,8 +97,8 @@ class ProgressEntry:
         """The peer holds everything up to ``matching``; return whether that is more than was known."""
         acked = -1 if matching is None else matching.index
         end = -1 if self.matching is None else self.matching.index
-        news = acked > end
-        if news:
+        has_advanced = acked > end
+        if has_advanced:
             self.matching, end = matching, acked
         inflight = self.inflight
         if self.state is PIPELINE:
@@ -113,7 +113,7 @@ class ProgressEntry:
             self.next_index = end + 1
         if self.searching_end <= end:
             self.searching_end = end + 1
-        return news
+        return has_advanced
 
     def conflict(self, index: int, last_log_index: int) -> None:
         """The peer does not have the probe's log id at ``index``; its log ends at ``last_log_index``."""

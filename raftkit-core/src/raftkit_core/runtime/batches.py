@@ -78,7 +78,7 @@ class Duplicate:
 class Batch:
     """The :class:`ApplyBatch` handed to a machine, and the data that maps its results back to entries."""
 
-    is_alike = True
+    is_all_plain = True
     """Whether all entries are plain commands for the machine, none of them in a session."""
     membership: StoredMembership | None = None
     memberships: Mapping[int, Membership] = _NOTHING
@@ -105,7 +105,7 @@ class Batch:
 
     def commands(self) -> Entries | None:
         """The log entries behind ``entries``; None if there are none."""
-        if self.is_alike:
+        if self.is_all_plain:
             return self.log
         indexes = {entry.log_id.index for entry in self.entries}
         return entries_of([entry for entry in self.log if entry.log_id.index in indexes]) if indexes else None
@@ -130,14 +130,14 @@ class Batch:
 class MixedBatch(Batch):
     """A batch of arbitrary entries, handled one by one."""
 
-    is_alike = False
+    is_all_plain = False
 
     def __init__(self, log: Entries, system: SystemMachine, read_outcomes: OutcomeReader) -> None:
         self.listed: list[AppliedEntry] = []
         super().__init__(log, self.listed, system, read_outcomes)
         self.memberships = self.memberships_found = dict[int, Membership]()
         self.refused = self.refusals = dict[int, Any]()
-        self.positions = self.places = dict[int, int]()
+        self.positions = self.positions_found = dict[int, int]()
         self.other_outcomes: dict[int, int] = {}
         """Outcomes of entries that the machine does not apply, by index; 0 for those not listed."""
 
@@ -191,7 +191,7 @@ class BatchMaker:
         assert first.index == applied_index + 1, f"{first} does not follow index {applied_index}"
         commands, skipped = None, self._skipped()
         if not (skipped and any(first.index <= each.index <= last.index for each in skipped)):
-            commands = self.commands_of(first, last) or self._decode_alike(entries)
+            commands = self.commands_of(first, last) or self._decode_if_all_plain(entries)
         if commands is not None:
             self._system.observe(entries.time_ms if entries.times is None else max(entries.times))
             if self._is_too_new:
@@ -202,7 +202,7 @@ class BatchMaker:
             if raises_level(entry.payload) if entry.kind == NORMAL else first_levels(entry):
                 if position == 0:
                     self._prepare_one(batch, entry)
-                    self.take_up_level()
+                    self.adopt_cluster_level()
                     batch.raises_level = True
                 batch.end_before(max(position, 1))
                 break
@@ -211,7 +211,7 @@ class BatchMaker:
             raise self._too_new()
         return batch
 
-    def take_up_level(self) -> None:
+    def adopt_cluster_level(self) -> None:
         """Set the machine's feature version to the cluster's. Raises: LevelMismatch."""
         levels = self._levels
         level = self._system.level(levels.name)
@@ -229,7 +229,7 @@ class BatchMaker:
             hint="first run a release that knows both, on every node, until raftkit status shows the higher level",
         )
 
-    def _decode_alike(self, entries: Entries) -> list[Any] | None:
+    def _decode_if_all_plain(self, entries: Entries) -> list[Any] | None:
         """Decode all at once if all are plain commands; else None."""
         machine = self._machine
         try:
@@ -249,7 +249,7 @@ class BatchMaker:
             try:
                 envelope = decode_envelope(entry.payload)
                 if envelope.session:
-                    self._prepare_once(batch, entry, envelope)
+                    self._prepare_session_write(batch, entry, envelope)
                 elif envelope.machine == self._machine.name:
                     self._add_command(batch, entry, self._decode(entry, envelope))
                 elif envelope.machine == SYSTEM_MACHINE:
@@ -280,10 +280,10 @@ class BatchMaker:
             batch.refusals[entry.index] = CommandRejected(f"entry {entry.index} crashed the nodes, and was skipped")
             batch.other_outcomes[entry.index] = REFUSED
         else:
-            batch.places[entry.index] = len(batch.listed)
+            batch.positions_found[entry.index] = len(batch.listed)
             batch.listed.append(AppliedEntry(entry.log_id, entry.time_ms, command))
 
-    def _prepare_once(self, batch: MixedBatch, entry: Entry, envelope: Envelope) -> None:
+    def _prepare_session_write(self, batch: MixedBatch, entry: Entry, envelope: Envelope) -> None:
         """Add a session write to ``batch``; it reaches its machine only if it is not a retry. Raises: BadCommand."""
         codec = self._machine.codec
         command: Any = None

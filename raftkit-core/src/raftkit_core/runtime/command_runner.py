@@ -101,7 +101,7 @@ class CommandRunner:
         self._parked: list[tuple[int, Command]] = []
         self._released: IoId = 0
         """Commands that wait for at most this io_id may run now; it only grows."""
-        self._lane = writer.queue
+        self._write_queue = writer.queue
         self._commands = engine.commands
         self._io = engine.state.io
         self.is_running = False
@@ -117,7 +117,7 @@ class CommandRunner:
         self._heartbeats = HeartbeatSender(
             peers=peers,
             stalls=stalls,
-            answered=self._heartbeat_answered,
+            answered=self._on_heartbeat_response,
             lease_ms=config.leader_lease_ms,
             timeout=config.election_timeout_min_ms / 1000,
         )
@@ -167,24 +167,24 @@ class CommandRunner:
 
     def run(self, now: float) -> None:
         """Run the engine's commands in order, and those that follow from them; park the ones that wait for the log."""
-        orders, actions, engine = self._commands, self._actions, self._engine
+        commands, actions, engine = self._commands, self._actions, self._engine
         writer, worker = self._writer, self._worker
         self.is_running = True
-        while orders and not self._halted:
-            for command in orders:  # halt() empties the list
+        while commands and not self._halted:
+            for command in commands:  # halt() empties the list
                 when = command.when
                 if when > self._released and self.must_wait(when):
                     self._parked.append((when, command))
                 else:
                     actions[type(command)](command)
-            orders.clear()
-            if self._lane:
+            commands.clear()
+            if self._write_queue:
                 writer.kick()
             if writer.written > self._io.flushed_io:
                 engine.on_log_flushed(writer.written, now)
                 if self._parked:
                     self.release()
-            if worker.is_ordered:
+            if worker.has_new_commits:
                 self.apply()  # after the responses to the leader, which need only the log
             applied = self.applied
             if applied is not None:
@@ -196,7 +196,7 @@ class CommandRunner:
         """Whether a command must wait until ``io_id`` is durable, or behind earlier parked ones. Starts queued writes
         first, since a storage may finish at once."""
         writer = self._writer
-        if self._lane:
+        if self._write_queue:
             writer.kick()
             if self._halted:
                 return True  # a later write failed in the same step: nothing may be sent any more
@@ -228,7 +228,7 @@ class CommandRunner:
 
     def _apply_is_due(self) -> None:
         self._apply_timer = None
-        if self._worker.is_ordered:
+        if self._worker.has_new_commits:
             self._worker.go_on()
 
     def _append_entries(self, command: AppendInputEntries) -> None:
@@ -333,9 +333,11 @@ class CommandRunner:
             if client is None:
                 continue
             method = "pre_vote" if is_pre_vote else "vote"
-            self._calls.start(client, method, request, timeout, self._vote_answered, (target, request, is_pre_vote))
+            self._calls.start(client, method, request, timeout, self._on_vote_response, (target, request, is_pre_vote))
 
-    def _vote_answered(self, asked: tuple[NodeId, VoteRequest, bool], error: BaseException | None, answer: Any) -> None:
+    def _on_vote_response(
+        self, asked: tuple[NodeId, VoteRequest, bool], error: BaseException | None, response: Any
+    ) -> None:
         target, request, is_pre_vote = asked
         if isinstance(error, RemoteError) and error.info is not None and error.info.code == StoreInUse.code:
             self._failed(StoreInUse(f"{target} says: {error.info.message}", hint=error.info.hint))
@@ -344,8 +346,8 @@ class CommandRunner:
             self._peers.failed(target, error)
             return
         self._peers.succeeded(target)
-        heard = self._engine.on_pre_vote_response if is_pre_vote else self._engine.on_vote_response
-        self._notify(heard, request.vote, target, answer)
+        handler = self._engine.on_pre_vote_response if is_pre_vote else self._engine.on_vote_response
+        self._notify(handler, request.vote, target, response)
 
     def _send_transfer(self, command: SendTransferLeader) -> None:
         client = self._client(command.target)
@@ -353,12 +355,12 @@ class CommandRunner:
             self._notify(self._engine.on_transfer_response, command.session, command.target, None)
             return
         request = self._sessions.pass_on(command.session, command.request, self._stalls.now())
-        self._calls.start(client, "transfer_leader", request, self._vote_timeout, self._transfer_answered, command)
+        self._calls.start(client, "transfer_leader", request, self._vote_timeout, self._on_transfer_response, command)
 
-    def _transfer_answered(self, command: SendTransferLeader, error: BaseException | None, answer: Any) -> None:
+    def _on_transfer_response(self, command: SendTransferLeader, error: BaseException | None, response: Any) -> None:
         if error is not None:
             self._peers.failed(command.target, error)
-        self._notify(self._engine.on_transfer_response, command.session, command.target, answer)
+        self._notify(self._engine.on_transfer_response, command.session, command.target, response)
 
     # --- streams ----------------------------------------------------------------------------------------------------
 
@@ -411,7 +413,7 @@ class CommandRunner:
             peers=self._peers,
             stalls=self._stalls,
             requests=self._requests,
-            answered=self._append_answered,
+            answered=self._on_append_response,
             epoch_failed=self._epoch_failed,
             failed=self._failed,
             lease_ms=self._config.leader_lease_ms,
@@ -420,7 +422,7 @@ class CommandRunner:
             base_timeout=self._base_timeout,
         )
 
-    def _append_answered(self, sent: Replicate, response: AppendEntriesResponse) -> None:
+    def _on_append_response(self, sent: Replicate, response: AppendEntriesResponse) -> None:
         self._notify_now(
             self._engine.on_replication_progress,
             sent.session,
@@ -434,7 +436,7 @@ class CommandRunner:
     def _epoch_failed(self, session: int, target: NodeId, epoch: int) -> None:
         self._notify(self._engine.on_replication_failed, session, target, epoch)
 
-    def _heartbeat_answered(self, sent: SendHeartbeat, target: NodeId, response: AppendEntriesResponse) -> None:
+    def _on_heartbeat_response(self, sent: SendHeartbeat, target: NodeId, response: AppendEntriesResponse) -> None:
         self._notify(self._engine.on_heartbeat_response, sent.session, target, sent.seq, sent.sent_at, response)
 
     def _snapshot_sent(

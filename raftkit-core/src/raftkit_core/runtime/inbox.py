@@ -95,7 +95,7 @@ class Balancer:
         self.requests = total // 10
         self.effects = total - self.requests
 
-    def turned(self, requests: int, effects: int) -> None:
+    def rebalance(self, requests: int, effects: int) -> None:
         """Adjust the shares after an iteration that left work over, given how many of each it processed."""
         if effects >= self.effects:
             self.requests = max(1, self.requests * 15 // 16)
@@ -117,7 +117,7 @@ class Inbox:
         """Number of writes that have joined a queued request; each counts as a request."""
         self._open: ClientWrite | None = None
         """The last request, while single writes may still join it."""
-        self.in_hand: Sequence[Request] = ()
+        self.in_progress: Sequence[Request] = ()
         """Requests the loop is working on: they may be in the log already, though no caller waits under a log id
         yet."""
         self._thread_id = get_ident()
@@ -187,7 +187,7 @@ class Inbox:
             self.write_bytes -= request.size_bytes()
             if request is self._open:
                 self._open = None
-        self.in_hand = (request,)
+        self.in_progress = (request,)
         return request
 
     def take_reads(self, count: int) -> list[RequestId]:
@@ -227,7 +227,7 @@ class Inbox:
             count -= write.count()
             if write.condition is not None:
                 break
-        self.in_hand = taken
+        self.in_progress = taken
         return taken
 
     def _cut(self, write: ClientWrite, max_bytes: int) -> ClientWrite:
@@ -252,11 +252,11 @@ class Inbox:
     def refuse_all(self, make_error: Callable[[], RaftError]) -> None:
         """Fail all waiting callers. Requests that were being processed may be in the log; for the others
         ``not_applied`` is certain."""
-        for request in self.in_hand:
+        for request in self.in_progress:
             refuse(_futures_of(request), make_error)
         for request in self.requests:
             refuse(_futures_of(request), lambda: _definite(make_error()))
-        self.in_hand = ()
+        self.in_progress = ()
         self.requests.clear()
         self._joined = self.write_bytes = 0
         self._open = None

@@ -113,7 +113,7 @@ def fitting(entries: Entries, max_bytes: int) -> int:
     return len(entries)
 
 
-class _Turn:
+class _StoreWrite:
     """A write to another part of the store, queued in order with the log writes."""
 
     def __init__(self, write: Callable[[], Awaitable[None]]) -> None:
@@ -151,7 +151,7 @@ class LogWriter:
         self._save_lease = save_lease
         self._flushed: Callable[[IoId], None]
         self._failed: Callable[[BaseException], None]
-        self.queue: deque[LogCommand | _Turn] = deque()
+        self.queue: deque[LogCommand | _StoreWrite] = deque()
         """Commands that :meth:`kick` writes next."""
         self._committed: LogId | None = None
         """Commit index to save with the next batch; None if it has not changed."""
@@ -204,10 +204,10 @@ class LogWriter:
         """
         if self._dead:
             raise StorageError("this node has stopped writing")
-        turn = _Turn(write)
-        self.queue.append(turn)
-        self._kick_and_tell()
-        await turn.done
+        store_write = _StoreWrite(write)
+        self.queue.append(store_write)
+        self._kick_and_report()
+        await store_write.done
 
     def save_committed(self, committed: LogId) -> None:
         """Save the commit index with the next batch, or at close; it gets no write of its own. Only durable entries may
@@ -228,7 +228,7 @@ class LogWriter:
                 self._began = now()
                 self._start(self._save_lease(head.lease_ms), head.io_id, self.durable_index)
                 return
-            if type(head) is _Turn:
+            if type(head) is _StoreWrite:
                 queue.popleft()
                 self._began = now()
                 self._start(head.take(), self.written, self.durable_index)
@@ -255,7 +255,7 @@ class LogWriter:
             if tail.end_bytes > tail.trim_at:
                 tail.trim(last_index)
 
-    def _kick_and_tell(self) -> None:
+    def _kick_and_report(self) -> None:
         before = self.written
         self.kick()
         if self.written > before:
@@ -297,7 +297,7 @@ class LogWriter:
     def _stop(self) -> None:
         self._dead = True
         for command in self.queue:
-            if isinstance(command, _Turn):
+            if isinstance(command, _StoreWrite):
                 command.fail(StorageError("this node has stopped writing"))
         self.queue.clear()
 
@@ -319,7 +319,11 @@ class LogWriter:
             return self._joined_batch()
         self.queue.popleft()
         last_index = entries.last.index
-        return head.io_id, LogBatch(None, None, None, self._to_store(entries), self._news(last_index)), last_index
+        return (
+            head.io_id,
+            LogBatch(None, None, None, self._to_store(entries), self._take_committed(last_index)),
+            last_index,
+        )
 
     def _joined_batch(self) -> tuple[IoId, LogBatch, int]:
         """As :meth:`_next_batch`, for any queue."""
@@ -360,7 +364,7 @@ class LogWriter:
                     if gathered:
                         break  # a batch purges before it appends
                     purge_upto = command.upto
-                case SaveLease() | _Turn():
+                case SaveLease() | _StoreWrite():
                     break
             io_id = command.io_id
             queue.popleft()
@@ -373,7 +377,7 @@ class LogWriter:
         if gathered:
             last_index = gathered[-1].last.index
             entries = self._to_store(joined(gathered))
-        batch = LogBatch(vote, truncate_since, purge_upto, entries, self._news(last_index))
+        batch = LogBatch(vote, truncate_since, purge_upto, entries, self._take_committed(last_index))
         return io_id, batch, last_index
 
     def _to_store(self, entries: Entries) -> Sequence[Entry]:
@@ -381,7 +385,7 @@ class LogWriter:
         original."""
         return entries if self.storage.takes_columns else list(entries)
 
-    def _news(self, last_index: int) -> LogId | None:
+    def _take_committed(self, last_index: int) -> LogId | None:
         """The commit index to save with a batch after which the log ends at ``last_index``; None if it has not
         changed."""
         committed = self._committed
@@ -403,10 +407,10 @@ class LogWriter:
         self._retiring = asyncio.ensure_future(self._retire(self._task, save, error))
 
     async def _retire(
-        self, under_way: asyncio.Future[None] | None, save: Callable[[], Awaitable[None]], error: BaseException
+        self, in_progress: asyncio.Future[None] | None, save: Callable[[], Awaitable[None]], error: BaseException
     ) -> None:
-        if under_way is not None:
-            await asyncio.wait([under_way])
+        if in_progress is not None:
+            await asyncio.wait([in_progress])
         try:
             await save()
         finally:
@@ -432,7 +436,7 @@ class LogWriter:
         if self._retiring is not None:
             await asyncio.wait([self._retiring])
         while self._task is not None or (self.queue and not self._dead):
-            self._kick_and_tell()
+            self._kick_and_report()
             if self._task is not None:
                 await asyncio.wait([self._task])
         committed = self._committed

@@ -50,7 +50,7 @@ class PeerMethod:
         self._name = name
         self._peer = getattr(network, "target", "")
         self._stalls = stalls
-        self._figures: NodeStats = stalls.figures
+        self._stats: NodeStats = stalls.figures
         self._function: Callable[[Any, float], Any] = getattr(network, name)
         self._adapted: dict[asyncio.Future[Any], tuple[float, Reply[Any], float]] = {}
         """Plugin calls in progress, by future: when to drop the call, its reply, and its start time."""
@@ -68,33 +68,33 @@ class PeerMethod:
             return failed_reply(error)
 
     def _observe_first(self, seconds: float) -> None:
-        self._figures.called(self._name, self._peer, seconds, True)
-        self.observe = self._figures.calls[(self._name, self._peer)].observe
+        self._stats.called(self._name, self._peer, seconds, True)
+        self.observe = self._stats.calls[(self._name, self._peer)].observe
 
     def failed(self) -> None:
         """Record a failed call."""
-        self._figures.called(self._name, self._peer, 0.0, False)
+        self._stats.called(self._name, self._peer, 0.0, False)
 
     # --- plugins ----------------------------------------------------------------------------------------------------
 
     def _call_plugin(self, request: Any, timeout: float) -> Reply[Any]:
         began = self._stalls.now()
-        answer: Any = self._stalls.timed(self.network, self._name, self._function, request, timeout)
+        response: Any = self._stalls.timed(self.network, self._name, self._function, request, timeout)
         reply: Reply[Any] = Reply()
-        if isinstance(answer, Reply):
-            answer.then(self._plugin_replied, (reply, began))
+        if isinstance(response, Reply):
+            response.then(self._plugin_replied, (reply, began))
             return reply
-        future: asyncio.Future[Any] = asyncio.ensure_future(answer)
+        future: asyncio.Future[Any] = asyncio.ensure_future(response)
         self._adapted[future] = (began + timeout + OVERDUE_SECONDS, reply, began)
         future.add_done_callback(self._plugin_ended)
         return reply
 
-    def _plugin_replied(self, answer: Reply[Any], asked: tuple[Reply[Any], float]) -> None:
+    def _plugin_replied(self, response: Reply[Any], asked: tuple[Reply[Any], float]) -> None:
         reply, began = asked
-        if answer.failed:
-            reply.set_exception(answer.outcome)
+        if response.failed:
+            reply.set_exception(response.outcome)
         else:
-            self._answer(reply, answer.outcome, began)
+            self._answer(reply, response.outcome, began)
 
     def _plugin_ended(self, future: asyncio.Future[Any]) -> None:
         adapted = self._adapted.pop(future, None)
@@ -109,12 +109,14 @@ class PeerMethod:
         else:
             self._answer(reply, future.result(), began)
 
-    def _answer(self, reply: Reply[Any], answer: Any, began: float) -> None:
+    def _answer(self, reply: Reply[Any], response: Any, began: float) -> None:
         reply.seconds = self._stalls.now() - began
-        if type(answer) in ANSWERS:
-            reply.set_result(answer)
+        if type(response) in ANSWERS:
+            reply.set_result(response)
         else:
-            reply.set_exception(TypeError(f"the transport returned a {type(answer).__name__}, which is no answer"))
+            reply.set_exception(
+                TypeError(f"the transport returned a {type(response).__name__}, which is not a valid response")
+            )
 
     def sweep(self, now: float) -> None:
         """Drop calls that are long overdue."""
@@ -149,7 +151,7 @@ class PeerCalls:
     def start(
         self, network: RaftNetwork, name: str, request: Any, timeout: float, done: Done, argument: Any = None
     ) -> None:
-        """Call ``network.name(request, timeout)``, then ``done(argument, error, answer)``."""
+        """Call ``network.name(request, timeout)``, then ``done(argument, error, response)``."""
         key = (getattr(network, "target", ""), name)
         method = self._methods.get(key)
         if method is None or method.network is not network:

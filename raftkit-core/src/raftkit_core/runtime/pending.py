@@ -235,7 +235,7 @@ class WaitingClients:
         for request_id in [key for key, (reply, due) in self._requests.items() if due <= now or reply.done()]:
             self._requests.pop(request_id)[0].set_exception(RPCTimeout("no answer within the deadline"))
         for leader_id, queue in list(self.writers.items()):
-            left = [writers for writers in queue if not self._are_over(writers, now)]
+            left = [writers for writers in queue if not self._expire_writers(writers, now)]
             if not left:
                 del self.writers[leader_id]
             elif len(left) < len(queue):
@@ -249,7 +249,7 @@ class WaitingClients:
                 late += sum(due < now for _, _, due in writers.waiting())
         return late
 
-    def _are_over(self, writers: _Writers, now: float) -> bool:
+    def _expire_writers(self, writers: _Writers, now: float) -> bool:
         """Fail the expired writers; return whether no others are left."""
         over = True
         for index, future, deadline in writers.waiting():
@@ -259,7 +259,7 @@ class WaitingClients:
             future.set_exception(
                 OutcomeUnknown(
                     f"{LogId(writers.leader_id, index)} was not answered within its deadline; it may still be applied",
-                    hint="read the key back, or repeat the write with a precondition",
+                    hint="read the key back, or retry the write with a precondition",
                 )
             )
         return over
@@ -288,10 +288,10 @@ class WaitingClients:
 
 def _set_results(futures: Sequence[asyncio.Future[Any]], results: Iterator[Any]) -> None:
     """Set each future's result; skip finished ones."""
-    told = map(asyncio.Future.set_result, futures, results)
+    setters = map(asyncio.Future.set_result, futures, results)
     while True:
         try:
-            deque(told, maxlen=0)
+            deque(setters, maxlen=0)
         except InvalidStateError:
             continue
         return

@@ -38,11 +38,11 @@ class ClientWrites:
         self._alone = 0
         """Number of consecutive single writes that arrived while no other write was waiting."""
 
-    def come_alone(self) -> bool:
+    def arrive_singly(self) -> bool:
         """Whether writes come one at a time, so that waiting for more to join is useless."""
         return self._alone > 1 and not self._waiting.writers
 
-    def was_answered_at_once(self) -> None:
+    def note_immediate_result(self) -> None:
         """Batch the next 1000 writes: a caller whose writes never wait would leave no time to other tasks."""
         self._alone = AFTER_ONE_AT_ONCE
 
@@ -89,12 +89,12 @@ class ClientWrites:
                 unknown = OutcomeUnknown(f"{entry.log_id} is committed, but {reason}", hint="read it at another node")
                 self._waiting.resolve(entry.log_id, unknown)
             else:
-                self._answer_other(batch, entry.log_id)
+                self._resolve_other(batch, entry.log_id)
 
     def answer(self, batch: Batch, results: Sequence[Any]) -> None:
         """Answer the callers that wait for entries of ``batch``, which the state machine has applied."""
         entries = batch.entries
-        if batch.is_alike or len(entries) == len(batch.log):
+        if batch.is_all_plain or len(entries) == len(batch.log):
             self._waiting.resolve_all(batch.log, results)
             return
         resolve = self._waiting.resolve
@@ -106,9 +106,9 @@ class ClientWrites:
                 normal += 1
                 resolve(log_id, result if isinstance(result, RaftError) else ClientWriteResponse(log_id, result))
             else:
-                self._answer_other(batch, log_id)
+                self._resolve_other(batch, log_id)
 
-    def _answer_other(self, batch: Batch, log_id: LogId) -> None:
+    def _resolve_other(self, batch: Batch, log_id: LogId) -> None:
         """Answer the caller of an entry that did not reach the machine."""
         resolve = self._waiting.resolve
         if log_id.index in batch.refused:
@@ -128,7 +128,7 @@ def _in_time(write: ClientWrite, now: float) -> ClientWrite | None:
         return write
     if not write.is_joined and not all(late):
         return write  # one request, accepted or refused as a whole
-    return _without(write, late, lambda: Overloaded("its turn did not come within its deadline; nothing was written"))
+    return _without(write, late, lambda: Overloaded("the write was still queued at its deadline; nothing was written"))
 
 
 def _without(write: ClientWrite, refused: list[bool], make_error: Callable[[], RaftError]) -> ClientWrite | None:

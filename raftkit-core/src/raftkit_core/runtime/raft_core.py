@@ -162,12 +162,12 @@ class RaftCore:
         """Run the first loop iteration, wait for the stop, clean up. Later loop iterations are callbacks of the event
         loop."""
         try:
-            self._carry_out(self._now())
+            self._run_commands(self._now())
             self.worker.go_on()
             self.ticker.start()
             self._announcements.tell()
             self.watchers.wake()
-            self._turn()
+            self._iterate()
             await self._stopped
         except BaseException as error:
             self.fail(error)
@@ -271,7 +271,7 @@ class RaftCore:
         """As :meth:`notify`, but run a loop iteration at once if none is scheduled."""
         self._effects.append((function, arguments))
         if not self._iteration_is_due:
-            self._turn()
+            self._iterate()
 
     def call(self, function: Callable[..., None], *arguments: Any, future: Future[Any] | None = None) -> None:
         """Queue ``function(*arguments, now)`` behind earlier requests. ``future`` gets an error if it is never called.
@@ -304,7 +304,7 @@ class RaftCore:
         request_id, reply = self.waiting.new_request(self._now() + timeout)
         self.inbox.put(Call(function, (*arguments, request_id)))
         if not self._iteration_is_due:
-            self._turn()
+            self._iterate()
         return reply
 
     def read(self, timeout: float, by_lease: bool) -> Reply[LogId]:
@@ -325,10 +325,10 @@ class RaftCore:
         self._check()
         self.inbox.put(ClientWrite([payload], [command], [future], [timeout], self._now(), condition, is_joined=True))
         if not self._iteration_is_due:
-            if self._writes.come_alone():
-                self._turn()
+            if self._writes.arrive_singly():
+                self._iterate()
                 if future.done():
-                    self._writes.was_answered_at_once()
+                    self._writes.note_immediate_result()
             else:
                 self._schedule()
         return future
@@ -370,7 +370,7 @@ class RaftCore:
         self._corks -= 1
         if self._is_corked and not self._corks:
             self._is_corked = False
-            self._turn()
+            self._iterate()
 
     def _schedule(self) -> None:
         """Schedule a loop iteration."""
@@ -378,9 +378,9 @@ class RaftCore:
         if self._corks:
             self._is_corked = True
         else:
-            self._loop.call_soon(self._turn, context=self._context)
+            self._loop.call_soon(self._iterate, context=self._context)
 
-    def _turn(self) -> None:
+    def _iterate(self) -> None:
         """Process what is queued. Once the node runs, only this function calls the engine, and any error in it stops
         the node."""
         if self.fatal is not None:
@@ -396,9 +396,9 @@ class RaftCore:
                 if self._effects:
                     effects = self._take_effects(now, effects)
             if self._effects or waiting:
-                self._balancer.turned(requests, effects)
+                self._balancer.rebalance(requests, effects)
             if self._commands:
-                self._carry_out(now)
+                self._run_commands(now)
             if self._state.revision != self._announcements.revision:
                 self._announcements.tell()
             if self.watchers.waiting:
@@ -419,7 +419,7 @@ class RaftCore:
             function, arguments = effects.popleft()
             function(*arguments, now)
             if self._commands or self.lease_watchers:
-                self._carry_out(now)
+                self._run_commands(now)
             taken += 1
         return taken
 
@@ -446,11 +446,11 @@ class RaftCore:
                 self._writes.append(writes, now)
                 for write in writes:
                     taken += write.count()
-            self._carry_out(now)
-        inbox.in_hand = ()
+            self._run_commands(now)
+        inbox.in_progress = ()
         return taken
 
-    def _carry_out(self, now: float) -> None:
+    def _run_commands(self, now: float) -> None:
         if self.lease_watchers:
             # A leadership transfer ends the lease: readers that rely on it must know before the transfer request is
             # sent.
@@ -495,7 +495,7 @@ class RaftCore:
     def _log_flushed(self, io_id: IoId, now: float) -> None:
         self.engine.on_log_flushed(io_id, now)
         self.runner.release()
-        if self.worker.is_ordered:
+        if self.worker.has_new_commits:
             self.runner.apply()
 
     def applied(self, batch: Batch, results: Sequence[Any]) -> None:

@@ -125,8 +125,8 @@ class ReplicationStream:
         self._writer = writer
         self._peers = peers
         self._requests = requests
-        self._tell_answer = answered
-        self._tell_failure = epoch_failed
+        self._on_response = answered
+        self._on_failure = epoch_failed
         self._failed = failed
         self._lease_ms = lease_ms
         self._max_payload_bytes = max_payload_bytes
@@ -211,11 +211,11 @@ class ReplicationStream:
             reply = self._append.call(outgoing.request, outgoing.timeout)
         except Exception as error:  # a plugin's error must not stop the node
             reply = failed_reply(error)
-        reply.then(self._answered, (command, outgoing))
+        reply.then(self._on_reply, (command, outgoing))
 
     # --- responses ----------------------------------------------------------------------------------------------------
 
-    def _answered(self, reply: Reply[AppendEntriesResponse], sent: tuple[Replicate, Outgoing]) -> None:
+    def _on_reply(self, reply: Reply[AppendEntriesResponse], sent: tuple[Replicate, Outgoing]) -> None:
         command, outgoing = sent
         self._inflight -= 1
         self._inflight_bytes -= outgoing.size_bytes
@@ -241,7 +241,7 @@ class ReplicationStream:
         if self._peers.last_error:
             self._peers.succeeded(self.target)
         # A Busy response counts as contact too; the engine changes no progress for it.
-        self._tell_answer(command, response)
+        self._on_response(command, response)
         if self._queue:
             self._pump()
 
@@ -284,7 +284,7 @@ class ReplicationStream:
 
         def report() -> None:
             self._timers.pop(timer, None)
-            self._tell_failure(self.session, self.target, epoch)
+            self._on_failure(self.session, self.target, epoch)
 
         timer = loop.call_later(delay, report)
         self._timers[timer] = None
@@ -339,7 +339,7 @@ class HeartbeatSender:
     ) -> None:
         self._stalls = stalls
         self._peers = peers
-        self._tell_answer = answered
+        self._on_response = answered
         self._lease_ms = lease_ms
         self._timeout = timeout
         self._calls: dict[NodeId, PeerCalls] = {}
@@ -362,15 +362,15 @@ class HeartbeatSender:
         matching = dict(command.peers)[target]
         reverted = dict(command.reverted).get(target)
         request = HeartbeatRequest(command.vote, matching, command.leader_commit, self._lease_ms, reverted)
-        calls.start(client, "heartbeat", request, self._timeout, self._answered, (command, target))
+        calls.start(client, "heartbeat", request, self._timeout, self._on_reply, (command, target))
 
-    def _answered(self, sent: tuple[SendHeartbeat, NodeId], error: BaseException | None, answer: Any) -> None:
+    def _on_reply(self, sent: tuple[SendHeartbeat, NodeId], error: BaseException | None, response: Any) -> None:
         command, target = sent
         if error is not None:
             self._peers.failed(target, error)
             return
         self._peers.succeeded(target)
-        self._tell_answer(command, target, answer)
+        self._on_response(command, target, response)
 
     def sweep(self, now: float) -> None:
         """Drop calls that the transport should have ended long ago."""

@@ -46,7 +46,7 @@ class SessionKeeper:
         self._system = system
         self._leadership = 0
         self._is_granted = False
-        self._looked_at = float("-inf")
+        self._checked_at = float("-inf")
         self._newest = 0
         self._deadlines: dict[int, float] = {}
         self._order: list[tuple[float, int]] = []
@@ -103,7 +103,7 @@ class SessionKeeper:
 
     def follow(self, engine: Engine, applied: LogId | None, now: float) -> bool:
         """Follow changes of the role and of open sessions. Returns whether this node may expire sessions now."""
-        looked_at, self._looked_at = self._looked_at, now
+        checked_at, self._checked_at = self._checked_at, now
         if engine.session != self._leadership:
             self._leadership = engine.session
             self._is_granted = False
@@ -115,7 +115,7 @@ class SessionKeeper:
             self._is_granted = False
             return False
         inherited: dict[int, float] = {}
-        if not self._is_granted or now - looked_at >= engine.config.leader_lease:
+        if not self._is_granted or now - checked_at >= engine.config.leader_lease:
             # Restart all deadlines, also after a long gap between calls: the lease of a single voter stays valid while
             # its process is paused, so it does not reveal the pause.
             self._is_granted = True
@@ -153,27 +153,27 @@ class SessionKeeper:
         """Sessions to expire now. They are returned again until :meth:`proposed` or :meth:`renew`."""
         if not self.follow(engine, applied, now):
             return ()
-        sessions, order = self._system.sessions, self._order
-        if len(order) > 2 * len(sessions) + 64:
+        sessions, heap = self._system.sessions, self._order
+        if len(heap) > 2 * len(sessions) + 64:
             # Drop closed sessions, which would otherwise stay in memory until their deadline.
             self._deadlines = {known: at for known, at in self._deadlines.items() if known in sessions}
-            order[:] = sorted((at, known) for known, at in self._deadlines.items())
+            heap[:] = sorted((at, known) for known, at in self._deadlines.items())
             self._forget_expired()
         due: list[int] = []
-        while order and order[0][0] <= now and len(due) < EXPIRED_AT_ONCE:
-            _, session_id = heappop(order)
+        while heap and heap[0][0] <= now and len(due) < EXPIRED_AT_ONCE:
+            _, session_id = heappop(heap)
             deadline = self._deadlines[session_id]
             if session_id not in sessions:
                 del self._deadlines[session_id]
                 self._expiring.pop(session_id, None)
             elif session_id in self._expiring:
-                heappush(order, (now + 1.0, session_id))
+                heappush(heap, (now + 1.0, session_id))
             elif deadline > now:
-                heappush(order, (deadline, session_id))
+                heappush(heap, (deadline, session_id))
             else:
                 due.append(session_id)
         for session_id in due:
-            heappush(order, (now, session_id))
+            heappush(heap, (now, session_id))
         return tuple(due)
 
     def _forget_expired(self) -> None:

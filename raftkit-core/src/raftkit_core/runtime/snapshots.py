@@ -173,7 +173,7 @@ class SnapshotTransfers:
         chunk_bytes: int = MIB,
     ) -> None:
         self._snapshots = snapshots
-        self._tell_sent = sent
+        self._on_sent = sent
         self._failed = failed
         self._chunk_timeout = chunk_timeout
         self._chunk_bytes = chunk_bytes
@@ -200,7 +200,7 @@ class SnapshotTransfers:
         finally:
             await source.close()
         stream.snapshot_succeeded()
-        self._tell_sent(command, source.meta.last_log_id, response)
+        self._on_sent(command, source.meta.last_log_id, response)
 
     def _done(self, task: asyncio.Task[None], command: ReplicateSnapshot, stream: ReplicationStream) -> None:
         self._all.pop(task, None)

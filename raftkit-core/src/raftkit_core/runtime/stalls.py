@@ -27,13 +27,13 @@ T = TypeVar("T")
 class Busy:
     """A plugin call that is being awaited."""
 
-    __slots__ = ("is_named", "method", "plugin", "since")
+    __slots__ = ("is_reported", "method", "plugin", "since")
 
     def __init__(self, plugin: object, method: str, since: float) -> None:
         self.plugin = plugin
         self.method = method
         self.since = since
-        self.is_named = False
+        self.is_reported = False
 
 
 def timed_steps(result: Any, stalls: StallDetector, plugin: object, method: str) -> Coroutine[Any, Any, Any]:
@@ -129,7 +129,7 @@ class StallDetector:
         self.figures = NodeStats()
         self._logged: dict[str, tuple[float, int]] = {}
         """Time of the last warning for each method, and the number skipped since."""
-        self._named_one = False
+        self._has_reported = False
         """Whether a method was reported since the loop was last late."""
 
     def call(self, plugin: object, method: str, *arguments: Any) -> Any:
@@ -153,7 +153,7 @@ class StallDetector:
         """Wrap ``result`` of ``plugin.method`` if awaiting it runs plugin code; else return it. The caller times the
         call itself."""
         kind = type(result)
-        if kind is not types.CoroutineType and (kind in _AT_ONCE or not _must_be_awaited(result)):
+        if kind is not types.CoroutineType and (kind in _UNWRAPPED_TYPES or not _must_be_awaited(result)):
             return result
         return timed_steps(result, self, plugin, method)
 
@@ -170,25 +170,25 @@ class StallDetector:
         seconds = self.now() - started
         if seconds > STALL_SECONDS:
             name = _name(plugin, method)
-            self._named_one = True
-            self._tell(name, seconds, f"{name} blocked the event loop for {seconds * 1000:.0f} ms: it must not block")
+            self._has_reported = True
+            self._report(name, seconds, f"{name} blocked the event loop for {seconds * 1000:.0f} ms: it must not block")
 
     def unfinished(self, plugin: object, method: str, seconds: float) -> None:
         """Report that ``plugin.method`` is still awaited after ``seconds``. The caller does so once per call."""
         name = _name(plugin, method)
-        self._tell(name, seconds, f"{name} has not finished for {seconds:.1f} s")
+        self._report(name, seconds, f"{name} has not finished for {seconds:.1f} s")
 
     def loop_was_late(self, seconds: float) -> None:
         """A timer fired ``seconds`` late; warn unless the method that blocked the loop was reported already."""
         if seconds <= STALL_SECONDS:
             return
-        if self._named_one:
-            self._named_one = False
+        if self._has_reported:
+            self._has_reported = False
             return
         milliseconds = seconds * 1000
         self._log("", f"the event loop was blocked for {milliseconds:.0f} ms: look for blocking code in this process")
 
-    def _tell(self, name: str, seconds: float, text: str) -> None:
+    def _report(self, name: str, seconds: float, text: str) -> None:
         self._log(name, text)
         self._instruments.on_plugin_stall(name, seconds)
 
@@ -202,7 +202,7 @@ class StallDetector:
         log.warning("node %s: %s%s", self._node_id, text, f" ({more} more since the last warning)" if more else "")
 
 
-_AT_ONCE = frozenset((type(None), list, tuple, asyncio.Future, Reply))
+_UNWRAPPED_TYPES = frozenset((type(None), list, tuple, asyncio.Future, Reply))
 """Common result types that need no wrapping."""
 
 

@@ -104,7 +104,7 @@ class StateMachineWorker:
         self._snapshots = snapshots
         self._writer = writer
         self._upto = index_of(applied)
-        self.is_ordered = False
+        self.has_new_commits = False
         """Whether entries were committed since the last :meth:`go_on`."""
         self._listener: Listener | None = None
         """None during recovery."""
@@ -149,11 +149,11 @@ class StateMachineWorker:
         """Mark everything up to ``upto`` for applying at the next :meth:`go_on`, so that commands that need only the
         log run first."""
         self._upto = upto.index
-        self.is_ordered = True
+        self.has_new_commits = True
 
     def go_on(self) -> None:
         """Apply what is committed, unless the machine is busy."""
-        self.is_ordered = False
+        self.has_new_commits = False
         self._pump()
 
     def build_snapshot(self) -> None:
@@ -171,7 +171,7 @@ class StateMachineWorker:
 
     async def wait_applied(self, index: int) -> None:
         """Wait until everything up to ``index`` is applied; the caller bounds the time. Raises: Stopped."""
-        if self.is_ordered and self.applied_index < index:
+        if self.has_new_commits and self.applied_index < index:
             self.go_on()
         if self.applied_index >= index:
             return
@@ -187,7 +187,7 @@ class StateMachineWorker:
         heappush(self._waits, (index, self._wait_number, future))
         await future
 
-    async def between_batches(self, look: Callable[[], Found], *, after: int = -1) -> Found:
+    async def between_batches(self, read: Callable[[], Found], *, after: int = -1) -> Found:
         """Run ``read`` while no batch or restore is in progress, so that the machine's state is exactly that at
         ``applied``. With ``after``, it runs right after that index is applied, unless a batch has passed the index
         already; only one caller at a time may use this.
@@ -204,7 +204,7 @@ class StateMachineWorker:
             if future.done():
                 return
             try:
-                future.set_result(look())
+                future.set_result(read())
             except Exception as error:
                 future.set_exception(error)
 
@@ -260,8 +260,8 @@ class StateMachineWorker:
     def watch(self, now: float, seconds: float) -> None:
         """Report a machine call that takes longer than ``seconds``, once each."""
         for busy in (self._busy, self._builder.busy):
-            if busy is not None and not busy.is_named and now - busy.since >= seconds:
-                busy.is_named = True
+            if busy is not None and not busy.is_reported and now - busy.since >= seconds:
+                busy.is_reported = True
                 self._stalls.unfinished(busy.plugin, busy.method, now - busy.since)
 
     def _begin(self, method: str) -> Busy:
@@ -326,7 +326,7 @@ class StateMachineWorker:
         self._finish(batch, done)
 
     def _apply(self, batch: Batch) -> Sequence[Any] | Awaitable[Sequence[Any]]:
-        if not batch.is_alike and not batch.entries and not self._is_durable:
+        if not batch.is_all_plain and not batch.entries and not self._is_durable:
             if batch.raises_level and self._hashing is not None and self.system.hashes_outcomes:
                 return self._enter_level(self._hashing, batch)
             return ()
@@ -369,7 +369,7 @@ class StateMachineWorker:
                 f" up to {batch.last_log_id}"
             )
         batch.settle(results)
-        if not batch.is_alike and not self._is_durable:
+        if not batch.is_all_plain and not self._is_durable:
             self.system.drop_changes()
         if self._is_durable and not batch.is_sealed:
             raise Fatal(
@@ -394,7 +394,7 @@ class StateMachineWorker:
         self._stalls.figures.applied_commands += count
         if self.changes is not None:
             self.changes.feed(batch.log, batch.commands(), results)
-        if not batch.is_alike and self.system.places.news.names:
+        if not batch.is_all_plain and self.system.places.news.names:
             self.lock_waiters.feed()
         if self._listener is not None:
             self._listener.applied(batch, results)
@@ -450,7 +450,7 @@ class StateMachineWorker:
         self.applied = applied
         self.applied_index = index_of(applied)
         self.membership = membership
-        self._batches.take_up_level()
+        self._batches.adopt_cluster_level()
         self.history = OutcomeHistory(self.applied_index, self.system.outcome_hash)
         if self.replay_check is not None:
             self.replay_check.continue_after(self.applied_index)

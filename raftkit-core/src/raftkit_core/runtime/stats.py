@@ -33,9 +33,9 @@ class Durations:
         self._sum_seconds += sum(new)
         new.sort()
         counted = 0
-        for place, bound in enumerate(BOUNDS):
+        for bucket, bound in enumerate(BOUNDS):
             upto = bisect_right(new, bound)
-            self._counts[place] += upto - counted
+            self._counts[bucket] += upto - counted
             counted = upto
         self._counts[-1] += len(new) - counted
         new.clear()

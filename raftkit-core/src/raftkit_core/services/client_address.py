@@ -34,7 +34,7 @@ class ClientAddress:
             self._task.cancel()
 
     async def _run(self, address: str) -> None:
-        told: str | None = None
+        logged: str | None = None
         try:
             while True:
                 self._core.check_running()
@@ -42,14 +42,14 @@ class ClientAddress:
                 if known is None:
                     await asyncio.sleep(await self._ask(address))
                     continue
-                if known not in (address, told):
+                if known not in (address, logged):
                     node_id = self._core.engine.config.id
                     log.info(
                         "clients of %s are sent to %s, its own setting is %s; to change that: raftkit member rejoin %s"
                         " --client %s",
                         *(node_id, known, address, node_id, address),
                     )
-                told = known
+                logged = known
                 await asyncio.sleep(ASK_SECONDS)  # a member that moves may lose the address
         except Fatal:
             pass  # the node has stopped

@@ -66,7 +66,7 @@ class OperationRunner:
         self._envelopes = envelopes
         self._members = members
         self._sessions = sessions
-        self._places = places
+        self._locks = places
         self._report = report
         self._prepare_levels = prepare_levels
         self._member = member
@@ -95,11 +95,11 @@ class OperationRunner:
             case CloseSession():
                 return await self._sessions.close(operation, timeout)
             case AcquireLock():
-                return await self._places.enter(operation, timeout)
+                return await self._locks.enter(operation, timeout)
             case ReleaseLock():
-                return await self._places.leave(operation, timeout)
+                return await self._locks.leave(operation, timeout)
             case Evict():
-                return await self._places.evict(operation, timeout)
+                return await self._locks.evict(operation, timeout)
             case PrepareLevels():
                 return await self._prepare_levels(operation)
             case RequestLevel():
@@ -128,14 +128,14 @@ class OperationRunner:
                 if_membership=if_membership,
                 timeout=timeout,
             )
-        assert done.membership is not None, "a membership entry answers with its membership"
+        assert done.membership is not None, "the result of a membership entry is its membership"
         return MembershipDone(done.log_id, done.membership)
 
     def _request_level(self, operation: RequestLevel) -> LevelReached:
         engine = self._core.engine
         if not engine.is_leader:
             raise ForwardToLeader(f"{engine.config.id} does not lead", leader=engine.known_leader)
-        self._envelopes.encode(self._envelopes.decode(operation.body))  # raises LevelTooLow, and starts the upgrade if it can
+        self._envelopes.encode(self._envelopes.decode(operation.body))  # checks the feature version
         return LevelReached(self._core.worker.system.raised_at(self._machine.name))
 
     async def _write(self, operation: Write, timeout: float) -> WriteDone:

@@ -130,7 +130,7 @@ class LeaderWatch:
         """A future for the operations that wait, by the vote of the leader that they asked last."""
         self._count = 0
         self._seen: Vote | None = None
-        self._is_looking = False
+        self._is_polling = False
 
     def leader(self) -> Vote | None:
         """The vote of the leader that can be asked, as far as this node knows; None if there is none."""
@@ -144,19 +144,19 @@ class LeaderWatch:
         future = self._waiting.get(asked)
         if future is None:
             future = self._waiting[asked] = loop.create_future()
-        if not self._is_looking:
-            self._is_looking = True
+        if not self._is_polling:
+            self._is_polling = True
             self._seen = self.leader()
-            loop.call_later(RETRY_SECONDS, self._look, loop)
+            loop.call_later(RETRY_SECONDS, self._poll, loop)
         self._count += 1
         try:
             await asyncio.wait([future], timeout=seconds)
         finally:
             self._count -= 1
 
-    def _look(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _poll(self, loop: asyncio.AbstractEventLoop) -> None:
         if not self._count:
-            self._is_looking = False
+            self._is_polling = False
             self._waiting.clear()
             return
         before, leader = self._seen, self.leader()
@@ -165,7 +165,7 @@ class LeaderWatch:
         for asked in list(self._waiting):
             if is_over or (leader is not None and (leader != asked or before is None)):
                 self._waiting.pop(asked).set_result(None)
-        loop.call_later(RETRY_SECONDS, self._look, loop)
+        loop.call_later(RETRY_SECONDS, self._poll, loop)
 
 
 class Pauses:
@@ -236,7 +236,7 @@ class Forwarder:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         pauses = Pauses(self._core, self._leaders, deadline)
-        with self._room_for(operation):
+        with self._reserve_bytes(operation):
             while True:
                 began = loop.time()
                 pauses.attempt()
@@ -250,7 +250,7 @@ class Forwarder:
                 await pauses.wait()
 
     @contextmanager
-    def _room_for(self, operation: Operation) -> Iterator[None]:
+    def _reserve_bytes(self, operation: Operation) -> Iterator[None]:
         """Count the bytes of a write that is held here. Raises: Overloaded, before anything is sent."""
         size_bytes = len(operation.body) if isinstance(operation, Write) else 0
         most = self._core.config.max_uncommitted_bytes
@@ -275,7 +275,7 @@ class Forwarder:
         """As :meth:`call`, for operations that may be sent again after a lost answer. ``make`` gives the operation for
         each attempt; ``run`` runs it if this node leads. With ``attempts`` (a session write), a refusal is definite
         only if every attempt was refused."""
-        with self._room_for(make()):
+        with self._reserve_bytes(make()):
             return await self._call_again(make, timeout, run or self._run, attempts)
 
     async def _call_again(
@@ -287,27 +287,27 @@ class Forwarder:
     ) -> Any:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
-        patience = ATTEMPT_SECONDS
+        attempt_timeout = ATTEMPT_SECONDS
         pauses = Pauses(self._core, self._leaders, deadline)
         while True:
             left = deadline - loop.time()
             pauses.attempt()
             try:
-                return await self._once(make(), max(min(left, patience), 0.001), run)
+                return await self._once(make(), max(min(left, attempt_timeout), 0.001), run)
             except RaftError as error:
                 if attempts is not None:
-                    told = attempts.failed(error)
+                    final_error = attempts.failed(error)
                 else:
-                    told = None if error.retryable or error.outcome == "unknown" else error
-                if told is error:
+                    final_error = None if error.retryable or error.outcome == "unknown" else error
+                if final_error is error:
                     raise
-                if told is not None:
-                    raise told from error
+                if final_error is not None:
+                    raise final_error from error
                 if loop.time() + RETRY_SECONDS >= deadline or self._core.contact.should_fail_over:
                     if isinstance(error, ForwardToLeader | QuorumNotEnough | Unreachable):
                         error = self._no_leader(error)
                     raise error if attempts is None else attempts.given_up(error)  # noqa: B904 - it has its own cause
-                patience = min(2 * patience, ATTEMPT_SECONDS_MAX)
+                attempt_timeout = min(2 * attempt_timeout, ATTEMPT_SECONDS_MAX)
             await pauses.wait()
 
     async def _once(self, operation: Operation, timeout: float, run: Callable[[Any, float], Awaitable[Any]]) -> Any:
@@ -357,7 +357,7 @@ class Forwarder:
         request = ForwardRequest(_NAME_OF[type(operation)], _encoder.encode(operation), max(1, int(timeout * 1000)))
         try:
             sent: Awaitable[ForwardResponse] = self._core.stalls.call(client, "forward", request, timeout)
-            answer = await within(sent, timeout + OVERDUE_SECONDS, f"a call to {leader}")
+            response = await within(sent, timeout + OVERDUE_SECONDS, f"a call to {leader}")
         except TimeoutError as error:
             raise OutcomeUnknown(
                 f"{leader} did not answer in time", hint="check first: the change may have happened"
@@ -375,7 +375,7 @@ class Forwarder:
         except RPCError as error:
             raise Unreachable(f"{leader} cannot accept it: {error.message}", outcome="not_applied") from error
         try:
-            return msgspec.msgpack.decode(answer.body, type=RESULTS[type(operation)])
+            return msgspec.msgpack.decode(response.body, type=RESULTS[type(operation)])
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise OutcomeUnknown(f"{leader} sent an answer that cannot be decoded: {error}") from error
 

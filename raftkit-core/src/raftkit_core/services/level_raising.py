@@ -106,7 +106,7 @@ class LevelRaising:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         while self._core.worker.system.level(SYSTEM_MACHINE) < level:
-            self._levels.check_locks(level, is_last_word=loop.time() >= deadline)
+            self._levels.check_locks(level, must_be_reached=loop.time() >= deadline)
             self._levels.needed.add(SYSTEM_MACHINE)
             await asyncio.sleep(WAIT_SECONDS)
             self._core.check_running()
@@ -125,18 +125,18 @@ class LevelRaising:
             log.info("the cluster's level cannot rise yet: %s", error)
 
     async def _prepare(self, member: NodeId, raised: dict[str, int]) -> None:
-        order = PrepareLevels(raised)
+        request = PrepareLevels(raised)
         if member == self._core.engine.config.id:
-            await self.prepare(order)
+            await self.prepare(request)
         else:
             self._levels.unprepared.add(member)
-            await self._forwarder.ask(member, order, RAISE_SECONDS)
+            await self._forwarder.ask(member, request, RAISE_SECONDS)
             self._levels.unprepared.discard(member)
 
-    async def prepare(self, order: PrepareLevels) -> LevelsPrepared:
+    async def prepare(self, request: PrepareLevels) -> LevelsPrepared:
         """Mark the store before the feature versions rise, so that older releases refuse it. Raises: LevelMismatch if
         this code does not support them."""
-        self._levels.check_known(order.levels)
+        self._levels.check_known(request.levels)
         await self._core.writer.in_turn(self._identity.save_format)
         return LevelsPrepared()
 

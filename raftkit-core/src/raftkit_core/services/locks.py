@@ -89,7 +89,7 @@ class LockService:
         # A follower's knowledge of other followers may be outdated, so it refuses only if the leader itself lacks the
         # feature version.
         if engine.is_leader or self._levels.lacks_system_level(engine.known_leader, level):
-            self._levels.check_locks(level, is_last_word=False)
+            self._levels.check_locks(level, must_be_reached=False)
         await self._reads.ensure(ReadPolicy.LEASE, self._left(deadline))
         await self._reach_locks(self._left(deadline), level)
 
@@ -145,7 +145,9 @@ class LockService:
                 raise SessionExpired(f"the session {session.id} is not open")
             places = worker.system.places.of_session(session.id)
             found = [
-                Granted(serial, place.token, place.slot) for serial, place in places.items() if place.token > after
+                Granted(serial, request.token, request.slot)
+                for serial, request in places.items()
+                if request.token > after
             ]
             left = deadline - asyncio.get_running_loop().time()
             if found or left <= 0:
@@ -174,7 +176,7 @@ class LockService:
         return Line(
             name=name,
             revision=places.revision,
-            holders=[Holder(place.value, session, place.token) for (session, _), place in held.items()],
+            holders=[Holder(request.value, session, request.token) for (session, _), request in held.items()],
             waiting=0 if line is None else len(line.waiting),
         )
 

@@ -93,17 +93,17 @@ class MembershipChanges:
             raise ConfigError("initialize needs the address of every other member", hint="pass {id: Node(address)}")
         await self._core.external(lambda engine, now: self._check_pristine(engine))
         self._service.check_may_begin()
-        bound, answers = await self._bind_members(nodes)
+        bound, responses = await self._bind_members(nodes)
         try:
             membership = Membership.of([tuple(bound)], bound)
         except ValueError as error:
             raise ConfigError(str(error)) from error
-        levels = self._service.levels.to_begin_at([answer.levels for answer in answers.values()])
+        levels = self._service.levels.to_begin_at([response.levels for response in responses.values()])
         cluster_id = new_cluster_id(self._core.config.cluster, membership, levels)
-        for node_id, answer in answers.items():
-            if answer.cluster_id not in (None, cluster_id):
+        for node_id, response in responses.items():
+            if response.cluster_id not in (None, cluster_id):
                 raise NotAllowed(
-                    f"{node_id} belongs to cluster {answer.cluster_id} already", hint="look at it: raftkit status"
+                    f"{node_id} belongs to cluster {response.cluster_id} already", hint="look at it: raftkit status"
                 )
         if self._id in bound:
             try:
@@ -147,14 +147,14 @@ class MembershipChanges:
         others = [node_id for node_id in nodes if node_id != self._id]
         for node_id in others:
             self._network.validate_address(nodes[node_id].peer)
-        said = await asyncio.gather(*(self._ask_hello(node_id, nodes[node_id]) for node_id in others))
-        answers = dict(zip(others, said, strict=True))
-        store_ids = {node_id: answer.store_id for node_id, answer in answers.items()}
+        hellos = await asyncio.gather(*(self._ask_hello(node_id, nodes[node_id]) for node_id in others))
+        responses = dict(zip(others, hellos, strict=True))
+        store_ids = {node_id: response.store_id for node_id, response in responses.items()}
         store_ids[self._id] = self._identity.current.store_id
         bound = {
             node_id: Node(node.peer, node.client, store_ids[node_id], node.tags) for node_id, node in nodes.items()
         }
-        return bound, answers
+        return bound, responses
 
     async def _ask_hello(self, node_id: NodeId, node: Node, timeout: float = MEMBERSHIP_TIMEOUT) -> HelloResponse:
         """Ask the node at ``node`` for its identity, over a new connection. Uses at most 2/3 of ``timeout``, so that
@@ -361,7 +361,7 @@ class MembershipChanges:
         each step. Raises: ChangeMembershipError if ``goal`` has another address for a member; this call changes none.
         """
         _check_condition(if_membership)
-        tell = (lambda _: None) if on_step is None else on_step
+        report_step = (lambda _: None) if on_step is None else on_step
         named = goal.items() if isinstance(goal, Mapping) else ()
         nodes = {node_id: self._network.canonical(node) for node_id, node in named}
         voters = tuple(sorted(nodes)) or tuple(sorted(set(goal)))
@@ -373,23 +373,23 @@ class MembershipChanges:
         for node_id, node in nodes.items():
             held = self._core.engine.effective.nodes.get(node_id)
             if held is None or held.store_id is None:
-                tell(f"add {node_id} as a learner and let it catch up")
+                report_step(f"add {node_id} as a learner and let it catch up")
                 added = await self.add_learner(node_id, node, if_membership=if_membership, timeout=timeout)
                 if if_membership is not None and added.membership is not None:
                     effective = self._core.engine.state.membership.effective
                     if_membership = effective.condition_after(added.log_id, added.membership)
         self._check_leader()
-        tell(f"change the voters to {', '.join(voters)}")
+        report_step(f"change the voters to {', '.join(voters)}")
         done = await self._change(
             ReplaceAllVoters(voters), retain=False, force=False, timeout=timeout, after=if_membership
         )
         if done.membership is not None and done.membership.is_joint:
-            tell("leave the joint configuration")
+            report_step("leave the joint configuration")
             with _after_first_step(if_membership):
                 done = await self._leave_joint(
                     done, ReplaceAllVoters(voters), retain=False, force=False, timeout=timeout
                 )
-        tell("done")
+        report_step("done")
         return done
 
     async def set_client_address(self, node_id: NodeId, address: str, *, timeout: float) -> None:
@@ -422,7 +422,7 @@ class MembershipChanges:
             latest = await self._wait(max(deadline - loop.time(), 0.001)).metrics(is_done, f"{target} to lead")
         except (RPCTimeout, WaitTimeout) as error:
             raise TransferFailed(
-                f"leadership was not handed over in time: {error.message}", hint="look at: raftkit status"
+                f"leadership was not transferred in time: {error.message}", hint="look at: raftkit status"
             ) from error
         assert latest.current_leader is not None, "the condition above holds"
         return latest.current_leader

@@ -41,7 +41,7 @@ class MovedCluster:
         given = {node_id: self._canonical(node) for node_id, node in given.items()}
         while self._names_new_addresses(given):
             self._core.check_running()
-            if not engine.hears_leader(self._core.clock.monotonic()) and await self._look(given):
+            if not engine.hears_leader(self._core.clock.monotonic()) and await self._try_move(given):
                 return
             await asyncio.sleep(self._core.config.election_timeout_max_ms / 1000)
 
@@ -53,30 +53,30 @@ class MovedCluster:
             for node_id, node in members.nodes.items()
         )
 
-    async def _look(self, given: Mapping[NodeId, Node]) -> bool:
+    async def _try_move(self, given: Mapping[NodeId, Node]) -> bool:
         """Switch to the given addresses if this node and a quorum respond there, and no member at the former ones.
         Returns whether the search is over."""
         config = self._core.engine.config
         held = self._core.engine.state.membership.effective
         members = held.membership
         nodes = {node_id: given[node_id].with_store_of(node) for node_id, node in members.nodes.items()}
-        before, after = await asyncio.gather(self._answers(members.nodes), self._answers(nodes))
+        before, after = await asyncio.gather(self._hello_responses(members.nodes), self._hello_responses(nodes))
         if config.id in before and before[config.id].store_id == config.store_id:
             if before[config.id].start == self._identity.start:
                 return True  # this node has not moved
             raise in_use(config.id, f"another process answers at {members.nodes[config.id].peer}")
-        there = [node_id for node_id, answer in after.items() if nodes[node_id].store_id in (None, answer.store_id)]
+        there = [node_id for node_id, response in after.items() if nodes[node_id].store_id in (None, response.store_id)]
         is_here = config.id in after and after[config.id].start == self._identity.start
         if before or not is_here or not members.is_quorum(there):
             return False
         await self._move(StoredMembership(held.log_id, Membership(members.configs, nodes)))
         return True
 
-    async def _answers(self, nodes: Mapping[NodeId, Node]) -> dict[NodeId, HelloResponse]:
+    async def _hello_responses(self, nodes: Mapping[NodeId, Node]) -> dict[NodeId, HelloResponse]:
         """The hello responses of the nodes that respond at their addresses in ``nodes``."""
         who_answers = self._core.peers.who_answers
-        said = await asyncio.gather(*(who_answers(node_id, node, ANSWER_SECONDS) for node_id, node in nodes.items()))
-        return {node_id: answer for node_id, answer in zip(nodes, said, strict=True) if answer is not None}
+        hellos = await asyncio.gather(*(who_answers(node_id, node, ANSWER_SECONDS) for node_id, node in nodes.items()))
+        return {node_id: response for node_id, response in zip(nodes, hellos, strict=True) if response is not None}
 
     async def _move(self, addresses: StoredMembership) -> None:
         """Call the members at ``addresses``, also after a restart, until the log has a newer membership."""

@@ -106,7 +106,7 @@ class PeerService:
         self.other_clusters: OtherClusters
         """Set by :meth:`attach`."""
         self._receiving: _Reception | None = None
-        self._looking = False
+        self._is_finding_offset = False
         """Whether the resume offset of an announced snapshot is being looked up."""
         self._alarmed: set[NodeId] = set()
 
@@ -298,7 +298,7 @@ class PeerService:
         if single_term_leader != me.single_term_leader:
             raise IdentityError(
                 f"{peer} runs with single_term_leader={str(single_term_leader).lower()}, this node with the opposite",
-                hint="the mode is fixed when a cluster is initialized: set it alike on every node",
+                hint="the mode is fixed when a cluster is initialized: use the same value on every node",
             )
         if protocol_min > PROTOCOL_MAX or protocol_max < PROTOCOL_MIN:
             raise IdentityError(
@@ -326,7 +326,7 @@ class PeerService:
             if peer.node_id not in self._alarmed:
                 self._alarmed.add(peer.node_id)  # only members get here, so the set stays small
                 log.error("%s names term %d, here it is %d: refused", peer.node_id, term, engine.vote.term)
-            raise IdentityError(f"{peer.node_id} names term {term}, which no election can have led to")
+            raise IdentityError(f"{peer.node_id} names term {term}, which is too high to come from elections")
         if self._identity.current.cluster_id is None:
             raise PeerBusy("this node belongs to no cluster yet")
         if engine.refuses_store(peer.node_id, peer.store_id, last_log_id) and not self._is_ahead(claimed, commit):
@@ -377,8 +377,8 @@ class PeerService:
         """Vote only if the candidate is the process at its member's address, not one on a copied store."""
         await self.processes.confirm(peer)
         core = self._check_sender(request.vote.leader_id, peer, last_log_id=request.last_log_id)
-        answer: VoteResponse = await core.ask(PEER_DEADLINE, _vote_handler(core, is_pre_vote), request, peer.store_id)
-        return answer
+        response: VoteResponse = await core.ask(PEER_DEADLINE, _vote_handler(core, is_pre_vote), request, peer.store_id)
+        return response
 
     def transfer_leader(self, request: TransferLeaderRequest, peer: PeerIdentity) -> Awaitable[TransferLeaderResponse]:
         core = self._check_sender(request.vote.leader_id, peer)
@@ -398,7 +398,7 @@ class PeerService:
     async def snapshot_offset(self, request: InstallSnapshotRequest, peer: PeerIdentity) -> int:
         self._check_sender(request.vote.leader_id, peer, request.meta.last_log_id)
         self._check_receiving(request)
-        self._looking = True
+        self._is_finding_offset = True
         try:
             sink = await self._snapshots.sink(request.meta.snapshot_id, resume=True)
             offset = sink.offset
@@ -408,12 +408,12 @@ class PeerService:
             self.core.fail(error)
             raise
         finally:
-            self._looking = False
+            self._is_finding_offset = False
         needed = request.meta.size_bytes - offset
         kept = 0 if free is None else min(SPACE_KEPT, self.core.config.disk_reserve_bytes, free // 4)
         before, self.core.refused_snapshot = self.core.refused_snapshot, None
         if free is not None and needed > free - kept:
-            why = f"no room for a snapshot of {needed} bytes: {free} are free, {kept} of them reserved for the log"
+            why = f"no space for a snapshot of {needed} bytes: {free} are free, {kept} of them reserved for the log"
             self.core.refused_snapshot = why
             if before is None:
                 log.warning("a snapshot from %s is refused: %s", peer.node_id, why)
@@ -431,7 +431,7 @@ class PeerService:
             if request.vote.leader_id > self._receiving.vote.leader_id:
                 self._receiving.displace()
             raise PeerBusy("a snapshot is being received already")
-        if self._looking:
+        if self._is_finding_offset:
             raise PeerBusy("another snapshot is being announced")
 
     async def install_snapshot(

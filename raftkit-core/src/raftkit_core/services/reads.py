@@ -187,10 +187,10 @@ class LinearizableReads:
         request = ReadIndexRequest(policy.value, int(timeout * 1000))
         try:
             asked: Awaitable[ReadIndexResponse] = self._core.stalls.call(client, "read_index", request, timeout)
-            answer = await within(asked, timeout + OVERDUE_SECONDS, f"a call to {leader}")
+            response = await within(asked, timeout + OVERDUE_SECONDS, f"a call to {leader}")
         except TimeoutError as error:
             raise RPCTimeout(str(error)) from None
-        return answer.read_log_id
+        return response.read_log_id
 
     async def serve_read_index(self, request: ReadIndexRequest) -> ReadIndexResponse:
         policy = ReadPolicy.LEASE if request.policy == ReadPolicy.LEASE.value else ReadPolicy.READ_INDEX

@@ -223,7 +223,7 @@ async def node_status(
     taken one after the other, under ``digesting``."""
     storage_status = await _storage_status(storage)
 
-    def look() -> tuple[RaftMetrics, SnapshotMeta | None, int]:
+    def read_state() -> tuple[RaftMetrics, SnapshotMeta | None, int]:
         return view.metrics(), core.engine.state.snapshot, core.worker.system.time_ms
 
     found = None
@@ -234,7 +234,7 @@ async def node_status(
             try:
                 async with asyncio.timeout(DIGEST_SECONDS):
                     (m, snapshot, time_ms), taken = await core.worker.between_batches(
-                        lambda: (look(), core.stalls.timed(machine, "digest", machine.digest_in_steps))
+                        lambda: (read_state(), core.stalls.timed(machine, "digest", machine.digest_in_steps))
                     )
                 found = await within(taken, DIGEST_SECONDS, "a digest") if isinstance(taken, Awaitable) else taken
             finally:
@@ -242,7 +242,7 @@ async def node_status(
         except (TimeoutError, RaftError):
             digest = False  # shown without one
     if not digest:
-        m, snapshot, time_ms = look()
+        m, snapshot, time_ms = read_state()
     membership = m.membership.membership
     return NodeStatus(
         id=m.id,

@@ -140,7 +140,7 @@ class MemberProcesses:
 
     def __init__(self, core: RaftCore) -> None:
         self._core = core
-        self._answer_timeout = core.config.election_timeout_min_ms / 2000
+        self._hello_timeout = core.config.election_timeout_min_ms / 2000
         """Half the time that a candidate waits for a vote."""
         self._heartbeat_gap_max = core.config.leader_lease_ms / 1000
         self._rivalry_min = core.config.election_timeout_min_ms / 1000
@@ -158,8 +158,8 @@ class MemberProcesses:
         serving."""
         me = self._core.engine.config
         node = self._core.engine.effective.nodes.get(me.id)
-        answer = None if node is None else await self._core.peers.who_answers(me.id, node, self._answer_timeout)
-        if node is not None and answer is not None and answer.store_id == me.store_id:
+        response = None if node is None else await self._core.peers.who_answers(me.id, node, self._hello_timeout)
+        if node is not None and response is not None and response.store_id == me.store_id:
             raise in_use(me.id, f"another process answers at {node.peer}")
 
     def heard_leader(self, vote: Vote, peer: PeerIdentity) -> None:
@@ -179,9 +179,9 @@ class MemberProcesses:
         node = self._core.engine.effective.nodes.get(peer.node_id)
         if node is None or self._asked.get(peer.node_id) is peer:
             return
-        answer = await self._core.peers.who_answers(peer.node_id, node, self._answer_timeout)
-        if answer is not None and answer.store_id == peer.store_id and answer.start:
-            if answer.start != peer.start:
+        response = await self._core.peers.who_answers(peer.node_id, node, self._hello_timeout)
+        if response is not None and response.store_id == peer.store_id and response.start:
+            if response.start != peer.start:
                 raise in_use(peer.node_id, f"another process answers at {node.peer}")
             if self._at_address.get(peer.node_id) != peer.start:
                 self._at_address[peer.node_id] = peer.start

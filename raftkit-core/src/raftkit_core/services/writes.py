@@ -180,7 +180,7 @@ class Writes:
 
     async def enter(self, enter: Enter, once: Callable[[], SessionSerial], timeout: float) -> Entered:
         """Retry a lock request until its outcome is known."""
-        attempts = Attempts(f"the place in the line of {enter.name}")
+        attempts = Attempts(f"the lock request for {enter.name}")
         entered: Entered = await self._forwarder.call_again(
             lambda: AcquireLock(enter, once()), timeout, attempts=attempts
         )

@@ -177,7 +177,7 @@ class ClusterLevels:
         if reached < levels.most_needed and (needed := levels.needed(command)) > reached:
             silent = [f"{member} does not answer" for member in sorted(self.unprepared) if member in self._members()]
             behind = ", ".join(self._behind(levels.name, needed) or silent)
-            can_rise = levels.name in self.built_in and not self._behind(levels.name, needed, is_last_word=False)
+            can_rise = levels.name in self.built_in and not self._behind(levels.name, needed, count_unheard=False)
             if can_rise:
                 self.needed.add(levels.name)
             raise LevelTooLow(
@@ -189,18 +189,18 @@ class ClusterLevels:
                 retryable=can_rise,
             )
 
-    def check_locks(self, level: int = LOCKS_LEVEL, *, is_last_word: bool) -> None:
+    def check_locks(self, level: int = LOCKS_LEVEL, *, must_be_reached: bool) -> None:
         """Check that the system machine can still reach ``level``, or with ``must_be_reached``, that it has. Raises:
         LevelTooLow, which is retryable if no member is known to prevent it."""
         reached = self._system.level(SYSTEM_MACHINE)
-        behind = self._behind(SYSTEM_MACHINE, level, is_last_word=is_last_word)
-        if reached < level and (behind or is_last_word):
+        behind = self._behind(SYSTEM_MACHINE, level, count_unheard=must_be_reached)
+        if reached < level and (behind or must_be_reached):
             what = "locks, elections and registrations" if level == LOCKS_LEVEL else "evictions"
             why = f" ({', '.join(behind)})" if behind else ""
             raise LevelTooLow(
                 f"{what} need level {level} of {SYSTEM_MACHINE}, the cluster is at {reached}{why}; nothing was written",
                 hint="the level rises when every member runs the newer raftkit: raftkit status",
-                retryable=not self._behind(SYSTEM_MACHINE, level, is_last_word=False),
+                retryable=not self._behind(SYSTEM_MACHINE, level, count_unheard=False),
             )
 
     # --- other nodes --------------------------------------------------------------------------------------------------
@@ -309,7 +309,7 @@ class ClusterLevels:
             if not self._behind(name, level)
         }
 
-    def _behind(self, name: str, level: int, *, is_last_word: bool = True) -> list[str]:
+    def _behind(self, name: str, level: int, *, count_unheard: bool = True) -> list[str]:
         """The reasons why ``name`` cannot reach ``level``, one for each member concerned. Members that have sent no
         hello yet count only with ``count_unheard``."""
         mine = self.said()[name]
@@ -325,4 +325,4 @@ class ClusterLevels:
                 found.append(f"{member} knows another {level}")
             elif theirs.is_held:
                 found.append(f"{member} holds it")
-        return found or [f"nothing heard from {', '.join(silent)} yet"] * (is_last_word and bool(silent))
+        return found or [f"nothing heard from {', '.join(silent)} yet"] * (count_unheard and bool(silent))

@@ -161,12 +161,12 @@ class SystemMachine:
         if isinstance(command, NoteWallClock):
             self._wall_offset_ms, self._is_wall_sealed = command.wall_ms - time_ms, False
         self.places.wall_ms = 0 if self._wall_offset_ms is None else time_ms + self._wall_offset_ms
-        result = self._carry_out(log_id, command, once)
+        result = self._apply_command(log_id, command, once)
         if self.places.news.names:
             self.places.revision = log_id.index
         return result
 
-    def _carry_out(self, log_id: LogId, command: SystemCommand, once: tuple[int, int] | None) -> Any:
+    def _apply_command(self, log_id: LogId, command: SystemCommand, once: tuple[int, int] | None) -> Any:
         match command:
             case OpenSession():
                 refused = self.sessions.open(log_id, command.ttl_ms)

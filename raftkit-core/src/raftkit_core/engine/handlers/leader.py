@@ -122,5 +122,7 @@ class LeaderHandler:
         )
         for what, wanted, found in checks:
             if wanted is not None and wanted != found:
-                return ConditionFailed(f"{what} is {found}, not {wanted}; nothing was written", hint="look again first")
+                return ConditionFailed(
+                    f"{what} is {found}, not {wanted}; nothing was written", hint="read the current state first"
+                )
         return None

@@ -42,12 +42,12 @@ NEVER: Final = float("-inf")
 
 class ReplicationHandler:
     def __init__(
-        self, parts: EngineParts, vote: VoteHandler, snapshot: SnapshotHandler, hand_over: TransferHandler
+        self, parts: EngineParts, vote: VoteHandler, snapshot: SnapshotHandler, transfer: TransferHandler
     ) -> None:
         self._parts = parts
         self._vote = vote
         self._snapshot = snapshot
-        self._hand_over = hand_over
+        self._transfer = transfer
 
     # --- streams ----------------------------------------------------------------------------------------------------
 
@@ -131,8 +131,8 @@ class ReplicationHandler:
     def _send_probe(self, leader: Leader, target: NodeId, entry: ProgressEntry, now: float) -> None:
         start = entry.probe_index()
         log = self._parts.state.log
-        is_answering = leader.acked_at.get(target, NEVER) >= now - self._parts.config.election_timeout_max
-        first = self._snapshot.first_index_for(start, is_answering=is_answering)
+        is_responding = leader.acked_at.get(target, NEVER) >= now - self._parts.config.election_timeout_max
+        first = self._snapshot.first_index_for(start, is_responding=is_responding)
         if start < first:
             # The entries that the peer needs are purged. Send a snapshot only if it has answered a probe, so that none
             # is built or read for a peer that is down.
@@ -222,8 +222,8 @@ class ReplicationHandler:
 
     def _replicate_committed(self, leader: Leader) -> None:
         """Schedule a message with the commit index for idle peers; the others get it with their next append."""
-        if not leader.owes_notice:
-            leader.owes_notice = True
+        if not leader.is_notice_scheduled:
+            leader.is_notice_scheduled = True
             leader.noticed_commit = index_of(self._parts.state.committed)
             self._parts.output.push(ReplicateCommitted(leader.session))
 
@@ -231,7 +231,7 @@ class ReplicationHandler:
         """Send the commit index to idle peers that do not know that ``upto`` is committed. For later commits, schedule
         another notice instead, since an append usually carries them first."""
         leader = self._leader()
-        leader.owes_notice = False
+        leader.is_notice_scheduled = False
         state = self._parts.state
         committed = state.committed
         behind = [
@@ -239,15 +239,15 @@ class ReplicationHandler:
             for target, entry in leader.progress.items()
             if not entry.inflight and entry.state is PIPELINE and index_of(entry.sent_committed) < index_of(committed)
         ]
-        told = [(target, entry) for target, entry in behind if index_of(entry.sent_committed) < upto]
-        for _, entry in told:
+        notified = [(target, entry) for target, entry in behind if index_of(entry.sent_committed) < upto]
+        for _, entry in notified:
             entry.sent_committed = committed
-        if told:
-            peers = tuple((target, entry.matching) for target, entry in told)
+        if notified:
+            peers = tuple((target, entry.matching) for target, entry in notified)
             self._parts.output.push(
                 SendHeartbeat(leader.vote_io, leader.session, peers, leader.next_seq(), now, leader.vote, committed)
             )
-        if len(told) < len(behind):
+        if len(notified) < len(behind):
             self._replicate_committed(leader)
 
     # --- responses ----------------------------------------------------------------------------------------------------
@@ -293,7 +293,7 @@ class ReplicationHandler:
                 self._on_success(leader, target, entry, response.matching, now)
             elif type(response) is Conflict:
                 self._on_conflict(leader, target, entry, response)
-        self._after_answer(leader, target, entry, now)
+        self._after_response(leader, target, entry, now)
 
     def _on_success(
         self, leader: Leader, target: NodeId, entry: ProgressEntry, matching: LogId | None, now: float
@@ -311,7 +311,7 @@ class ReplicationHandler:
             if state.committed is None or matching.index > state.committed.index:
                 self.try_commit(leader, now)
             if leader.transfer is not None:
-                self._hand_over.ask_if_ready(leader)
+                self._transfer.ask_if_ready(leader)
 
     def _on_conflict(self, leader: Leader, target: NodeId, entry: ProgressEntry, response: Conflict) -> None:
         if entry.state is ProgressState.PIPELINE:
@@ -351,7 +351,7 @@ class ReplicationHandler:
         self._count_contact(leader, target, seq, sent_at)
         if isinstance(response, Conflict) and response.index <= index_of(entry.matching):
             self._on_lost_data(leader, target, entry)
-        self._after_answer(leader, target, entry, now)
+        self._after_response(leader, target, entry, now)
 
     def on_snapshot_sent(self, target: NodeId, epoch: int, installed: LogId | None, now: float) -> None:
         """The peer holds everything up to ``installed``. Does not count as contact, because a snapshot carries no
@@ -363,8 +363,8 @@ class ReplicationHandler:
         if entry.ack(installed):
             leader.greatest_acked = max(leader.greatest_acked, index_of(installed))
             self.try_commit(leader, now)
-            self._hand_over.ask_if_ready(leader)
-        self._after_answer(leader, target, entry, now)
+            self._transfer.ask_if_ready(leader)
+        self._after_response(leader, target, entry, now)
 
     def on_failure(self, session: int, target: NodeId, epoch: int, now: float) -> None:
         """A request of ``epoch`` failed, and its back-off is over: forget what is in flight and probe."""
@@ -375,7 +375,7 @@ class ReplicationHandler:
         if entry is None or entry.epoch != epoch or entry.state is ProgressState.REVERTED:
             return
         entry.reset(leader.next_epoch())
-        self._after_answer(leader, target, entry, now)
+        self._after_response(leader, target, entry, now)
 
     def _on_higher_vote(self, response: HigherVote, now: float) -> None:
         """A peer has a greater vote: give up leadership. The vote counts as uncommitted until its own leader confirms
@@ -391,7 +391,7 @@ class ReplicationHandler:
         if seq > acked_seq.get(target, 0):
             acked_seq[target] = seq
 
-    def _after_answer(self, leader: Leader, target: NodeId, entry: ProgressEntry, now: float) -> None:
+    def _after_response(self, leader: Leader, target: NodeId, entry: ProgressEntry, now: float) -> None:
         if leader.reads:
             self.confirm_reads(now)
         # Send before purging: this peer has nothing in flight that would keep the entries it needs.
@@ -399,7 +399,7 @@ class ReplicationHandler:
             self._send_next(leader, target, entry, now)
         if self._snapshot.purge_upto is not None:
             self._snapshot.try_purge(now)
-        if not leader.owes_notice and not entry.inflight and entry.state is PIPELINE:
+        if not leader.is_notice_scheduled and not entry.inflight and entry.state is PIPELINE:
             # The peer may have become idle after the commit; without a notice it would wait for the next heartbeat.
             committed = self._parts.state.committed
             if entry.sent_committed is not committed and entry.sent_committed != committed:
@@ -426,8 +426,12 @@ class ReplicationHandler:
         self.commit_to(position)
         leader.committed_to(position.index)
         for entry in leader.progress.values():
-            if entry.leaving_until is not None and entry.told_seq is None and entry.leaving_from <= position.index:
-                entry.told_seq = leader.seq
+            if (
+                entry.leaving_until is not None
+                and entry.removal_commit_seq is None
+                and entry.leaving_from <= position.index
+            ):
+                entry.removal_commit_seq = leader.seq
         if leader.progress:
             self._replicate_committed(leader)
 

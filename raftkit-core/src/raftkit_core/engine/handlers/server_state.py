@@ -31,7 +31,7 @@ class ServerStateHandler:
                 parts.output.push(Respond(0, read.request_id, forward_to_leader(parts)))
             transfer = leader.transfer
             if transfer is not None and transfer.request_id is not None:
-                lost = TransferFailed(f"leadership was lost before the hand-over to {transfer.target}: {reason}")
+                lost = TransferFailed(f"leadership was lost before the transfer to {transfer.target}: {reason}")
                 parts.output.push(Respond(0, transfer.request_id, transfer.target if transfer.sent else lost))
         self.refresh()
 

@@ -45,7 +45,7 @@ class SnapshotHandler:
         self._last_at_step = 0
         """The last index of the log when the previous purge step was taken."""
         self._due_when_applied = False
-        self.looks_at_applied = parts.config.machine_is_durable
+        self.needs_on_applied = parts.config.machine_is_durable
         """Whether :meth:`on_applied` must be called."""
         self._due_at_bytes = 0
         """While ``log_sizes.total`` is below this, the policy's limit in bytes cannot be reached."""
@@ -97,7 +97,7 @@ class SnapshotHandler:
 
     def _wait_for_applied(self, due: bool) -> None:
         self._due_when_applied = due
-        self.looks_at_applied = due or self._parts.config.machine_is_durable
+        self.needs_on_applied = due or self._parts.config.machine_is_durable
 
     def on_applied(self, now: float) -> None:
         """The machine has applied more: start a build that waited for it, or purge behind a durable machine."""
@@ -262,18 +262,18 @@ class SnapshotHandler:
         most = max(KEPT_LEAST_BYTES, KEPT_SNAPSHOTS * self._snapshot_bytes())
         return index >= index_of(state.log.purged) and state.log_sizes.after(index) <= most
 
-    def first_index_for(self, start: int, *, is_answering: bool) -> int:
+    def first_index_for(self, start: int, *, is_responding: bool) -> int:
         """The first index that can be sent to a peer that needs ``start``.
 
         Entries about to be purged are offered only to a peer that responds. Otherwise probes to two dead peers could
         alternate and block the purge forever.
         """
         first = self._parts.state.log.first_index
-        if is_answering and self._is_kept_after(start - 1):
+        if is_responding and self._is_kept_after(start - 1):
             return first
         return max(first, index_of(self._purge_upto) + 1)
 
-    def go_on_purging(self, now: float) -> None:
+    def continue_purge(self, now: float) -> None:
         """Take the next step of a long purge, if it is due."""
         if self.step_io:
             self.try_purge(now)

@@ -2,7 +2,7 @@
 
 The target is asked to campaign only once it holds the leader's whole log. A transfer ends reads by lease for the rest
 of the leadership, because the target may be elected before the lease is over. If no target takes over in time, the
-transfer ends and the leader accepts writes again.
+transfer ends, so writes are never refused for long.
 """
 
 from __future__ import annotations
@@ -98,10 +98,10 @@ class TransferHandler:
         leader.transfer = None
         if transfer.chosen:
             transfer.tried.add(transfer.target)
-            following = self._best_voter(leader, now, transfer.tried)
-            if following is not None:
+            next_target = self._best_voter(leader, now, transfer.tried)
+            if next_target is not None:
                 leader.transfer = transfer
-                transfer.target, transfer.sent = following, False
+                transfer.target, transfer.sent = next_target, False
                 transfer.deadline = now + self._parts.config.election_timeout_max
                 self.ask_if_ready(leader)
                 return

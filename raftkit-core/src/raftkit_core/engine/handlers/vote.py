@@ -92,7 +92,7 @@ class VoteHandler:
         refused = (
             self._is_no_candidate(request, store_id)
             or self._withholds(request, now)
-            or (self.leads_with_quorum(now) and not self._hands_over_to(request))
+            or (self.leads_with_quorum(now) and not self._is_transferring_to(request))
             or log_id_lt(request.last_log_id, mine)
         )
         if refused or not self.update_vote(request.vote, now):
@@ -123,7 +123,7 @@ class VoteHandler:
             return False
         return request.transfer_of is None or request.transfer_of != self._parts.state.vote
 
-    def _hands_over_to(self, request: VoteRequest) -> bool:
+    def _is_transferring_to(self, request: VoteRequest) -> bool:
         """Whether this leader is transferring leadership to the candidate, which may need this node's own vote."""
         leader = self._parts.leader
         return (

@@ -74,7 +74,7 @@ class Comparison:
                 if core.engine.is_leader and core.worker.system.hashes_outcomes:
                     await self._compare()
                     if core.isolated is not None:
-                        await self._give_up_the_lead()
+                        await self._transfer_leadership()
         except Fatal:
             pass  # the node has stopped
         except Exception as error:
@@ -93,8 +93,8 @@ class Comparison:
         alarms = self._judge_digests(await self._judge_outcomes(alarms, reports), reports)
         verdict = [alarms[key] for key in sorted(alarms)]
         if engine.is_leader:
-            untold = [node for node, report in reports.items() if report.alarms != verdict]
-            await self._ask_all(untold, CompareState(-1, alarms=verdict))
+            outdated = [node for node, report in reports.items() if report.alarms != verdict]
+            await self._ask_all(outdated, CompareState(-1, alarms=verdict))
 
     async def _judge_outcomes(self, alarms: Alarms, reports: Mapping[NodeId, StateReport]) -> Alarms:
         for index in sorted({each.index for each in reports.values() if each.outcome_hash is not None}):
@@ -142,7 +142,7 @@ class Comparison:
         self._needs_digest = is_waited_for and self._id in digests
         return alarms
 
-    async def _give_up_the_lead(self) -> None:
+    async def _transfer_leadership(self) -> None:
         """Transfer leadership to a voter without an alarm. An isolated node still campaigns, because it may have the
         longest log, so it may have to do this again."""
         engine, named = self._core.engine, {each.node for each in self._member.alarms}

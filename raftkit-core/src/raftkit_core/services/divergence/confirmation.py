@@ -37,10 +37,10 @@ class Confirmation:
     def hold(self, future: asyncio.Future[Any], refusal: RaftError, deadline: float) -> None:
         """Give ``future`` the refusal of an applied entry once a majority agrees; else OutcomeUnknown."""
         if len(self._held) >= HELD_MAX:
-            _answer(future, refusal, False)
+            _resolve(future, refusal, False)
             return
         left = deadline - self._core.clock.monotonic()
-        timer = asyncio.get_running_loop().call_later(left, _answer, future, refusal, False)
+        timer = asyncio.get_running_loop().call_later(left, _resolve, future, refusal, False)
         self._held.append(_Held(future, refusal, timer))
         if self._task is None or self._task.done():
             self._history = self._core.worker.history
@@ -87,14 +87,14 @@ class Confirmation:
         for _ in range(count):
             future, refusal, timer = self._held.popleft()
             timer.cancel()
-            _answer(future, refusal, is_confirmed)
+            _resolve(future, refusal, is_confirmed)
 
     async def close(self) -> None:
         await cancelled(self._task)
         self._release(len(self._held), False)
 
 
-def _answer(future: asyncio.Future[Any], refusal: RaftError, is_confirmed: bool) -> None:
+def _resolve(future: asyncio.Future[Any], refusal: RaftError, is_confirmed: bool) -> None:
     if not future.done():
         unknown = OutcomeUnknown(
             f"the command failed on this node, but no majority has confirmed that: {refusal.message}",

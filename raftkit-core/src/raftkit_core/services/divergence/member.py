@@ -31,7 +31,7 @@ class Member:
         self._core = core
         self._events = events
         self._id = core.engine.config.id
-        self._told: list[Divergence] = []
+        self._received_alarms: list[Divergence] = []
         self._announced: list[Divergence] = []
         self._digest: tuple[int, str] | None = None
         self._task: asyncio.Task[None] | None = None
@@ -44,7 +44,9 @@ class Member:
     def alarms(self) -> list[Divergence]:
         """The alarms last received from a leader, plus the alarm of this node's own replay check."""
         replay = self._core.worker.replay_check
-        return self._told if replay is None or replay.alarm is None else [*self._told, replay.alarm]
+        return (
+            self._received_alarms if replay is None or replay.alarm is None else [*self._received_alarms, replay.alarm]
+        )
 
     @property
     def is_digest_due(self) -> bool:
@@ -65,7 +67,7 @@ class Member:
                 async with asyncio.timeout(timeout / 2):
                     await worker.wait_applied(request.index)
         index = min(request.index, worker.applied_index)
-        return StateReport(index, worker.history.hash_at(index), self._digest, self._told)
+        return StateReport(index, worker.history.hash_at(index), self._digest, self._received_alarms)
 
     async def _take_digest(self, index: int) -> None:
         core, machine = self._core, self._core.worker.machine
@@ -93,7 +95,7 @@ class Member:
 
     def _take(self, alarms: list[Divergence]) -> None:
         core, worker = self._core, self._core.worker
-        self._told = alarms
+        self._received_alarms = alarms
         own = one_for_each_node(each for each in alarms if each.node == self._id)
         outvoted = [each for each in own if each.is_minority]
         is_trusted = worker.machine.name == KV_MACHINE or isinstance(worker.machine, HashingMachine)
