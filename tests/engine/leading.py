@@ -25,7 +25,8 @@ LEADING = vote(1, "n1", committed=True)
 
 
 def leading(*answering: str, **settings: object) -> Engine:
-    """n1 leads n2 and n3 in term 1 since 0.0; its blank entry 1 is durable and committed, ``answering`` have it."""
+    """n1 leads n2 and n3 in term 1 since 0.0. Its blank entry 1 is durable and committed, and the ``answering`` peers
+    have it."""
     engine = engine_with("n1", THREE, log=[ZERO], committed=ZERO, settings=settings)
     elect(engine)
     flush(engine)
@@ -67,12 +68,12 @@ def write(engine: Engine, count: int = 1, *, now: float = 0.0, payload: bytes = 
 
 
 def targets(commands: list[Command]) -> dict[str, tuple[LogId | None, int]]:
-    """For each peer that is sent entries: what before, and up to where."""
+    """For each peer that is sent entries: the previous log id and the last index."""
     return {each.target: (each.prev_log_id, each.last_index) for each in commands if isinstance(each, Replicate)}
 
 
 def lagging(**settings: object) -> tuple[Engine, list[Command]]:
-    """n2 needs entries that are purged; gives the commands that answer its conflict."""
+    """Make n2 need purged entries; return the commands that its conflict causes."""
     at = log_id(1, "n2", 9)
     engine = engine_with(
         "n1",

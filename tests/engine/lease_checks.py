@@ -1,4 +1,4 @@
-"""Helpers for tests of leases: a leader with answers of a given time, and a follower."""
+"""Helpers for tests of leases: a leader that gets responses at chosen times, and a follower."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ from raftkit_core.types.metrics import ServerState
 
 
 @pytest.mark.claim("rule-acks-current-epoch")
-def test_an_answer_of_an_earlier_epoch_changes_no_progress_but_is_contact() -> None:
+def test_a_response_of_an_earlier_epoch_counts_as_contact_but_not_as_progress() -> None:
     """An ack for a request that was given up must not count."""
     engine = leading()
     write(engine)
@@ -28,7 +28,7 @@ def test_an_answer_of_an_earlier_epoch_changes_no_progress_but_is_contact() -> N
 
 
 @pytest.mark.claim("api-internal-2")
-def test_an_answer_of_an_earlier_leadership_is_dropped() -> None:
+def test_a_response_of_an_earlier_leadership_is_dropped() -> None:
     engine = leading()
     write(engine)
     assert answer(engine, "n2", Success(store_of("n2"), log_id(1, "n1", 2)), session=engine.session - 1) == []
@@ -65,8 +65,8 @@ def test_busy_changes_no_progress_and_is_not_asked_again_before_the_back_off_is_
 
 @pytest.mark.claim("rule-any-conflict-error")
 def test_a_conflict_in_the_pipeline_probes_again_and_is_no_evidence_of_lost_data() -> None:
-    """The first of two requests may be acknowledged before the second's conflict is heard: its prev is matched by then,
-    but was not when the peer looked."""
+    """The second of two requests may conflict, and the first be acknowledged before that conflict arrives. The second's
+    prev matches by then, but did not when the peer checked it."""
     engine = leading()
     write(engine)
     write(engine)
@@ -101,7 +101,7 @@ def test_a_heartbeat_conflict_is_evidence_of_lost_data() -> None:
     assert progress["n2"].state is ProgressState.REVERTED
 
 
-def test_what_a_reverted_peer_acknowledged_counts_for_no_further_commit() -> None:
+def test_acks_of_a_reverted_peer_count_for_no_further_commit() -> None:
     engine = leading()
     write(engine)
     ack(engine, "n2", 2)
@@ -114,7 +114,7 @@ def test_what_a_reverted_peer_acknowledged_counts_for_no_further_commit() -> Non
 
 @pytest.mark.claim("openraft-feature-loosen-follower-log-revert")
 def test_an_unbound_peer_that_lost_its_log_starts_over() -> None:
-    """What ``bind=False`` gives up: the loss is repaired, not refused."""
+    """With ``bind=False``, a peer that lost its log is refilled instead of refused."""
     members = membership("n1 n2 n3", bound=False)
     engine = engine_with("n1", members, log=[ZERO], committed=ZERO)
     elect(engine)
@@ -127,7 +127,7 @@ def test_an_unbound_peer_that_lost_its_log_starts_over() -> None:
     assert targets(engine.take_commands()) == {"n2": (BLANK, 1)}
 
 
-def test_an_answer_repeated_while_a_snapshot_is_sent_changes_nothing() -> None:
+def test_a_response_repeated_while_a_snapshot_is_sent_changes_nothing() -> None:
     engine, _ = lagging()
     assert answer(engine, "n2", Conflict(store_of("n2"), 9, None)) == []
     progress = engine.progress
@@ -152,7 +152,7 @@ def test_the_vote_of_a_store_that_is_no_member_ends_nothing() -> None:
 
 
 def test_a_former_leader_waits_a_whole_timeout_before_it_campaigns() -> None:
-    """Its own timer ran out long ago; campaigning at once would fight whoever replaces it."""
+    """Its election timer ran out long ago; campaigning at once would disturb its successor."""
     engine = leading()
     answer(engine, "n2", HigherVote(store_of("n2"), vote(3, "n3")), now=30.0)
     engine.handle_tick(30.1)

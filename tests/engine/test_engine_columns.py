@@ -21,7 +21,7 @@ FOUR = membership("n1 n2 n3", learners="n4")
 
 
 def proposals(term: int, leader: str, first: int, random: Random, may_change: bool) -> list[Entry]:
-    """What a leader adds: its blank, some together, some by themselves, perhaps a membership."""
+    """The batches that a leader appends: its blank entry, batches and single commands, perhaps a membership."""
     added = [Entry(log_id(term, leader, first), term, BLANK, b"")]
     for _ in range(random.randrange(4)):
         at = log_id(term, leader, first + len(added))
@@ -34,7 +34,7 @@ def proposals(term: int, leader: str, first: int, random: Random, may_change: bo
 
 
 class Follower:
-    """An engine that gets its appends in one of the ways there are, and the log that its orders make."""
+    """An engine that gets its appends as columns or as lists, and the log that its commands produce."""
 
     def __init__(self, way: str) -> None:
         self.way = way

@@ -127,7 +127,7 @@ def test_initialize_is_refused_where_the_node_is_no_voter() -> None:
 
 
 def test_initialize_is_refused_where_the_membership_names_another_store() -> None:
-    """Appended, it would bar this node from ever campaigning, and its own vote from counting."""
+    """If that membership were appended, this node could never campaign, and its own vote would not count."""
     engine = engine_with("n1", store_id="another")
     assert isinstance(engine.handle_initialize(THREE, 0.0), NotInMembers)
     assert engine.take_commands() == []

@@ -75,8 +75,8 @@ def test_a_lower_vote_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize("leader", [vote(9, "n3"), vote(9, "n1", committed=True)])
-def test_only_a_granted_vote_of_somebody_else_leads(leader: Vote) -> None:
-    """An uncommitted vote is no leader's; the own one comes back only through a wrong address."""
+def test_only_a_committed_vote_of_another_node_is_followed(leader: Vote) -> None:
+    """An uncommitted vote does not belong to a leader; a node's own vote reaches it only through a wrong address."""
     engine = following()
     assert append(engine, ZERO, leader=leader) == [Respond(0, 7, HigherVote(ME, LEADER), LEADER)]
     assert engine.vote == LEADER
@@ -173,7 +173,7 @@ def test_entries_of_several_leaders_are_taken_in_one_write() -> None:
         (5, 1, 2),  # never falls
     ],
 )
-def test_commit_is_the_lower_of_what_the_leader_committed_and_verified(
+def test_a_follower_commits_the_lower_of_the_leader_commit_and_the_verified_index(
     prev: int, commit: int | None, committed: int
 ) -> None:
     engine = following()
@@ -182,14 +182,14 @@ def test_commit_is_the_lower_of_what_the_leader_committed_and_verified(
     assert engine.state.committed == engine.log_id_at(committed)
 
 
-def test_what_an_earlier_leader_verified_limits_nothing_for_the_next() -> None:
+def test_the_verified_index_is_reset_for_a_new_leader() -> None:
     engine = following()
     beat(engine, log_id(2, "n2", 5))
     beat(engine, log_id(2, "n2", 3), commit=log_id(4, "n2", 5), leader=vote(4, "n2", committed=True))
     assert engine.state.committed == log_id(2, "n2", 3)
 
 
-def test_what_was_verified_never_falls_under_one_leader() -> None:
+def test_the_verified_index_never_falls_under_one_leader() -> None:
     engine = following()
     beat(engine, log_id(2, "n2", 5))
     beat(engine, log_id(1, "n1", 2), commit=log_id(3, "n3", 5))
@@ -235,8 +235,8 @@ def test_of_the_memberships_in_a_batch_the_last_two_matter(count: int) -> None:
     assert [state.committed, state.effective] == ([held[0], held[0]] if count == 0 else held[-2:])
 
 
-def test_cutting_a_membership_goes_back_to_the_committed_one_and_to_its_role() -> None:
-    """n1 became a voter by an entry that is cut: a learner again."""
+def test_truncating_a_membership_restores_the_committed_one_and_its_role() -> None:
+    """The entry that made n1 a voter is truncated, so n1 is a learner again."""
     before = stored(membership("n2 n3", learners="n1"))
     engine = following(memberships=MembershipState(before, stored(THREE, log_id(2, "n2", 4))))
     assert engine.state.server_state is ServerState.FOLLOWER
@@ -248,7 +248,7 @@ def test_cutting_a_membership_goes_back_to_the_committed_one_and_to_its_role() -
 # --- busy -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_follower_with_too_many_bytes_on_their_way_to_the_disk_takes_no_more() -> None:
+def test_a_follower_with_too_many_unflushed_bytes_responds_busy() -> None:
     engine = following(settings={"max_unflushed_bytes": 4})
     big = entry(log_id(3, "n3", 6), b"12345")
     append(engine, log_id(2, "n2", 5), big)
@@ -262,7 +262,7 @@ def test_a_follower_with_too_many_bytes_on_their_way_to_the_disk_takes_no_more()
 
 
 @pytest.mark.claim("rule-election-timeouts-drawn", "api-election-timeout-min")
-def test_contact_restarts_the_election_timer_with_a_new_draw() -> None:
+def test_leader_contact_restarts_the_election_timer_with_a_new_random_timeout() -> None:
     engine = following(entropy=[0.0, 0.5, 0.9])
     assert engine.state.election_deadline == 0.5
     beat(engine, ZERO)

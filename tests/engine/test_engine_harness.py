@@ -40,7 +40,7 @@ def test_every_profile_does_something(profile: str) -> None:
     assert sum(report.operations for report in reports) > 0
 
 
-def test_a_healthy_ring_elects_once_and_commits_everything() -> None:
+def test_a_healthy_cluster_elects_once_and_commits_everything() -> None:
     writes = [EngineAction(0.3 + 0.05 * number, "write", count=4) for number in range(60)]
     ring = EngineHarness(EngineScenario(seed=1, voters=5, actions=writes, seconds=4.0, faults=NO_FAULTS))
     ring.run(4.0)
@@ -50,12 +50,12 @@ def test_a_healthy_ring_elects_once_and_commits_everything() -> None:
 
 
 @pytest.mark.claim("rule-engine-pure-function", "rule-randomness-handed", "api-asyncruntime")
-def test_one_seed_is_one_run() -> None:
+def test_the_same_seed_gives_the_same_run() -> None:
     assert run_seed(7) == run_seed(7)
     assert run_seed(7).trace_hash != run_seed(8).trace_hash
 
 
-def test_a_scenario_survives_being_written_down() -> None:
+def test_a_scenario_survives_serialization() -> None:
     scenario = plan(5)
     again = msgspec.json.decode(msgspec.json.encode(scenario), type=EngineScenario)
     assert again == scenario

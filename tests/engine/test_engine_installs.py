@@ -25,7 +25,7 @@ FOUR = membership("n1 n2 n3 n4")
 
 
 @pytest.mark.claim("rule-nothing-moves-before")
-def test_an_install_moves_nothing_before_it_is_done() -> None:
+def test_an_install_changes_no_position_before_it_is_done() -> None:
     engine = following()
     meta = snapshot_meta(log_id(3, "n3", 9), stored(FOUR, log_id(3, "n3", 8)))
     assert receive(engine, meta) == [InstallSnapshot(7, meta)]
@@ -62,7 +62,7 @@ def test_an_install_in_a_conflicting_log_cuts_everything_uncommitted_first() -> 
 
 
 @pytest.mark.claim("rule-then-committed-membership")
-def test_an_install_that_the_log_holds_keeps_what_follows() -> None:
+def test_an_install_at_an_entry_in_the_log_keeps_the_later_entries() -> None:
     engine = following()
     at = log_id(2, "n2", 4)
     meta = snapshot_meta(at, THREE)
@@ -119,7 +119,7 @@ def test_a_snapshot_below_committed_is_vouched_for_only_when_the_log_up_to_it_is
 
 @pytest.mark.claim("openraft-issue-1892-snapshot")
 def test_a_snapshot_that_contradicts_a_committed_entry_stops_the_node() -> None:
-    """Neither is overwritten."""
+    """Neither the committed entry nor the snapshot is overwritten."""
     engine = following()
     with pytest.raises(AssertionError, match="contradicts committed"):
         receive(engine, snapshot_meta(log_id(3, "n3", 2), THREE))
@@ -179,7 +179,7 @@ def test_during_an_install_appends_are_busy_and_heartbeats_and_votes_are_answere
 
 @pytest.mark.claim("rule-vote-check-uses")
 def test_a_published_snapshot_counts_in_the_vote_check_after_a_restart() -> None:
-    """The log is behind it only until recovery has purged; the vote check does not rely on that."""
+    """The log is behind the snapshot until recovery has purged it; the vote check must not depend on that purge."""
     at = log_id(3, "n3", 9)
     engine = following(snapshot=snapshot_meta(at, THREE), largest_lease_ms=0)
     engine.handle_vote(VoteRequest(vote(4, "n2"), log_id(2, "n2", 5)), store_of("n2"), 7, 5.0)
@@ -188,7 +188,7 @@ def test_a_published_snapshot_counts_in_the_vote_check_after_a_restart() -> None
     assert engine.take_commands() == [SendPreVote(("n2", "n3"), VoteRequest(vote(4), at))]
 
 
-def test_the_answer_after_an_install_is_dropped_if_the_vote_changed_meanwhile() -> None:
+def test_the_response_after_an_install_is_dropped_if_the_vote_changed_meanwhile() -> None:
     engine = following()
     meta = snapshot_meta(log_id(3, "n3", 9), THREE)
     receive(engine, meta)

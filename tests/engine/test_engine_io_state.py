@@ -42,7 +42,7 @@ class Lane:
         self.io = IoState()
         self.history: list[tuple[object, ...]] = []
         self.ids: list[LogId] = []
-        """The log as it will be when everything is written; purged places included."""
+        """The log as it will be when all writes are finished, including purged indexes."""
         self.purged = -1
         self.term = 1
 
@@ -60,7 +60,7 @@ class Lane:
         self.io.submit_truncate(since, self.ids[-1] if self.ids else None, 0.0)
 
     def purge(self, upto: int) -> None:
-        """Within the log, or beyond its end as an installed snapshot does it."""
+        """Purge within the log, or beyond its end as after an installed snapshot."""
         if upto >= len(self.ids):
             self.term += 1
             self.ids += [log_id(self.term, "n1", index) for index in range(len(self.ids), upto + 1)]
@@ -106,7 +106,7 @@ OPERATIONS = st.lists(
 @pytest.mark.claim("rule-one-ordered-lane")
 @settings(max_examples=100, deadline=None)
 @given(OPERATIONS)
-def test_flushed_position_is_what_a_disk_that_replays_the_lane_holds(operations: list[tuple[str, int]]) -> None:
+def test_the_flushed_position_equals_that_of_a_disk_that_replays_the_writes(operations: list[tuple[str, int]]) -> None:
     lane = Lane()
     for name, number in operations:
         if name == "append":
@@ -161,7 +161,7 @@ def test_completions_out_of_order_never_lower_the_position() -> None:
     assert io.flushed_log_id == log_id(1, "n1", 1)
 
 
-def test_bytes_on_their_way_to_the_disk_are_counted_until_they_are_there() -> None:
+def test_unflushed_bytes_are_counted_until_they_are_durable() -> None:
     io = IoState()
     first = io.submit_entries(0, log_id(1, "n1", 0), 10, 1.0)
     io.submit_entries(1, log_id(1, "n1", 1), 20, 2.0)

@@ -15,7 +15,7 @@ from raftkit_core.types.messages import Busy, Conflict, InstallSnapshotResponse
 
 MIB = 1024 * 1024
 PIECE = bytes(MIB)
-"""The same object in every entry: a log of many MiB takes none."""
+"""The payload of every entry is this one object, so that a log of many MiB takes no memory."""
 
 
 @pytest.fixture(autouse=True)
@@ -55,7 +55,7 @@ def arrived(engine: Engine) -> dict[str, tuple[LogId | None, int]]:
 
 
 @pytest.mark.claim("rule-follows-request-snapshot")
-def test_the_log_after_a_snapshot_on_its_way_is_kept() -> None:
+def test_the_log_after_a_snapshot_in_flight_is_kept() -> None:
     """Else the peer needs the next snapshot when it has this one, endlessly."""
     engine = sending_a_snapshot()
     assert grown(engine, 3) == 9
@@ -74,7 +74,7 @@ def test_a_snapshot_that_never_arrives_keeps_the_log_only_up_to_a_bound(snapshot
 
 
 def catching_up() -> Engine:
-    """n2 has the snapshot; a newer one is there, and the purge behind it waits for n2."""
+    """n2 has the snapshot; the leader has a newer one, and the purge behind it waits for n2."""
     engine = sending_a_snapshot()
     grown(engine, 3)
     assert arrived(engine) == {"n2": (log_id(1, "n2", 9), 16)}
@@ -100,7 +100,7 @@ def test_for_a_peer_that_does_not_answer_nothing_is_kept() -> None:
     assert isinstance(snapshot, ReplicateSnapshot)
 
 
-def test_behind_a_slow_peer_the_log_goes_as_far_as_the_peer_has_come() -> None:
+def test_the_log_is_purged_up_to_the_position_of_a_slow_peer() -> None:
     engine = catching_up()  # 10 to 16 are on their way to n2
     assert grown(engine, 2) == 9
     ack(engine, "n2", 16)

@@ -80,7 +80,7 @@ def sending_a_snapshot() -> tuple[Engine, ReplicateSnapshot]:
 
 @pytest.mark.claim("rule-conflicts-count-probe")
 @pytest.mark.parametrize("response", [Success(store_of("n2"), NOOP), Conflict(store_of("n2"), 1, None)])
-def test_answers_of_a_peer_that_lost_entries_are_ignored(response: AppendEntriesResponse) -> None:
+def test_responses_of_a_peer_that_lost_entries_are_ignored(response: AppendEntriesResponse) -> None:
     engine = reverted()
     contact = engine.acked_at("n2")
     entry = entry_of(engine, "n2")
@@ -102,7 +102,7 @@ def test_a_node_told_that_it_lost_entries_retires_its_store() -> None:
 
 @pytest.mark.claim("api-internal")
 def test_a_lower_or_equal_vote_does_not_end_leadership() -> None:
-    """The answer to a message of an earlier term, say."""
+    """For example, in the response to a message of an earlier term."""
     engine = leading()
     lower = HigherVote(store_of("n2"), vote(0, "n2"))
     engine.on_replication_progress(1, "n2", entry_of(engine, "n2").epoch, 1, 0.0, lower, 0.0)
@@ -110,7 +110,7 @@ def test_a_lower_or_equal_vote_does_not_end_leadership() -> None:
     assert engine.is_leader
 
 
-def test_a_snapshot_answer_from_an_earlier_term_is_ignored() -> None:
+def test_a_snapshot_response_from_an_earlier_term_is_ignored() -> None:
     engine, order = sending_a_snapshot()
     response = InstallSnapshotResponse(store_of("n2"), order.vote)
     before = entry_of(engine, "n2").matching
@@ -121,7 +121,7 @@ def test_a_snapshot_answer_from_an_earlier_term_is_ignored() -> None:
 
 
 @pytest.mark.claim("rule-grants-acks-count")
-def test_a_snapshot_answer_from_a_foreign_store_is_ignored() -> None:
+def test_a_snapshot_response_from_a_foreign_store_is_ignored() -> None:
     engine, order = sending_a_snapshot()
     response = InstallSnapshotResponse("wiped", engine.vote)
     engine.on_snapshot_sent(1, "n2", order.epoch, order.seq, 0.0, log_id(1, "n2", 9), response, 1.0)
@@ -129,7 +129,7 @@ def test_a_snapshot_answer_from_a_foreign_store_is_ignored() -> None:
     assert (entry_of(engine, "n2").state, entry_of(engine, "n2").matching) == (ProgressState.SNAPSHOT, None)
 
 
-def test_a_snapshot_answer_with_a_lower_vote_is_ignored() -> None:
+def test_a_snapshot_response_with_a_lower_vote_is_ignored() -> None:
     engine, order = sending_a_snapshot()
     response = InstallSnapshotResponse(store_of("n2"), vote(1, "n0"))
     engine.on_snapshot_sent(1, "n2", order.epoch, order.seq, 0.0, log_id(1, "n2", 9), response, 1.0)
@@ -139,7 +139,7 @@ def test_a_snapshot_answer_with_a_lower_vote_is_ignored() -> None:
 
 
 @pytest.mark.claim("rule-acks-current-epoch")
-def test_a_snapshot_answer_from_an_earlier_epoch_or_an_unknown_node_is_ignored() -> None:
+def test_a_snapshot_response_from_an_earlier_epoch_or_an_unknown_node_is_ignored() -> None:
     engine, order = sending_a_snapshot()
     response = InstallSnapshotResponse(store_of("n2"), engine.vote)
     for target, epoch in (("n2", order.epoch - 1), ("n9", order.epoch)):
@@ -148,7 +148,7 @@ def test_a_snapshot_answer_from_an_earlier_epoch_or_an_unknown_node_is_ignored()
     assert entry_of(engine, "n2").state is ProgressState.SNAPSHOT
 
 
-def test_a_repeated_snapshot_answer_is_ignored() -> None:
+def test_a_repeated_snapshot_response_is_ignored() -> None:
     engine, order = sending_a_snapshot()
     response = InstallSnapshotResponse(store_of("n2"), engine.vote)
     at = log_id(1, "n2", 9)
@@ -161,7 +161,7 @@ def test_a_repeated_snapshot_answer_is_ignored() -> None:
 
 @pytest.mark.claim("rule-pre-vote-changes")
 def test_a_write_that_is_durable_during_a_pre_vote_wins_no_election() -> None:
-    """The own grant belongs to a campaign whose vote was saved; a pre-vote saves none."""
+    """A node counts its own vote only in a campaign whose vote was saved; a pre-vote saves none."""
     leader = vote(3, "n3", committed=True)
     engine = engine_with("n1", THREE, vote=leader, log=[ZERO], committed=ZERO)
     item = Entry(log_id(3, "n3", 1), 0, 0, b"")
@@ -176,14 +176,14 @@ def test_a_write_that_is_durable_during_a_pre_vote_wins_no_election() -> None:
 # --- what is known of one peer ----------------------------------------------------------------------------------------
 
 
-def test_an_acknowledgement_beyond_what_was_sent_moves_on_what_is_sent_next() -> None:
+def test_an_ack_beyond_the_sent_entries_advances_the_next_index() -> None:
     progress = ProgressEntry(4, epoch=1)
     progress.ack(log_id(1, "n1", 3))
     assert progress.ack(log_id(1, "n1", 8))
     assert (progress.next_index, progress.searching_end) == (9, 9)
 
 
-def test_a_conflict_above_the_range_that_is_searched_narrows_it_by_the_peers_end_only() -> None:
+def test_a_conflict_above_the_probed_range_narrows_it_only_to_the_peers_last_index() -> None:
     progress = ProgressEntry(10, epoch=1)
     progress.conflict(12, 20)
     assert progress.searching_end == 10
@@ -205,13 +205,13 @@ def parked(members: str) -> Engine:
 
 
 @pytest.mark.claim("rule-grants-acks-count")
-def test_a_leader_with_another_store_than_the_members_commits_nothing_by_its_own_flush() -> None:
+def test_a_leader_on_a_replaced_store_does_not_count_its_own_flush() -> None:
     engine = parked("n1")
     assert flush(engine) == []
     assert engine.state.committed == ZERO
 
 
-def test_a_leader_with_another_store_than_the_members_confirms_no_read_by_itself() -> None:
+def test_a_leader_on_a_replaced_store_does_not_count_itself_for_reads() -> None:
     engine = parked("n1")
     engine.handle_read([7], False, 0.0)
     assert engine.take_commands() == [], "there is nobody to ask, and it is nobody itself"

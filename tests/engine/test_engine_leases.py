@@ -82,7 +82,8 @@ def test_a_restarted_single_voter_that_led_last_campaigns_at_once() -> None:
 
 @pytest.mark.claim("rule-single-voter-nobody")
 def test_a_restarted_single_voter_waits_for_the_lease_of_the_leader_it_followed() -> None:
-    """Who made it the only voter may still read by the lease that it acknowledged before it stopped."""
+    """The leader that made it the only voter may still serve reads by the lease that it acknowledged before it
+    stopped."""
     engine = engine_with(
         "n1", membership("n1"), vote=LEADER, log=[ZERO], committed=ZERO, largest_lease_ms=9000, started=False
     )
@@ -155,7 +156,7 @@ def test_the_quorum_lease_runs_from_when_answered_messages_were_sent() -> None:
     assert isinstance(engine.handle_client_write([b"x"], 11.5), QuorumNotEnough)
 
 
-def test_a_minority_of_answers_keeps_no_lease() -> None:
+def test_a_minority_of_responses_keeps_no_lease() -> None:
     engine = leading(membership("n1 n2 n3 n4 n5"))
     heard(engine, "n2", sent_at=12.0)
     assert isinstance(engine.handle_client_write([b"x"], 12.1), QuorumNotEnough)
@@ -163,7 +164,7 @@ def test_a_minority_of_answers_keeps_no_lease() -> None:
     assert isinstance(engine.handle_client_write([b"x"], 12.1), LogId)
 
 
-def test_answers_of_a_store_that_is_not_the_members_keep_no_lease() -> None:
+def test_responses_from_a_replaced_store_extend_no_lease() -> None:
     engine = leading()
     engine.on_heartbeat_response(1, "n2", 1, 12.0, Success("wiped", None), 12.0)
     assert isinstance(engine.handle_client_write([b"x"], 12.1), QuorumNotEnough)
@@ -195,7 +196,7 @@ def test_a_leader_with_a_valid_quorum_lease_refuses_votes(pre_vote: bool) -> Non
 
 
 def test_a_forced_change_gives_new_voters_a_full_timeout_to_answer() -> None:
-    """Their first answers are under way: quitting in the same moment would undo the change."""
+    """The new voters' first responses are in flight: stepping down at that moment would undo the change."""
     engine = leading(membership("n1", learners="n2"), enable_heartbeat=False)
     flush(engine, 20.0)
     change = AddVoterIds(("n2",))

@@ -106,7 +106,7 @@ def test_an_impossible_change_is_refused_with_the_reason(
 
 
 def test_a_second_change_waits_for_the_first_to_be_committed() -> None:
-    """Even if it only adds a node."""
+    """This holds even for a change that only adds a node."""
     state = MembershipState(stored(BASE), stored(BASE, log_id(1, "n1", 5)))
     assert isinstance(next_membership(state, AddNodes({"n5": node("n5")}), retain=False, store_ids={}), InProgress)
 
@@ -182,7 +182,7 @@ def change_to(engine: Engine, change: ChangeMembers, *, force: bool = False, now
 
 @pytest.mark.claim("api-change-membership-changes")
 def test_a_change_is_one_entry_used_from_the_moment_it_is_appended() -> None:
-    """Append, then streams, then replication, to the new node too."""
+    """The commands are: append, rebuild the streams, then replicate, also to the new node."""
     engine = leading()
     engine.take_commands()
     at = log_id(1, "n1", 2)
@@ -221,7 +221,7 @@ def test_a_leader_that_is_not_a_voter_does_not_count_itself() -> None:
 
 
 @pytest.mark.claim("rule-inprogress-also-until", "api-inprogress")
-def test_a_change_waits_for_the_leaders_own_blank() -> None:
+def test_a_change_waits_until_the_leaders_blank_entry_is_committed() -> None:
     engine = engine_with("n1", BASE, log=[ZERO], committed=ZERO)
     elect(engine)
     assert isinstance(change_to(engine, AddVoterIds(("n4",))), InProgress)
@@ -229,7 +229,7 @@ def test_a_change_waits_for_the_leaders_own_blank() -> None:
 
 @pytest.mark.claim("rule-leader-checked-first")
 def test_a_follower_does_not_check_membership_changes() -> None:
-    """Leader first: even a change that cannot be is forwarded."""
+    """Leadership is checked first: even an impossible change is forwarded."""
     engine = engine_with("n1", BASE, vote=vote(1, "n2", committed=True), log=[ZERO], committed=ZERO)
     assert isinstance(change_to(engine, ReplaceAllVoters(())), ForwardToLeader)
 

@@ -71,7 +71,7 @@ def test_a_membership_that_does_not_follow_stops_the_node() -> None:
 
 
 @pytest.mark.parametrize("committed", [log_id(1, "n1", 3), log_id(1, "n1", 4)])
-def test_a_commit_between_the_two_changes_nothing(committed: LogId) -> None:
+def test_a_commit_below_the_effective_membership_changes_nothing(committed: LogId) -> None:
     state = MembershipState(at(2), at(5))
     state.commit(committed)
     assert (state.committed, state.effective) == (at(2), at(5))

@@ -1,4 +1,4 @@
-"""Replication and commits: complete lists of orders, commit notices, heartbeats."""
+"""Replication and commits: complete lists of engine commands, commit notices, heartbeats."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from raftkit_core.types.metrics import ServerState
 
 
 @pytest.mark.claim("rule-engine-pure-function")
-def test_a_write_is_one_append_then_one_order_per_peer_that_matches() -> None:
+def test_a_write_is_one_append_then_one_replicate_command_per_matching_peer() -> None:
     engine = leading()
     seq = 3
     first = engine.handle_client_write([b"a", b"bc"], 0.25)
@@ -63,7 +63,7 @@ def test_a_single_voter_commits_only_what_is_flushed() -> None:
     assert flush(engine) == [Commit(1, noop)]
 
 
-def test_entries_of_an_earlier_term_are_committed_only_by_one_of_the_own() -> None:
+def test_entries_of_an_earlier_term_commit_only_with_an_entry_of_the_current_term() -> None:
     """The paper's figure 8: a quorum for an old entry alone proves nothing."""
     old = log_id(1, "n2", 2)
     engine = engine_with(
@@ -79,7 +79,7 @@ def test_entries_of_an_earlier_term_are_committed_only_by_one_of_the_own() -> No
 
 
 @pytest.mark.claim("rule-sendvote-leaves-when")
-def test_the_own_flush_is_one_ack_like_any_other() -> None:
+def test_the_leaders_flush_counts_as_one_ack() -> None:
     """Followers alone can commit an entry. The leader applies it only when it is durable on its own disk."""
     engine = leading()
     write(engine)
@@ -91,7 +91,7 @@ def test_the_own_flush_is_one_ack_like_any_other() -> None:
     assert flush(engine) == [Commit(2, at)]
 
 
-def test_one_follower_and_the_own_flush_are_a_quorum_of_three() -> None:
+def test_one_follower_and_the_leaders_flush_are_a_quorum_of_three() -> None:
     engine = leading()
     write(engine)
     at = log_id(1, "n1", 2)
@@ -110,7 +110,7 @@ def test_a_voter_that_acknowledges_twice_counts_once() -> None:
 
 
 def quiet_leader() -> Engine:
-    """Leads, and every peer has heard of what is committed."""
+    """A leader whose peers all know the commit index."""
     engine = leading()
     engine.handle_tell_committed(0.0)
     engine.take_commands()
@@ -118,7 +118,7 @@ def quiet_leader() -> Engine:
 
 
 def notices(commands: list[Command]) -> list[tuple[str, LogId | None]]:
-    """Who is told of which commit by a message of its own."""
+    """The peers that get a separate commit notice, each with the commit index in it."""
     beats = [each for each in commands if isinstance(each, SendHeartbeat)]
     return [(target, beat.leader_commit) for beat in beats for target, _ in beat.peers]
 
@@ -141,7 +141,7 @@ def test_a_peer_with_nothing_in_flight_hears_of_a_commit_soon() -> None:
     assert second.leader_commit == at
 
 
-def test_one_notice_is_ordered_for_all_peers_and_all_commits_until_it_is_due() -> None:
+def test_one_commit_notice_is_scheduled_for_all_peers_and_commits() -> None:
     engine = quiet_leader()
     write(engine, 2)
     flush(engine)
@@ -152,7 +152,7 @@ def test_one_notice_is_ordered_for_all_peers_and_all_commits_until_it_is_due() -
     assert commit_notices(engine) == [("n2", at), ("n3", at)]
 
 
-def test_a_commit_that_appends_have_told_needs_no_notice_and_a_later_one_gets_its_own() -> None:
+def test_a_commit_carried_by_appends_needs_no_notice_but_a_later_one_does() -> None:
     engine = quiet_leader()
     write(engine)
     flush(engine)
@@ -179,7 +179,8 @@ def test_a_commit_notice_can_be_requested_at_once() -> None:
 
 
 def test_a_heartbeat_sends_no_commit_index_while_entries_are_in_flight() -> None:
-    """It takes another lane and may overtake them: then it commits nothing there, and the append says too little."""
+    """A heartbeat uses another channel and may overtake the entries. Then it commits nothing on the peer, and the
+    append carries an older commit index."""
     engine = quiet_leader()
     write(engine)
     flush(engine)
@@ -214,7 +215,7 @@ def test_heartbeats_are_also_sent_to_peers_with_requests_in_flight() -> None:
 
 @pytest.mark.claim("api-heartbeat-interval")
 def test_heartbeats_do_not_drift_and_missed_ones_are_skipped() -> None:
-    """A beat that is late by 30 ms does not move the next one; ten missed beats are one."""
+    """A heartbeat that is 30 ms late does not move the next one; after ten missed heartbeats only one is sent."""
     engine = leading()
 
     def beats(now: float) -> int:

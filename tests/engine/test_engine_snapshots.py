@@ -178,8 +178,8 @@ def test_a_purge_below_what_is_purged_writes_nothing() -> None:
 
 
 def test_a_build_that_finishes_during_an_install_purges_nothing() -> None:
-    """What the storage holds then is the leader's; this log has entries of its own there that nobody committed. Found
-    by the simulator: the log was purged up to one of those, and the next append stopped the node."""
+    """The published snapshot is then the leader's, while this log has uncommitted entries of its own at those indexes.
+    Purging up to one of them would make the next append stop the node."""
     engine = following(settings={"max_in_snapshot_log_to_keep": 0, "purge_batch_size": 1})
     engine.handle_trigger_snapshot()
     assert BuildSnapshot() in engine.take_commands()
@@ -207,7 +207,7 @@ def long_log(last: int) -> Engine:
 
 
 def test_a_long_purge_goes_in_steps_each_after_the_one_before_is_durable() -> None:
-    """At once it takes a store seconds to delete, and whoever writes meanwhile waits for it."""
+    """Deleting everything at once takes a store seconds, and would block writes for that long."""
     engine = long_log(3000)
     step = PURGE_STEP_ENTRIES
     engine.on_snapshot_built(snapshot_meta(log_id(2, "n2", 3000), THREE), 1.0)
@@ -324,7 +324,7 @@ def test_while_a_durable_machine_gives_a_snapshot_nothing_is_purged_by_policy() 
     assert applied(engine, 21) == [PurgeLog(engine.state.io.last_io, log_id(3, "n3", 20))]
 
 
-def test_the_bytes_kept_behind_a_durable_machine_are_those_of_its_last_snapshot_at_least() -> None:
+def test_a_durable_machine_purges_only_when_the_log_is_as_large_as_its_last_snapshot() -> None:
     engine = durable(snapshot_policy=LogBytesSinceLast(2), max_in_snapshot_log_to_keep=0)
     engine.handle_trigger_snapshot()
     meta = replace(snapshot_meta(log_id(1, "n1", 2), THREE), size_bytes=10)

@@ -97,14 +97,14 @@ def test_a_snapshot_transfer_that_failed_is_started_again() -> None:
     assert isinstance(again, ReplicateSnapshot)
 
 
-def test_a_snapshot_whose_answer_was_lost_is_not_sent_again() -> None:
+def test_a_snapshot_whose_response_was_lost_is_not_sent_again() -> None:
     engine = failed_transfer()
     assert not any(isinstance(each, ReplicateSnapshot) for each in ack(engine, "n2", 13))
     assert engine.progress is not None
     assert engine.progress["n2"].state is ProgressState.PIPELINE
 
 
-def test_a_snapshot_answer_with_another_vote_ends_this_leadership() -> None:
+def test_a_snapshot_response_with_another_vote_ends_this_leadership() -> None:
     engine, _ = lagging()
     progress = engine.progress
     assert progress is not None
@@ -114,8 +114,8 @@ def test_a_snapshot_answer_with_another_vote_ends_this_leadership() -> None:
     assert engine.vote == vote(5, "n3")
 
 
-def test_a_snapshot_answer_extends_no_lease() -> None:
-    """It carries no lease: the peer promised at most its own, which may be shorter than this leader's."""
+def test_a_snapshot_response_extends_no_lease() -> None:
+    """A snapshot carries no lease: the peer has promised at most its own, which may be shorter than this leader's."""
     engine, _ = lagging()
     before = engine.acked_at("n2")
     progress = engine.progress
@@ -153,7 +153,7 @@ def test_without_a_snapshot_one_is_built_and_then_sent() -> None:
 
 @pytest.mark.claim("rule-removed-node-keeps")
 def test_replication_to_a_removed_node_continues_until_it_knows_of_its_removal() -> None:
-    """It hears of the commit of its removal, or two election timeouts pass."""
+    """Replication ends when the node learns that its removal is committed, or after two election timeouts."""
     engine = leading()
     engine.handle_change_membership(RemoveVoters(("n3",)), retain=False, force=False, store_ids={}, now=0.0)
     flush(engine)
@@ -236,7 +236,7 @@ def about_to_purge(*probed: str) -> Engine:
 
 
 @pytest.mark.claim("rule-follows-request-snapshot")
-def test_entries_a_request_in_flight_was_built_on_are_not_purged() -> None:
+def test_entries_needed_by_a_request_in_flight_are_not_purged() -> None:
     engine = about_to_purge("n2", "n3")  # n3 has (1, 4] in flight
     assert engine.take_commands() == [PurgeLog(engine.state.io.last_io, BLANK)]
     commands = ack(engine, "n3", 4)
@@ -266,7 +266,7 @@ def test_a_failing_peer_does_not_delay_a_purge() -> None:
 
 
 @pytest.mark.claim("rule-truncation-answers-nobody")
-def test_an_answer_to_a_caller_that_waits_is_never_part_of_a_truncation() -> None:
+def test_a_truncation_sends_no_response_to_a_waiting_caller() -> None:
     engine = leading()
     write(engine)
     commands = answer(engine, "n2", HigherVote(store_of("n2"), vote(2, "n2")))

@@ -60,7 +60,7 @@ def test_a_target_behind_is_asked_when_it_has_caught_up() -> None:
 
 
 def asked(engine: Engine) -> list[str]:
-    """Who is asked to campaign by the commands that wait."""
+    """The peers that the emitted commands ask to campaign."""
     return [each.target for each in engine.take_commands() if isinstance(each, SendTransferLeader)]
 
 
@@ -81,7 +81,7 @@ def test_a_voter_that_has_not_answered_for_a_lease_is_not_chosen() -> None:
     assert asked(engine) == ["n2"], "n3 matches as much and its name comes last, but it is silent"
 
 
-def test_of_voters_that_match_alike_the_one_that_answered_last_is_chosen() -> None:
+def test_among_equally_matching_voters_the_last_to_respond_is_chosen() -> None:
     engine = leading()
     for peer in ("n2", "n3"):
         ack(engine, peer, 1)
@@ -118,7 +118,7 @@ def test_the_next_voter_is_asked_if_the_chosen_one_agrees_and_does_not_win() -> 
     assert asked(engine) == ["n2"]
 
 
-def test_a_hand_over_is_answered_when_the_leadership_ends() -> None:
+def test_a_transfer_is_answered_when_the_leadership_ends() -> None:
     engine = leading()
     ack(engine, "n2", 1)
     engine.handle_transfer_leader("n2", 7, 10.1)
@@ -138,14 +138,14 @@ def test_only_another_voter_can_be_a_target(to: str | None) -> None:
     assert not refusal.response.retryable  # asked again it would be refused again
 
 
-def test_handing_over_to_itself_changes_nothing() -> None:
+def test_a_transfer_to_the_leader_itself_changes_nothing() -> None:
     engine = leading()
     engine.handle_transfer_leader("n1", 7, 10.1)
     assert engine.take_commands() == [Respond(0, 7, "n1")]
     assert isinstance(engine.handle_client_write([b"x"], 10.1), LogId)
 
 
-def test_a_second_hand_over_is_refused_while_one_is_under_way() -> None:
+def test_a_second_transfer_is_refused_while_one_is_under_way() -> None:
     engine = leading()
     engine.handle_transfer_leader("n2", 7, 10.1)
     engine.handle_transfer_leader("n3", 8, 10.1)
@@ -154,7 +154,7 @@ def test_a_second_hand_over_is_refused_while_one_is_under_way() -> None:
     assert (refusal.request_id, type(refusal.response)) == (8, ForwardToLeader)
 
 
-def test_a_hand_over_that_takes_too_long_ends_and_writes_go_on() -> None:
+def test_a_transfer_that_takes_too_long_ends_and_writes_go_on() -> None:
     engine = leading(enable_heartbeat=False)
     heard(engine, "n3", sent_at=11.0)
     engine.handle_transfer_leader("n2", 7, 10.2)
@@ -166,7 +166,7 @@ def test_a_hand_over_that_takes_too_long_ends_and_writes_go_on() -> None:
 
 
 @pytest.mark.parametrize("response", [None, TransferLeaderResponse(store_of("n2"), False)])
-def test_a_refused_hand_over_ends_and_writes_go_on(response: TransferLeaderResponse | None) -> None:
+def test_a_refused_transfer_ends_and_writes_go_on(response: TransferLeaderResponse | None) -> None:
     engine = leading()
     ack(engine, "n2", 1)
     engine.handle_transfer_leader("n2", 7, 10.1)
@@ -182,7 +182,7 @@ def test_a_refused_hand_over_ends_and_writes_go_on(response: TransferLeaderRespo
 
 
 @pytest.mark.claim("rule-transfer-finished-ends")
-def test_a_hand_over_finished_or_not_ends_lease_reads_for_this_leader() -> None:
+def test_a_transfer_finished_or_not_ends_lease_reads_for_this_leader() -> None:
     """The target may have won without this node knowing."""
     engine = leading()
     ack(engine, "n2", 1)
@@ -222,14 +222,14 @@ def test_a_target_that_follows_another_vote_or_lacks_entries_refuses(request_: T
 
 
 @pytest.mark.claim("rule-target-s-proof")
-def test_proof_of_a_hand_over_skips_the_hold_only_of_voters_that_follow_that_leader() -> None:
+def test_proof_of_a_transfer_overrides_the_lease_only_on_followers_of_that_leader() -> None:
     assert ask(following(), 1.1, transfer_of=LEADER)
     assert not ask(following(), 1.1, transfer_of=vote(2, "n3", committed=True))
     assert not ask(following(), 1.1, transfer_of=vote(3, "n3"))
 
 
-def test_the_leader_that_hands_over_votes_for_its_target_within_its_own_lease() -> None:
-    """Of two voters the target needs exactly this vote; the lease protects reads, and those have ended."""
+def test_a_transferring_leader_votes_for_its_target_within_its_own_lease() -> None:
+    """With two voters the target needs the leader's vote; the lease only protects reads, and those have ended."""
     engine = leading(membership("n1 n2"))
     ack(engine, "n2", 1, sent_at=10.1)
     proof = vote(1, committed=True)
@@ -241,7 +241,7 @@ def test_the_leader_that_hands_over_votes_for_its_target_within_its_own_lease() 
 
 
 @pytest.mark.claim("rule-removed-leader-commits")
-def test_a_removed_leader_hands_over_when_its_removal_is_applied_and_quits() -> None:
+def test_a_removed_leader_transfers_leadership_and_steps_down_once_its_removal_is_applied() -> None:
     engine = leading(enable_heartbeat=False)
     for peer in ("n2", "n3"):
         ack(engine, peer, 1, sent_at=10.1)
@@ -266,7 +266,7 @@ def test_a_removed_leader_hands_over_when_its_removal_is_applied_and_quits() -> 
     assert engine.state.server_state is ServerState.LEARNER
 
 
-def test_a_removed_leader_without_a_successor_that_holds_everything_quits_all_the_same() -> None:
+def test_a_removed_leader_steps_down_even_without_an_up_to_date_successor() -> None:
     engine = leading(enable_heartbeat=False)
     for peer in ("n2", "n3"):
         ack(engine, peer, 1, sent_at=10.1)
@@ -333,7 +333,7 @@ def test_reports_of_a_leadership_that_ended_change_nothing() -> None:
     assert (engine.last_quorum_acked(10.2), engine.acked_at("n2"), engine.progress) == (None, None, None)
 
 
-def test_a_node_added_while_leading_is_heard_like_any_other() -> None:
+def test_responses_of_a_node_added_during_the_leadership_count() -> None:
     engine = leading()
     ack(engine, "n2", 1)
     engine.handle_change_membership(AddNodes({"n4": node("n4")}), retain=False, force=False, store_ids={}, now=10.1)

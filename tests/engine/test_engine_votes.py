@@ -67,7 +67,7 @@ def test_an_equal_or_longer_log_is_granted(last: LogId) -> None:
 
 @pytest.mark.parametrize("pre_vote", [False, True])
 def test_a_vote_request_in_the_node_s_own_name_is_refused(pre_vote: bool) -> None:
-    """It comes back only through a wrong address, and would count as a second voter's grant."""
+    """Such a request arrives only through a wrong address, and its grant would count as a second voter's."""
     engine = candidate()
     answers = ask(engine, vote(3, "n1"), pre_vote=pre_vote)
     assert answers == refused(vote(3, "n1"))
@@ -197,14 +197,14 @@ def test_only_an_explicit_grant_of_this_vote_by_the_members_store_counts(respons
     assert (engine.take_commands(), engine.state.server_state) == ([], ServerState.CANDIDATE)
 
 
-def test_answers_outside_a_campaign_are_ignored() -> None:
+def test_responses_outside_a_campaign_are_ignored() -> None:
     engine = voter()
     engine.on_vote_response(vote(3, "n1"), "n2", VoteResponse(store_of("n2"), vote(9, "n3"), False, None), 5.0)
     engine.on_pre_vote_response(vote(3, "n1"), "n2", VoteResponse(store_of("n2"), vote(9, "n3"), True, None), 5.0)
     assert (engine.take_commands(), engine.vote) == ([], MINE)
 
 
-def test_a_higher_vote_in_a_refusal_is_taken_uncommitted() -> None:
+def test_a_higher_vote_in_a_refusal_is_adopted_as_uncommitted() -> None:
     """A node that lost its log must not resume its former leadership."""
     engine = candidate()
     refusal = VoteResponse(store_of("n2"), vote(7, "n1", committed=True), False, None)

@@ -107,7 +107,7 @@ def test_success_of_an_append_that_wrote_nothing_waits_for_entries_accepted_befo
     assert leaves(engine, repeated)
 
 
-def test_success_waits_only_for_entries_up_to_what_it_says() -> None:
+def test_success_waits_only_for_the_entries_it_acknowledges() -> None:
     engine = voter()
     append(engine, LAST, 3)
     io_id = io_of(engine)
@@ -140,7 +140,7 @@ def test_heartbeat_success_waits_for_the_vote_and_the_entries_up_to_its_prev() -
 
 
 def test_success_for_an_entry_written_again_waits_for_the_second_write() -> None:
-    """ "Flushed" is asked of the write, never of the index."""
+    """Whether an entry is flushed depends on its write, never on its index."""
     engine = voter()
     append(engine, LAST, 3)
     first = io_of(engine)
@@ -155,7 +155,7 @@ def test_success_for_an_entry_written_again_waits_for_the_second_write() -> None
 
 
 @pytest.mark.claim("rule-answers-wait-their")
-def test_an_answer_under_a_vote_that_is_no_longer_ours_never_leaves() -> None:
+def test_a_response_under_a_vote_that_is_no_longer_ours_never_leaves() -> None:
     engine = voter()
     answer = append(engine, LAST, 3)
     engine.handle_heartbeat(HeartbeatRequest(vote(4, "n2", committed=True), None, None, 500), 8, 1.0)
@@ -229,7 +229,7 @@ def test_a_grant_leaves_when_its_vote_is_flushed() -> None:
 
 @pytest.mark.claim("rule-vote-granted-leaves")
 def test_a_grant_waits_for_every_entry_up_to_the_last_log_id_compared() -> None:
-    """Also one granted again: entries may have been accepted since the vote was written."""
+    """This also holds for a vote that is granted again: entries may have been accepted since the vote was written."""
     engine = voter()
     append(engine, LAST, 3)
     engine.on_log_flushed(1, 1.0)
@@ -244,7 +244,7 @@ def test_a_grant_waits_for_every_entry_up_to_the_last_log_id_compared() -> None:
 
 @pytest.mark.claim("rule-answers-wait-their")
 def test_a_grant_leaves_even_if_the_vote_has_moved_on() -> None:
-    """It was true and is durable; the candidate's term is simply over sooner."""
+    """The grant was valid and is durable; the candidate's term simply ends sooner."""
     engine = voter()
     engine.handle_vote(VoteRequest(vote(5, "n2"), LAST), store_of("n2"), 7, 1.0)
     answer = engine.take_commands()[-1]
@@ -264,7 +264,7 @@ def test_a_vote_rejection_leaves_at_once() -> None:
 
 
 @pytest.mark.claim("rule-rejection-pre-vote")
-def test_pre_vote_answers_leave_at_once() -> None:
+def test_pre_vote_responses_leave_at_once() -> None:
     engine = voter()
     append(engine, LAST, 3)
     for term in (2, 9):
@@ -293,7 +293,7 @@ def test_send_vote_leaves_when_the_own_uncommitted_vote_is_flushed() -> None:
 
 
 @pytest.mark.claim("rule-sendvote-leaves-when")
-def test_the_own_grant_counts_only_as_an_event_after_its_flush() -> None:
+def test_a_candidate_counts_its_own_vote_only_after_the_flush() -> None:
     engine = voter(settings={"pre_vote": False})
     engine.handle_elect(9.0)
     grant(engine, "n2", vote(2, "n1"), 9.0)
@@ -321,7 +321,7 @@ def test_replicate_and_heartbeat_leave_when_the_leaders_vote_is_flushed_and_befo
 
 
 def test_a_snapshot_leaves_when_the_leaders_vote_is_flushed() -> None:
-    """n2's conflict cannot be heard before the vote is flushed: the order names that write all the same."""
+    """n2's conflict cannot arrive before the vote is flushed, but the command must still wait for that write."""
     engine = voter(log=log_ids(purged=LAST), committed=LAST, snapshot=snapshot_meta(LAST, THREE))
     elect(engine, 9.0)
     engine.on_replication_progress(1, "n2", 1, 1, 9.0, Conflict(store_of("n2"), 2, None), 9.0)

@@ -34,7 +34,7 @@ class PurgesBreak(MemoryLogStorage):
 
 
 @pytest.mark.claim("fault-D1")
-async def test_no_answer_leaves_if_a_later_write_of_the_same_step_fails() -> None:
+async def test_no_response_leaves_if_a_later_write_of_the_same_step_fails() -> None:
     """A follower on a durable machine: the append commits, which plans a purge; both are written before the answer."""
     async with memory_cluster(1, storage=PurgesBreak) as cluster:
         core = cluster.raft("n1")._core
@@ -72,7 +72,7 @@ class Slow(KvStateMachine):
 
 
 async def test_a_failed_node_sends_no_append_that_waited_for_a_connection() -> None:
-    """Its machine is still at work, so its connections are not closed yet."""
+    """The failed node's machine is still applying, so its connections are not closed yet."""
     async with memory_cluster(3, machine=Slow) as cluster:
         leader = await cluster.leader()
         leader.client_write_ff(Put("slow", b"1")).cancel()

@@ -101,7 +101,7 @@ async def test_for_a_member_that_is_down_no_snapshot_is_read_and_no_log_kept() -
 
 @pytest.mark.claim("rule-snapshot-whose-answer")
 @pytest.mark.parametrize("loss", ["connection", "restart"])
-async def test_a_snapshot_whose_answer_alone_was_lost_is_sent_once(loss: str) -> None:
+async def test_a_snapshot_whose_response_alone_was_lost_is_sent_once(loss: str) -> None:
     config = Config(snapshot_policy=SnapshotPolicy.Never(), max_in_snapshot_log_to_keep=0, purge_batch_size=1)
     async with memory_cluster(1, config=config, snapshots=SlowDisk, machine=SlowRestore) as cluster:
         leader = cluster.raft("n1")

@@ -101,7 +101,7 @@ async def test_a_write_conditional_on_the_last_log_id_is_appended_only_there() -
         assert (await leader.read(Get("a"))).value == b"1"
 
 
-async def test_a_condition_is_checked_after_earlier_writes_of_the_same_turn() -> None:
+async def test_a_condition_is_checked_after_earlier_writes_of_the_same_loop_iteration() -> None:
     async with memory_cluster(1) as cluster:
         leader = await cluster.leader()
         condition = WriteCondition(last_log_id=leader.metrics().value.last_log_id)
@@ -132,7 +132,7 @@ async def test_a_write_conditional_on_the_membership_is_refused_after_a_change()
         assert (await outcome(leader.client_write(Put("a", b"2"), condition=seen))).code == "CONDITION_FAILED"
 
 
-async def test_a_write_that_was_not_taken_up_before_its_deadline_is_refused_and_not_written() -> None:
+async def test_a_write_still_queued_at_its_deadline_is_refused_and_not_written() -> None:
     async with memory_cluster(1) as cluster:
         raft = await cluster.leader()
         core = raft._core

@@ -71,7 +71,7 @@ def test_a_log_id_is_read_back_from_its_text(log_id: LogId) -> None:
     assert parse_log_id(str(log_id)) == log_id
 
 
-async def test_a_demoted_leader_hands_over_without_an_election_timeout_during_writes() -> None:
+async def test_a_demoted_leader_transfers_leadership_without_an_election_timeout_during_writes() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
         voters = [node_id for node_id in cluster.rafts if node_id != leader.id]

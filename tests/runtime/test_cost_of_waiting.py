@@ -14,7 +14,7 @@ from raftkit_core.types.kv import Get, Put
 pytestmark = pytest.mark.virtual_time
 
 
-async def test_timers_that_begin_apart_end_together_and_never_later() -> None:
+async def test_timers_started_at_different_times_are_coalesced_and_never_late() -> None:
     now = asyncio.get_running_loop().time
     async with memory_cluster(1) as cluster, (await cluster.leader()).open_session() as session:
         ends = set()

@@ -209,7 +209,7 @@ async def test_an_error_in_a_caller_s_function_is_raised_to_the_caller_only() ->
 
 @pytest.mark.parametrize(("error", "told"), [(StopIteration, RuntimeError), (asyncio.CancelledError,) * 2])
 async def test_an_exception_that_futures_refuse_is_raised_to_the_caller(error: Any, told: type[BaseException]) -> None:
-    """``next`` of what is empty, for one."""
+    """For example, the ``StopIteration`` from ``next`` on an empty iterator."""
 
     def function(_state: Any) -> None:
         raise error

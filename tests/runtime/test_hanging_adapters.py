@@ -105,10 +105,10 @@ async def test_a_slow_but_working_storage_keeps_leadership(together: bool) -> No
         assert leader.metrics().value.vote.term == term
 
 
-async def test_answers_that_a_hanging_storage_delays_are_dropped_after_their_deadline(
+async def test_responses_that_a_hanging_storage_delays_are_dropped_after_their_deadline(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A leader that is not answered asks ten times a second, for as long as the disk hangs."""
+    """A leader that gets no response retries ten times a second, for as long as the disk hangs."""
     monkeypatch.setattr(command_runner, "PARKED_KEPT", 8)
     monkeypatch.setattr(service, "PEER_DEADLINE", 2.0)
 
@@ -136,7 +136,7 @@ async def test_answers_that_a_hanging_storage_delays_are_dropped_after_their_dea
 async def test_after_a_storage_stall_only_the_latest_campaign_requests_votes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A vote is asked for once it is durable; nobody is asked for those of campaigns that are over."""
+    """Votes are requested once the node's own vote is durable; none are requested for campaigns that are over."""
     monkeypatch.setattr(command_runner, "PARKED_KEPT", 8)
     gate = asyncio.Event()
     gate.set()

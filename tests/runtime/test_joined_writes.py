@@ -36,7 +36,7 @@ async def test_concurrent_writes_share_an_append_and_get_their_own_results() -> 
         assert [each.data.revision for each in done] == list(range(first, first + 50))
 
 
-async def test_a_read_between_writes_keeps_its_place() -> None:
+async def test_a_read_between_writes_keeps_its_position_in_the_queue() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
         sent = sizes_of_appends(cluster)
@@ -60,7 +60,7 @@ async def test_an_inbox_message_holds_a_limited_number_of_writes(monkeypatch: py
 
 
 async def test_concurrent_large_writes_are_appended_within_the_byte_limit() -> None:
-    """They wait in one message; an append takes as many as may be taken at once, in order, and at least one."""
+    """The writes wait in one request; each append takes as many as fit its limit, in order, and at least one."""
     async with memory_cluster(3, config=Config(max_uncommitted_bytes=10_000, max_entry_bytes=30_000)) as cluster:
         leader = await cluster.leader()
         sent = sizes_of_appends(cluster)

@@ -27,7 +27,7 @@ from raftkit_core.types.metrics import ServerState
 pytestmark = pytest.mark.virtual_time
 
 CONFIG = Config(heartbeat_interval_ms=200)
-"""The defaults, but for fewer heartbeats: half the steps to simulate, and a harder case."""
+"""The default settings with fewer heartbeats: half the steps to simulate, and a harder case."""
 TIMEOUT = CONFIG.election_timeout_max_ms / 1000
 """The longest election timeout, in seconds."""
 LEASE = CONFIG.leader_lease_ms / 1000
@@ -163,7 +163,7 @@ async def test_one_broken_direction_between_two_nodes_stops_no_writes(seed: int,
 
 @pytest.mark.parametrize("seed", range(2 * len(SEEDS)))
 async def test_a_connected_quorum_serves_whatever_the_other_links_do(seed: int) -> None:
-    """A random core of three is whole; the two others are dead, or have one-way links to everybody, for ever."""
+    """Three random nodes are fully connected; the other two are dead, or have only one-way links, permanently."""
     random = Random(seed)
     names = ("n1", "n2", "n3", "n4", "n5")
     async with memory_cluster(names, config=CONFIG, seed=seed) as cluster:

@@ -54,7 +54,7 @@ class Held(MemoryLogStorage):
 
 
 class Lane:
-    """A writer over a held storage, and what it told."""
+    """A log writer over a storage whose writes can be held back, and a record of its callbacks."""
 
     def __init__(self) -> None:
         self.disk = MemoryDisk()
@@ -106,7 +106,7 @@ class Lane:
 
 
 @pytest.mark.claim("api-append-entries-callback")
-async def test_a_write_that_finishes_at_once_is_reported_in_the_same_turn() -> None:
+async def test_a_write_that_finishes_at_once_is_reported_in_the_same_loop_iteration() -> None:
     lane = await Lane().open()
     lane.submit(lane.vote(1), lane.append(1, 0, 2))
     assert lane.flushed == [2]
@@ -166,7 +166,7 @@ async def test_a_storage_is_given_lists_unless_it_takes_columns(takes_columns: b
 
 
 class Keeps(Held):
-    """Takes the lists it is given for its own."""
+    """Keeps and changes the lists that it is given."""
 
     takes_columns = False
 
@@ -263,8 +263,8 @@ async def test_committed_is_saved_at_close() -> None:
 
 @pytest.mark.claim("api-save-committed-read")
 async def test_committed_is_not_saved_before_the_entries_it_names_are_written() -> None:
-    """The lane holds [purge, truncate, append]: the first batch can hold the purge alone. Were what is to be appended
-    saved as committed in it, a crash after it would leave the old tail as committed."""
+    """The queue holds [purge, truncate, append], and the first batch can hold only the purge. If that batch saved the
+    new entries as committed, a crash after it would leave the old tail marked as committed."""
     lane = await Lane().open()
     lane.submit(lane.vote(1), lane.append(1, 0, 9))
     lane.storage.gate.clear()
@@ -299,7 +299,7 @@ async def test_committed_is_never_ahead_of_the_log_after_a_truncation_without_ap
     assert lane.writer.durable_index == 7
 
 
-async def test_a_lease_is_saved_in_its_turn() -> None:
+async def test_a_lease_is_saved_in_order_with_log_writes() -> None:
     lane = await Lane().open()
     lane.submit(lane.vote(1), SaveLease(lane.io(), 700), lane.vote(2))
     assert lane.flushed == [1]

@@ -1,4 +1,4 @@
-"""The loop is never held: the longest step of the event loop under each operation, counted in calls of functions."""
+"""No operation blocks the event loop: the longest step under each one is measured in function calls."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.virtual_time
 
 KEYS = 50_000
 LONGEST = 50_000
-"""Calls in one step: some 10 ms."""
+"""Limit of function calls in one step; about 10 ms."""
 
 
 class Steps:
@@ -114,7 +114,7 @@ OPERATIONS: dict[str, Callable[[Raft], Awaitable[Any]]] = {
     "kv_transaction": lambda raft: asyncio.gather(*map(raft.kv_transaction, [puts(128)] * 300)),
     "open_session": lambda raft: asyncio.gather(*(raft.open_session() for _ in range(1_000))),
 }
-"""What takes longer the more is stored or asked for, at ten times the usual size, by the method of ``Raft``."""
+"""Operations whose cost grows with the data, run at ten times the usual size, by the name of the ``Raft`` method."""
 
 CONSTANT = {
     "add_learner",
@@ -172,11 +172,11 @@ CONSTANT = {
     "wait_for_recovery",
     "with_raft_state",
 }
-"""Methods of ``Raft`` that take the same however much is stored."""
+"""Methods of ``Raft`` whose cost does not depend on how much is stored."""
 
 
 async def steps_of(operation: Callable[[Raft], Awaitable[Any]], raft: Raft) -> None:
-    """A task of its own: the step that is under way when the counting begins is not counted."""
+    """Run in a new task, because the step that is running when counting begins is not counted."""
     await operation(raft)
 
 
@@ -187,7 +187,7 @@ def test_every_method_is_measured_or_constant() -> None:
 
 
 @pytest.mark.parametrize("operation", OPERATIONS)
-async def test_no_operation_holds_the_loop(operation: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_operation_blocks_the_event_loop(operation: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with memory_cluster(1) as cluster:
         leader = await cluster.leader()
         for first in range(0, KEYS, 5_000):
@@ -215,7 +215,7 @@ class Pairs(Replicated):
 
 
 @pytest.mark.parametrize("operation", ["status", "trigger"])
-async def test_no_operation_on_a_replicated_class_holds_the_loop(
+async def test_no_operation_on_a_replicated_class_blocks_the_event_loop(
     operation: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with memory_cluster(1, machine=Pairs) as cluster:

@@ -38,7 +38,7 @@ async def test_only_the_leader_reports_replication_for_each_member() -> None:
 
 
 @pytest.mark.claim("api-millis-since-quorum", "openraft-leader-last-ack")
-async def test_the_time_since_the_last_quorum_answer_grows_in_silence() -> None:
+async def test_the_time_since_the_last_quorum_response_grows_in_silence() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
         await asyncio.sleep(0.5)
@@ -59,7 +59,7 @@ async def test_the_time_since_the_last_quorum_answer_grows_in_silence() -> None:
 
 
 @pytest.mark.claim("openraft-leader-last-ack-2")
-async def test_a_single_voter_reports_no_time_since_the_last_quorum_answer() -> None:
+async def test_a_single_voter_reports_no_time_since_the_last_quorum_response() -> None:
     async with memory_cluster(1) as cluster:
         for _ in range(3):
             assert cluster.raft("n1").metrics().value.millis_since_quorum_ack == 0

@@ -50,7 +50,7 @@ class Unsteady(MemoryLogStorage):
 
 
 class Writers:
-    """Callers with nothing in common, each of whom puts something that nobody else does."""
+    """Independent callers, each of which writes a unique value."""
 
     def __init__(self, random: Random) -> None:
         self.random = random
@@ -63,7 +63,7 @@ class Writers:
         return Put(self.random.choice("abc"), value, if_revision=revision)
 
     def write(self, raft: Raft) -> None:
-        """One of the ways to write."""
+        """Write through one of the write methods of ``Raft``."""
         match self.random.randrange(8):
             case 0:
                 commands = [self.command() for _ in range(self.random.randrange(1, 4))]

@@ -39,7 +39,7 @@ def entries(leader_id: LeaderId, first: int, last: int) -> Entries:
 
 
 def told(future: asyncio.Future[Any]) -> Any:
-    """A result, an error, or None while there is nothing."""
+    """The result or error of a future; None while it is pending."""
     if not future.done():
         return None
     error = future.exception()
@@ -129,7 +129,7 @@ async def test_closing_answers_every_waiting_client() -> None:
 
 
 class Caller:
-    """Who waits, for which entry, until when; and ``fate``, once it is decided."""
+    """A waiting writer with its entry and deadline; ``fate`` is its expected outcome, once that is decided."""
 
     def __init__(self, future: asyncio.Future[Any], place: LogId, deadline: float) -> None:
         self.future = future
@@ -265,7 +265,7 @@ async def test_every_writer_is_answered_once_with_its_own_outcome(seed: int) -> 
 
 
 def _apply(waiting: WaitingClients, part: list[LogId], results: Sequence[Any], random: Random) -> None:
-    """Tell of it in one of the ways in which it is told."""
+    """Report applied entries through one of the methods that the node uses for that."""
     log = entries_of([Entry(log_id, 0, NORMAL, b"") for log_id in part])
     if random.random() < 0.2:
         for entry, result in zip(log, results, strict=True):

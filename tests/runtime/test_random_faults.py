@@ -41,7 +41,7 @@ class SlowDisk(MemoryLogStorage):
 
 
 class Books:
-    """What the clients were told."""
+    """The outcomes that the clients got."""
 
     def __init__(self) -> None:
         self.acknowledged: dict[str, bytes] = {}

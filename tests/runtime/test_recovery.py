@@ -42,7 +42,8 @@ CLOCK = VirtualClock()
 
 
 class Remembering(RaftStateMachine):
-    """Its state is the list of what it applied; the durable kind keeps it, and where it stands, over a restart."""
+    """Its state is the list of applied commands; the durable kind keeps it and its applied position across a
+    restart."""
 
     name = "remembering/1"
     codec = MsgspecCodec(int, Any)

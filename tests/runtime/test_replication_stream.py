@@ -115,7 +115,7 @@ class Stage:
 
 
 async def test_the_next_probe_leaves_when_the_last_call_of_a_full_window_fails() -> None:
-    """A lost wake-up: the probe of the next epoch waited for room, and who made room by failing woke nobody."""
+    """Guards against a lost wake-up: the next epoch's probe waits for the window, which is freed by a failed call."""
     async with Stage() as stage:
         stage.append(10, 1000, 1000, 10)
         for index in range(3):
@@ -135,8 +135,8 @@ async def test_the_next_probe_leaves_when_the_last_call_of_a_full_window_fails()
 
 
 async def test_a_storage_read_of_purged_entries_after_a_failure_does_not_stop_the_node() -> None:
-    """The request that a read was for is given up, the engine purges what it was built on, and the read finds it gone:
-    no damage, and no reason to stop the node."""
+    """The request behind a storage read has failed, the engine purges its entries, and the read finds them gone. That
+    is no damage, and no reason to stop the node."""
     async with Stage() as stage:
         stage.append(10, 10, 10, 10)
         stage.writer.tail = LogTail(4)  # all but the end is out of memory
@@ -155,7 +155,7 @@ async def test_a_storage_read_of_purged_entries_after_a_failure_does_not_stop_th
         assert stage.failures == []
 
 
-async def test_the_order_after_an_outdated_storage_read_is_sent() -> None:
+async def test_the_command_after_an_outdated_storage_read_is_sent() -> None:
     async with Stage() as stage:
         stage.append(10, 10, 10, 10)
         stage.writer.tail = LogTail(4)

@@ -35,7 +35,7 @@ class HeldMachine(KvStateMachine):
 
 @asynccontextmanager
 async def held() -> AsyncIterator[tuple[Raft, StateMachineWorker, HeldMachine, asyncio.Future[Any]]]:
-    """A node whose machine has a write before it that it does not finish; the write's future."""
+    """A node whose machine is stuck in applying a write, and that write's future."""
     machine = HeldMachine()
     async with memory_cluster(1, machine=lambda: machine) as cluster:
         raft = cluster.raft("n1")

@@ -43,7 +43,7 @@ async def test_late_ticks_are_skipped() -> None:
 async def test_the_ticker_works_with_timer_handles_that_do_not_say_when_they_are_due(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Those of uvloop have no ``when``."""
+    """The timer handles of uvloop have no ``when``."""
     loop = asyncio.get_running_loop()
     original = loop.call_at
 

@@ -122,7 +122,7 @@ def watched_network(cluster_of: list[MemoryCluster], seen: list[str]) -> Callabl
 
 @pytest.mark.claim("api-append-entries-req")
 @pytest.mark.parametrize("seed", range(4))
-async def test_no_answer_leaves_before_what_it_says_is_durable(seed: int) -> None:
+async def test_no_response_is_sent_before_what_it_acknowledges_is_durable(seed: int) -> None:
     seen: list[str] = []
     holder: list[MemoryCluster] = []
     cluster = MemoryCluster(seed=seed, storage=LateStorage, network=watched_network(holder, seen))
@@ -201,7 +201,7 @@ async def follower_of_three(storages: list[LateStorage]) -> MemoryCluster:
 
 
 @pytest.mark.claim("rule-enters-lane-waits")
-async def test_each_answer_waits_for_its_write() -> None:
+async def test_each_response_waits_for_its_write() -> None:
     storages: list[LateStorage] = []
     cluster = await follower_of_three(storages)
     try:
@@ -272,7 +272,7 @@ async def test_each_answer_waits_for_its_write() -> None:
 
 
 @pytest.mark.claim("rule-answers-wait-their")
-async def test_an_answer_made_under_a_vote_that_changed_meanwhile_is_dropped() -> None:
+async def test_a_response_made_under_a_vote_that_changed_meanwhile_is_dropped() -> None:
     storages: list[LateStorage] = []
     cluster = await follower_of_three(storages)
     try:

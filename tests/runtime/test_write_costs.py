@@ -1,6 +1,6 @@
-"""What a write costs in things that can be counted: turns of the loop, frames, storage writes, engine calls.
+"""What a write costs in things that can be counted: event loop iterations, frames, storage writes, engine calls.
 
-Nothing here measures time. A change that adds a turn, or takes a batch apart, fails here rather than in a benchmark.
+Nothing here measures time. A change that adds an iteration or splits a batch fails here rather than in a benchmark.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.virtual_time
 
 
 async def settled(cluster: MemoryCluster) -> None:
-    """Everybody has everything, and no probe, no commit notice is under way."""
+    """All nodes have all entries, and no probe or commit notice is in flight."""
     leader = await cluster.leader()
     await leader.client_write(Put("warm", b"v"))
     await asyncio.sleep(0.05)
@@ -52,8 +52,8 @@ def counted(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     return counts
 
 
-async def test_a_single_write_takes_at_most_three_turns_of_the_event_loop() -> None:
-    """Proposed in the first; taken, answered by the peers and committed in the second."""
+async def test_a_single_write_takes_at_most_three_event_loop_iterations() -> None:
+    """The write is proposed in the first iteration, then appended, acknowledged and committed in the second."""
     async with memory_cluster(3) as cluster:
         await settled(cluster)
         leader = await cluster.leader()
@@ -77,7 +77,7 @@ async def test_concurrent_writes_cost_one_proposal_and_one_write_per_node(counte
 
 
 async def test_continuous_writes_need_no_separate_commit_notices(counted: Counter[str]) -> None:
-    """Each append says what is committed: nothing else has to."""
+    """Each append carries the commit index, so no other message has to."""
     async with memory_cluster(3) as cluster:
         await settled(cluster)
         leader = await cluster.leader()
@@ -96,7 +96,8 @@ def followers_of(cluster: MemoryCluster, leader: Raft) -> list[Raft]:
 
 
 async def test_a_follower_answers_every_append_and_applies_several_together(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The leader waits for the one, nobody for the other: it costs as much for one write as for many."""
+    """The leader waits for the response, but nobody waits for the apply, which costs as much for one write as for
+    many."""
     async with memory_cluster(3) as cluster:
         await settled(cluster)
         leader = await cluster.leader()

@@ -78,7 +78,7 @@ async def test_a_write_that_commits_after_the_leader_stepped_down_succeeds() -> 
 
 
 @pytest.mark.claim("rule-superseded-snapshot-deadline")
-async def test_a_write_without_an_answer_by_its_deadline_has_an_unknown_outcome() -> None:
+async def test_a_write_without_a_response_by_its_deadline_has_an_unknown_outcome() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
         pending = await write_cut_off(cluster, leader, timeout=0.5)

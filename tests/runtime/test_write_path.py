@@ -1,4 +1,4 @@
-"""Costs of a write: turns of the event loop, tasks, storage reads."""
+"""Costs of a write: event loop iterations, tasks, storage reads."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ROOT = Path(raftkit_core.__file__).parent
 
 
 class Calls:
-    """Every function of the package that begins while it looks, in order."""
+    """Records every function of the package that is called while it is active, in order."""
 
     def __init__(self) -> None:
         self.seen: list[tuple[str, str]] = []
@@ -88,7 +88,7 @@ async def test_a_write_costs_no_task_and_no_storage_read_while_the_cluster_is_st
 
 
 async def test_a_single_writer_s_entry_is_appended_within_the_call() -> None:
-    """Nobody will join its write: it is in the log when the call returns."""
+    """No other write will join it, so it is in the log when the call returns."""
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
         for _ in range(3):

@@ -146,7 +146,7 @@ async def test_a_leader_follows_a_greater_leader_and_stores_its_vote(single: boo
 
 @pytest.mark.claim("openraft-see-higher-vote")
 @both_modes
-async def test_a_leader_steps_down_when_an_answer_reports_a_higher_vote(single: bool) -> None:
+async def test_a_leader_steps_down_when_a_response_reports_a_higher_vote(single: bool) -> None:
     async with memory_cluster(3, config=mode(single, enable_elect=False)) as cluster:
         leader = await cluster.leader()
         voter, candidate = [cluster.raft(node_id) for node_id in ALL if node_id != leader.id]

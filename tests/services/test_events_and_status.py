@@ -1,4 +1,4 @@
-"""The event history of a node, and the survey of all members."""
+"""The event history of a node, and the status of all members."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ async def test_the_event_history_keeps_the_newest_and_counts_all() -> None:
     assert (log.counters.elections_started, log.counters.elections_lost) == (5, 5)
 
 
-async def test_any_node_can_survey_all_members_and_names_silent_ones() -> None:
+async def test_any_node_collects_the_status_of_all_members_and_names_silent_ones() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
         others = sorted(node_id for node_id in cluster.rafts if node_id != leader.id)

@@ -53,7 +53,8 @@ async def test_a_forwarded_write_takes_one_hop_with_its_remaining_time() -> None
 async def test_writes_that_wait_for_a_leader_are_bounded_and_not_encoded_again_and_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A node that nobody answers keeps ``max_uncommitted_bytes`` of writes; others are refused at once."""
+    """A node without a responding leader holds ``max_uncommitted_bytes`` of writes; further ones are refused at
+    once."""
     async with memory_cluster(3, config=Config(max_uncommitted_bytes=10_000)) as cluster:
         follower = cluster.raft(others(await cluster.leader())[0])
         cluster.hub.isolate(follower.id)
@@ -121,7 +122,7 @@ async def test_a_forwarded_request_is_never_forwarded_again() -> None:
         assert refused.value.leader == leader.id
 
 
-async def test_a_lost_answer_to_a_forwarded_write_leaves_the_outcome_unknown() -> None:
+async def test_a_lost_response_to_a_forwarded_write_leaves_the_outcome_unknown() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
         follower = cluster.raft(others(leader)[0])

@@ -47,7 +47,7 @@ async def adopt_and_give_up(identity: Identity) -> None:
 
 
 async def test_a_cancelled_caller_does_not_cause_concurrent_saves() -> None:
-    """Found by simulation: a hello ran into its deadline on a slow disk, and the next one saved at the same time."""
+    """A hello may time out during a save on a slow disk; the next hello must not start a second save beside it."""
     storage = SlowStorage()
     identity = Identity(storage, NEW)
     await adopt_and_give_up(identity)

@@ -120,7 +120,7 @@ async def _lose(cluster: MemoryCluster, leader: Raft) -> None:
     await leader.transfer_leader(target.id)
 
 
-async def test_a_task_that_was_cancelled_once_and_went_on_learns_that_the_leadership_is_lost() -> None:
+async def test_a_task_that_survived_an_earlier_cancellation_still_gets_leadership_lost() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
 

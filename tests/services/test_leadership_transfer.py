@@ -1,4 +1,4 @@
-"""A leader hands its leadership to another voter."""
+"""A leader transfers its leadership to another voter."""
 
 from __future__ import annotations
 

@@ -179,7 +179,7 @@ async def test_a_leader_that_removes_itself_becomes_a_learner_and_the_new_voters
 
 
 @pytest.mark.claim("openraft-remove-leader")
-async def test_a_leader_turned_into_a_learner_hands_over() -> None:
+async def test_a_leader_turned_into_a_learner_transfers_leadership() -> None:
     async with memory_cluster(2, ["n3"]) as cluster:
         leader = await cluster.leader()
         other = "n2" if leader.id == "n1" else "n1"

@@ -49,8 +49,8 @@ class Places:
         registry.add("place", lambda url, context: Listener("places", url.path))
 
     async def start(self, place: str, *, disk: str | None = None, given: str | None = None) -> Raft:
-        """Start the node of ``disk`` at ``place``, which begins with its id. ``given`` names where ``initial_cluster``
-        has everybody: ``old`` or ``new``."""
+        """Start the node of ``disk`` at the address ``place``, which begins with its id. ``given`` selects the
+        addresses in ``initial_cluster``: ``old`` or ``new``."""
         node_id = place.partition("-")[0]
         stop = self._stops[place] = await self._stack.enter_async_context(AsyncExitStack())
         raft: Raft = await open_raft(  # a block around it would end when the node stops
@@ -79,7 +79,7 @@ class Places:
 
 
 class Listener(MemoryNetworkFactory):
-    """Has an address for clients of its own."""
+    """Has a separate address for clients."""
 
     def advertised(self) -> Node:
         return Node(f"memory:places/{self.node_id}", client=f"clients:{self.node_id}")
@@ -90,7 +90,7 @@ def members(where: str) -> dict[str, Node]:
 
 
 def addresses(raft: Raft) -> set[str]:
-    """Where the committed membership has the members, without the ids."""
+    """The members' addresses in the committed membership, without the ids."""
     nodes = raft.metrics().value.committed_membership.membership.nodes
     return {node.peer.partition("-")[2] for node in nodes.values()}
 
@@ -143,7 +143,7 @@ async def test_an_outdated_initial_cluster_does_not_replace_members_by_old_copie
         assert (await first.read(Get("k"), timeout=20)).value == b"only at the new place"
 
 
-async def test_a_copy_of_one_node_is_believed_no_more_for_its_initial_cluster() -> None:
+async def test_an_initial_cluster_setting_does_not_make_a_copied_node_trusted() -> None:
     async with stopped_cluster() as places:
         rafts = {node_id: await places.start(f"{node_id}-old", given="old") for node_id in ALL}
         await rafts["n1"].wait(10).any_leader()
@@ -190,7 +190,7 @@ async def test_a_cloned_cluster_that_was_cut_off_and_the_original_never_mix() ->
 
 
 async def test_a_member_that_moves_keeps_its_address_for_clients() -> None:
-    """Whoever moved it named none."""
+    """The request that moved the member named no client address."""
     async with stopped_cluster() as places:
         rafts = [await places.start(f"{node_id}-old", given="old") for node_id in ALL]
 

@@ -132,8 +132,8 @@ async def test_a_replaced_container_that_comes_back_neither_gives_nor_gets_a_vot
         await cluster.applied(index, "n1")
 
 
-async def test_a_leader_turns_to_the_process_that_took_over_an_address() -> None:
-    """Its connection to the former one works on: what that one says no longer counts for the member."""
+async def test_a_leader_reconnects_to_the_process_that_took_over_an_address() -> None:
+    """The leader's connection to the former process still works, but its responses no longer count for the member."""
     async with memory_cluster(3) as cluster:
         leader = await make_leader(cluster, "n1")
         old, image = cluster.raft("n2"), copied(cluster.disk("n2"))
@@ -171,7 +171,7 @@ async def test_nodes_that_are_killed_and_restarted_at_once_serve() -> None:
 
 
 async def test_a_member_that_nobody_reaches_at_its_address_starts_votes_and_leads() -> None:
-    """Not even itself. The others answer what it sends to them."""
+    """Not even the member itself reaches its address. The others respond to what it sends them."""
     async with memory_cluster(3) as cluster:
         await make_leader(cluster, "n1")
         await cluster.kill("n2")
@@ -194,7 +194,7 @@ async def test_a_member_behind_the_address_of_a_proxy_serves() -> None:
         assert all(raft.fatal is None for raft in cluster.rafts.values())
 
 
-async def test_members_of_an_older_release_that_do_not_name_their_process_are_believed() -> None:
+async def test_members_of_an_older_release_without_a_process_name_are_accepted() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
         for raft in cluster.rafts.values():
@@ -203,7 +203,7 @@ async def test_members_of_an_older_release_that_do_not_name_their_process_are_be
         await put(await cluster.leader(), "a")
 
 
-async def test_members_elect_a_leader_where_an_answer_over_a_new_connection_takes_longer_than_a_vote_may() -> None:
+async def test_a_leader_is_elected_even_if_a_new_connection_takes_longer_than_the_vote_timeout() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
         cluster.hub.latency = 0.1

@@ -145,8 +145,8 @@ async def test_an_impossibly_high_term_is_refused(
 
 
 async def test_the_current_leader_is_admitted_even_if_it_is_no_known_member() -> None:
-    """It was added while this node was away. On one connection it is heard already: shut out of the other, this node
-    would hear it for ever and never get an entry."""
+    """The leader was added while this node was away, and is already heard on one connection. If its other connection
+    were refused, this node would get heartbeats forever and never an entry."""
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
         follower = next(raft for raft in cluster.rafts.values() if raft is not leader)

@@ -23,7 +23,7 @@ def at(index: int) -> LogId:
 
 
 class Leader:
-    """Takes the position when a call arrives, and answers when it is told to."""
+    """Takes the position when a call arrives, and responds when the test releases it."""
 
     def __init__(self) -> None:
         self.committed = 1

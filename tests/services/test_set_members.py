@@ -11,7 +11,7 @@ from raftkit_core.types.membership import Node, SetNodes
 pytestmark = pytest.mark.virtual_time
 
 
-async def test_set_members_adds_changes_and_removes_and_tells_every_step() -> None:
+async def test_set_members_adds_changes_and_removes_and_reports_every_step() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
         await cluster.start("n4")
@@ -35,7 +35,7 @@ async def test_set_members_adds_changes_and_removes_and_tells_every_step() -> No
 
 
 async def test_another_address_of_a_member_is_refused_before_anything_is_changed() -> None:
-    """It would not be taken: the plan adds and removes, and says so rather than leaving the caller in the belief."""
+    """``set_members`` only adds and removes nodes, so it refuses a new address instead of ignoring it silently."""
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
         await cluster.start("n4")

@@ -177,7 +177,7 @@ class Documents(Replicated):
         del self.texts[name]
 
 
-async def test_a_class_marks_the_commands_that_pass(disks):
+async def test_a_replicated_class_marks_the_commands_allowed_on_a_full_disk(disks):
     async with memory_cluster(1, snapshots=disks.snapshots, machine=Documents) as cluster:
         documents = Documents(await cluster.leader())
         await documents.store("a", "text")

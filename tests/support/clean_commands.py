@@ -1,4 +1,4 @@
-"""Commands as somebody runs them who has no checkout: nothing of this run's environment reaches them."""
+"""Runs commands as a user without a checkout would: nothing of this test run's environment reaches them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ OURS = ("RAFTKIT_", "PYTHON", "VIRTUAL_ENV", "COV_", "PYTEST_")
 
 
 def run(*command: str | Path, cwd: Path, seconds: float, **variables: str) -> str:
-    """What it printed. Raises: AssertionError with all it said."""
+    """Run the command and return its output. Raises: AssertionError with all of its output if it fails."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith(OURS)} | variables
     done = subprocess.run(
         [str(word) for word in command],

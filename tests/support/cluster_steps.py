@@ -1,4 +1,4 @@
-"""What tests of whole clusters share: the names of three nodes, both leader-id modes, writers."""
+"""Shared by tests of whole clusters: the names of three nodes, both leader-id modes, writers."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def last_index(raft: Raft) -> int:
 
 
 async def six_writers(leader: Raft) -> None:
-    """A hundred writes each, every one of a key of its own."""
+    """Each client writes a hundred times, every time to a new key."""
 
     async def writer(name: str) -> None:
         for number in range(100):

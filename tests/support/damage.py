@@ -1,4 +1,4 @@
-"""Damage to what a disk in memory holds."""
+"""Helpers that corrupt the data on an in-memory disk."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 
 def damage_snapshot(disk: Any) -> None:
-    """One bit of the published snapshot on ``disk`` is another one."""
+    """Flip one bit of the published snapshot on ``disk``."""
     meta, data = disk.snapshot
     changed = bytearray(data)
     changed[len(data) // 2] ^= 1

@@ -9,7 +9,7 @@ from raftkit_core.types.session import SessionSerial
 
 
 async def fill_lines(raft: Raft) -> list[int]:
-    """Enter 13 lines, with 16 holders and 6 waiters. Returns the sessions; the first six are in ``lock/report``."""
+    """Request 13 locks, with 16 holders and 6 waiters. Returns the sessions; the first six are in ``lock/report``."""
     sessions = []
     for enter in [
         *[Enter("lock/report")] * 6,

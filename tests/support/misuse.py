@@ -12,7 +12,7 @@ from raftkit_core.testing.virtual_time import VirtualTimeLoop
 
 
 def block(seconds: float) -> None:
-    """What ``time.sleep`` is to a real loop: time goes on, and nobody else runs."""
+    """The virtual-time equivalent of ``time.sleep``: time passes, and no other task runs."""
     loop = asyncio.get_running_loop()
     assert isinstance(loop, VirtualTimeLoop)
     loop.jump(seconds)

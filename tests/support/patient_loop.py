@@ -1,9 +1,9 @@
-"""The loop of tests on real time: what the machine does for others hardly counts.
+"""An event loop for tests in real time whose clock mostly ignores load from other processes.
 
-A process that does not get the processor for half a second finds all its timers due at once, and the messages that
-should have come before them still in its sockets: followers miss a leader that wrote to them, deadlines of milliseconds
-end what was well. So this loop's time goes on while it *waits*, as long as it meant to, and by a little for whatever
-else a turn took. Who measures with it finds less time, never more, than has passed; the clock of nodes follows it.
+A process that gets no CPU for half a second finds all its timers due at once, while the messages that should have come
+first are still in its sockets: followers miss a live leader, and short deadlines fail healthy calls. So this loop's
+clock advances by the time it *waits*, up to the intended timeout, and only a little for anything else in an iteration.
+It shows less time than has really passed, never more. The nodes' clock follows it.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from typing import Any
 from raftkit_core.clock import SystemClock
 
 TURN_SECONDS_MAX = 0.01
-"""What counts at most of the time between two waits, and beyond the end of one."""
+"""At most this many seconds are counted for the time between two waits, and for overshooting a wait."""
 
 _system = SystemClock.monotonic
 
 
 class PatientLoop(asyncio.SelectorEventLoop):
     current: PatientLoop | None = None
-    """One loop at a time: what its nodes do on threads has the same clock."""
+    """Only one such loop runs at a time, so that its nodes' threads can use the same clock."""
 
     def __init__(self) -> None:
         self._counted = self._seen = time.monotonic()
@@ -35,7 +35,7 @@ class PatientLoop(asyncio.SelectorEventLoop):
         return self._counted + min(time.monotonic() - self._seen, TURN_SECONDS_MAX)
 
     def has_waited(self, began: float, timeout: float | None) -> None:
-        """A wait ends that was to last for ``timeout`` at most, and began when this loop's time was ``began``."""
+        """Advance the clock after a wait of at most ``timeout`` that began at loop time ``began``."""
         now = time.monotonic()
         waited = now - self._seen
         self._counted = began + (waited if timeout is None else min(waited, max(timeout, 0) + TURN_SECONDS_MAX))
@@ -84,12 +84,13 @@ class _PatientSelector(selectors.BaseSelector):
 
 
 def install() -> None:
-    """``asyncio.run`` has such a loop too, unless one is there already: threads beside it have the system's."""
+    """Give ``asyncio.run`` such a loop too, unless one exists already; loops in other threads then use the system's
+    clock."""
     plain = asyncio.events.new_event_loop
     asyncio.events.new_event_loop = lambda: PatientLoop() if PatientLoop.current is None else plain()
 
 
 def monotonic() -> float:
-    """What :class:`SystemClock` tells while tests run."""
+    """The time that :class:`SystemClock` returns while tests run."""
     loop = PatientLoop.current
     return _system() if loop is None else loop.time()

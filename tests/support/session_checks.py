@@ -33,7 +33,7 @@ async def opened(raft: Raft, ttl_ms: int = 5000) -> SessionRef:
 
 
 def lose_answers(cluster: MemoryCluster) -> None:
-    """Nobody hears what became of what was forwarded."""
+    """Drop the responses to forwarded requests."""
     cluster.hub.post_hook = lambda _src, _dst, kind: DROP if kind == "forward" else None
 
 

@@ -47,7 +47,7 @@ class Refund(msgspec.Struct, frozen=True, tag="refund"):
 
 
 class Undeclared(Release1):
-    """Release 2, whose author has not heard of levels."""
+    """Release 2, without a declared feature version."""
 
     name = "shop/1"
     command_type = SellTwice | Refund

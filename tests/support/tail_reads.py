@@ -16,7 +16,8 @@ def read_anywhere(
     given: list[tuple[Sequence[Entry], list[Entry]]],
     first: int = 0,
 ) -> None:
-    """The tail holds what the log ends with; what it gives is added to ``given``. ``first``: it may begin there."""
+    """Check that the tail equals the end of the log, and add what it returns to ``given``. The tail may begin at
+    ``first``."""
     start = random.randrange(len(expected) + 1)
     stop, max_bytes = random.randrange(start, len(expected) + 1) + 1, random.choice([0, 3, 1000])
     found = tail.read(start, stop, max_bytes)

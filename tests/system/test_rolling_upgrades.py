@@ -34,7 +34,8 @@ async def risen(cluster: MemoryCluster, to: int = 2) -> None:
 
 
 async def refusal(cluster: MemoryCluster, why: str) -> bool:
-    """Whether the leader says after a while, when it has heard of everybody, that this keeps the level down."""
+    """Whether the leader, once it has heard from all members, reports this reason why the feature version cannot
+    rise."""
     await asyncio.sleep(2)
     error = await outcome((await cluster.leader()).client_write(Refund("a")))
     assert isinstance(error, LevelTooLow)
@@ -51,7 +52,7 @@ async def states(cluster: MemoryCluster) -> list[dict[str, int]]:
     return [raft.machine.sold for raft in cluster.rafts.values()]
 
 
-async def test_the_level_rises_with_the_last_node_and_only_then_what_is_new_may_be_written() -> None:
+async def test_the_level_rises_with_the_last_node_and_only_then_allows_new_commands() -> None:
     async with memory_cluster(3, machine=Release1) as cluster:
         assert (await cluster.rafts["n1"].write(Sell("a", 1))).data == 1
         for node_id in ("n1", "n2"):
@@ -90,7 +91,7 @@ async def test_a_command_from_another_import_of_the_same_module_needs_the_same_l
             await newer.write(twin("a", 1, times=3))
 
 
-async def test_what_a_newer_program_writes_through_older_nodes_is_alike_on_all() -> None:
+async def test_writes_of_a_newer_client_through_older_nodes_give_equal_states() -> None:
     """A program with newer code encodes commands by itself; the leader may run either release."""
     more, newer = (
         Write(Release2.codec.encode_command(command)) for command in (SellTwice("a", 1, times=3), Refund("a"))
@@ -113,7 +114,7 @@ async def test_what_a_newer_program_writes_through_older_nodes_is_alike_on_all()
         assert await states(cluster) == 3 * [{"a": 1}]
 
 
-async def test_older_code_does_not_come_back_and_newer_code_needs_nothing_from_before() -> None:
+async def test_after_a_raise_older_code_is_refused_and_newer_code_needs_no_older_entries() -> None:
     async with memory_cluster(3, machine=Release2) as cluster:
         await cluster.rafts["n1"].write(SellTwice("a", 1))
         await risen(cluster)
@@ -132,7 +133,7 @@ async def test_older_code_does_not_come_back_and_newer_code_needs_nothing_from_b
         assert len({str(state) for state in await states(cluster)}) == 1
 
 
-async def test_a_change_that_nobody_declared_stops_the_first_newer_node_by_name_and_no_other() -> None:
+async def test_an_undeclared_change_stops_only_the_first_upgraded_node_and_is_named() -> None:
     async with memory_cluster(3, machine=Release1) as cluster:
         await cluster.rafts["n1"].write(Sell("a", 1))
         await cluster.eventually(lambda: all(disk.identity.levels for disk in cluster.disks.values()), "stored")
@@ -149,7 +150,7 @@ async def test_a_change_that_nobody_declared_stops_the_first_newer_node_by_name_
         assert await states(cluster) == 3 * [{"a": 2}]
 
 
-async def test_an_undeclared_change_on_all_nodes_at_once_works_but_is_no_way_back() -> None:
+async def test_an_undeclared_change_on_all_nodes_at_once_works_but_prevents_a_rollback() -> None:
     async with memory_cluster(3, machine=Release1) as cluster:
         for machine in (Release1, Undeclared):
             for node_id in list(cluster.rafts):
@@ -163,7 +164,7 @@ async def test_an_undeclared_change_on_all_nodes_at_once_works_but_is_no_way_bac
             await cluster.start("n3", machine=Release1)
 
 
-async def test_a_node_that_holds_the_levels_keeps_the_way_back_open() -> None:
+async def test_a_node_that_holds_the_levels_keeps_a_rollback_possible() -> None:
     async with memory_cluster(3, machine=Release1) as cluster:
         for node_id in ("n1", "n2", "n3"):
             await upgrade(cluster, node_id, Release2, Config(hold_levels=node_id == "n2"))
@@ -212,7 +213,7 @@ async def test_a_new_cluster_begins_at_the_oldest_level_of_its_code() -> None:
         assert {disk.identity.format for disk in cluster.disks.values()} == {2}
 
 
-async def test_a_learner_that_is_down_holds_the_level_up_until_it_is_back_or_removed() -> None:
+async def test_a_learner_that_is_down_blocks_the_raise_until_it_returns_or_is_removed() -> None:
     async with memory_cluster(3, ["n4"], machine=Release1) as cluster:
         await cluster.kill("n4")
         for node_id in ("n1", "n2", "n3"):
@@ -231,7 +232,7 @@ async def test_a_member_that_joins_above_level_1_has_a_store_that_older_raftkit_
         await cluster.eventually(lambda: cluster.disk("n4").identity.format == 2, "format 2")
 
 
-async def test_a_write_under_a_session_repeated_by_newer_code_has_one_effect() -> None:
+async def test_a_session_write_retried_by_newer_code_is_applied_once() -> None:
     async with memory_cluster(3, machine=Release1) as cluster:
         session = SessionSerial((await cluster.rafts["n1"].open_session()).ref, 1, 0)
         first = await cluster.rafts["n1"].write(Sell("a", 1), session=session)
