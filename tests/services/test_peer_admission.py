@@ -133,9 +133,9 @@ async def test_an_impossibly_high_term_is_refused(
         vote = leader.metrics().value.vote
         for term in (vote.term + TERM_JUMP_MAX + 1, 2**62, 2**63 - 1):
             for _ in range(3):
-                with pytest.raises(IdentityError, match="no election"):
+                with pytest.raises(IdentityError, match="too high to come from elections"):
                     await leader.vote(VoteRequest(Vote(LeaderId(term, other), False), None), peer)
-                with pytest.raises(IdentityError, match="no election"):
+                with pytest.raises(IdentityError, match="too high to come from elections"):
                     await Inside(leader).service.heartbeat(
                         HeartbeatRequest(Vote(LeaderId(term, other), True), None, None, 500), peer
                     )
