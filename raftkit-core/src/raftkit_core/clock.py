@@ -30,7 +30,7 @@ class SystemClock:
     monotonic: Callable[[], float] = (
         staticmethod(time.monotonic) if _BOOTTIME is None else staticmethod(partial(time.clock_gettime, _BOOTTIME))
     )
-    """The bare system call, because every write reads it several times."""
+    """Bound directly to the system call, without a wrapper, because every write reads it several times."""
 
     def wall(self) -> float:
         return time.time()

@@ -80,50 +80,51 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     cluster: str = "default"
     """Name of the cluster; nodes of another name are refused."""
     heartbeat_interval_ms: int = 100
-    """How often a leader tells the others that it lives."""
+    """Interval between the leader's heartbeats."""
     election_timeout_min_ms: int = 500
-    """Shortest time without a leader after which a node campaigns; each time is drawn at random."""
+    """Shortest time without a leader before a node starts an election; each timeout is drawn at random."""
     election_timeout_max_ms: int = 1000
-    """Longest time without a leader after which a node campaigns."""
+    """Longest time without a leader before a node starts an election."""
     leader_lease_ms: int = 500
     """How long after contact with a quorum a leader may assume that nobody else leads."""
     max_clock_drift: float = 0.1
-    """How far clocks may run apart, as a fraction. Reads with the policy ``lease`` rely on it."""
+    """Maximum difference between the clock rates of members, as a fraction. ``lease`` reads rely on it."""
     single_term_leader: bool = False
-    """At most one leader in each term. Fixed when the cluster begins, and alike on all nodes."""
+    """Allow at most one leader per term. Fixed when the cluster is created; must be the same on all nodes."""
     pre_vote: bool = True
-    """Ask whether an election could be won before beginning one, so that a lone node disturbs nobody."""
+    """Check that an election can be won before starting one, so that an isolated node does not disrupt the leader."""
     max_payload_entries: int = 4096
-    """Most entries in one message to another node."""
+    """Maximum number of entries in one replication message."""
     max_payload_bytes: int = MIB
-    """Most bytes of entries in one message; a larger entry goes alone."""
+    """Maximum size of the entries in one replication message; a larger entry is sent alone."""
     max_inflight: int = 16
-    """Most messages with entries under way to one node."""
+    """Maximum number of unacknowledged replication messages to one node."""
     max_entry_bytes: int = MIB
-    """Largest command."""
+    """Maximum size of a command."""
     max_uncommitted_bytes: int = 64 * MIB
-    """Writes beyond this many bytes that wait for a quorum are refused as overloaded."""
+    """Maximum size of the entries that wait for a quorum; further writes fail with ``OVERLOADED``."""
     max_unflushed_bytes: int = 64 * MIB
-    """A follower takes no more entries while this many bytes wait for its disk."""
+    """A follower accepts no more entries while this many bytes wait to be flushed to its disk."""
     snapshot_policy: AnySnapshotPolicy = LogBytesSinceLast()
-    """When a snapshot is made and the log before it deleted."""
+    """When to take a snapshot and delete the log entries that it covers."""
     snapshot_chunk_bytes: int = MIB
-    """Size of the pieces in which a snapshot is read and sent to a peer; more than 1 MiB has no effect."""
+    """Size of the chunks in which a snapshot is read and sent to a peer; more than 1 MiB has no effect."""
     max_in_snapshot_log_to_keep: int = 1000
-    """Entries that are kept although a snapshot covers them, for nodes that lag a little."""
+    """Number of log entries kept although a snapshot covers them, so that slightly lagging nodes need no snapshot."""
     max_in_snapshot_log_bytes_to_keep: int = 16 * MIB
-    """Limit of those entries in bytes."""
+    """Maximum size of the log entries kept although a snapshot covers them."""
     purge_batch_size: int = 256
-    """Entries that a snapshot covers are deleted when this many can go, or when they exceed that limit in bytes."""
+    """Entries that a snapshot covers are deleted once this many can go, or once they exceed
+    ``max_in_snapshot_log_bytes_to_keep``."""
     disk_reserve_bytes: int = 64 * MIB
-    """Disk space that stays free beside room for the next snapshot, at most a quarter of the disk. Writes are refused
-    if a majority lacks it; 0 never refuses."""
+    """Disk space kept free in addition to the space for the next snapshot, at most a quarter of the disk. Writes are
+    refused if a majority lacks it; 0 never refuses."""
     max_state_bytes: int = 0
     """Quota for the size of ``kv``: above it, writes other than deletes are refused. 0 is no quota."""
     replication_lag_threshold: int = 5000
     """A new member has caught up when it is at most this many entries behind."""
     install_snapshot_timeout_ms: int = 10000
-    """A transfer of a snapshot that makes no progress for this long begins anew."""
+    """A snapshot transfer that makes no progress for this long is restarted."""
     storage_stall_timeout_ms: int = 2000
     """A leader whose storage finishes no write for this long steps down."""
     enable_tick: bool = True
@@ -131,15 +132,15 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     enable_heartbeat: bool = True
     """For tests: whether a leader sends heartbeats by itself."""
     enable_elect: bool = True
-    """For tests: whether a node campaigns by itself."""
+    """For tests: whether a node starts elections by itself."""
     hold_levels: bool = False
-    """While any member has this setting, no level rises, so that a downgrade stays possible."""
+    """While any member has this setting, no feature level rises, so that a downgrade stays possible."""
     on_divergence: str = "auto"
-    """What a node does whose state differs. ``auto``: with ``kv`` or a replicated class, it stops answering from its
-    state if a majority agrees on another one. ``isolate``: it always stops. ``alarm``: it goes on."""
+    """What a node does if its state differs from the others'. ``auto``: with ``kv`` or a replicated class, it stops
+    serving its state if a majority agrees on another one. ``isolate``: it always stops. ``alarm``: it continues."""
     accept_replay: str = ""
-    """Lets changed code give acknowledged commands another outcome. ``REPLAY_DIFFERS`` names the value, which holds for
-    that code only."""
+    """Allows changed code to give acknowledged commands a different outcome on replay. Use the value from the
+    ``REPLAY_DIFFERS`` error; it is valid for that version of the code only."""
 
     def __post_init__(self) -> None:
         for name in _POSITIVE:

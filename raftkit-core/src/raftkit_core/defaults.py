@@ -1,4 +1,4 @@
-"""What a node uses if neither its ``raftkit.toml`` nor an argument says otherwise."""
+"""Defaults for settings that neither ``raftkit.toml`` nor an argument gives."""
 
 from __future__ import annotations
 
@@ -7,4 +7,4 @@ from pathlib import Path
 DEFAULT_STORAGE = "sqlite:raft.db"
 DEFAULT_NETWORK = "http://127.0.0.1:7401"
 DEFAULT_DATA_DIR = Path("raftkit-data")
-"""The folder with the folders of nodes, each named after the node's id."""
+"""Parent of the nodes' data folders, each named after the node's id."""

@@ -17,7 +17,7 @@ Outcome = Literal["applied", "not_applied", "unknown"]
 
 
 class ErrorInfo(msgspec.Struct, frozen=True, omit_defaults=True):
-    """An error as data, for JSON answers, peer frames and the CLI's ``--json``."""
+    """An error as data, for JSON responses, peer frames and the CLI's ``--json``."""
 
     code: str
     message: str
@@ -79,7 +79,7 @@ class RaftError(Exception):
 
 
 class Fatal(RaftError):
-    """The node has stopped for good; ``__cause__`` says why. Pending writes may still be applied by others."""
+    """The node has stopped permanently; ``__cause__`` says why. Other nodes may still apply pending writes."""
 
     code = "FATAL"
     default_outcome = "unknown"
@@ -115,7 +115,7 @@ class QuorumNotEnough(RaftError):
 
 
 class Diverged(RaftError):
-    """The state of a node differs from that of the others, so it does not answer from it."""
+    """The node's state differs from that of the other nodes, so it refuses to serve it."""
 
     code = "DIVERGED"
     default_retryable = True
@@ -123,7 +123,7 @@ class Diverged(RaftError):
 
 
 class LeadershipLost(RaftError):
-    """The read lease of a held leadership has ended: another node may lead."""
+    """The leader's lease has ended while the application relied on its leadership: another node may lead."""
 
     code = "LEADERSHIP_LOST"
     default_retryable = True
@@ -148,7 +148,7 @@ class LockHeld(RaftError):
 
 
 class NotApplied(RaftError):
-    """Definite: another entry was committed in place of this one."""
+    """The write was definitely not applied: another entry was committed at its log index."""
 
     code = "NOT_APPLIED"
     default_retryable = True
@@ -187,13 +187,14 @@ class BadCommand(RaftError):
 
 
 class LevelTooLow(RaftError):
-    """The command needs a level that the cluster has not reached: a member runs older code. Nothing was written."""
+    """The command needs a feature level that the cluster has not reached, because a member runs older code. Nothing was
+    written."""
 
     code = "LEVEL_TOO_LOW"
 
 
 class CommandRejected(RaftError):
-    """The state machine refused the command, on every node alike. Nothing was changed."""
+    """The state machine rejected the command on every node. Nothing was changed."""
 
     code = "COMMAND_REJECTED"
     raised: str | None = None
@@ -218,7 +219,7 @@ class Compacted(RaftError):
 
 
 class SessionExpired(RaftError):
-    """The client session is closed, expired, or of another cluster; this attempt changed nothing."""
+    """The client session is closed, has expired, or belongs to another cluster; this attempt changed nothing."""
 
     code = "SESSION_EXPIRED"
     default_hint = "open a new session"
@@ -238,7 +239,8 @@ class TooManySessions(RaftError):
 
 
 class TooManyPlaces(RaftError):
-    """A limit of places (locks, elections, registrations) is reached; the new one was refused."""
+    """The session or the cluster has reached its limit of lock requests (held or waiting, including elections and
+    registrations); the new one was refused."""
 
     code = "TOO_MANY_PLACES"
     default_hint = "leave places that are not needed, or wait until they end with their sessions"
@@ -252,15 +254,15 @@ class SessionFull(RaftError):
 
 
 class SerialReused(RaftError):
-    """The serial belongs to another command of this session; this one was refused."""
+    """The sequence number (serial) belongs to another command of this session; this command was refused."""
 
     code = "SERIAL_REUSED"
     default_hint = "give every new command of a session the next serial"
 
 
 class ResultForgotten(RaftError):
-    """The write was applied before or acknowledged, and is not applied again, but its result is no longer remembered:
-    the client has acknowledged it (``unknown``), or it was too large (``applied``)."""
+    """A retried write is not applied again, but its result is no longer remembered: the client has already acknowledged
+    it (outcome ``unknown``), or it was too large (outcome ``applied``)."""
 
     code = "RESULT_FORGOTTEN"
     default_outcome = "unknown"
@@ -277,7 +279,7 @@ class ChangeMembershipError(RaftError):
 
 
 class InProgress(ChangeMembershipError):
-    """A change, or the leader's own first entry, is not committed yet."""
+    """An earlier membership change, or the new leader's first entry, is not committed yet."""
 
     code = "MEMBERSHIP_IN_PROGRESS"
     default_retryable = True
@@ -297,13 +299,13 @@ class EmptyMembership(ChangeMembershipError):
 
 
 class LearnerNotFound(ChangeMembershipError):
-    """A voter of the change is not a member."""
+    """A node that the change would make a voter is not a member; add it as a learner first."""
 
     code = "LEARNER_NOT_FOUND"
 
 
 class QuorumWouldBeLost(ChangeMembershipError):
-    """The reachable voters could not survive the change; ``force`` overrides."""
+    """After the change, the reachable voters would not form a quorum; ``force`` overrides this check."""
 
     code = "QUORUM_WOULD_BE_LOST"
 
@@ -358,7 +360,7 @@ class IdentityError(RaftError):
 
 
 class NeedsRejoin(IdentityError):
-    """This store is not the one that the membership names for the node: remove the node, add it as a learner, promote
+    """The node's store is not the one recorded in the membership. Remove the node, add it as a learner, then promote
     it."""
 
     code = "NEEDS_REJOIN"
@@ -378,7 +380,7 @@ class LogReversion(IdentityError):
 
 
 class StoreInUse(IdentityError):
-    """Another process runs on this store or a copy of it, and acts for the node: this process stops."""
+    """Another process runs as this node, on this store or a copy of it, so this process stops."""
 
     code = "STORE_IN_USE"
     default_hint = (
@@ -415,7 +417,7 @@ class StorageLocked(StorageError):
 
 
 class StorageCorrupt(StorageError):
-    """The data read is not the data written."""
+    """Stored data is damaged: it differs from what was written."""
 
     code = "STORAGE_CORRUPT"
 
@@ -444,7 +446,7 @@ class RPCError(RaftError):
 
 
 class Unreachable(RPCError):
-    """The peer cannot be reached: back off."""
+    """The peer cannot be reached; retry after a pause."""
 
     code = "UNREACHABLE"
 
@@ -456,7 +458,7 @@ class NetworkError(RPCError):
 
 
 class RPCTimeout(RPCError):
-    """No answer within the deadline."""
+    """The peer did not respond before the deadline."""
 
     code = "RPC_TIMEOUT"
 
@@ -472,13 +474,13 @@ class PayloadTooLarge(RPCError):
 
 
 class PeerBusy(RPCError):
-    """The peer cannot accept the request now: back off. Does not count as contact."""
+    """The peer cannot accept the request now; retry after a pause. This does not count as contact with the peer."""
 
     code = "PEER_BUSY"
 
 
 class RemoteError(RPCError):
-    """The peer answered with an error of its own, in ``info``."""
+    """The peer responded with an error of its own, which is in ``info``."""
 
     code = "REMOTE"
 
@@ -533,7 +535,7 @@ class BrokenPlugin(PluginError):
 
 
 class WaitTimeout(RaftError):
-    """The condition of ``raft.wait`` was not met in time."""
+    """A wait timed out: a lock was not granted, or the condition of ``raft.wait`` was not met."""
 
     code = "WAIT_TIMEOUT"
     default_retryable = True

@@ -54,7 +54,7 @@ class Instrument:
 
 
 class StepTimer(Protocol):
-    """Gets the duration of each step of plugin code."""
+    """Receives the duration of each call into plugin code, to detect calls that block the event loop."""
 
     @property
     def now(self) -> Callable[[], float]: ...

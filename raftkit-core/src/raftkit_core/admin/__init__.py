@@ -1,1 +1,1 @@
-"""What operators use: the interface of cluster clients, the verdict on health, access tokens and lock holders."""
+"""Administration: the interface of cluster clients, health checks, access tokens and lock listings."""

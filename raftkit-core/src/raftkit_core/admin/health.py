@@ -1,6 +1,6 @@
 """Judges the health of a cluster from the status of its members, for ``raftkit status`` and ``/ui``.
 
-Pure functions over :class:`NodeStatus`; the caller collects the answers.
+Pure functions over :class:`NodeStatus`; the caller collects the statuses.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from raftkit_core.types.divergence import DIGEST, REPLAY, Divergence, one_for_ea
 CONTACT_MS = 1000
 """A node counts as running if another one had contact within this time."""
 OTHER_CLUSTER_MS = 10_000
-"""A node reports another cluster for this long after it has last met it."""
+"""How long a node keeps reporting another cluster of the same name after the last contact with it."""
 
 
 class ClusterStatus:
@@ -45,8 +45,8 @@ class ClusterStatus:
     def leader(self) -> str | None:
         """The leader named in the newest term; None if there is none.
 
-        It counts only if it confirms that it leads or cannot be asked, since a follower may name a leader that has
-        ended.
+        It counts only if it confirms that it leads or is unreachable, since a follower may still name a former
+        leader.
         """
         for answer in sorted(self.reachable, key=lambda status: status.term, reverse=True):
             if answer.leader is None:
@@ -107,7 +107,7 @@ class ClusterStatus:
 
     @property
     def diverged(self) -> list[Divergence]:
-        """The alarms that the nodes report, and those for differing digests in this survey; one for each node."""
+        """Divergence alarms, one per node: those the nodes report, or else those found by comparing their digests."""
         members = {member.id for member in self.members}
         alarms = [each for answer in self.reachable for each in answer.diverged if each.node in members]
         digested = [each for each in self.reachable if each.digest is not None and each.id in members]
@@ -130,8 +130,8 @@ class ClusterStatus:
         return sorted(set(found), key=lambda other: (other.cluster_id, other.node))
 
     def _has_come_back(self, node_id: str, witness: NodeStatus) -> bool:
-        """Whether ``node_id`` has just started, for this cluster or none. If it has run for longer, ``witness`` has met
-        a second node with that id."""
+        """Whether ``node_id`` has just restarted, in this cluster or none. If it has run for longer, ``reporter`` has
+        met a second node with that id."""
         answer = self.answers.get(node_id)
         return answer is not None and answer is not witness and answer.uptime_ms < OTHER_CLUSTER_MS
 
@@ -182,7 +182,7 @@ def doubt_about(status: NodeStatus) -> str | None:
 
 
 def split_sentence(status: NodeStatus, others: list[OtherCluster]) -> str:
-    """The alarm about ``others``, as seen from the cluster of ``status``."""
+    """Build the warning that ``others`` belong to different clusters with the same name as that of ``status``."""
     nodes: dict[str, list[str]] = {}
     for other in others:
         nodes.setdefault(other.cluster_id, []).append(other.node)

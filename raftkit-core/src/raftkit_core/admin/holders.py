@@ -1,4 +1,4 @@
-"""Who holds what and who waits: a summary of bounded size, for status displays."""
+"""Summaries of lock holders, waiters and sessions for status displays, bounded in size."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ STEP_LINES = 100
 
 
 async def locks_status(node_id: str, system: SystemMachine, prefix: str, limit: int, wall: float) -> PlacesStatus:
-    """Summarise the lines with ``prefix``. Many names are read in steps, between which lines may change."""
+    """Summarise the locks whose names start with ``prefix``. Yields to the event loop, so it is not atomic."""
     places, sessions = system.places, system.sessions
     await checkpoint(len(places) / STEP_NAMES)
     names = places.names(prefix)
-    await checkpoint(len(places) / STEP_NAMES)  # sorting many names has used up a turn
+    await checkpoint(len(places) / STEP_NAMES)  # sorting many names may have used up the time slice
     held = 0
     waiting: dict[str, int] = {}
     for number, name in enumerate(names, start=1):
@@ -44,7 +44,7 @@ async def locks_status(node_id: str, system: SystemMachine, prefix: str, limit: 
 
 
 async def sessions_status(node_id: str, system: SystemMachine, after: int, limit: int, wall: float) -> SessionsStatus:
-    """Summarise the sessions with an id above ``after``, in steps."""
+    """Summarise the sessions with an id above ``after``, yielding to the event loop in between."""
     found: list[SessionStatus] = []
     for session in system.sessions.newer_than(after):
         await checkpoint(1 / STEP_LINES)

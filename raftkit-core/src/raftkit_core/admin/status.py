@@ -36,8 +36,8 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LevelStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """Level of a state machine: the cluster's, as far as the node has applied, and the highest its code knows.
-    ``held``: the node keeps it from rising. ``fingerprint`` is that of the highest level."""
+    """Feature level of a state machine. ``level`` is the cluster's, as applied on this node; ``newest`` is the highest
+    its code knows, and ``fingerprint`` belongs to that. ``held``: the node keeps the level from rising."""
 
     level: int
     newest: int
@@ -96,7 +96,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
-    """A member's status and events in a survey, or ``error`` if it did not answer."""
+    """A member's status and events, or ``error`` if it did not respond."""
 
     id: str
     status: NodeStatus | None = None
@@ -145,7 +145,7 @@ class SessionsStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LineStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """How many hold a name and wait for it, and the first three of each."""
+    """The numbers of holders and waiters of one lock, and the first three of each."""
 
     name: str
     held: int

@@ -22,7 +22,7 @@ class KvPart(msgspec.Struct, eq=False):
     results: Sequence[Any]
     size_bytes: int
     changes: int
-    """Number of results, counting each one of a transaction."""
+    """Number of results; each command of a transaction counts as one."""
 
     def commands(self) -> list[KvCommand | Transaction]:
         """Decode the commands."""

@@ -15,14 +15,14 @@ from raftkit_core.types.ids import MAX_ENTRY_BYTES
 from raftkit_core.types.kv import MAX_KEY_BYTES
 
 STREAM_CHUNK_BYTES = 256 * 1024
-"""A quarter of the contract's limit: a chunk of short rows blocks the event loop for about 15 ms."""
+"""A quarter of the 1 MiB limit of snapshot chunks: a chunk of short rows blocks the event loop for about 15 ms."""
 
 Row = tuple[str, bytes, int]
 """Key, value, revision."""
 
 _HEAD = struct.Struct(">IIQ")
 ROW_BYTES = _HEAD.size
-"""Size of a row beside its key and value."""
+"""Size of a row's header in bytes."""
 
 
 def encode_rows(rows: Iterable[Row]) -> Iterator[bytes]:

@@ -42,7 +42,7 @@ from raftkit_core.util.checkpoint import checkpoint, with_checkpoints
 from raftkit_core.util.digest import digest_of
 
 STEP_KEYS = 1000
-"""Keys of a list that are taken in one step of the event loop."""
+"""Number of keys that a listing reads before it yields to the event loop."""
 
 
 class Overwritten(NoneRefused[WriteResult]):
@@ -179,7 +179,7 @@ class KvStateMachine(KvMachineBase):
         return self._rows_bytes
 
     def query(self, query: Any) -> Any:
-        """Answer :class:`Get` with a :class:`KeyValue` or None, :class:`ListKeys` with a list. Raises:
+        """Return a :class:`KeyValue` or None for :class:`Get`, a list for :class:`ListKeys`. Raises:
         CommandRejected."""
         question = check_query(query)
         return self._get(question.key) if isinstance(question, Get) else self._list(question)
@@ -197,7 +197,7 @@ class KvStateMachine(KvMachineBase):
         return cut((KeyValue(key=key, value=cells[key][0], revision=cells[key][1]) for key in keys), query)
 
     def query_in_steps(self, query: Any) -> Any:
-        """See :meth:`RaftStateMachine.query_in_steps`. Short lists come at once."""
+        """See :meth:`RaftStateMachine.query_in_steps`. Short lists are returned directly."""
         is_long = isinstance(query, ListKeys) and query.limit > STEP_KEYS
         if is_long and type(self).query is KvStateMachine.query:
             return _list_in_steps(self._view(), query)

@@ -27,7 +27,7 @@ class KvView:
         self._cells = cells
         self._parts = parts
         self._before: Cells = {}
-        """Cells changed since then, with their old content."""
+        """The original content of the cells that changed since the view was created."""
 
     def keep(self, cells: Cells, keys: Iterable[str]) -> None:
         """Save the cells of ``keys``, which are about to change."""

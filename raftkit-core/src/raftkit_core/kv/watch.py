@@ -1,9 +1,8 @@
-"""Watches on keys of ``kv/1``, served from a bounded ring of recent changes.
+"""Watches on keys of ``kv/1``, served from a ring buffer of recent changes.
 
-The node adds each applied batch to the ring, so that watches work with the memory, SQLite and Redis machines alike.
+The node adds each applied batch to the buffer, so that watches work with the memory, SQLite and Redis machines alike.
 Events are created only for readers. A reader only stores its position; one that is too slow gets an error.
-
-The ring has only applied entries, so every node gives the same events in the same order.
+The buffer has only applied entries, so every node gives the same events in the same order.
 """
 
 from __future__ import annotations
@@ -93,7 +92,7 @@ class ChangeRing:
             yield parts[at]
 
     async def changed(self) -> None:
-        """Wait for the next batch; returns at once when the ring is closed."""
+        """Wait for the next batch; returns at once when the buffer is closed."""
         if self.is_closed:
             return
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -152,7 +151,7 @@ class KvWatch:
     async def take(self, limit: int = 256, *, timeout: float | None = None) -> list[KvEvent]:
         """Return 1 to ``limit`` events; none if there is no change within ``timeout`` seconds.
 
-        Raises: as iterating.
+        Raises: the same errors as iteration.
         """
         if self._ready:
             return [self._ready.popleft() for _ in range(min(limit, len(self._ready)))]
@@ -183,7 +182,7 @@ class KvWatch:
             )
 
     def _scan(self, limit: int) -> tuple[list[KvEvent], bool]:
-        """Return the next events, and whether the end of the ring was reached."""
+        """Return the next events, and whether the end of the buffer was reached."""
         found: list[KvEvent] = []
         looked = 0
         for part in self._ring.parts_from(self._next):

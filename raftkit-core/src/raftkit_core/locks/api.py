@@ -23,7 +23,7 @@ ELECTION = "elect/"
 REGISTRY = "register/"
 
 WATCH_SECONDS = 10.0
-"""A watcher asks again after so long, so that it leaves a node that is silent or cut off."""
+"""Long-poll timeout of a watch, so that it moves away from a node that is silent or partitioned."""
 
 
 class Use(LockRequest):
@@ -31,7 +31,7 @@ class Use(LockRequest):
 
     is_block = False
     guard: object = None
-    """See :func:`guard`."""
+    """Keeps the callback of :func:`guard` alive; it releases the lock if ``__aexit__`` is interrupted."""
     interruption: CancelScope | None = None
 
     def raise_if_lost(self, cause: BaseException | None = None) -> None:
@@ -44,8 +44,9 @@ UseT = TypeVar("UseT", bound=Use)
 
 
 def use_of(uses: Iterable[UseT], caller: object, *, is_block: bool) -> UseT | None:
-    """The granted request of ``caller``, or else the oldest: one task or thread may release what another acquired.
-    Only its own end releases a block."""
+    """Return the granted request of ``caller``, or else the oldest: a task or thread may release what another acquired.
+
+    ``is_block`` selects the requests of ``with`` blocks, so that ``release()`` never ends one of those."""
     granted = [
         use for use in list(uses) if use.is_block == is_block and use.held is not None and use.process == os.getpid()
     ]
@@ -91,7 +92,7 @@ class Requests:
             schedule(self._end, use)
 
     def _end(self, use: Use) -> bool:
-        """Begin the release. Returns whether only the loss of the lock has cancelled its block."""
+        """Start the release. Returns True if the block was cancelled because the lock was lost, and by nobody else."""
         self._keeper.release(use)
         self._uses.pop(use, None)
         use.guard = None
@@ -125,8 +126,8 @@ class Requests:
 class Lock(Requests):
     """A lock, a slot of a semaphore, or an elected role: ``async with client.lock("report") as held``.
 
-    The block is cancelled before anybody else can be granted, and then raises ``LockLost``. The object may be used
-    again, and by several tasks.
+    If the lock is lost, the block is cancelled before another client can get it, and then raises ``LockLost``. The
+    object can be reused, and shared by several tasks.
     """
 
     async def __aenter__(self) -> Held:
@@ -152,7 +153,7 @@ class Lock(Requests):
             return None
 
     async def release(self) -> bool:
-        """Release what :meth:`acquire` gave. Returns False if this object holds nothing.
+        """Release a lock taken with :meth:`acquire`. Returns False if this object holds nothing.
 
         Raises: LockLost if the lock was lost meanwhile.
         """
@@ -160,7 +161,7 @@ class Lock(Requests):
 
 
 class Registration(Requests):
-    """A value in a registry. It vanishes with its owner, and comes back by itself after a loss."""
+    """A value in a registry. It is removed when its client's session ends; a live client then registers it again."""
 
     @property
     def is_valid(self) -> bool:
@@ -174,8 +175,8 @@ class Registration(Requests):
 
 
 class LockClient:
-    """Locks, elections and registries. They work beside any state machine. All places of one client end with it, or
-    ``lock_ttl`` seconds (default: 15) after the leader last heard it."""
+    """Locks, elections and registries. They work with any state machine. A client's locks are released when it closes,
+    or ``lock_ttl`` seconds (default: 15) after the leader last heard from it."""
 
     def _place_keeper(self) -> LockKeeper:
         """Raises: ConfigError."""
@@ -210,18 +211,18 @@ class LockClient:
 
     def register(self, name: str, value: bytes) -> Registration:
         """``async with client.register("web", b"10.0.0.5:80")``: ``value`` is among :meth:`members` during the block.
-        It vanishes with its owner, and comes back by itself after a loss."""
+        It is removed when the client's session ends; a live client then registers it again."""
         return Registration(self._place_keeper(), _enter(REGISTRY, name, value, capacity=0))
 
     async def members(self, name: str) -> list[Holder]:
-        """The registered values, in the order in which they came."""
+        """Return the registered values, oldest first."""
         keeper = self._place_keeper()
         line = await keeper.calls.line(_enter(REGISTRY, name).name, None, keeper.timeout)
         return line.holders
 
     def watch_members(self, name: str) -> AsyncGenerator[list[Holder], None]:
-        """The list of :meth:`members`, now and after each change; never an older one after a newer. Fast changes may be
-        skipped. After the first list it outlasts times in which no node answers. It never ends by itself: leave it by
+        """Yield the list of :meth:`members` now and after each change, never an older list after a newer one. Fast
+        changes may be skipped. After the first list, it retries through outages. It never ends by itself: leave it by
         ``break`` in an ``aclosing`` block."""
         return LastingWatch(partial(self._member_lists, name))
 
@@ -233,7 +234,7 @@ class LockClient:
         while True:
             former = line
             try:
-                # Each answer is linearizable. Revisions are not compared: they fall when a backup is restored.
+                # Each response is linearizable. Revisions are not compared: they decrease when a backup is restored.
                 line = await self._place_keeper().calls.line(known, former.revision, WATCH_SECONDS)
             except RaftError as error:
                 if keeper.calls.is_final(error):

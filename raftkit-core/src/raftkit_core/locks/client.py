@@ -1,7 +1,7 @@
-"""The places of one client in the lines of names, and the session that they share.
+"""The client side of locks: one client's lock requests, and the session that they share.
 
-While the session lives, nobody else can be granted what the client holds. The client counts less than the session's
-time to live, so that it knows of a loss before the cluster grants anybody else.
+While the session is open, no other client can get a lock that this client holds. The client treats the session as
+expired before its time to live ends, so it learns of a loss before the cluster grants the lock to another client.
 """
 
 from __future__ import annotations
@@ -37,19 +37,19 @@ T = TypeVar("T")
 log = logging.getLogger("raftkit")
 
 SESSION_SECONDS = 15.0
-"""Default time to live of a client's session: so long its places may outlive it."""
+"""Default time to live of a client's session: the longest time that a dead client keeps its locks."""
 WAIT_SECONDS = 25.0
-"""A client that waits asks again after so long: sooner than proxies close a silent connection."""
+"""Long-poll timeout while waiting for a grant; shorter than the idle timeout of proxies."""
 PAUSE_SECONDS = 0.2
 """Pause after a failed request."""
 SETTLE_SECONDS = 0.005
-"""Interval at which a holder that leaves checks whether its writes have finished."""
+"""Interval at which a lock's release checks whether the holder's writes have finished."""
 POLL_SECONDS = 1.0
 """Longest time until a client notices that the cluster has ended its session early."""
 CLOSE_SECONDS = 10.0
-"""A client that closes waits so long for its blocks to end. The locks of unfinished ones expire."""
+"""How long ``close`` waits for ``with`` blocks to end. The locks of unfinished blocks expire with the session."""
 RETRY_SECONDS = 1.0
-"""Pause before a session that an outage left behind is closed again."""
+"""Pause between attempts to close a session during an outage."""
 
 
 def check_lock_ttl(ttl: float) -> None:
@@ -61,7 +61,7 @@ def check_lock_ttl(ttl: float) -> None:
 
 
 class LockCalls(ABC):
-    """How one kind of client talks to the cluster about places."""
+    """The lock calls to the cluster. The embedded and the remote client each implement them."""
 
     @abstractmethod
     async def open_session(self, ttl: float) -> ClientSession:
@@ -69,26 +69,26 @@ class LockCalls(ABC):
 
     @abstractmethod
     async def leave(self, session: SessionRef, place: int, acknowledged_floor: int) -> None:
-        """Leave a place. May be repeated."""
+        """Release or withdraw the lock request with the sequence number ``place``. Idempotent."""
 
     @abstractmethod
     async def granted(self, session: SessionRef, after: int, timeout: float) -> list[Granted]:
-        """Return the session's places with a token above ``after``, as soon as there is one; none after ``timeout``.
+        """Wait for granted requests of the session with a token above ``after``; return ``[]`` after ``timeout``.
 
         Raises: SessionExpired.
         """
 
     @abstractmethod
     async def line(self, name: str, after: int | None, timeout: float) -> Line:
-        """Return the line of ``name``; with ``after``, once its revision is greater, or as it is after ``timeout``."""
+        """Return the holders of ``name``. With ``after``, first wait up to ``timeout`` for a greater revision."""
 
     def is_final(self, error: RaftError) -> bool:
-        """Whether asking again cannot help."""
+        """Whether a retry cannot succeed."""
         return not error.retryable and error.outcome != "unknown"
 
 
 class Held:
-    """A place that was granted."""
+    """A granted lock, semaphore slot, election or registration."""
 
     def __init__(self, name: str, session: ClientSession, place: int, token: int, slot: int) -> None:
         self.name = name
@@ -100,21 +100,21 @@ class Held:
         self.session = session
         self.place = place
         self.is_lost = False
-        """Whether the session ended, or may have ended, while the place was held."""
+        """Whether the session ended, or may have ended, while the lock was held."""
         self.is_left = False
         self.last_write = 0
-        """Serial of the last :meth:`write`."""
+        """Sequence number of the last :meth:`write`."""
         self._process = os.getpid()
 
     @property
     def seconds_left(self) -> float:
-        """For how long it is certainly held if the cluster cannot be reached from now on; 0 if it is lost or left.
+        """Seconds for which the lock is certainly held, even without contact to the cluster; 0 if lost or released.
         A forked process holds nothing."""
         return 0.0 if self.is_lost or self.is_left or os.getpid() != self._process else self.session.seconds_left
 
     @property
     def is_valid(self) -> bool:
-        """Whether it is certainly still held."""
+        """Whether the lock is certainly still held."""
         return self.seconds_left > 0
 
     def raise_if_lost(self) -> None:
@@ -123,12 +123,12 @@ class Held:
             raise self.lost("is no longer held")
 
     def lost(self, what: str) -> LockLost:
-        """The error for a loss; it names an eviction as the cause."""
+        """Build the ``LockLost`` error. If the session was evicted, the message says so."""
         why = f": its session {self.session.id} was evicted" if self.session.is_evicted else ""
         return LockLost(f"{self.name} {what}{why}")
 
     async def write(self, command: Any) -> Any:
-        """Write to the cluster's state machine. The command never takes effect after the place was lost or left.
+        """Write to the state machine. The command never takes effect after the lock was lost or released.
 
         Raises: LockLost if nothing was written because of that; and what a write in a session raises.
         """
@@ -143,7 +143,7 @@ class Held:
         self.last_write = serial
 
     def not_written(self) -> LockLost:
-        """The error for a write after the end."""
+        """Build the error for a write that was refused because the lock is no longer held."""
         return LockLost(f"{self.name} is no longer held; nothing was written", outcome="not_applied")
 
     def __repr__(self) -> str:
@@ -166,7 +166,7 @@ class LockRequest:
         self.on_lost: Callable[[], None] = lambda: None
         self.held: Held | None = None
         self.place: tuple[ClientSession, int] | None = None
-        """Session and serial of what may be in the wait queue."""
+        """Session and sequence number of the request, while the cluster may have it queued or granted."""
         self.is_ended = False
         """Whether the caller has finished its work. Any thread may set it."""
         self.released = asyncio.Event()
@@ -177,18 +177,18 @@ class LockRequest:
 
 
 class _Hearing:
-    """The places of a session that wait, and the grants that were heard while any of them did."""
+    """Long-poll state of one session: its waiting lock requests, and the grants received so far."""
 
     def __init__(self, session: ClientSession) -> None:
         self.session = session
         self.was_late = False
-        """That of the session when the current request was sent."""
+        """``session.was_late`` at the time the current poll was sent."""
         self.after = 0
-        """The greatest token heard."""
+        """The greatest fencing token received."""
         self.waiting: dict[int, asyncio.Future[Granted | RaftError]] = {}
         self.task: asyncio.Task[None] | None = None
         self._heard: dict[int, Granted] = {}
-        """Of places whose own answer may still be on its way."""
+        """Grants by sequence number. A grant can arrive before the response to its own request."""
 
     @property
     def is_needed(self) -> bool:
@@ -221,19 +221,19 @@ class _Hearing:
                 waiter.set_result(granted)
 
     def end(self, error: RaftError) -> None:
-        """No more grants will be heard."""
+        """Fail all waiting requests with ``error``."""
         for waiter in self.waiting.values():
             if not waiter.done():
                 waiter.set_result(error)
 
 
 class LockKeeper:
-    """Enters and leaves places for one client, and tells their holders of a loss."""
+    """Acquires and releases the locks of one client, and notifies their holders of a loss."""
 
     def __init__(self, calls: LockCalls, *, timeout: float, ttl: float = SESSION_SECONDS) -> None:
         self.calls = calls
         self.timeout = timeout
-        """Seconds for one request."""
+        """Timeout of one request, in seconds."""
         self._ttl = ttl
         self._session: ClientSession | None = None
         self._opening: asyncio.Task[RaftError | None] | None = None
@@ -259,7 +259,7 @@ class LockKeeper:
         now, wait = asyncio.get_running_loop().time, request.wait
         until = inf if wait is None else now() + wait
         enter = msgspec.structs.replace(request.enter, now_or_never=wait is not None and wait <= 0)
-        # Even the shortest wait leaves time to open a session and to ask.
+        # Even the shortest wait must leave time to open a session and send the request.
         limit = max(until, now() + 2 * self.timeout)
         while not request.is_ended:
             session = None
@@ -307,7 +307,7 @@ class LockKeeper:
         timeout = min(self.timeout, max(limit - asyncio.get_running_loop().time(), PAUSE_SECONDS))
         entered: Entered = await session.write(enter, timeout=timeout, on_serial=sending)
         if entered.token is None or request.place is None:
-            request.place = None  # there is nothing to leave
+            request.place = None  # nothing to release
             raise self._too_late(enter)
         if entered.token:
             return entered
@@ -334,7 +334,7 @@ class LockKeeper:
         hearing.task = self._spawn(self._hear(hearing))
 
     async def _hear(self, hearing: _Hearing) -> None:
-        """Ask for grants, one request for all places of the session, while one of them waits."""
+        """Long-poll for grants while a lock request waits. One poll covers all requests of the session."""
         while hearing.is_needed:
             hearing.was_late = hearing.session.was_late
             seconds = hearing.session.coalesced(WAIT_SECONDS)
@@ -367,7 +367,7 @@ class LockKeeper:
         request.released.set()
 
     async def leave(self, request: LockRequest) -> None:
-        """Release a request, and wait until the cluster knows it, if that can be reached."""
+        """Release a request and wait, up to the request timeout, until the cluster has confirmed it."""
         self.release(request)
         if request.leaving is not None and request.held is not None and not request.held.is_lost:
             await asyncio.wait([request.leaving], timeout=self.timeout)
@@ -379,7 +379,7 @@ class LockKeeper:
         request.place = None
 
     async def _leave(self, session: ClientSession, place: int, last_write: int = 0) -> None:
-        """Repeat it until it is known or the session is over: a forgotten place would block its line."""
+        """Retry the release until it is confirmed or the session ends: a leftover request would block the queue."""
         # The floor makes the cluster refuse a write of the holder that arrives after this. Each write has a timeout.
         while session.acknowledged_floor < last_write and not session.is_closed:  # noqa: ASYNC110
             await asyncio.sleep(SETTLE_SECONDS)
@@ -442,7 +442,7 @@ class LockKeeper:
     # --- the session ------------------------------------------------------------------------------------------------
 
     async def _valid_session(self, limit: float) -> ClientSession:
-        """The session. Callers share one attempt to open it, so that none waits for the timeouts of others."""
+        """Return a valid session, opening one if needed. Concurrent callers share one attempt and one timeout."""
         while not self._is_closed:
             if self._session is not None:
                 if self._session.is_valid:
@@ -472,7 +472,7 @@ class LockKeeper:
         return None
 
     def _look(self) -> None:
-        """Check the session now, and again before it can end."""
+        """Retire the session if it has expired; otherwise schedule the next check, no later than its expiry."""
         session = self._session
         if session is None:
             return
@@ -481,13 +481,13 @@ class LockKeeper:
             self._retire(session)
             return
         self._timer = asyncio.get_running_loop().call_later(min(left, session.coalesced(POLL_SECONDS)), self._look)
-        # The node that was asked may never answer, and the whole line would wait. Only a change counts: an overloaded
-        # cluster, where every keep-alive is late, must not get more requests.
+        # The polled node may never respond, which would stall the wait queue. Poll again only when `was_late` changes:
+        # an overloaded cluster, where every keep-alive is late, must not get more requests.
         if self._hearing is not None and self._hearing.was_late != session.was_late:
             self._ask_anew(self._hearing)
 
     def _retire(self, session: ClientSession) -> None:
-        """The session may have ended: tell its holders, and close it when their work has ended."""
+        """Stop using a session that may have expired: notify its lock holders, and close it once they finish."""
         if session is not self._session:
             return
         self._session = None
@@ -511,7 +511,7 @@ class LockKeeper:
         return [each for each in self._requests if each.held is not None and each.held.session is session]
 
     async def _close_session(self, session: ClientSession) -> None:
-        """Keep-alives go on until the blocks have ended: the cluster may still have the session."""
+        """Close a retired session after its blocks end. Keep-alives continue until then, as it may still be open."""
         for request in self._holders_in(session):
             if not request.is_registration:
                 await request.released.wait()
@@ -528,7 +528,7 @@ class LockKeeper:
         return task
 
     def _forget(self, task: asyncio.Task[Any]) -> None:
-        """A task that a signal handler has ended may not have released its lock; closing the session does."""
+        """Drop a finished task. If it failed, as by a signal, retire the session: it may not have released its lock."""
         del self._tasks[task]
         if not task.cancelled() and (error := task.exception()) is not None:
             if not isinstance(error, SystemExit | KeyboardInterrupt):

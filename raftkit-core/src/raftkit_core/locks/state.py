@@ -1,7 +1,7 @@
-"""Places in the lines of names, as replicated state: locks, semaphores, elections and registries are made of them.
+"""The replicated lock table: holders and wait queues of locks, semaphores, elections and registries.
 
-A session enters the line of a name and keeps its place until it leaves or the session ends. The first in line is
-granted when the capacity allows it, never out of order. Pure and deterministic.
+A session queues a lock request for a name; the request stays until it is released or the session ends.
+:meth:`LockTable.grant` grants requests strictly in queue order, while capacity allows. Pure and deterministic.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ LOCK_RECORD = b"place/"
 
 Change = tuple[bytes, bytes | None]
 LockRequestId = tuple[int, int]
-"""Session and serial of the ``Enter``."""
+"""Session id and sequence number of the ``Enter`` command."""
 
 
 class Limits(msgspec.Struct, frozen=True):
@@ -34,14 +34,14 @@ class Limits(msgspec.Struct, frozen=True):
 
 
 class LockRecord(msgspec.Struct, array_like=True):
-    """One place. ``token`` is 0 while it waits."""
+    """One lock request. ``token`` is 0 while it waits."""
 
     name: LockName
     value: LockValue
     capacity: Capacity
-    """The holder accepts at most so many holders, itself included; 0: any number."""
+    """Maximum number of holders that this request accepts, itself included; 0 for no limit."""
     since: int
-    """Index of the entry that made it: its order in line."""
+    """Log index of the request, which gives its position in the wait queue."""
     token: int = 0
     slot: int = 0
     wall_ms: int = 0
@@ -49,7 +49,7 @@ class LockRecord(msgspec.Struct, array_like=True):
 
 
 class Line:
-    """The places of one name."""
+    """The holders and the wait queue of one lock name."""
 
     __slots__ = ("capacities", "free_slots", "held", "waiting")
 
@@ -60,7 +60,7 @@ class Line:
         self.capacities: Counter[int] = Counter()
         """How many holders asked for each capacity, without 0."""
         self.free_slots: list[int] = []
-        """A heap of the slots below the number of slots in use, plus its own length."""
+        """Min-heap of released slot numbers. Together with the slots in use they form a range from 0."""
 
     def has_room_for(self, place: LockRecord) -> bool:
         smallest = min(self.capacities, default=sys.maxsize)
@@ -102,15 +102,15 @@ class Line:
 
 
 class News:
-    """What changed since it was last cleared, for those who wait for it."""
+    """The names and sessions that changed since :meth:`clear`; used to wake long polls."""
 
     __slots__ = ("names", "sessions")
 
     def __init__(self) -> None:
         self.names: dict[str, None] = {}
-        """Names whose line changed."""
+        """Names whose holders or wait queue changed."""
         self.sessions: dict[int, None] = {}
-        """Sessions of which a place was granted or ended."""
+        """Sessions with a lock request that was granted or removed."""
 
     def clear(self) -> None:
         self.names.clear()
@@ -118,10 +118,10 @@ class News:
 
 
 class LockTable:
-    """All places of the cluster.
+    """All lock requests of the cluster, granted or waiting.
 
-    After each change, :meth:`grant` must be called for the names it touched. Ends come before grants in an entry, so
-    that the tokens of a slot always grow.
+    After each change, :meth:`grant` must be called for the names it touched. Within one log entry, releases come before
+    grants, so that the tokens of a slot always grow.
     """
 
     def __init__(self, limits: Limits | None = None) -> None:
@@ -134,37 +134,37 @@ class LockTable:
         self.wall_ms = 0
         """Wall-clock time of the entry that is being applied; 0 if unknown."""
         self.revision = 0
-        """Index of an entry at or after the last change, and before the next one. Of two states the one with the
-        greater revision is not older, on any nodes."""
+        """A log index at or after the last change, and before the next one. Comparable across nodes: the state with
+        the greater revision is at least as new."""
 
     def __len__(self) -> int:
         return self._count
 
-    # --- looking ----------------------------------------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------------------------
 
     def get(self, session: int, serial: int) -> LockRecord | None:
         return self._by_session.get(session, {}).get(serial)
 
     def of_session(self, session: int) -> Mapping[int, LockRecord]:
-        """The session's places by serial."""
+        """The session's lock requests by sequence number."""
         return self._by_session.get(session, {})
 
     def line(self, name: str) -> Line | None:
         return self._lines.get(name)
 
     def names(self, prefix: str = "") -> Iterator[str]:
-        """Names with a place, sorted."""
+        """Names with at least one lock request, sorted."""
         return iter(sorted(name for name in self._lines if name.startswith(prefix)))
 
     def is_free(self, place: LockRecord) -> bool:
-        """Whether ``place`` would be granted at once."""
+        """Whether this lock request would be granted at once."""
         line = self._lines.get(place.name)
         return line is None or (not line.waiting and line.has_room_for(place))
 
     # --- changes ----------------------------------------------------------------------------------------------------
 
     def enter(self, request_id: LockRequestId, place: LockRecord) -> TooManyPlaces | None:
-        """Put ``place`` at the end of its line."""
+        """Append a lock request to the wait queue of its name. Returns an error if a limit is reached."""
         session = request_id[0]
         if len(self._by_session.get(session, ())) >= self.limits.session_requests:
             return TooManyPlaces(
@@ -187,7 +187,7 @@ class LockTable:
             self._lines[place.name] = Line()
 
     def leave(self, request_id: LockRequestId) -> LockRecord | None:
-        """Remove a place; return it if it existed."""
+        """Remove a lock request, granted or waiting; return it if it existed."""
         session, serial = request_id
         places = self._by_session.get(session, {})
         place = places.pop(serial, None)
@@ -203,12 +203,12 @@ class LockTable:
         return place
 
     def end(self, session: int) -> list[str]:
-        """Remove all places of a session; return their names."""
+        """Remove all lock requests of a session; return their names."""
         places = [self.leave((session, serial)) for serial in list(self.of_session(session))]
         return [place.name for place in places if place is not None]
 
     def grant(self, names: Iterable[str], token: int) -> None:
-        """Grant whoever is first in these lines, while there is room."""
+        """Grant the first requests in the wait queues of ``names``, while capacity allows."""
         for name in dict.fromkeys(names):
             line = self._lines.get(name)
             if line is None:
@@ -254,7 +254,7 @@ class LockTable:
         places = cls(limits)
         try:
             found = [(_request_id(key), _decoder.decode(value)) for key, value in records.items()]
-            # Places that one entry granted were granted in the order in which they had entered.
+            # Requests with the same token were granted by one entry, in queue order.
             for request_id, place in sorted(found, key=lambda each: (each[1].token, each[1].since)):
                 places._add(request_id, place)
                 places._lines[place.name].restore(request_id, place)

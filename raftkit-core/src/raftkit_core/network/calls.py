@@ -1,7 +1,8 @@
 """The calling side of a connection to one peer, for any transport.
 
-A lane numbers requests, says hello on every new connection (T1), keeps the order (T2), ends every call by its deadline
-(T4) and fails pending calls when a connection breaks (T5). A transport adds a ``dial`` function and a :class:`Link`.
+A channel numbers requests, sends a hello on every new connection (T1), keeps requests in order (T2), ends every call by
+its deadline (T4) and fails pending calls when a connection breaks (T5); the clauses are those of ``RaftNetwork``.
+A transport adds a ``dial`` function and a :class:`Link`.
 
 ::
 
@@ -52,16 +53,16 @@ from raftkit_core.types.messages import HelloResponse
 from raftkit_core.util.deadlines import Deadlines
 
 CALLS_MAX = 4096
-"""Limit of pending calls on one lane."""
+"""Limit of pending calls on one channel."""
 CALL_BYTES_MAX = 2 * MAX_FRAME_BYTES
-"""Limit of pending bytes on one lane; one whole frame always fits."""
+"""Limit of pending bytes on one channel; one whole frame always fits."""
 TIMEOUT_MAX = 3600.0
 
 _ANSWER, _ERROR = int(Kind.ANSWER), int(Kind.ERROR)
 RAISED_AS_ITSELF = frozenset({Kind.FORWARD, Kind.READ_INDEX})
 """Calls made for a client: the peer's error is passed on to the client unchanged."""
 AS_LONG_AS_CLIENTS_WAIT = RAISED_AS_ITSELF
-"""A slow answer to these says nothing about the connection: the client may allow little time, or there is no quorum."""
+"""Calls whose timeout does not prove a dead connection: the client may allow little time, or there is no quorum."""
 ABOUT_THE_PEER = (Fatal, StorageError)
 """Errors of the peer's own process or disk, which must not look like errors of this node."""
 
@@ -69,7 +70,7 @@ logger = logging.getLogger("raftkit_core.network.calls")
 
 
 class Link(ABC):
-    """An open connection, as used by a lane. Frames leave in the order of ``send``."""
+    """An open connection, as used by a channel. Frames leave in the order of ``send``."""
 
     @abstractmethod
     def send(self, frame: bytes, request_id: int) -> None:
@@ -99,8 +100,7 @@ class Link(ABC):
 
 
 class Connection:
-    """One connection attempt of a lane, which the transport's reader reports to. Events of an old attempt are
-    ignored."""
+    """One connection attempt of a channel; the transport's reader reports to it. Old attempts are ignored."""
 
     def __init__(self, lane: CallLane) -> None:
         self._lane = lane
@@ -122,9 +122,9 @@ class Connection:
             self.hello.set_result(bytes(data))
 
     def received_many(self, frames: Sequence[FrameBytes]) -> None:
-        """Frames have arrived together: the node handles all their answers at once, before this returns.
+        """Handle frames that arrived together: the node processes their responses as one batch before this returns.
 
-        The frames are not used after that. A caller that corks the node itself may call :meth:`received`.
+        The frames are not used after that. A caller that batches with ``RaftService.cork`` may call :meth:`received`.
         """
         service = self._lane._service
         service.cork()
@@ -166,7 +166,7 @@ class _Call(Reply[Any]):
 
 
 class CallLane:
-    """Calls to one peer, in order. ``name`` appears in messages; ``dial_timeout`` is in seconds."""
+    """A channel of ordered calls to one peer. ``name`` appears in messages; ``dial_timeout`` is in seconds."""
 
     def __init__(
         self,
@@ -203,7 +203,7 @@ class CallLane:
         return self._connection is not None
 
     def call(self, kind: Kind, body: bytes, timeout: float) -> Reply[Any]:
-        """Send a request. The reply is the answer or an RPCError; for a client's call also the peer's own error.
+        """Send a request. The reply is the response or an RPCError; for a client's call also the peer's own error.
 
         If the message is too large, the reply fails; nothing is raised.
         """
@@ -242,7 +242,7 @@ class CallLane:
         return call
 
     async def hello(self, timeout: float) -> HelloResponse:
-        """Say hello, on a new connection if none is open, and return the answer. Raises: RPCError, IdentityError."""
+        """Send a hello, connecting if needed, and return the response. Raises: RPCError, IdentityError."""
         if self._connection is not None:
             body = encode_request(Kind.HELLO, self._service.local_hello(self.target))
             try:
@@ -374,7 +374,7 @@ class CallLane:
             _failed(waiter, error if isinstance(error, IdentityError | RPCError) else _unreachable(self.target, error))
         self._fail_pending(_unreachable(self.target, error))
 
-    # --- Answers ----------------------------------------------------------------------------------------------------
+    # --- Responses --------------------------------------------------------------------------------------------------
 
     def _is_pending(self, request_id: int) -> bool:
         call = self._calls.get(request_id)
@@ -385,7 +385,7 @@ class CallLane:
             frame = decode_frame(data)
             call = self._calls.get(frame.request_id)
             if call is None:
-                return  # a late answer, already timed out (T4)
+                return  # a late response: its call has timed out
             error: RaftError | None = None
             if frame.kind == _ANSWER:
                 answer = decode_answer(call.kind, frame.body)
@@ -417,7 +417,7 @@ class CallLane:
         call.set_exception(RPCTimeout(f"{self.target} did not answer {call.kind.name.lower()} in time"))
         if connection.heard_at > call.sent_at or self._connection is not connection:
             return
-        # No answer of any kind has arrived since this call: the connection may be half open.
+        # No response of any kind has arrived since this call: the connection may be half open.
         if call.kind in AS_LONG_AS_CLIENTS_WAIT:
             self._probe(connection)
         else:
@@ -504,7 +504,7 @@ def _unreachable(target: NodeId, error: RaftError) -> Unreachable:
 
 
 def remote_error(kind: Kind, target: NodeId, body: Any) -> RaftError:
-    """Convert an error answer for the caller of ``kind``. Raises: FrameError."""
+    """Convert an error response to the exception for the caller of ``kind``. Raises: FrameError."""
     info = decode_error(body)
     typed = from_info(info)
     if kind is Kind.HELLO:

@@ -19,15 +19,15 @@ DROP = "drop"
 
 PreHook = Callable[[NodeId, NodeId, str, Any], float | str | None]
 """Called with ``(src, dst, kind, message)`` for every request; ``kind`` is a lower-case ``Kind``. Returns None to
-deliver it, seconds to delay it and later messages on its lane, or :data:`DROP`. An ``RPCError`` is raised at the
+deliver it, seconds to delay it and later messages on its channel, or :data:`DROP`. An ``RPCError`` is raised at the
 caller."""
 
 PostHook = Callable[[NodeId, NodeId, str], str | None]
-"""Called with ``(src, dst, kind)`` for every answer. Returns None to deliver it, or :data:`DROP`."""
+"""Called with ``(src, dst, kind)`` for every response. Returns None to deliver it, or :data:`DROP`."""
 
 
 class Disturbances:
-    """The faults of a hub.
+    """The simulated network faults of an in-process hub.
 
     ``counts`` counts requests by kind, including hellos. ``latency`` is added to every message, in seconds.
     """
@@ -43,7 +43,7 @@ class Disturbances:
         """Whether every message is delivered at once."""
 
     def cut(self, src: NodeId, dst: NodeId, *, silent: bool = True) -> None:
-        """Drop requests and answers from ``src`` to ``dst``. If not ``silent``, requests fail at once."""
+        """Drop requests and responses from ``src`` to ``dst``. If not ``silent``, requests fail at once."""
         self._cuts[(src, dst)] = silent
         self._changed()
 
@@ -92,7 +92,7 @@ class Disturbances:
 
     @property
     def post_hook(self) -> PostHook | None:
-        """Called for answers to requests that were sent after it was set."""
+        """Called for responses to requests that were sent after it was set."""
         return self._post_hook
 
     @post_hook.setter

@@ -35,7 +35,7 @@ class Kind(IntEnum):
 
 
 class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True):
-    """Answer to SNAPSHOT_OFFSET: number of bytes already received, and a ticket that the stream must show."""
+    """Response to SNAPSHOT_OFFSET: number of bytes already received, and a ticket that the stream must present."""
 
     offset: int
     ticket: str = ""

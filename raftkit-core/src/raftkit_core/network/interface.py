@@ -43,12 +43,11 @@ class RaftService(Protocol):
     group: str
 
     def cork(self) -> None:
-        """The transport is about to pass on messages that arrived together: requests, or answers to this node's
-        calls."""
+        """Start a batch: the transport is about to deliver requests or responses that arrived together."""
         ...
 
     def uncork(self) -> None:
-        """All messages were passed on: the node may handle them together now, before this returns."""
+        """End the batch that :meth:`cork` started: the node may process its messages now, before this returns."""
         ...
 
     def local_hello(self, target: NodeId) -> HelloRequest:
@@ -61,8 +60,7 @@ class RaftService(Protocol):
         ...
 
     async def hello(self, request: HelloRequest) -> HelloResponse:
-        """Check the identity of the connecting node, and answer. Raises: IdentityError; the connection must be
-        closed."""
+        """Check the identity of the connecting node. Raises: IdentityError; the connection must be closed."""
         ...
 
     def admits(self, node_id: NodeId) -> bool:
@@ -105,13 +103,13 @@ class RaftNetwork(ABC):
     contact. ``RemoteError``: the peer's own error (for forward and read_index the typed ``RaftError`` itself is
     raised).
 
-    - **T1** Every new connection says ``service.local_hello(target)`` first and passes the answer to
+    - **T1** Every new connection sends ``service.local_hello(target)`` first and passes the response to
       ``service.check_hello`` before anything else is sent; a refusal closes the connection and is ``Unreachable``.
-    - **T2** Requests to one peer arrive in the order of the calls, per lane (control: vote, pre_vote, heartbeat,
+    - **T2** Requests to one peer arrive in the order of the calls, per channel (control: vote, pre_vote, heartbeat,
       read_index, transfer_leader; data: append_entries, forward); a transport that cannot do this sets
       ``pipelined = False``.
     - **T3** A heartbeat or vote never waits behind an append or a snapshot.
-    - **T4** Each call ends within its ``timeout`` seconds with an answer or an ``RPCError``; a late answer is dropped.
+    - **T4** Each call ends within ``timeout`` seconds with a response or an ``RPCError``; a late response is dropped.
     - **T5** When a connection breaks, every call pending on it fails; none is sent twice.
     """
 

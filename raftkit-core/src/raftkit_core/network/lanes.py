@@ -1,4 +1,4 @@
-"""A :class:`RaftNetwork` with two lanes: one for small urgent calls, one for those that may be large (T3)."""
+"""A :class:`RaftNetwork` with a control and a data channel, so that heartbeats and votes never wait behind appends."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ class LaneNetwork(RaftNetwork):
         offer: SnapshotOffer,
         progressed: Callable[[], None],
     ) -> InstallSnapshotResponse:
-        """Send the bytes from ``offer.offset`` on and return the answer; ``progressed`` extends the deadline."""
+        """Send the bytes from ``offer.offset`` on and return the response; ``progressed`` extends the deadline."""
 
     async def _snapshot_offer(self, request: InstallSnapshotRequest, timeout: float) -> SnapshotOffer:
         """Ask for the offset where the stream may start, and for its ticket."""

@@ -1,7 +1,7 @@
 """The in-process network: ``memory:NAME`` is a hub of the running event loop.
 
-Calls use the same frames, lanes and hellos as between processes, so that tests exercise the code that is shipped.
-Scenario tests can add network faults to a hub (``disturbances.py``).
+Calls use the same frames, channels and hellos as between processes, so that tests exercise the code that is shipped.
+Scenario tests can add network faults to a hub (``network/disturbances.py``).
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ DIAL_TIMEOUT = 0.25
 CHUNK_TIMEOUT = 60.0
 """Maximum time in seconds between two chunks of a snapshot."""
 KEEPALIVE_INTERVAL = 0.1
-"""Interval in seconds for checks of an installation after the last chunk."""
+"""Interval in seconds at which a snapshot's sender checks the link while it waits for the receiver."""
 TICKETS_MAX = 64
 
 _hubs: WeakKeyDictionary[asyncio.AbstractEventLoop, dict[str, MemoryHub]] = WeakKeyDictionary()
@@ -69,8 +69,8 @@ class MemoryHub(Disturbances):
         return hubs.setdefault(name, cls(name))
 
     def deliver(self) -> None:
-        """Deliver due frames, then the immediate answers to them. Further frames wait for the next loop turn, so that
-        two busy nodes leave time to other tasks."""
+        """Deliver due frames, then the immediate responses to them. Further frames wait for the next loop iteration, so
+        that two busy nodes leave time to other tasks."""
         try:
             self._deliver_due()
             if self.due:
@@ -81,12 +81,12 @@ class MemoryHub(Disturbances):
                 self.deliver_soon()
 
     def deliver_soon(self) -> None:
-        """Schedule a delivery in the next loop turn."""
+        """Schedule a delivery in the next loop iteration."""
         self.is_delivering = True
         asyncio.get_running_loop().call_soon(self.deliver)
 
     def _deliver_due(self) -> None:
-        """Cork all receiving nodes first, so that each handles its frames from several connections together."""
+        """Deliver due frames inside ``cork``/``uncork``, so that each node processes all its frames as one batch."""
         due, self.due = self.due, []
         for pipe in due:
             pipe.service.cork()
@@ -99,7 +99,7 @@ class MemoryHub(Disturbances):
 
 
 class _Pipe:
-    """One direction of one connection: delivers frames in order, in a later loop turn."""
+    """One direction of one connection: delivers frames in order, in a later loop iteration."""
 
     def __init__(
         self,
@@ -110,14 +110,14 @@ class _Pipe:
     ) -> None:
         self._hub = hub
         self.service = service
-        """The receiving node, which is corked during a delivery."""
+        """The receiving node."""
         self._receive = receive
         self._broken = broken
         self._loop = asyncio.get_running_loop()
         self._ready: list[bytes] = []
-        """Frames for the next loop turn."""
+        """Frames for the next loop iteration."""
         self._late: deque[tuple[float, bytes]] = deque()
-        """Delayed frames and all later ones, with their times."""
+        """Delayed frames and those queued behind them, each with its delivery time."""
         self._timer: asyncio.TimerHandle | None = None
 
     def push(self, frame: bytes) -> None:
@@ -150,7 +150,7 @@ class _Pipe:
             self._timer = None
 
     def flush(self) -> None:
-        """Deliver the ready frames. The receiving node must be corked."""
+        """Deliver the ready frames. Call it between ``cork`` and ``uncork`` of the receiving node."""
         frames, self._ready = self._ready, []
         receive = self._receive
         try:
@@ -179,7 +179,7 @@ class _Pipe:
 
 
 class _MemoryLink(Link):
-    """Connects a lane with a :class:`ServedConnection`, in both directions."""
+    """Connects a :class:`CallLane` with a :class:`ServedConnection`, in both directions."""
 
     unsent_bytes = 0
 
@@ -218,7 +218,7 @@ class _MemoryLink(Link):
             return
         hub = self._hub
         if hub.is_undisturbed:
-            hub.counts[KIND_NAMES[frame[1]]] += 1  # as kind_of
+            hub.counts[KIND_NAMES[frame[1]]] += 1  # `kind_of`, inlined
             self._requests.push(frame)
             return
         try:
@@ -383,7 +383,7 @@ class MemoryNetwork(LaneNetwork):
             await asyncio.sleep(KEEPALIVE_INTERVAL)
 
     def _answer(self, task: asyncio.Task[InstallSnapshotResponse]) -> InstallSnapshotResponse:
-        """Encode and decode the answer, as for other calls."""
+        """Encode and decode the response, as for other calls."""
         if task.cancelled():
             raise NetworkError(f"{self.target} stopped serving while it received a snapshot")
         error = task.exception()

@@ -1,4 +1,4 @@
-"""The answer to one request. Unlike a future, it calls its listener at once, not in the next loop turn."""
+"""The response to one request. Unlike a future, it calls its listener at once, not in the next loop iteration."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ _PENDING, _ANSWERED, _FAILED, _CANCELLED = range(4)
 
 
 class Reply(Generic[T]):
-    """Like a future with one listener, which is called as soon as the answer is set.
+    """Like a future with one listener, which is called as soon as the result is set.
 
     The listener must not raise; an error goes to the loop's exception handler. A reply may be awaited instead, once.
     Subclasses may hold data about the call, which saves an object per call.
     """
 
-    # Class attributes, because every write creates four replies.
+    # Defaults are class attributes, which makes instances cheap: every write creates four replies.
     answered: bool = False
-    """Whether ``outcome`` is the answer."""
+    """Whether ``outcome`` is a result."""
     failed: bool = False
     """Whether ``outcome`` is an error."""
     outcome: Any = None
-    """The answer or the error. For listeners; others call ``result()``."""
+    """The result or the error. For listeners; others call ``result()``."""
     seconds: float = 0.0
     """Duration of the call, if known."""
     _state: int = _PENDING
@@ -32,14 +32,14 @@ class Reply(Generic[T]):
     _argument: Any = None
 
     def done(self) -> bool:
-        """Whether it is answered, failed or cancelled."""
+        """Whether it has succeeded, failed or been cancelled."""
         return self._state != _PENDING
 
     def cancelled(self) -> bool:
         return self._state == _CANCELLED
 
     def set_result(self, value: T) -> None:
-        """Set the answer; ignored if the reply is done."""
+        """Set the result; ignored if the reply is done."""
         if self._state:
             return
         self._state = _ANSWERED
@@ -75,7 +75,7 @@ class Reply(Generic[T]):
             self._listener = None
 
     def result(self) -> T:
-        """The answer. Raises: the error; CancelledError; InvalidStateError if the reply is not done."""
+        """Return the result. Raises: the error; CancelledError; InvalidStateError if the reply is not done."""
         if self._state == _ANSWERED:
             value: T = self.outcome
             return value

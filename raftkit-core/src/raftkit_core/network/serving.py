@@ -1,7 +1,7 @@
-"""The answering side of a connection, for any transport.
+"""The server side of a peer connection, for any transport.
 
-Requests start in the order of arrival and are answered as they finish. Until the service has accepted a hello, no other
-request is accepted (T1). An invalid frame raises ``FrameError``, and the transport closes the connection.
+Requests start in the order of arrival, and responses are sent as they finish. Until the service has accepted a hello,
+no other request is accepted. An invalid frame raises ``FrameError``, and the transport closes the connection.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ logger = logging.getLogger("raftkit_core.network.serving")
 
 
 class Admission(Protocol):
-    """What a transport knows about the peer, beyond its hello."""
+    """A transport's authorization check of a peer, such as by its certificate."""
 
     def check(self, node_id: NodeId, service: RaftService) -> None:
         """Check that the peer may act as ``node_id`` now. Raises: AccessDenied; the connection is then closed."""
@@ -46,7 +46,7 @@ class Admission(Protocol):
 
 
 HANDLER_TIMEOUT = 60.0
-"""Maximum time in seconds for an answer, whatever the caller's timeout."""
+"""Maximum time in seconds for a request handler, whatever the caller's timeout."""
 REQUESTS_MAX = CALLS_MAX + 1024
 """Limit of requests in progress on a connection; reading pauses there. It is above a peer's limit of pending calls,
 because requests that the peer has given up may still run here, and a hello or an append must not wait for them."""
@@ -55,8 +55,8 @@ _HELLO, _FORWARD, _APPEND_ENTRIES = Kind.HELLO, Kind.FORWARD, Kind.APPEND_ENTRIE
 ADMITTED_AGAIN = frozenset({Kind.VOTE, Kind.PRE_VOTE, Kind.READ_INDEX, Kind.FORWARD})
 """These requests check again that the peer is admitted: it may have been removed since its hello."""
 OF_A_LEADER = frozenset({Kind.APPEND_ENTRIES, Kind.HEARTBEAT, Kind.TRANSFER_LEADER})
-"""These check it only for a new leadership: a leader that removes itself must still replicate that and transfer
-leadership."""
+"""These requests check the peer's admission only when its vote changes: a leader that removes itself must still
+replicate that change and transfer leadership."""
 
 
 class _Running:
@@ -115,7 +115,7 @@ class ServedConnection:
 
     def received_many(self, frames: Sequence[FrameBytes]) -> None:
         """Handle frames that arrived together, before this returns. The frames are not used after that. A caller that
-        corks the node itself may call :meth:`received`.
+        batches with ``RaftService.cork`` may call :meth:`received`.
 
         Raises: FrameError; the connection must be closed.
         """
@@ -167,8 +167,8 @@ class ServedConnection:
             self._start(answer, frame.request_id, len(data), frame.timeout_ms)
 
     def _came_before(self, request_id: int) -> bool:
-        """Whether this forwarded request is a repetition, as by a faulty proxy. A forwarded write must not be done
-        twice; other requests are harmless when repeated."""
+        """Whether this forwarded request is a duplicate, as from a faulty proxy. A forwarded write must not run twice;
+        other duplicates are harmless."""
         if request_id <= self._last_forward:
             who = "an unknown peer" if self.peer is None else self.peer.node_id
             logger.warning("a forwarded request of %s came twice: the second is ignored", who)
@@ -187,7 +187,7 @@ class ServedConnection:
             await self._room
 
     async def close(self) -> None:
-        """Cancel every handler and drop its answer. Idempotent."""
+        """Cancel every handler and drop its response. Idempotent."""
         self._closed = True
         self._deadlines.close()
         tasks = [each.future for each in self._running.values() if isinstance(each.future, asyncio.Task)]
@@ -247,13 +247,13 @@ class ServedConnection:
         offset = await service.snapshot_offset(message, peer)
         return offset, self._offer(message, peer)
 
-    # --- Answers ----------------------------------------------------------------------------------------------------
+    # --- Responses --------------------------------------------------------------------------------------------------
 
     def _start(self, awaitable: Awaitable[Any], request_id: int, size: int, timeout_ms: int) -> None:
-        """Answer ``awaitable`` when it is done. Only a coroutine needs a task."""
+        """Send the response when ``awaitable`` is done. Only a coroutine needs a task."""
         self._running_bytes += size
         if isinstance(awaitable, Reply):
-            # The node always answers it in time, if need be with an error.
+            # No deadline is needed: the node always completes a Reply in time, if need be with an error.
             self._replying += 1
             awaitable.then(self._replied, (request_id, size))
             return
@@ -300,7 +300,7 @@ class ServedConnection:
             self._refused()
 
     def _expired(self, serial: int) -> None:
-        """Drop a request whose time is over."""
+        """Drop a request whose deadline has passed."""
         running = self._running.pop(serial)
         self._running_bytes -= running.size
         self._make_room()

@@ -24,7 +24,7 @@ class SharedNetworks:
         return found
 
     def use(self, network: RaftNetworkFactory) -> None:
-        """Call :meth:`leave` once for each call."""
+        """Count one more user of ``network``. Each call needs a matching :meth:`leave`."""
         self._users[network] = self._users.get(network, 0) + 1
 
     async def leave(self, network: RaftNetworkFactory) -> None:
@@ -40,5 +40,5 @@ _of_loops: WeakKeyDictionary[asyncio.AbstractEventLoop, SharedNetworks] = WeakKe
 
 
 def shared_networks() -> SharedNetworks:
-    """Those of the running event loop."""
+    """Return the shared transports of the running event loop."""
     return _of_loops.setdefault(asyncio.get_running_loop(), SharedNetworks())

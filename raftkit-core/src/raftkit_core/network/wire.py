@@ -1,7 +1,7 @@
 """Frames between peers: MessagePack, the same for every transport that ships with raftkit.
 
-A frame is ``[kind, request_id, timeout_ms, body]``. Kinds 0 and 1 are answers (a result, an error) to the request with
-that id; every other kind is a request, whose caller waits ``timeout_ms``. ``body`` is the message.
+A frame is ``[kind, request_id, timeout_ms, body]``. Kinds 0 and 1 are responses (a result, an error) to the request
+with that id; every other kind is a request, whose caller waits ``timeout_ms``. ``body`` is the message.
 
 An append has a special body, because nearly all traffic consists of appends::
 
@@ -72,9 +72,9 @@ _APPEND_ENTRIES = Kind.APPEND_ENTRIES
 _NUMBERS = tuple(range(len(Kind)))
 """Plain integers by kind, which encode faster than enum members."""
 CONTROL_KINDS = frozenset({Kind.HELLO, Kind.HEARTBEAT, Kind.VOTE, Kind.PRE_VOTE, Kind.TRANSFER_LEADER, Kind.READ_INDEX})
-"""Small, urgent requests: the control lane."""
+"""Small, urgent requests, sent on the control channel."""
 DATA_KINDS = frozenset({Kind.HELLO, Kind.APPEND_ENTRIES, Kind.FORWARD, Kind.SNAPSHOT_OFFSET})
-"""Requests that may be large: the data lane."""
+"""Requests that may be large, sent on the data channel."""
 
 
 REQUEST_TYPES: dict[Kind, Any] = {
@@ -141,7 +141,7 @@ def decode_frame(data: FrameBytes) -> Frame:
 
 
 def encode_answer_frame(request_id: int, message: Any) -> bytes:
-    """Encode an answer as a frame."""
+    """Encode a response as a frame."""
     return _encode((0, request_id, 0, message))
 
 
@@ -182,7 +182,7 @@ def encode_answer(message: Any) -> bytes:
 
 
 def decode_answer(kind: Kind, body: bytes | msgspec.Raw) -> Any:
-    """The answer to a request of ``kind``. Raises: FrameError."""
+    """Decode the response to a request of ``kind``. Raises: FrameError."""
     try:
         message = _decode_answer[kind](body)
     except _UNDECODABLE as error:
@@ -192,7 +192,7 @@ def decode_answer(kind: Kind, body: bytes | msgspec.Raw) -> Any:
 
 
 def encode_error(info: ErrorInfo, max_bytes: int | None = None) -> bytes:
-    """The body of an error answer, shortened to at most ``max_bytes``."""
+    """Encode the body of an error response, shortened to at most ``max_bytes``."""
     body = _encode(info)
     limit = TEXT_MAX
     while (max_bytes is not None and len(body) > max_bytes) or len(info.message) > limit:

@@ -37,7 +37,7 @@ T = TypeVar("T")
 
 MAGIC = b"raftkit-backup/1\n"
 MAX_SECTION_BYTES = MAX_ENTRY_BYTES + 4 * 1024 * 1024
-"""Has room for one entry of the maximum size."""
+"""Large enough for one entry of the maximum size."""
 HEADER, ENTRIES, SNAPSHOT, END = b"H", b"L", b"B", b"E"
 
 _FRAME = struct.Struct(">cII")
@@ -167,7 +167,7 @@ class BackupFile:
     def check(self) -> None:
         """Check every byte against the checksums, and the entries against the header.
 
-        Raises: StorageCorrupt, naming the place.
+        Raises: StorageCorrupt, saying where the damage is.
         """
         expected = next_index(self.header.state.last_purged)
         snapshot = hashlib.sha256()

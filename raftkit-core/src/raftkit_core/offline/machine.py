@@ -18,14 +18,15 @@ from raftkit_core.types.snapshot import SnapshotMeta
 
 
 class Standing(msgspec.Struct, frozen=True):
-    """The position of a node's state, and the membership at that position."""
+    """The last applied log id of a node's state, and the membership at that point."""
 
     applied: LogId | None
     membership: StoredMembership
 
 
 async def standing_of(store: OfflineStore, machine: RaftStateMachine, context: AdapterContext) -> Standing:
-    """Where the node would start from: the data of its durable machine, or its snapshot, whichever is newer."""
+    """Return the position that the node would start from: its durable machine's or its snapshot's, whichever is
+    newer."""
     snapshot = await store.snapshots.current()
     found = Standing(None, StoredMembership())
     if snapshot is not None:

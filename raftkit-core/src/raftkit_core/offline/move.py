@@ -5,7 +5,7 @@ the same command continues after an interruption.
 
 - A *restored* store is an older copy, which may miss votes and entries that were acknowledged since. So it gets a new
   store id: as the membership names the old one, a node started on it must first rejoin as a learner (``NeedsRejoin``).
-- A *moved* store is the same store in another place and keeps its store id. The source is durably retired before the
+- A *moved* store is the same store at another location and keeps its store id. The source is durably retired before the
   target may be used, so there are never two of them.
 """
 
@@ -125,7 +125,7 @@ async def restore(
     new_store_id: str,
     progress: ProgressListener = no_progress,
 ) -> Copied:
-    """Fill an empty place from a checked backup, with a new store id.
+    """Restore a checked backup to an empty location, with a new store id.
 
     Raises: IdentityError if there is a store already; StorageError.
     """
@@ -226,7 +226,7 @@ async def finish(target: OfflineStore) -> None:
 
 
 class StoreLocation(msgspec.Struct, frozen=True):
-    """Place of a store. ``url`` is for messages and has no passwords."""
+    """Where a store is: its adapters and their context. ``url`` is for messages and has no passwords."""
 
     log: RaftLogStorage
     snapshots: RaftSnapshotStorage

@@ -1,8 +1,8 @@
-"""Finds the outcome of a session write that was sent several times with one serial.
+"""Decides the outcome of a session write that was sent several times with the same sequence number.
 
-An answer that comes from applying the entry is final: a result, a refusal of the machine, or the remembered outcome of
-an earlier attempt. A refusal before the log is about *its* attempt only: an earlier one without an answer may have been
-applied, or may still be.
+A response that comes from applying the entry is final: a result, a rejection by the state machine, or the remembered
+outcome of an earlier attempt. An error raised before the entry reached the log covers only that attempt: an earlier
+attempt without a response may have been applied, or may still be.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ class Attempts:
 
     @property
     def is_uncertain(self) -> bool:
-        """Whether an attempt got no answer."""
+        """Whether an attempt got no response."""
         return self._lost is not None
 
     def failed(self, error: RaftError) -> RaftError | None:
-        """An attempt ended with ``error``. Returns None to send it again, else the error for the caller."""
+        """Record a failed attempt. Returns None to retry, else the error for the caller."""
         if is_result(error) or isinstance(error, ResultForgotten):
             return error
         if error.outcome == "unknown":

@@ -1,8 +1,8 @@
 """Client sessions as replicated state: open sessions and their remembered results. Pure and deterministic.
 
-For each entry in log order, :meth:`Sessions.admit` decides whether a session write is new and reserves its serial.
-:meth:`Sessions.settle` adds the machine's results. No decision depends on how the log was split into batches, so sizes,
-which depend on results, are also counted in log order.
+For each entry in log order, :meth:`Sessions.admit` decides whether a session write is new and reserves its sequence
+number (``serial``). :meth:`Sessions.settle` adds the state machine's results. No decision may depend on how the log was
+split into batches, so the sizes of results are also counted in log order.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ RESULT_BYTES = 64
 """Overhead counted for each remembered result."""
 
 GIVEN_UP = -1
-"""Checksum of a write that was given up before it arrived. No command has it."""
+"""Marker checksum for a write that its client withdrew before it arrived. No real command has it."""
 
 SESSION_RECORD = b"session/"
 RESULT_RECORD = b"result/"
@@ -68,7 +68,7 @@ class Remembered(msgspec.Struct, array_like=True):
     error: ErrorInfo | None = None
 
     def refusal(self) -> RaftError | None:
-        """The error for a repeated write; None if there is a result."""
+        """The error to return for a retry of this write; None if there is a result."""
         if self.error is not None:
             return from_info(self.error)
         if self.body is None:
@@ -108,12 +108,12 @@ class _Session:
         self.ttl_ms = ttl_ms
         self.floor = floor
         self.results: dict[int, Remembered] = {}
-        """Results by serial, all above ``floor``."""
+        """Results by sequence number, all above ``floor``."""
         self.size_bytes = 0
 
 
 class _Step:
-    """A change of sizes, in log order: the result at ``position`` of the batch is added, or removed (None)."""
+    """A pending size update: remember the result at ``position`` of the batch, or forget one (``position`` is None)."""
 
     __slots__ = ("codec", "position", "remembered", "serial", "session", "session_id")
 
@@ -216,7 +216,7 @@ class Sessions:
         position: int,
     ) -> Remembered | RaftError | None:
         """Return None if the write is new: it goes to the machine, and :meth:`settle` takes its result from
-        ``position``. Otherwise return the outcome of the first write with this serial, or a refusal."""
+        ``position``. Otherwise return the outcome of the first write with this sequence number, or an error."""
         session = self._sessions.get(session_id)
         if session is None:
             return SessionExpired(f"the session {session_id} is not open; the write {serial} was refused")
@@ -254,7 +254,7 @@ class Sessions:
         self, log_id: LogId, session_id: int, serial: int, floor: int, codec: Callable[[Any], bytes]
     ) -> SessionFull | None:
         """Refuse the write ``serial`` if it arrives later: its client no longer wants it. Results up to ``floor`` are
-        acknowledged. The result of the entry ``log_id`` takes the place of the write's."""
+        acknowledged. The result of the entry ``log_id`` is remembered instead of the write's."""
         session = self._sessions.get(session_id)
         if session is None:
             return None
@@ -299,7 +299,7 @@ class Sessions:
     def _keep(self, step: _Step, result: Any, codec: Callable[[Any], bytes]) -> None:
         kept, session = step.remembered, step.session
         if isinstance(result, RaftError):
-            # As in 0.1: the records of all nodes are equal, byte for byte.
+            # Keep the outcome that 0.1 stored: the records of all nodes must be equal, byte for byte.
             kept.error = msgspec.structs.replace(to_info(result), outcome="applied")
         else:
             try:

@@ -30,8 +30,7 @@ class Codec(Protocol):
     - ``decode_commands(bodies) -> list``: as ``decode_command`` for each body, in one call. It raises BadCommand if one
       of them is bad.
     - ``encode_checked(command) -> (body, decoded)``: as ``encode_command``, plus the result of ``decode_command`` for
-    that
-      body, which must not change later. It saves the leader from decoding its own proposals.
+    that body, which must not change later. It saves the leader from decoding its own proposals.
     - ``decode_request(body)``: as ``decode_command``, for a command that is not in the log yet; it may refuse more.
     - ``decode_query(data)``: makes a query from the JSON data of another process. It raises BadCommand.
     - ``optional_types``: commands that it can encode, but that are written only if the machine's ``new_in`` has them.
@@ -147,8 +146,8 @@ class AppliedEntries(Sequence[AppliedEntry]):
 
 
 class NoneRefused(Sequence[T]):
-    """Results of a batch without refusals, which the node can answer faster. A machine may return one if it knows that;
-    the conformance kit checks it."""
+    """Marks the results of a batch in which no command was rejected, so that the node need not scan them for errors. A
+    machine may return a subclass if it is certain of that; the conformance kit checks it."""
 
     __slots__ = ()
 
@@ -228,13 +227,13 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
     durable: bool = False
     codec: Codec
     new_in: ClassVar[Mapping[int, Sequence[Any]]] = {}
-    """What each level from 2 on added: types, enum members, and ``(type, "field")``. Nothing may be removed."""
+    """What each feature level from 2 on added: types, enum members, ``(type, "field")``. Nothing may be removed."""
     oldest_level: ClassVar[int] = 1
-    """The lowest level at which this code can apply commands."""
+    """The lowest feature level at which this code can apply commands."""
     query_type: ClassVar[Any] = None
-    """Type of the queries that other processes may ask. None: they may ask none."""
+    """Type of the queries that remote clients may send; None if they may send none."""
     cluster_level: int = 1
-    """During ``apply``, the cluster's level, the same on every node. New behaviour must depend on it."""
+    """During ``apply``, the cluster's feature level, the same on every node. New behaviour must depend on it."""
 
     async def open(self, context: AdapterContext) -> None:
         """Called once before anything else."""
@@ -294,12 +293,13 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
         return None
 
     def digest_in_steps(self) -> str | Awaitable[str | None] | None:
-        """As :meth:`digest`; this is what a node calls. Override it if ``digest`` answers at once however long it
-        takes: no step of an awaitable may hold the event loop for long."""
+        """The variant of :meth:`digest` that a node calls. Override it if ``digest`` is synchronous and can be slow:
+        return an awaitable that yields to the event loop often."""
         return self.digest()
 
     def query_in_steps(self, query: Any) -> Any:
-        """As :meth:`query`; this is what a node calls. Override it as :meth:`digest_in_steps`."""
+        """The variant of :meth:`query` that a node calls. Override it for slow queries, like
+        :meth:`digest_in_steps`."""
         return self.query(query)
 
 

@@ -1,4 +1,4 @@
-"""Levels of a state machine: which commands, results and state its code knows at each level.
+"""Feature levels of a state machine: which commands, results and state its code knows at each level.
 
 During an upgrade, nodes with older and newer code apply the same log. The newer code declares in ``new_in`` which
 commands, enum members and fields each level added. :class:`Levels` computes a description of everything that is known
@@ -23,7 +23,7 @@ from raftkit_core.errors import ConfigError, LevelMismatch
 from raftkit_core.state_machine.interface import RaftStateMachine
 
 Description: TypeAlias = dict[str, str]
-"""Every part of commands, results and state (``command[add].count``), with its type (``int = 0``)."""
+"""A schema: the type (``int = 0``) of each field path (``command[add].count``) in commands, results and state."""
 
 
 class Difference(NamedTuple):
@@ -61,7 +61,7 @@ class Levels:
         self._types = types
         """The types of ``command``, ``result`` and ``state``."""
         self._described: dict[int, tuple[Description, dict[str, str]]] = {}
-        """The description of each level, once it is asked for: it takes milliseconds."""
+        """Cache of each level's description, which takes milliseconds to compute."""
         self._enters_metadata = False
         self._new: dict[Any, int] = {}
         """The level of each new type and enum member."""
@@ -74,7 +74,7 @@ class Levels:
         for type_ in optional:
             self._new.setdefault(type_, self.newest + 1)
         self.most_needed = max([self.newest, *self._new.values()])
-        """No command needs a higher level."""
+        """The highest level that any command can need."""
         for type_, new in self._new_fields.items():
             info = inspect.type_info(type_)
             order = [new.get(field.name, 1) for field in getattr(info, "fields", ())]
@@ -138,10 +138,10 @@ class Levels:
                 hint="start the newer code that the cluster runs",
             )
 
-    # --- what is read -----------------------------------------------------------------------------------------------
+    # --- descriptions -----------------------------------------------------------------------------------------------
 
     def description(self, level: int) -> Description:
-        """What this code knows at ``level``. Two descriptions are equal if the same bytes mean the same."""
+        """Return this code's schema at ``level``. Equal descriptions mean that the same bytes decode alike."""
         return self._describe(level)[0]
 
     def fingerprint(self, level: int) -> str:
@@ -204,7 +204,7 @@ class Levels:
     # --- values -----------------------------------------------------------------------------------------------------
 
     def needed(self, command: Any) -> int:
-        """The lowest level that can read ``command`` completely. A new field counts only if it has no default value."""
+        """The lowest level that can read all of ``command``. A new field counts only if it differs from its default."""
         level = 1
         for part in _parts(command):
             level = max(level, self._new.get(part if isinstance(part, Enum) else type(part), 1))
@@ -248,8 +248,8 @@ class Levels:
 
 
 def _source(addition: Any) -> str:
-    """An addition as ``new_in`` has it in the code: ``Remove``, ``Colour.BLUE`` or ``(Add, 'note')``. A type may have
-    names of its own for itself and its fields."""
+    """Return an addition as it is written in ``new_in``: ``Remove``, ``Colour.BLUE`` or ``(Add, 'note')``. A type can
+    override this text with a ``name_in_new_in`` method."""
     type_, field = addition if isinstance(addition, tuple) else (addition, None)
     if isinstance(type_, Enum):
         return f"{type(type_).__name__}.{type_.name}"
@@ -260,7 +260,7 @@ def _source(addition: Any) -> str:
 
 
 class _Describer:
-    """Describes types. ``places`` is the description; ``sources`` has the Python name for each part of it."""
+    """Builds a description in ``paths``. ``sources`` has the Python name for each field path."""
 
     def __init__(
         self, level: int, new: Mapping[Any, int], new_fields: Mapping[type, Mapping[str, int]], enters_metadata: bool
@@ -272,10 +272,10 @@ class _Describer:
         self._new = new
         self._new_fields = new_fields
         self._around: dict[type, str] = {}
-        """The types being described, with their places: a type may contain itself."""
+        """The enclosing types with their field paths, to detect recursive types."""
 
     def describe(self, place: str, info: Any) -> str:
-        """Describe ``info``. Parts that may be extended later get their own places below ``place``: fields, enum
+        """Describe ``info``. Parts that may be extended later get their own field paths below ``path``: fields, enum
         members, and types with a tag."""
         match info:
             case inspect.Metadata() if self._enters_metadata:

@@ -22,7 +22,7 @@ _ROOM_LEVELS: Final = 100_000
 _ROOM_BYTES: Final = 64 * 1024 * 1024
 """Stack size for 100,000 levels; msgspec needs less than 500 bytes for each."""
 _ONE_AT_A_TIME = threading.Lock()
-"""Both limits are settings of the whole process."""
+"""Guards the recursion limit and the thread stack size, which are both process-wide."""
 
 
 def with_stack_headroom(function: Callable[[Any], T], argument: Any) -> T:
@@ -89,7 +89,7 @@ def _begin(data: bytes, at: int) -> tuple[int, int]:
 
 
 _HEADS: Final = bytes([*range(0x80, 0xA0), *range(0xDC, 0xE0)])
-"""First bytes of arrays and maps. Their number in ``data`` is an upper limit for the depth."""
+"""MessagePack type bytes of arrays and maps. Counting them in a message gives an upper bound for its depth."""
 _LENGTHS: Final = dict(
     zip((*range(0xC4, 0xCA), *range(0xD9, 0xE0)), (1, 2, 4, 1, 2, 4, 1, 2, 4, 2, 4, 2, 4), strict=True)
 )
@@ -105,5 +105,5 @@ _SIZES: Final = (
     *[0] * 7,
     *[1] * 0x20,  # small negative numbers
 )
-"""Size of a value, by its first byte; 0 if that does not determine it."""
+"""Size of a MessagePack value by its first byte; 0 if that does not determine it."""
 assert len(_SIZES) == 256

@@ -19,9 +19,9 @@ LARGE_ITEMS = 10_000
 PART_ITEMS = 1024
 PART_BYTES = 1024 * 1024
 _PLAIN = {str, bytes, int, float, bool, type(None)}
-"""Values that never change."""
+"""Immutable types."""
 _HEADS = {dict: 0xDE, list: 0xDC}
-"""First byte of a map and of an array in MessagePack with 16 to 65,535 items. The next one is for more."""
+"""MessagePack type bytes of a map and an array with 16 to 65,535 items; add 1 for more items."""
 
 
 def encoded_parts(state: Any, order: Order = None) -> Iterator[bytes]:
@@ -40,7 +40,7 @@ def encoded_parts(state: Any, order: Order = None) -> Iterator[bytes]:
 
 
 def _place_of(large: dict[bytes, dict[Any, Any] | list[Any]], order: Order, attempt: int, value: Any) -> Any:
-    """16 bytes that stand for ``value`` if that is encoded later; else ``value``."""
+    """Return a 16-byte placeholder if ``value`` is a large collection to encode later; else ``value``."""
     if type(value) not in _HEADS or len(value) < LARGE_ITEMS:
         return value
     items = value.values() if type(value) is dict else value
@@ -83,10 +83,10 @@ def _encode(value: Any, order: Order) -> bytes:
 
 
 def _parts(encoded: bytes, large: dict[bytes, Any], order: Order) -> Iterator[bytes]:
-    """``encoded`` with the large collections in their places."""
+    """Yield ``encoded`` in parts, with each placeholder replaced by its collection."""
     start = 0
     for place, name in sorted((encoded.index(name), name) for name in large):
-        head = place - 2  # the type and size of 16 bytes
+        head = place - 2  # the placeholder's two header bytes: type and size
         yield from _cut(encoded[start:head])
         for part in _collection(large[name], order):
             yield from _cut(part) if part else (part,)
@@ -109,7 +109,7 @@ def _collection(collection: dict[Any, Any] | list[Any], order: Order) -> Iterato
         names = iter(collection)
         while run := sorted(islice(names, PART_ITEMS)):
             runs.append(run)
-            yield b""  # a step of its own
+            yield b""  # lets the caller yield to the event loop
         items = heapq.merge(*runs)
     iterator = iter(items)
     while part := list(islice(iterator, PART_ITEMS)):

@@ -8,7 +8,7 @@ from raftkit_core.types.identity import STORE_FORMAT, StoreIdentity
 
 
 def check_store_identity(identity: StoreIdentity | None, context: AdapterContext, location: str) -> None:
-    """Refuse the store of another node or group, or of a newer format (clause L1). A new store (None) is accepted.
+    """Refuse the store of another node or group, or of a newer format. A new store (None) is accepted.
 
     Raises: IdentityError.
     """

@@ -152,7 +152,7 @@ class MemoryLogStorage(RaftLogStorage):
             disk.committed = batch.committed
 
     def _check_batch(self, batch: LogBatch) -> None:
-        """Check clauses L4 and L10: no hole, and ``committed`` within the log after the batch."""
+        """Check that the batch leaves no hole in the log (L4) and keeps ``committed`` within it (L10)."""
         disk = self.disk
         held, entries, committed = disk.entries, batch.entries, batch.committed
         last = held.last_index() if type(held) is EntryLog else held[-1].index if held else -1
@@ -304,7 +304,7 @@ class _MemorySink(SnapshotSink):
 
 
 def _end_of(entries: Sequence[Entry], first: int) -> int:
-    """The last index of ``entries``. Raises: StorageError unless they are consecutive from ``first`` on (L4)."""
+    """Return the last index of ``entries``. Raises: StorageError unless they are consecutive from ``first`` on."""
     last = first + len(entries) - 1
     indexes = list(indexes_of(entries))
     if indexes != list(range(first, last + 1)):

@@ -1,8 +1,8 @@
-"""The file in a node's data folder that says what the node has applied.
+"""The receipts file in a node's data folder: which entries it applied, with which outcomes, to check a later replay.
 
-A receipt is written before a batch is answered, without a sync: it survives a killed process, but a power loss may
-take the last ones. The file is a ring of fixed-size records. Its first record is the entry that the node is about to
-apply after a crash. A record that is torn, or of another store or cluster, fails its checksum and is ignored.
+A receipt is written before a batch's responses are sent, without a sync: it survives a killed process, but a power loss
+may lose the last ones. The file is a ring buffer of fixed-size records. Its first record is the entry that the node is
+about to apply after a crash. A record that is torn, or of another store or cluster, fails its checksum and is ignored.
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ class Receipt(NamedTuple):
 
 
 class ReceiptFile:
-    """A failure of this file never stops the node; it is logged once. ``identity`` gives the store's current one."""
+    """Reads and writes receipts. An IO error is logged once and never stops the node. ``identity`` returns the store's
+    current identity."""
 
     def __init__(self, folder: Path, identity: Callable[[], StoreIdentity]) -> None:
         group = identity().group
@@ -42,7 +43,7 @@ class ReceiptFile:
         self._descriptor: int | None = None
         self._seed = 0
         self._slot = 0
-        """Of the newest receipt."""
+        """Position of the newest receipt in the ring buffer."""
         self._has_failed = False
 
     def read(self) -> tuple[list[Receipt], int | None]:
@@ -88,7 +89,7 @@ class ReceiptFile:
             self._failed(error)
 
     def close(self) -> None:
-        """The next write opens the file again."""
+        """Close the file; the next write opens it again."""
         descriptor, self._descriptor = self._descriptor, None
         if descriptor is not None:
             try:

@@ -1,4 +1,4 @@
-"""The alarm that the state of a node is not what it should be."""
+"""The alarm raised when a node's state differs from that of other nodes, or from its own before a restart."""
 
 from __future__ import annotations
 
@@ -38,6 +38,6 @@ class Divergence(msgspec.Struct, frozen=True):
 
 
 def one_for_each_node(alarms: Iterable[Divergence]) -> list[Divergence]:
-    """The most telling alarm about each node, by node id."""
+    """Return the most significant alarm for each node, sorted by node id."""
     ranked = sorted(alarms, key=lambda each: (each.node, each.is_minority, each.check == OUTCOMES))
     return list({each.node: each for each in ranked}.values())

@@ -15,11 +15,11 @@ from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import Membership
 
 BLANK = 0
-"""Kind: nothing to apply. Every leader begins with one."""
+"""Entry kind: nothing to apply. Every new leader appends one first."""
 NORMAL = 1
-"""Kind: an :class:`Envelope` with a command for a state machine."""
+"""Entry kind: an :class:`Envelope` with a command for a state machine."""
 MEMBERSHIP = 2
-"""Kind: a :class:`Membership`."""
+"""Entry kind: a :class:`Membership`."""
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -311,18 +311,18 @@ def encode_membership(membership: Membership) -> bytes:
 
 
 class _Founding(Membership, frozen=True):
-    """The first entry of a cluster that begins above level 1. It is a valid membership too."""
+    """Payload of entry 0 in a cluster that starts above feature level 1. It also decodes as a plain membership."""
 
     levels: dict[str, int] = {}  # noqa: RUF012 - msgspec copies it
 
 
 def encode_first_membership(membership: Membership, levels: Mapping[str, int]) -> bytes:
-    """The payload of entry 0, with the levels at which the machines begin."""
+    """Encode the payload of entry 0, with the initial feature level of each state machine."""
     return encode_membership(_Founding(membership.configs, membership.nodes, dict(levels)) if levels else membership)
 
 
 def first_levels(entry: Entry) -> dict[str, int]:
-    """The levels that ``entry`` begins a cluster at; empty for every other entry."""
+    """Return the initial feature levels stored in entry 0; empty for any other entry."""
     if entry.index or entry.kind != MEMBERSHIP:
         return {}
     return msgspec.msgpack.decode(entry.payload, type=_Founding).levels

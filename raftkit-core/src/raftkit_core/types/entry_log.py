@@ -1,4 +1,4 @@
-"""Many entries in little memory: columns of payloads and times instead of one object each."""
+"""A compact in-memory log. Each run (consecutive entries of one leader and kind) is stored as columns."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ SHARED_ENTRIES = 64
 """Batches this large are stored without copying."""
 
 FRESH_BATCHES = 64
-"""Sort new batches into runs when there are more than this."""
+"""Merge newly appended batches into runs when this many are pending."""
 FEW_BATCHES = 4
-"""Up to this many are sorted faster one by one."""
+"""Up to this many pending batches are merged one by one, which is faster than in bulk."""
 _index = attrgetter("log_id.index")
 _kind = attrgetter("kind")
 _leader_id = attrgetter("log_id.leader_id")
@@ -93,7 +93,7 @@ class EntryLog(MutableSequence[Entry]):
         self._starts: list[int] = []
         """Number of entries ever stored before each run."""
         self._fresh: list[Sequence[Entry]] = []
-        """New batches, sorted into runs on the next read, or when there are many."""
+        """Newly appended batches, merged into runs on the next read, or when there are many."""
         self._begin = 0
         self._end = 0
         """Positions of the first entry and after the last one; ``_next_index`` is the log index after the last one."""
@@ -113,7 +113,7 @@ class EntryLog(MutableSequence[Entry]):
         return self._next_index - 1 if self._end > self._begin else -1
 
     def newest(self) -> Entries | None:
-        """What was added last, which is read most often; None if it was put into runs meanwhile."""
+        """Return the batch appended last, which is read most often; None if it was already merged into runs."""
         newest = self._fresh[-1] if self._fresh else None
         return newest if isinstance(newest, Entries) else None
 
@@ -153,7 +153,7 @@ class EntryLog(MutableSequence[Entry]):
         return _joined(self._runs[number : bisect_left(starts, stop)], start - before, stop - start)
 
     def head(self, count: int, enough_bytes: float = inf) -> tuple[int, int]:
-        """Number and size of the first entries that have ``enough_bytes`` of payload, at most ``count``."""
+        """Return number and size of the shortest prefix with ``enough_bytes`` of payload, at most ``count`` entries."""
         self._settle()
         found = size_bytes = 0
         for run in self._runs:
@@ -199,7 +199,7 @@ class EntryLog(MutableSequence[Entry]):
         self.extend([entry])
 
     def _settle(self) -> None:
-        """Sort new batches into runs."""
+        """Merge the pending batches into runs."""
         fresh, self._fresh = self._fresh, []
         if len(fresh) > FEW_BATCHES and self._add_singles(fresh):
             return
@@ -218,7 +218,7 @@ class EntryLog(MutableSequence[Entry]):
         self._settle_plain(plain)
 
     def _add_singles(self, batches: Sequence[Any]) -> bool:
-        """Add ``batches`` at once if each is one entry and all form one run, as writes do that come one at a time."""
+        """Add ``batches`` in bulk if each has one entry and all form one run, as with sequential writes."""
         if set(map(type, batches)) != {Entries} or set(map(len, map(_payloads, batches))) != {1}:
             return False
         first, kind = batches[0].first, batches[0].kind

@@ -41,7 +41,7 @@ class StoreIdentity(msgspec.Struct, frozen=True):
     needs_rejoin: str | UnsetType = UNSET
     addresses: StoredMembership | UnsetType = UNSET
     levels: dict[str, StoredLevel] | UnsetType = UNSET
-    """For each machine, the level and description of the code that last worked with a quorum."""
+    """For each state machine, the feature level and schema of the code that last worked with a quorum."""
     skipped: tuple[LogId, ...] | UnsetType = UNSET
     """Entries that are refused instead of applied, because they crash the state machine."""
     needs_index_jump: bool | UnsetType = UNSET
@@ -56,7 +56,7 @@ class StoreIdentity(msgspec.Struct, frozen=True):
 class PeerIdentity(msgspec.Struct, frozen=True):
     """The node at the other end of a connection, from its hello. Passed to every handler of a peer's request.
 
-    ``start`` names the process; "" if it sent none.
+    ``start`` is a random id of the peer's process; "" if it sent none.
     """
 
     node_id: NodeId

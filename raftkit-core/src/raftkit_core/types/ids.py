@@ -20,7 +20,7 @@ RequestId: TypeAlias = int
 """Identifies a waiting request in the engine."""
 
 IoId: TypeAlias = int
-"""Number of a write in the log's queue. ``flushed(io_id)`` covers all writes up to it; 0 means none."""
+"""Sequence number of a queued log write. ``flushed(io_id)`` covers all writes up to it; 0 means none."""
 
 NODE_ID_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z")
 

@@ -56,7 +56,7 @@ class Transaction(msgspec.Struct, frozen=True, tag="transaction", array_like=Tru
 
 
 KV_NEW_IN = {2: [Transaction]}
-"""``new_in`` of a ``kv/1`` machine that applies transactions. A machine without it never gets one."""
+"""Value of ``new_in`` for a ``kv/1`` machine that supports transactions. Other machines never receive one."""
 
 
 class Get(msgspec.Struct, frozen=True):

@@ -1,4 +1,4 @@
-"""Levels of state machines, as sent by nodes and saved in stores."""
+"""Feature levels of state machines (versions of their commands and state), as sent by nodes and saved in stores."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class CodeLevels(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StoredLevel(msgspec.Struct, frozen=True, array_like=True):
-    """A level, and the description of it in the code that last used the store."""
+    """A feature level and its schema (by field path, in ``places``), from the code that last used the store."""
 
     level: int
     places: dict[str, str]

@@ -1,4 +1,4 @@
-"""Places in the lines of names: what locks, semaphores, elections and registries are made of."""
+"""Commands and results for locks, semaphores, elections and registries."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ Capacity: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=MAX_CAPACITY)]
 
 
 class Enter(msgspec.Struct, frozen=True, array_like=True, tag="place_enter"):
-    """Enter the line of ``name``. Sent as a write of a session; its serial names the place.
+    """Request the lock ``name``. Sent as a session write, whose sequence number identifies the lock request.
 
-    ``capacity``: this place accepts at most so many holders, itself included; 0 for any number. ``now_or_never``: do
-    not wait in line.
+    ``capacity``: maximum number of holders that this request accepts, itself included; 0 for no limit.
+    ``now_or_never``: do not queue if the lock is taken.
     """
 
     name: LockName
@@ -29,14 +29,14 @@ class Enter(msgspec.Struct, frozen=True, array_like=True, tag="place_enter"):
 
 
 class Entered(msgspec.Struct, frozen=True, array_like=True):
-    """State of a place. ``token`` is 0 while it waits, and None if it did not enter."""
+    """State of a lock request. ``token`` is 0 while it waits, and None if it was not queued."""
 
     token: int | None
     slot: int = 0
 
 
 class Granted(msgspec.Struct, frozen=True, array_like=True):
-    """A granted place of a session."""
+    """A granted lock request of a session. ``place`` is the request's sequence number."""
 
     place: int
     token: int
@@ -44,7 +44,7 @@ class Granted(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Holder(msgspec.Struct, frozen=True):
-    """A place that is held. ``session`` is the id of its client's session; ``token`` grows with each holder."""
+    """A holder of a lock. ``session`` is the id of its client's session; ``token`` grows with each holder."""
 
     value: bytes
     session: int
@@ -52,7 +52,7 @@ class Holder(msgspec.Struct, frozen=True):
 
 
 class Line(msgspec.Struct, frozen=True, kw_only=True):
-    """The line of a name. ``revision`` grows with each change; of two answers the one with the greater is newer."""
+    """The holders of a lock name and the length of its wait queue. ``revision`` grows with each change."""
 
     name: str
     revision: int

@@ -1,4 +1,4 @@
-"""Messages between peers. Every answer names the sender's store, because only the member's own store counts."""
+"""Messages between peers. Responses carry the sender's store id: only the store named in the membership counts."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class HelloRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HelloResponse(msgspec.Struct, frozen=True, array_like=True):
-    """The answer to a hello, with the identity of the target. ``start`` as in the request."""
+    """The response to a hello, with the identity of the target. ``start`` as in the request."""
 
     cluster: str
     cluster_id: str | None
@@ -172,7 +172,7 @@ class ReadIndexResponse(msgspec.Struct, frozen=True, array_like=True):
 class ForwardRequest(msgspec.Struct, frozen=True, array_like=True):
     """A forwarded operation: its name, and its argument as MessagePack.
 
-    Forwarded once at most: a receiver that does not lead answers ``ForwardToLeader``. ``timeout_ms`` is the remaining
+    Forwarded once at most: a receiver that does not lead returns ``ForwardToLeader``. ``timeout_ms`` is the remaining
     time.
     """
 
@@ -182,6 +182,6 @@ class ForwardRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ForwardResponse(msgspec.Struct, frozen=True, array_like=True):
-    """The operation's result as MessagePack. A failure is sent as the transport's error answer instead."""
+    """The operation's result as MessagePack. A failure is sent as the transport's error response instead."""
 
     body: bytes

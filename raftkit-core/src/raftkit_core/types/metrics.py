@@ -26,7 +26,7 @@ class ServerState(Enum):
 class PeerMetrics(msgspec.Struct, frozen=True):
     """The leader's view of one peer.
 
-    ``lag`` counts entries behind the leader's last; ``last_contact_ms`` is the age of its last answer (None: never).
+    ``lag`` counts entries behind the leader's last; ``last_contact_ms`` is the age of its last response (None: never).
     """
 
     matching: LogId | None = None

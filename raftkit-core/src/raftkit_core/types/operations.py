@@ -80,8 +80,8 @@ class TransferDone(msgspec.Struct, frozen=True, array_like=True):
 class OpenSession(msgspec.Struct, frozen=True, array_like=True, tag="open_session"):
     """Open a client session. Result: :class:`SessionOpened`.
 
-    ``nonce`` is a random text of the caller. If the request is repeated after a lost answer, the same nonce gives the
-    same session while the same node leads. Otherwise the lost session expires.
+    ``nonce`` is a random idempotency key. A retry with the same nonce returns the same session while the same node
+    leads. Otherwise it opens a new session, and the first one expires.
     """
 
     ttl_ms: int = DEFAULT_TTL_MS
@@ -112,15 +112,15 @@ class Evicted(msgspec.Struct, frozen=True, array_like=True):
 
 
 class AcquireLock(msgspec.Struct, frozen=True, array_like=True, tag="enter_place"):
-    """Enter the line of a name, in a client session. Result: ``Entered``, even if it is repeated."""
+    """Request a lock in a client session. Result: ``Entered``, also for a retry."""
 
     enter: Enter
     once: SessionSerial
 
 
 class ReleaseLock(msgspec.Struct, frozen=True, array_like=True, tag="leave_place"):
-    """Leave the place that the session's write ``place`` made, or refuse that write if it arrives later. Result:
-    :class:`LockReleased`, even if there is no such place."""
+    """Release the lock request with the sequence number ``place``, or refuse that request if it arrives later. Result:
+    :class:`LockReleased`, even if there is no such request."""
 
     session: SessionRef
     place: int
@@ -154,7 +154,7 @@ class CompareState(msgspec.Struct, frozen=True, array_like=True, tag="compare_st
 
 
 class StateReport(msgspec.Struct, frozen=True, array_like=True):
-    """``index`` is lower than asked if the node lags. ``digest`` is its latest one, with the index of that."""
+    """``index`` is lower than requested if the node lags. ``digest`` is its latest state digest: (index, digest)."""
 
     index: int
     outcome_hash: int | None
@@ -163,7 +163,7 @@ class StateReport(msgspec.Struct, frozen=True, array_like=True):
 
 
 class MeasureSpace(msgspec.Struct, frozen=True, array_like=True, tag="measure_space"):
-    """Ask any member for its space. Result: :class:`SpaceReport`."""
+    """Ask any member for its free disk space and state size. Result: :class:`SpaceReport`."""
 
 
 class SpaceReport(msgspec.Struct, frozen=True, array_like=True):
@@ -181,11 +181,11 @@ class PrepareLevels(msgspec.Struct, frozen=True, array_like=True, tag="prepare_l
 
 
 class LevelsPrepared(msgspec.Struct, frozen=True, array_like=True):
-    """The mark is durable."""
+    """Response to :class:`PrepareLevels`: the store is durably marked."""
 
 
 class RequestLevel(msgspec.Struct, frozen=True, array_like=True, tag="request_level"):
-    """End the settling time of the level that the encoded command ``body`` needs. Writes nothing. Result:
+    """Raise the feature level that the encoded command ``body`` needs without the usual delay. Writes nothing. Result:
     :class:`LevelReached`, or ``LevelTooLow``, which is retryable while the level rises."""
 
     body: bytes

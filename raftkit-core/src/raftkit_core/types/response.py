@@ -28,7 +28,7 @@ class ClientWriteResponse(msgspec.Struct, Generic[T], frozen=True, eq=False, gc=
 
 
 class QueryAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """An answer to a watched query. It holds for everything up to ``revision``, a log index."""
+    """One result of a watched query. It reflects every change up to the log index ``revision``."""
 
     revision: int
     result: Any = None

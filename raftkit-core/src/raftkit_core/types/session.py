@@ -1,7 +1,7 @@
-"""Client sessions: their names, and the numbers of their writes.
+"""Identifiers of client sessions and of their writes.
 
-A session write takes effect once, however often it is sent. The cluster remembers its result by its *serial*, until the
-client acknowledges it with a greater *floor*.
+A session write takes effect once, however often it is sent. The cluster remembers its result by its sequence number
+(``serial``) until the client acknowledges it by raising ``acknowledged_floor``.
 """
 
 from __future__ import annotations
@@ -45,15 +45,15 @@ class SessionRef(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Owner(msgspec.Struct, frozen=True, array_like=True):
-    """The process that opened a session, by its own account. For display only; empty and 0 if unknown."""
+    """The process that opened a session, as it reported itself. For display only; empty and 0 if unknown."""
 
     host: Annotated[str, msgspec.Meta(max_length=MAX_HOST_CHARS)] = ""
     pid: Annotated[int, msgspec.Meta(ge=0, le=MAX_PID)] = 0
 
 
 class SessionSerial(msgspec.Struct, frozen=True, array_like=True):
-    """Number of a session write, which makes it repeatable. Serials start at 1. Results up to ``acknowledged_floor``
-    may be forgotten, and writes up to it are not applied again."""
+    """The idempotency key of a session write: session and sequence number, starting at 1. Results up to
+    ``acknowledged_floor`` may be forgotten, and writes up to it are not applied again."""
 
     session: SessionRef
     serial: int

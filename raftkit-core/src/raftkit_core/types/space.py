@@ -1,4 +1,4 @@
-"""How much space a node has left, and the calls through which adapters take part in that."""
+"""A node's disk space and quota, and the optional adapter methods for monitoring and freeing space."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ class UsesDisk:
         return None
 
     async def release_disk_space(self) -> None:
-        """Return the space of deleted data to the file system. Called while the disk is nearly full, beside writes."""
+        """Return the space of deleted data to the file system. Called on a nearly full disk; writes continue."""
 
 
 class Space(msgspec.Struct, frozen=True, kw_only=True):
     """The space of one node in bytes; None where it is unknown.
 
-    ``needed_bytes`` must stay free: the reserve, and room for the next snapshot. ``state_bytes`` is the size of the
+    ``needed_bytes`` must stay free: the reserve plus the next snapshot. ``state_bytes`` is the size of the
     state machine's data, and ``quota_bytes`` its limit.
     """
 
@@ -39,7 +39,7 @@ class Space(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def spare_disk_bytes(self) -> int | None:
-        """What writes may still take of the disk; negative if it is too full."""
+        """Disk bytes still available for writes; negative if the disk is too full."""
         return None if self.free_bytes is None else self.free_bytes - self.needed_bytes
 
     @property
@@ -63,7 +63,7 @@ class Space(msgspec.Struct, frozen=True, kw_only=True):
         return f"uses {human_bytes(self.state_bytes or 0)} of its quota of {human_bytes(self.quota_bytes or 0)}"
 
     def warning(self) -> str | None:
-        """What runs short, as the end of a sentence that begins with the node's id; None if nothing does."""
+        """Return the low-space warning, to be printed after the node's id; None if there is enough space."""
         if self.is_disk_low:
             return self.describe_disk()
         return self.describe_quota() if self.is_quota_low else None

@@ -1,11 +1,11 @@
-"""Cancels the own task from outside a block, and tells this cancellation from others."""
+"""A cancel scope: cancels a task while it is inside a block, and tells that cancellation apart from others."""
 
 from __future__ import annotations
 
 import asyncio
 
 INSIST_SECONDS = 0.05
-"""Interval at which an interrupted block is checked for a cancellation that was taken back."""
+"""Interval at which a cancelled block is cancelled again if it has undone the cancellation."""
 
 
 class CancelScope:
@@ -30,8 +30,9 @@ class CancelScope:
             self._soon = asyncio.get_running_loop().call_soon(self._cancel)
 
     def _cancel(self) -> None:
-        """Cancels again if the block takes the cancellation back. aiohttp does that if its own timeout is due at the
-        same moment, as after a pause; a block that retries would then go on without its lock or leadership."""
+        """Cancel the task, and again if the block undoes it (``uncancel``). aiohttp does that if its own timeout is due
+        at the same moment, as after a pause; a block that retries would then continue without its lock or
+        leadership."""
         if self._soon is not None:
             self._soon.cancel()
         if not self._is_requested or self._task.cancelling() <= self._cancelled_before:

@@ -1,8 +1,8 @@
-"""Shares the event loop: work that grows with what is stored or asked for runs in steps.
+"""Cooperative scheduling: long work runs in steps, so that it does not block the event loop.
 
-Callers of :func:`checkpoint` go on in the order of their calls, as many in each turn of the loop as fit. So all their
-steps together leave time for heartbeats, however many callers there are. Work that comes in crowds, such as watches,
-waits in a line of its own, and lines alternate: a write or a new connection does not wait for the whole crowd.
+Callers of :func:`checkpoint` resume in the order of their calls, as many per loop iteration as fit its time budget. So
+their steps together leave time for heartbeats, however many callers there are. Bulk work, such as watches, waits in its
+own queue, and queues are served round robin: a write or a new connection does not wait behind all the watches.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from weakref import WeakKeyDictionary
 
 
 class _Turns:
-    """The steps of one event loop, first come first served in each line."""
+    """Schedules the steps of one event loop: first come, first served within each queue."""
 
     def __init__(self) -> None:
         self._left = 1.0
-        """What is left of this turn."""
+        """Remaining fraction of this loop iteration's time budget."""
         self._waiting: dict[str, deque[tuple[float, asyncio.Future[None]]]] = {}
-        """The lines that are not empty; the first is served next."""
+        """The non-empty queues by name; the first is served next."""
         self._are_called = False
-        """Whether some that waited go on in this turn: nobody may overtake them."""
+        """Whether waiters were woken in this iteration. New callers must then queue, so as not to overtake them."""
         self._is_due = False
 
     async def take(self, share: float, line: str) -> None:
@@ -42,7 +42,7 @@ class _Turns:
             loop.call_soon(self._next, loop)
 
     def _next(self, loop: asyncio.AbstractEventLoop) -> None:
-        """A turn of the loop begins: let those go on for whom it has time."""
+        """Start a loop iteration: reset the budget, and wake as many waiters as it allows."""
         self._is_due = False
         self._left = 1.0
         self._are_called = False
@@ -64,8 +64,8 @@ _turns: WeakKeyDictionary[asyncio.AbstractEventLoop, _Turns] = WeakKeyDictionary
 
 
 async def checkpoint(share: float = 1.0, *, line: str = "") -> None:
-    """Wait until the event loop has time for another step of long work. ``share``: what the step takes of a turn, in
-    which about a millisecond is for such work. ``line``: the name of the line to wait in."""
+    """Wait until the event loop has time for another step of long work. ``share``: the step's fraction of the budget
+    of one loop iteration, which is about a millisecond. ``line``: the name of the queue to wait in."""
     loop = asyncio.get_running_loop()
     turns = _turns.get(loop)
     if turns is None:
@@ -74,7 +74,7 @@ async def checkpoint(share: float = 1.0, *, line: str = "") -> None:
 
 
 async def with_checkpoints(parts: Iterable[bytes]) -> AsyncIterator[bytes]:
-    """Make each of ``parts`` in a turn of its own. Empty ones are left out."""
+    """Yield the non-empty ``parts``, producing one per loop iteration."""
     for part in parts:
         if part:
             yield part

@@ -16,7 +16,7 @@ class Due(Protocol):
 class Deadlines:
     """Calls ``expired(key)`` when an item of ``pending`` is due and still there.
 
-    The timer is set to the earliest deadline and then checks all pending items. Answered calls have left ``pending``
+    The timer is set to the earliest deadline and then checks all pending items. Finished calls have left ``pending``
     before, so they cost nothing more.
     """
 
@@ -42,8 +42,7 @@ class Deadlines:
         self.timer_at = float("inf")
 
     def _fire(self) -> None:
-        """Expire due items, then set the timer again. It may fire early, if its item was already answered, but never
-        late."""
+        """Expire due items, then set the timer again. It may fire early, if its item has finished, but never late."""
         loop = asyncio.get_running_loop()
         self._timer = None
         self.timer_at = float("inf")

@@ -1,4 +1,4 @@
-"""A watch that never ends silently. A plain generator does, after an error or a cancelled wait for its next item."""
+"""An async iterator that survives errors and cancelled waits, after which a plain generator would end silently."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 class LastingWatch(AsyncGenerator[T, None]):
-    """The items of the endless ``batches()``. That is called again after an error, and must continue where it was.
+    """Yields the items of the endless ``batches()``, which is called again after an error and must resume there.
 
     A task reads the next batch; it ends when this object is closed or dropped.
     """

@@ -1,4 +1,4 @@
-"""Await with a limit: give up after a timeout even if the other side ignores cancellation."""
+"""Await with a timeout that holds even if the awaited code ignores cancellation."""
 
 from __future__ import annotations
 
