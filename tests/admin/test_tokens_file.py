@@ -1,4 +1,4 @@
-"""The tokens file under several hands: what one adds or takes away is not undone by another."""
+"""Concurrent changes of the tokens file do not undo each other."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftkit_core.errors import ConfigError
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="POSIX locks")
 
 
-def test_tokens_made_and_revoked_at_the_same_time_are_all_there_or_all_gone(tmp_path: Path) -> None:
+def test_concurrent_token_creations_and_revocations_all_take_effect(tmp_path: Path) -> None:
     path = tmp_path / "tokens"
     for number in range(8):
         new_token(path, f"old{number}", "read")
@@ -34,7 +34,7 @@ def test_tokens_made_and_revoked_at_the_same_time_are_all_there_or_all_gone(tmp_
     assert [entry.name for entry in tmp_path.iterdir()] == ["tokens"], "nothing is left behind"
 
 
-def test_who_cannot_change_the_file_in_time_is_told_and_readers_do_not_wait(
+def test_a_writer_times_out_on_the_file_lock_and_readers_do_not_wait(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tokens_module, "LOCK_SECONDS", 0.05)
@@ -49,7 +49,7 @@ def test_who_cannot_change_the_file_in_time_is_told_and_readers_do_not_wait(
     new_token(path, "app", "read")
 
 
-def test_a_folder_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_a_missing_folder_is_named_in_the_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=str(tmp_path / "none")):
         new_token(tmp_path / "none" / "tokens", "ops", "admin")
     assert os.listdir(tmp_path) == []

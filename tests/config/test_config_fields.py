@@ -35,7 +35,7 @@ def test_a_time_or_a_limit_is_a_whole_number_above_zero(name: str, value: object
 
 
 @pytest.mark.parametrize("name", MAY_BE_ZERO)
-def test_what_is_kept_and_how_far_a_learner_may_lag_may_be_nothing(name: str) -> None:
+def test_log_retention_and_lag_settings_may_be_zero(name: str) -> None:
     assert getattr(Config(**{name: 0}), name) == 0  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match=name):
         Config(**{name: -1})  # type: ignore[arg-type]
@@ -70,7 +70,7 @@ def test_settings_that_cannot_work_are_refused_by_name(settings: dict[str, Any],
 
 
 @pytest.mark.claim("api-validate-errors")
-def test_settings_at_the_edge_of_the_rules_are_taken() -> None:
+def test_settings_at_their_limits_are_accepted() -> None:
     config = Config(
         heartbeat_interval_ms=250, leader_lease_ms=500, election_timeout_min_ms=500, election_timeout_max_ms=501
     )

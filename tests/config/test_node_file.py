@@ -1,4 +1,4 @@
-"""``raftkit.toml``: what it may say, and what every mistake in it is told."""
+"""``raftkit.toml``: valid settings, and the error for each kind of mistake."""
 
 from __future__ import annotations
 

@@ -33,6 +33,6 @@ def test_sizes_are_read_as_bytes(text: str | int, expected: int) -> None:
 
 @pytest.mark.claim("api-parseerror-invalidsnapshotpolicy-invalidnumber")
 @pytest.mark.parametrize("text", ["", "s", "5 parsecs", "-5s", "0.5ms", "1e3s", "٣s", -1, 1.5, True, None])
-def test_what_is_no_duration_is_refused(text: object) -> None:
+def test_an_invalid_duration_is_refused(text: object) -> None:
     with pytest.raises(ValueError, match="expected a duration like 250ms"):
         parse_duration_ms(text)  # type: ignore[arg-type]

@@ -110,7 +110,7 @@ def test_a_delete_removes_the_key_and_an_absent_one_changes_nothing() -> None:
         (CompareAndSet("none", b"", b"new"), False),
     ],
 )
-def test_a_precondition_decides_and_a_refusal_is_a_result_that_changes_nothing(command: Any, accepted: bool) -> None:
+def test_a_failed_precondition_is_a_result_and_changes_nothing(command: Any, accepted: bool) -> None:
     machine = _machine(Put("old", b"v"))
     before = machine.digest()
     result = _apply(machine, 2, command)
@@ -311,7 +311,7 @@ SOME_COMMANDS = st.builds(
 
 @settings(max_examples=40)
 @given(st.integers(0, 2**32))
-async def test_snapshots_are_views_of_their_moments_whatever_happens_until_they_are_written(seed: int) -> None:
+async def test_a_snapshot_is_unaffected_by_later_commands(seed: int) -> None:
     """Commands are applied, other snapshots asked for, read on, given up, and the machine is restored meanwhile."""
     random = Random(seed)
     machine, index = KvStateMachine(), 0

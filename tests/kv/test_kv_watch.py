@@ -62,7 +62,7 @@ async def test_events_come_in_log_order_with_value_and_revision() -> None:
     assert watch.position == 4
 
 
-async def test_only_the_prefix_and_only_from_the_revision_inside_a_batch() -> None:
+async def test_a_watch_filters_by_prefix_and_can_start_inside_a_batch() -> None:
     ring = ChangeRing()
     feed(ring, Put("a/1", b""), Put("b/1", b""), Put("a/2", b""), Put("a/3", b""))
     assert keys(await KvWatch(ring, "a/", 2).take()) == ["a/2@3", "a/3@4"]
@@ -76,7 +76,7 @@ async def test_a_command_without_a_change_causes_no_event() -> None:
     assert keys(await KvWatch(ring, "", 1).take()) == ["a@3"]
 
 
-async def test_without_a_revision_it_begins_with_the_next_change() -> None:
+async def test_a_watch_without_a_revision_starts_with_the_next_change() -> None:
     ring = ChangeRing()
     feed(ring, Put("before", b""))
     watch = KvWatch(ring)
@@ -195,7 +195,7 @@ async def test_closing_ends_every_reader_with_stopped() -> None:
         await taking
 
 
-async def test_what_was_decoded_for_a_reader_is_not_kept_for_the_whole_history() -> None:
+async def test_the_cache_of_decoded_batches_is_bounded() -> None:
     ring = ChangeRing()
     for _ in range(200):
         feed(ring, Put("a", b""), size=10_000)

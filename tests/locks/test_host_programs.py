@@ -231,7 +231,7 @@ def test_a_command_gets_descriptors_and_signals(locked):
 @process
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL, signal.SIGSTOP])
-def test_a_daemon_of_the_command_holds_the_lock_and_ends_before_it_is_free(locked, raft, number):
+def test_a_daemon_child_of_the_command_is_stopped_before_the_lock_is_released(locked, raft, number):
     command = locked("setsid sleep 100 & echo $!", "--ttl", "3s")
     daemon = int(command.stdout.readline())
     assert "waiting for processes that it started" in command.stdout.readline()
@@ -284,7 +284,7 @@ def test_a_waiter_that_a_signal_ends_leaves_the_queue(locked, raft, name):
 
 @process
 @pytest.mark.parametrize("state", ["closed", "full"])
-def test_descendants_finish_whatever_has_become_of_standard_error(locked, state):
+def test_descendants_finish_even_if_standard_error_is_unusable(locked, state):
     reading, writing = os.pipe()
     with open(reading, "rb") as reader, open(writing, "wb") as writer:
         if state == "closed":
@@ -348,7 +348,7 @@ def test_a_blocking_watch_that_has_raised_continues_where_it_was(raft, monkeypat
     assert next(changes).key == "b"
 
 
-def test_release_does_not_end_a_block(raft):
+def test_release_does_not_release_the_lock_of_a_with_block(raft):
     lock = raft.lock("job")
     with lock as held, ThreadPoolExecutor(1) as pool:
         assert not pool.submit(lock.release).result()

@@ -55,7 +55,7 @@ async def test_a_session_closes_during_a_keep_alive(monkeypatch: pytest.MonkeyPa
         await asyncio.wait_for(session.close(), 5)
 
 
-async def test_a_registration_ends_while_it_comes_back(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_registration_can_be_released_while_it_registers_again(monkeypatch: pytest.MonkeyPatch) -> None:
     async with memory_cluster(3) as cluster, asyncio.timeout(30), cluster.raft("n2").register("web", b"me"):
         monkeypatch.setattr(cluster.raft("n2")._place_keeper(), "enter", Request())
         cluster.hub.isolate("n2")

@@ -37,7 +37,7 @@ async def roles(cluster):
 
 
 @pytest.mark.parametrize(("change", "seconds"), [("transfer", 15), ("kill", 26)])
-async def test_only_a_transfer_passes_on_the_remaining_time(change, seconds):
+async def test_only_a_leadership_transfer_passes_on_the_remaining_session_ttl(change, seconds):
     async with memory_cluster(3) as cluster:
         leader, other, _ = await roles(cluster)
         await (await leader.lock("job").acquire()).session.abandon()
@@ -140,7 +140,7 @@ async def test_a_session_that_an_outage_left_behind_is_closed_once_its_work_has_
             await lock.release()
 
 
-async def test_a_waiter_without_a_quorum_waits_as_long_as_it_was_told():
+async def test_a_waiter_without_a_quorum_waits_for_its_whole_timeout():
     async with memory_cluster(3) as cluster:
         cluster.hub.isolate("n2")
         began = now()

@@ -42,7 +42,7 @@ async def test_a_write_after_the_block_is_refused() -> None:
 
 
 @virtual_time
-async def test_a_write_under_way_does_not_land_under_the_next_holder(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_write_in_flight_is_not_applied_under_the_next_holder(monkeypatch: pytest.MonkeyPatch) -> None:
     async with memory_cluster(3) as cluster:
         async with cluster.raft("n1").lock("report") as held:
             send = held.session._send_write
@@ -85,7 +85,7 @@ async def test_gather_over_two_locks_of_which_one_times_out_keeps_neither() -> N
 
 @virtual_time
 @pytest.mark.parametrize("kind", ["elect", "register"])
-async def test_a_task_that_is_cancelled_at_any_step_leaves_no_place(kind: str) -> None:
+async def test_a_task_cancelled_at_any_step_leaves_no_lock_request(kind: str) -> None:
     async with memory_cluster(1) as cluster:
         raft = await cluster.leader()
 
@@ -139,7 +139,7 @@ async def test_a_standby_does_not_remember_the_grants_of_its_other_locks() -> No
         async with raft.elect("boss"):
             standby = asyncio.create_task(token_of(raft.elect("boss")))
             await asyncio.gather(*(token_of(raft.lock("report")) for _ in range(50)))
-            assert len(raft._place_keeper()._hearing._heard) < 5
+            assert len(raft._place_keeper()._poll._received) < 5
         await standby
 
 
@@ -151,7 +151,7 @@ async def test_a_task_cannot_wait_for_its_own_slot_of_a_semaphore() -> None:
 
 
 @virtual_time
-async def test_each_limit_refuses_by_name_and_what_is_held_stays() -> None:
+async def test_each_limit_error_names_the_limit_and_held_locks_stay() -> None:
     async with memory_cluster(1) as cluster, AsyncExitStack() as stack:
         raft = await cluster.leader()
         for refused, said in (

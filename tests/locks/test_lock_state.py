@@ -1,4 +1,4 @@
-"""Places in the lines of names: the grant rule, tokens, slots and limits, on every replica alike."""
+"""The lock table: the grant rule, tokens, slots and limits, equal on every replica."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class Replica:
         return [] if line is None else list(line.held)
 
 
-def test_the_first_session_gets_the_lock_and_the_next_one_when_it_leaves() -> None:
+def test_the_first_session_gets_the_lock_and_the_next_one_after_the_release() -> None:
     replica = Replica()
     ann, ben = replica.open(), replica.open()
 
@@ -88,7 +88,7 @@ def test_the_first_session_gets_the_lock_and_the_next_one_when_it_leaves() -> No
     assert replica.system.places.line("lock/a") is None
 
 
-def test_who_will_not_wait_never_stands_in_line() -> None:
+def test_a_non_blocking_request_is_never_queued() -> None:
     replica = Replica()
     ann, ben = replica.open(), replica.open()
     replica.apply(Enter("lock/a"), ann, 1)
@@ -99,7 +99,7 @@ def test_who_will_not_wait_never_stands_in_line() -> None:
     assert replica.apply(Enter("lock/a", now_or_never=True), ben, 2) == (replica.index, 0)
 
 
-def test_an_enter_that_arrives_after_its_leave_is_refused_although_earlier_writes_are_under_way() -> None:
+def test_a_request_that_arrives_after_its_release_is_refused_while_earlier_writes_are_pending() -> None:
     replica = Replica()
     ann = replica.open()
 
@@ -111,7 +111,7 @@ def test_an_enter_that_arrives_after_its_leave_is_refused_although_earlier_write
     assert [*replica.system.places.names()] == ["lock/b"]
 
 
-def test_places_end_with_their_session_before_others_are_granted() -> None:
+def test_lock_requests_end_with_their_session_before_others_are_granted() -> None:
     replica = Replica()
     ann, ben, cid = replica.open(), replica.open(), replica.open()
     for session in (ann, ben, cid):
@@ -140,7 +140,7 @@ def test_the_smallest_capacity_among_the_holders_counts_and_nobody_overtakes() -
     assert replica.holders("semaphore/a") == [(session, 4)]
 
 
-def test_a_registry_has_room_for_everybody() -> None:
+def test_a_registry_grants_every_request() -> None:
     replica = Replica()
     session = replica.open()
     for serial in range(1, 20):
@@ -148,7 +148,7 @@ def test_a_registry_has_room_for_everybody() -> None:
     assert len(replica.holders("register/web")) == 19
 
 
-def test_limits_refuse_by_name() -> None:
+def test_limit_errors_name_the_limit() -> None:
     replica = Replica()
     replica.system.places.limits = Limits(session_requests=2, places=3)
     ann, ben = replica.open(), replica.open()
@@ -172,13 +172,13 @@ def test_bad_commands_are_refused_and_change_nothing(command: SystemCommand) -> 
     assert len(replica.system.places) == 0
 
 
-def test_a_place_needs_a_session() -> None:
+def test_a_lock_request_needs_a_session() -> None:
     replica = Replica()
     assert isinstance(replica.apply(Enter("lock/a")), CommandRejected)
     assert isinstance(replica.apply(Enter("lock/a"), 99, 1), SessionExpired)
 
 
-def test_below_its_level_the_new_commands_are_refused_in_the_words_of_older_members() -> None:
+def test_below_their_feature_level_lock_commands_get_the_same_error_as_on_older_members() -> None:
     replica = Replica(level=1)
     session = replica.open()
     refused = replica.apply(Enter("lock/a"), session, 1)
@@ -186,7 +186,7 @@ def test_below_its_level_the_new_commands_are_refused_in_the_words_of_older_memb
     assert "has a command for system/1 that this version does not know" in refused.message
 
 
-def test_a_new_cluster_continues_above_the_tokens_of_the_one_it_was_made_from() -> None:
+def test_a_restored_cluster_grants_tokens_above_those_of_the_original() -> None:
     replica = Replica()
     session = replica.open()
     assert replica.apply(RaiseTokens("one", 5)) == TOKENS_APART
@@ -198,7 +198,7 @@ def test_a_new_cluster_continues_above_the_tokens_of_the_one_it_was_made_from() 
 
 def test_a_damaged_record_is_reported() -> None:
     for key in (b"place/short", places_module.LOCK_RECORD + bytes(16)):
-        with pytest.raises(StorageCorrupt, match="place"):
+        with pytest.raises(StorageCorrupt, match="lock request"):
             LockTable.from_records({key: b"\x01"})
 
 

@@ -32,7 +32,7 @@ async def values(raft: Raft, name: str) -> list[bytes]:
     return [member.value for member in await raft.members(name)]
 
 
-async def test_a_lock_is_handed_over_within_milliseconds_with_a_greater_token() -> None:
+async def test_a_released_lock_passes_to_the_next_waiter_at_once_with_a_greater_token() -> None:
     async with memory_cluster(3) as cluster:
         loop = asyncio.get_running_loop()
         tokens: list[int] = []
@@ -55,7 +55,7 @@ async def test_a_lock_is_handed_over_within_milliseconds_with_a_greater_token() 
         assert tokens == sorted(set(tokens))
 
 
-async def test_who_does_not_get_it_in_time_leaves_nothing_behind() -> None:
+async def test_a_timed_out_waiter_leaves_no_lock_request() -> None:
     async with memory_cluster(3) as cluster:
         leader, second, third = clients(cluster)
         async with leader.lock("report"):
@@ -175,7 +175,7 @@ async def test_a_semaphore_gives_each_holder_a_slot_of_its_own() -> None:
         await asyncio.gather(*(work() for _ in range(10)))
 
 
-async def test_everybody_finds_who_is_elected() -> None:
+async def test_every_client_sees_the_elected_holder() -> None:
     async with memory_cluster(3) as cluster:
         leader, second, third = clients(cluster)
         assert await third.elected("scheduler") is None
@@ -185,7 +185,7 @@ async def test_everybody_finds_who_is_elected() -> None:
         assert await leader.elected("scheduler") is None
 
 
-async def test_a_registry_shows_who_is_there_to_those_who_watch() -> None:
+async def test_watchers_of_a_registry_see_its_members() -> None:
     async with memory_cluster(3) as cluster:
         leader, second, third = clients(cluster)
         seen: list[list[bytes]] = []
@@ -224,7 +224,7 @@ async def test_a_registration_comes_back_after_its_session_was_lost() -> None:
             assert await values(leader, "web") == [b"two"]
 
 
-async def test_who_waits_gets_the_lock_after_leaders_died() -> None:
+async def test_a_waiter_gets_the_lock_after_leader_crashes() -> None:
     async with memory_cluster(3) as cluster:
         leader, holder, waiter = clients(cluster)
         release = asyncio.Event()
@@ -287,7 +287,7 @@ async def test_a_write_of_a_lost_lock_is_refused_in_log_order() -> None:
 
 
 @pytest.mark.usefixtures("founded_at_level_1")
-async def test_a_member_that_holds_the_level_is_named() -> None:
+async def test_the_error_names_the_member_that_holds_back_the_feature_level() -> None:
     async with memory_cluster(2) as cluster:
         config = cluster.config
         await cluster.stop("n2")

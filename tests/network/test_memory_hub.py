@@ -1,4 +1,4 @@
-"""The in-process network keeps the clauses T1 to T5, and loses, delays and refuses what it is told to."""
+"""The in-process network keeps the ``RaftNetwork`` contract, and drops, delays and refuses messages on demand."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ async def pair() -> AsyncIterator[Pair]:
         await made.target.close()
 
 
-async def test_every_kind_of_call_is_answered_and_hello_comes_first_on_each_lane() -> None:
+async def test_every_kind_of_call_gets_a_response_and_hello_comes_first_on_each_channel() -> None:
     async with pair() as p:
         assert await p.net.append_entries(append(0), 1) == Success(p.service.store_id, LogId(LEADER, 0))
         assert await p.net.heartbeat(BEAT, 1) == Success(p.service.store_id, None)
@@ -100,8 +100,8 @@ async def test_calls_arrive_in_the_order_they_were_made_also_before_the_connecti
         assert p.service.count("hello") == 1
 
 
-async def test_what_was_called_off_before_the_connection_is_open_does_not_leave() -> None:
-    """A node that fails calls everything off; a heartbeat that waited for a hello must not be sent after that (S28)."""
+async def test_a_call_cancelled_before_the_connection_opens_is_not_sent() -> None:
+    """A failed node cancels its calls; a heartbeat that waited for a hello must not be sent after that."""
     async with pair() as p:
         called_off, kept = p.net.heartbeat(BEAT, 1), p.net.heartbeat(BEAT, 1)
         called_off.cancel()
@@ -111,7 +111,7 @@ async def test_what_was_called_off_before_the_connection_is_open_does_not_leave(
         assert p.net._control._call_bytes == 0
 
 
-async def test_a_frame_that_cannot_be_delivered_ends_the_connection_rather_than_leave_a_hole_in_it() -> None:
+async def test_an_undeliverable_frame_closes_the_connection() -> None:
     async with pair() as p:
         await p.net.append_entries(append(0), 1)
         told: list[dict[str, Any]] = []
@@ -160,7 +160,7 @@ async def test_a_heartbeat_overtakes_an_append_that_is_delayed() -> None:
         await slow
 
 
-async def test_a_delayed_message_is_not_overtaken_on_its_lane() -> None:
+async def test_a_delayed_message_is_not_overtaken_on_its_channel() -> None:
     async with pair() as p:
         delays = iter([2.0, None, None])
         p.hub.pre_hook = lambda src, dst, kind, message: next(delays) if kind == "append_entries" else None
@@ -169,7 +169,7 @@ async def test_a_delayed_message_is_not_overtaken_on_its_lane() -> None:
 
 
 @pytest.mark.claim("api-unreachable")
-async def test_nobody_there_is_unreachable_and_the_next_call_tries_again() -> None:
+async def test_an_absent_peer_is_unreachable_and_the_next_call_dials_again() -> None:
     async with pair() as p:
         await p.target.stop_serving("default")
         with pytest.raises(Unreachable, match="no node serves"):
@@ -202,7 +202,7 @@ async def test_an_answer_from_the_wrong_node_is_refused_before_anything_else_is_
         assert p.service.count("append_entries") == 0
 
 
-async def test_hello_gives_who_is_there_afresh_each_time() -> None:
+async def test_each_hello_returns_the_current_identity_of_the_peer() -> None:
     async with pair() as p:
         assert (await p.net.hello(1)).cluster_id is None
         p.service.cluster_id = "c1"
@@ -260,7 +260,7 @@ async def test_a_broken_connection_fails_everything_pending_and_nothing_is_sent_
         assert p.service.count("append_entries") == 5
 
 
-async def test_closing_fails_what_is_pending_and_refuses_what_comes_later() -> None:
+async def test_closing_fails_pending_calls_and_refuses_new_ones() -> None:
     async with pair() as p:
         p.service.reactions["append_entries"] = lambda request: asyncio.get_running_loop().create_future()
         call = p.net.append_entries(append(0), 60)
@@ -349,7 +349,7 @@ async def test_a_client_call_raises_the_peers_own_error_and_a_raft_call_a_remote
 
 
 @pytest.mark.claim("api-remoteerror-fatal", "api-rpcerror-family-streamingerror")
-async def test_a_dead_peer_never_reads_as_if_this_node_were_dead() -> None:
+async def test_a_fatal_error_of_a_peer_is_not_raised_as_this_nodes_own() -> None:
     async with pair() as p:
 
         def dead(request: Any) -> Any:
@@ -438,8 +438,8 @@ async def test_closing_ends_a_snapshot_under_way() -> None:
             await call
 
 
-async def test_nodes_that_answer_each_other_at_once_leave_time_to_everybody_else() -> None:
-    """An answer may come back in the turn of its request; what the caller says to that has a turn of its own."""
+async def test_busy_nodes_do_not_starve_other_tasks() -> None:
+    """A response may arrive in the loop iteration of its request; the next request waits for a later one."""
     async with pair() as p:
         await p.net.append_entries(append(0), 1.0)
         exchanges = 0

@@ -1,4 +1,4 @@
-"""An answer that is told at once (``network/reply.py``)."""
+"""``Reply``: a future that calls its listener at once (``network/reply.py``)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from raftkit_core.network.reply import Reply
 
 
-def test_the_listener_is_called_when_it_is_answered_and_once() -> None:
+def test_the_listener_is_called_once_when_the_result_is_set() -> None:
     reply: Reply[int] = Reply()
     told: list[int] = []
     reply.then(lambda done, _: told.append(done.result()))
@@ -22,7 +22,7 @@ def test_the_listener_is_called_when_it_is_answered_and_once() -> None:
     assert (reply.done(), reply.cancelled(), reply.exception()) == (True, False, None)
 
 
-def test_a_listener_of_an_answered_one_is_called_at_once() -> None:
+def test_the_listener_of_a_finished_reply_is_called_at_once() -> None:
     reply: Reply[int] = Reply()
     reply.set_exception(ValueError("no"))
     told: list[BaseException | None] = []
@@ -32,7 +32,7 @@ def test_a_listener_of_an_answered_one_is_called_at_once() -> None:
         reply.result()
 
 
-def test_a_cancelled_one_tells_nobody() -> None:
+def test_a_cancelled_reply_does_not_call_its_listener() -> None:
     reply: Reply[int] = Reply()
     reply.then(lambda _done, _: pytest.fail("told"))
     reply.cancel()
@@ -42,12 +42,12 @@ def test_a_cancelled_one_tells_nobody() -> None:
         reply.exception()
 
 
-def test_it_gives_nothing_before_the_end() -> None:
+def test_a_pending_reply_has_no_result() -> None:
     with pytest.raises(asyncio.InvalidStateError):
         Reply[int]().result()
 
 
-async def test_it_can_be_awaited_and_a_cancelled_caller_cancels_it() -> None:
+async def test_a_reply_can_be_awaited_and_is_cancelled_with_its_caller() -> None:
     early: Reply[int] = Reply()
     early.set_result(1)
     assert await early == 1
@@ -67,7 +67,7 @@ async def test_it_can_be_awaited_and_a_cancelled_caller_cancels_it() -> None:
     assert never.cancelled()
 
 
-async def test_what_a_listener_raises_stops_nobody_else() -> None:
+async def test_an_exception_in_a_listener_does_not_propagate() -> None:
     heard: list[dict[str, Any]] = []
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(lambda _, context: heard.append(context))

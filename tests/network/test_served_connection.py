@@ -1,4 +1,4 @@
-"""The answering half of a connection: what comes twice."""
+"""The server side of a peer connection: duplicate requests, hellos and batches."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def test_a_forwarded_request_that_comes_twice_is_carried_out_once() -> Non
     await connection.close()
 
 
-async def test_what_changes_nothing_the_second_time_may_come_twice() -> None:
+async def test_idempotent_requests_may_be_duplicated() -> None:
     service = RecordingService("n1")
     connection, arrive = await served(service, RecordingService("n2"))
     for _ in range(2):
@@ -72,7 +72,7 @@ async def test_before_hello_nothing_is_even_decoded() -> None:
     await connection.close()
 
 
-async def test_an_answer_that_is_there_is_sent_before_the_frames_it_came_with_are_done() -> None:
+async def test_a_ready_response_is_sent_before_the_rest_of_the_batch_is_handled() -> None:
     class AtOnce(RecordingService):
         def read_index(self, request: ReadIndexRequest, peer: PeerIdentity) -> asyncio.Future[ReadIndexResponse]:
             future: asyncio.Future[ReadIndexResponse] = asyncio.get_running_loop().create_future()

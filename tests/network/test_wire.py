@@ -110,14 +110,14 @@ def test_the_bytes_of_frames_and_small_messages_are_pinned() -> None:
 
 
 @pytest.mark.parametrize("around", [-2, -1, 0, 1, 60_000])
-def test_a_frame_is_the_same_bytes_however_large(around: int) -> None:
+def test_small_and_large_frames_are_encoded_alike(around: int) -> None:
     body = msgspec.msgpack.encode(b"x" * (wire.JOINED_BYTES_MIN + around))
     for request_id, timeout_ms in ((0, 0), (300, 70_000), (wire.INT_MAX, wire.INT_MAX)):
         whole = msgspec.msgpack.encode((3, request_id, timeout_ms, msgspec.Raw(body)))
         assert wire.encode_frame(3, request_id, timeout_ms, body) == whole
 
 
-def test_what_is_decoded_keeps_nothing_of_the_frame() -> None:
+def test_decoded_messages_do_not_reference_the_frame_buffer() -> None:
     forward = ForwardRequest("write", b"command" * 100, 5)
     for kind, message in ((Kind.APPEND_ENTRIES, APPEND), (Kind.FORWARD, forward)):
         memory = bytearray(wire.encode_frame(kind, 5, 100, wire.encode_request(kind, message)))
@@ -135,12 +135,12 @@ def test_every_request_survives_a_frame(kind: Kind, message: Any) -> None:
 
 
 @pytest.mark.parametrize(("kind", "message"), ANSWERS, ids=[type(message).__name__ for _, message in ANSWERS])
-def test_every_answer_survives_a_frame(kind: Kind, message: Any) -> None:
+def test_every_response_survives_a_frame(kind: Kind, message: Any) -> None:
     frame = wire.decode_frame(wire.encode_frame(Kind.ANSWER, 5, 0, wire.encode_answer(message)))
     assert wire.decode_answer(kind, frame.body) == message
 
 
-def test_an_error_answer_is_shortened_until_it_fits_its_lane() -> None:
+def test_an_error_response_is_shortened_to_fit_its_channel() -> None:
     info = ErrorInfo("FORWARD_TO_LEADER", "x" * 10_000, hint="y" * 10_000, leader="n1", leader_node=Node("p" * 9000))
     body = wire.encode_error(info, 4000)
     assert len(body) <= 4000
@@ -162,7 +162,7 @@ MEMBERS = encode_membership(Membership.of([["n1"]], {"n1": Node("http://n1:1")})
         MEMBERS.replace(b"n1", b"\xff1", 1),
     ],
 )
-def test_an_entry_of_membership_that_is_none_is_refused_before_it_can_count(payload: bytes) -> None:
+def test_an_invalid_membership_entry_is_refused_at_decoding(payload: bytes) -> None:
     """A membership is in force as soon as it is appended: the engine must be able to rely on what it finds."""
     entries = [Entry(LogId(T1, 7), 0, MEMBERSHIP, MEMBERS), Entry(LogId(T1, 8), 0, MEMBERSHIP, payload)]
     body = wire.encode_append(AppendEntriesRequest(VOTE, PREV, entries, None, 500))
@@ -189,7 +189,7 @@ def test_any_append_round_trips(steps: list[tuple[int, int, bytes]], start: int 
     assert wire.encode_append(read_back) == body, "what a log gives is written as what was put in"
 
 
-def test_what_was_proposed_together_is_encoded_as_the_list_it_is() -> None:
+def test_a_column_batch_is_encoded_like_the_list_of_its_entries() -> None:
     proposed = Entries(LogId(T1, 7), 5, NORMAL, [b"a", b"", b"ccc"])
     assert (proposed.size_bytes, proposed) == (
         4,

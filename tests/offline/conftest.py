@@ -1,4 +1,4 @@
-"""Stores to look at, copy and recover: one log in several adapters, and a storage that dies at a chosen write."""
+"""Fixtures for offline tools: one log in several adapters, and a storage that crashes at a chosen write."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stopped stores are told where the members are now; the log learns it from the next leader."""
+"""New member addresses are saved in stopped stores; the next leader writes them to the log."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def tell(cluster: MemoryCluster, addresses: dict[str, Node]) -> None:
 
 
 @pytest.mark.virtual_time
-async def test_nodes_find_each_other_where_their_stores_were_told_and_keep_votes_and_stores() -> None:
+async def test_nodes_reconnect_at_the_new_addresses_and_keep_votes_and_stores() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
         await cluster.applied((await leader.write(Put("k", b"v"))).log_id.index)

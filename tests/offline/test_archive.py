@@ -58,7 +58,7 @@ def write(
     return path.read_bytes()
 
 
-def test_the_format_is_the_golden_file_s(tmp_path: Path) -> None:
+def test_the_backup_format_matches_the_golden_file(tmp_path: Path) -> None:
     golden = bytes.fromhex("".join(GOLDEN.read_text().split()))
     assert write(tmp_path / "n1.backup").hex(" ", 4) == golden.hex(" ", 4)
     backup = BackupFile(tmp_path / "n1.backup")
@@ -94,7 +94,7 @@ def test_entries_that_are_not_those_of_the_header_are_refused(tmp_path: Path) ->
             BackupFile(tmp_path / name).check()
 
 
-def test_nothing_is_overwritten_and_half_a_file_never_gets_the_name(tmp_path: Path) -> None:
+def test_nothing_is_overwritten_and_an_incomplete_file_never_gets_the_final_name(tmp_path: Path) -> None:
     path = tmp_path / "n1.backup"
     with NewFile(path) as file:
         file.write(b"half")  # and then it broke off: it was not finished

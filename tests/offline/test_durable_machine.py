@@ -81,9 +81,7 @@ async def test_a_backup_holds_what_only_the_machine_has_and_a_recovered_copy_ser
         assert (await raft.read(Get("k00"))).value == b"w"
 
 
-async def test_the_members_are_known_from_the_machine_where_log_and_snapshot_are_silent(
-    stores: Any, tmp_path: Path
-) -> None:
+async def test_the_membership_comes_from_the_machine_if_log_and_snapshot_lack_it(stores: Any, tmp_path: Path) -> None:
     await purged_node(tmp_path / "n1")
     async with open_store(stores.log("sqlite:raft.db"), stores.snapshots(), stores.context()) as store:
         found = await look(store, await standing_of(store, machine(stores), stores.context()))

@@ -86,7 +86,7 @@ async def test_a_restore_overwrites_nothing(stores: Any, other: Any, tmp_path: P
     assert (await identity_a_node_gets(other, "sqlite:raft.db")).store_id == "1" * 32
 
 
-async def test_a_restore_that_dies_anywhere_leaves_no_store_to_start_on_and_goes_on(
+async def test_a_restore_crashing_at_any_write_leaves_no_startable_store_and_can_resume(
     stores: Any, tmp_path: Path, mortal: Callable[..., Any], killed: type[Exception]
 ) -> None:
     await stores.make(purged=2)
@@ -133,7 +133,7 @@ def place(stores: Any, url: str, log: Any = None) -> StoreLocation:
     return StoreLocation(stores.log(url) if log is None else log, stores.snapshots(), stores.context(), url)
 
 
-async def test_snapshots_move_along_where_they_have_a_place_of_their_own(stores: Any, other: Any) -> None:
+async def test_snapshots_are_copied_if_the_target_has_its_own_snapshot_storage(stores: Any, other: Any) -> None:
     await stores.make(purged=3)
     before = await verify_store(stores.log("sqlite:raft.db"), stores.snapshots(), stores.context())
     await migrate(place(stores, "sqlite:raft.db"), place(other, "onefile:log"), copy_snapshots=True)
@@ -142,7 +142,7 @@ async def test_snapshots_move_along_where_they_have_a_place_of_their_own(stores:
 
 
 @pytest.mark.parametrize("side", ["source", "target"])
-async def test_a_migration_that_dies_anywhere_leaves_one_store_at_most_to_start_on_and_goes_on(
+async def test_a_migration_crashing_at_any_write_leaves_at_most_one_startable_store_and_can_resume(
     stores: Any, tmp_path: Path, mortal: Callable[..., Any], killed: type[Exception], side: str
 ) -> None:
     finished = False
@@ -175,7 +175,7 @@ async def test_a_migration_that_dies_anywhere_leaves_one_store_at_most_to_start_
     assert finished
 
 
-async def test_a_store_that_went_elsewhere_is_not_migrated_again(stores: Any) -> None:
+async def test_a_store_migrated_elsewhere_is_not_migrated_again(stores: Any) -> None:
     await stores.make()
     await migrate(place(stores, "sqlite:raft.db"), place(stores, "onefile:log"), copy_snapshots=False)
     with pytest.raises(IdentityError, match="retired"):
@@ -223,7 +223,7 @@ async def test_a_finished_migration_is_not_repeated_from_the_old_store_when_the_
         assert (await identity_a_node_gets(where, "sqlite:new.db")).store_id != "1" * 32
 
 
-async def test_a_migration_that_broke_off_is_not_finished_after_another_one_was(
+async def test_an_interrupted_migration_cannot_resume_after_another_one_finished(
     stores: Any, other: Any, mortal: Callable[..., Any], killed: type[Exception]
 ) -> None:
     """Two folders, one URL: only the folder the source was retired for is the store."""
@@ -261,9 +261,7 @@ async def test_a_migration_goes_on_after_the_source_ran_again_in_between(
     assert report.state.last_log_id == LogId(later, 5)
 
 
-async def test_a_restore_does_not_take_a_snapshot_for_its_own_that_was_left_there(
-    stores: Any, other: Any, tmp_path: Path
-) -> None:
+async def test_a_restore_does_not_adopt_a_leftover_snapshot(stores: Any, other: Any, tmp_path: Path) -> None:
     await stores.make(purged=2)
     backup = await backup_of(stores, "sqlite:raft.db", tmp_path / "n1.backup")
     await other.publish(LogId(LeaderId(9, "n3"), 90), cluster_id="d" * 32)

@@ -78,7 +78,7 @@ def test_the_plan_says_what_is_kept_and_what_may_be_lost() -> None:
     assert plan_recovery([candidate("n1", 2, 9), candidate("n2", 3, 9)], random_hex=SOME_HEX).had_quorum
 
 
-def test_a_recovery_that_broke_off_is_gone_on_with_and_names_the_same_old_cluster() -> None:
+def test_an_interrupted_recovery_resumes_with_the_same_old_cluster_id() -> None:
     begun = candidate("n2", 3, 9, cluster_id="d" * 32, retired="not finished: the recovery of cluster " + "c" * 32)
     gone = candidate("n3", 3, 9, retired="its cluster was recovered from n2")
     plan = plan_recovery([gone, begun], random_hex=SOME_HEX)
@@ -109,7 +109,7 @@ async def recover(stores: Any, log: Any) -> None:
         await apply_recovery(store, plan_recovery([found], random_hex=SOME_HEX))
 
 
-async def test_a_recovery_that_dies_anywhere_is_the_old_store_or_none_to_start_on_and_goes_on(
+async def test_a_recovery_crashing_at_any_write_leaves_the_old_store_or_an_unstartable_one_and_can_resume(
     stores: Any, tmp_path: Path, mortal: Callable[..., Any], killed: type[Exception]
 ) -> None:
     """Never a moment in which the survivor, alone in the membership, still belongs to the old cluster."""
@@ -148,7 +148,7 @@ async def test_a_recovery_that_dies_anywhere_is_the_old_store_or_none_to_start_o
     assert finished
 
 
-async def test_a_store_that_went_on_since_it_was_looked_at_is_left_as_it_is(stores: Any) -> None:
+async def test_a_store_that_changed_since_planning_is_left_untouched(stores: Any) -> None:
     """A supervisor may have started the node while the backup was written."""
     made = await stores.make()
     async with open_store(stores.log("sqlite:raft.db"), stores.snapshots(), stores.context()) as store:
@@ -164,7 +164,7 @@ async def test_a_store_that_went_on_since_it_was_looked_at_is_left_as_it_is(stor
         assert (store.identity.cluster_id, store.identity.retired) == ("c" * 32, "")
 
 
-async def test_a_snapshot_ahead_of_the_log_is_what_the_survivor_has(stores: Any) -> None:
+async def test_a_snapshot_ahead_of_the_log_counts_as_the_last_log_id(stores: Any) -> None:
     made = await stores.make(committed=3)
     ahead = LogId(LeaderId(5, "n3"), 40)
     await stores.publish(ahead)
@@ -244,7 +244,7 @@ async def test_the_survivor_leads_alone_the_dead_half_is_refused_and_wiped_nodes
 
 
 @pytest.mark.virtual_time
-async def test_stores_that_are_handed_over_with_the_survivor_s_never_start_again() -> None:
+async def test_other_stores_given_to_the_recovery_are_retired() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
         await cluster.kill(next(node_id for node_id in ("n1", "n2", "n3") if node_id != leader.id))

@@ -43,7 +43,7 @@ async def seed(stores: Any, path: Path, **keywords: Any) -> Any:
 
 
 @pytest.mark.parametrize("machine", ["kv", "sqlite-kv:kv.db"])
-async def test_a_node_started_on_it_leads_a_new_cluster_with_the_old_state(
+async def test_a_node_seeded_from_a_snapshot_leads_a_new_cluster_with_the_old_state(
     stores: Any, tmp_path: Path, machine: str
 ) -> None:
     path = tmp_path / "state.snapshot"
@@ -67,7 +67,7 @@ async def test_a_node_started_on_it_leads_a_new_cluster_with_the_old_state(
         assert (await raft.write(Put("k", b"w"))).data.revision > 2**50
 
 
-async def test_a_file_says_what_it_is_of_and_any_damage_is_found(tmp_path: Path) -> None:
+async def test_inspecting_a_snapshot_file_describes_it_and_finds_any_damage(tmp_path: Path) -> None:
     path = tmp_path / "state.snapshot"
     old = await saved_snapshot(path)
     saved = inspect(path)
@@ -79,7 +79,7 @@ async def test_a_file_says_what_it_is_of_and_any_damage_is_found(tmp_path: Path)
         inspect(path)
 
 
-async def test_another_machine_s_snapshot_and_a_place_that_is_taken_are_refused(stores: Any, tmp_path: Path) -> None:
+async def test_a_snapshot_of_another_machine_and_an_occupied_location_are_refused(stores: Any, tmp_path: Path) -> None:
     path = tmp_path / "state.snapshot"
     await saved_snapshot(path)
     with pytest.raises(IdentityError, match="kv/1"):

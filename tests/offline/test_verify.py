@@ -1,4 +1,4 @@
-"""Reading a whole store: what is sound is described, what is damaged is named, and the rest is read all the same."""
+"""Verifying a store: it is described, damage is reported, and reading continues past the damage."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ async def test_a_damaged_snapshot_is_named(stores: Any, tmp_path: Path) -> None:
     assert report.entries == 3, "the log is read all the same"
 
 
-async def test_what_is_no_store_is_said_to_be_none(stores: Any) -> None:
+async def test_a_missing_store_is_reported(stores: Any) -> None:
     with pytest.raises(StorageError, match="there is no store of n1"):
         await verify(stores, "memory:")
 

@@ -66,7 +66,7 @@ def test_a_url_is_read_as_documented(
         ("x:?a=1&", "write ?name=value"),
     ],
 )
-def test_what_is_no_url_is_refused_with_what_to_write(text: str, part: str) -> None:
+def test_an_invalid_url_is_refused_with_a_hint(text: str, part: str) -> None:
     with pytest.raises(BadAdapterUrl) as refused:
         AdapterUrl.parse(text)
     assert part in (refused.value.hint or "")
@@ -171,7 +171,7 @@ def test_an_adapter_without_options_says_so() -> None:
     assert refused.value.hint == "x takes no options"
 
 
-def test_a_value_that_is_none_of_the_choices_is_answered_with_them() -> None:
+def test_an_invalid_choice_lists_the_allowed_values() -> None:
     class Options(msgspec.Struct, frozen=True):
         durability: Literal["full", "relaxed"] = "full"
 

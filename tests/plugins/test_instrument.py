@@ -1,4 +1,4 @@
-"""Instruments are told, and can do no harm."""
+"""Instruments get every event, and their errors cannot harm the node."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Faulty(Instrument):
         raise KeyError("stall")
 
 
-def test_every_instrument_is_told_everything() -> None:
+def test_every_instrument_gets_every_event() -> None:
     recorders = [Recorder(), Recorder()]
     instruments = Instruments(recorders)
     meta, error, membership = SnapshotMeta(None, StoredMembership(), "a-1"), ValueError(), StoredMembership()

@@ -112,7 +112,7 @@ def test_a_hook_that_fails_half_way_adds_nothing(site: Any) -> None:
     assert "half" not in plugins.schemes("storage")
 
 
-def test_a_misspelt_hook_is_told_the_right_name(site: Any) -> None:
+def test_a_misspelt_hook_gets_a_suggestion(site: Any) -> None:
     site.install("alpha", "@hookimpl\ndef raftkit_register_storag(registry): pass")
     with pytest.raises(BrokenPlugin, match=r"did you mean raftkit_register_storage\?"):
         site.load().check_pending()
@@ -236,7 +236,7 @@ def test_an_unknown_scheme_says_what_to_do(site: Any, context: Any, make: str, n
 
 
 @pytest.mark.claim("fault-G5")
-def test_two_plugins_with_one_scheme_are_an_error_of_whoever_asks_for_it(site: Any, context: Any) -> None:
+def test_a_duplicate_scheme_is_an_error_when_it_is_requested(site: Any, context: Any) -> None:
     site.install_storage("alpha", "same", distribution="a-log")
     site.install_storage("beta", "same", distribution="b-log")
     plugins = site.load()
@@ -254,7 +254,7 @@ def test_two_entry_points_of_one_name_are_both_asked(site: Any, context: Any) ->
         site.load().log_storage("same:", context)
 
 
-def test_a_plugin_handed_over_does_not_silently_replace_an_installed_one(site: Any, context: Any) -> None:
+def test_a_plugin_passed_in_does_not_silently_replace_an_installed_one(site: Any, context: Any) -> None:
     class Mine:
         @hookimpl
         def raftkit_register_storage(self, registry: StorageRegistry) -> None:
@@ -277,7 +277,7 @@ def test_one_scheme_twice_in_one_plugin_is_broken(site: Any) -> None:
 # --- Plugins that are handed over -----------------------------------------------------------------------------------
 
 
-def test_an_object_a_module_and_a_dotted_name_can_be_handed_over(site: Any, context: Any) -> None:
+def test_a_plugin_can_be_passed_as_an_object_a_module_or_a_dotted_name(site: Any, context: Any) -> None:
     class Mine:
         @hookimpl
         def raftkit_register_storage(self, registry: StorageRegistry) -> None:
@@ -293,7 +293,7 @@ def test_an_object_a_module_and_a_dotted_name_can_be_handed_over(site: Any, cont
     assert [plugin.distribution for plugin in plugins.plugins()][1:] == ["application"] * 3
 
 
-def test_a_broken_plugin_that_is_handed_over_is_an_error_at_once() -> None:
+def test_a_broken_plugin_passed_in_is_an_error_at_once() -> None:
     with pytest.raises(BrokenPlugin, match="no_such_module"):
         load_plugins(["no_such_module"], entry_points=[], environ={})
     unhashable = SimpleNamespace()
@@ -301,7 +301,7 @@ def test_a_broken_plugin_that_is_handed_over_is_an_error_at_once() -> None:
         load_plugins([unhashable], entry_points=[], environ={})
 
 
-def test_an_installed_plugin_may_be_handed_over_too(site: Any, context: Any, state_of: StateOf) -> None:
+def test_an_installed_plugin_may_also_be_passed_in(site: Any, context: Any, state_of: StateOf) -> None:
     name = site.install_storage("alpha", "alpha")
     plugins = site.load(name)
     plugins.log_storage("alpha:", context)
@@ -350,7 +350,7 @@ def run_python(code: str, *path: object) -> str:
     return done.stdout.strip()
 
 
-def test_importing_hookimpl_loads_pluggy_and_nothing_of_weight() -> None:
+def test_importing_hookimpl_loads_pluggy_and_no_heavy_modules() -> None:
     loaded = run_python(
         "import sys\nfrom raftkit_core import hookimpl\n"
         "print(*sorted(m for m in sys.modules if m.split('.')[0] in"

@@ -65,7 +65,7 @@ def test_a_conformance_test_is_about_six_lines() -> None:
 
 
 @pytest.mark.parametrize("name", ["", "Upper", "1st", "a--b", "a_b", "-a", "a/b", "../up", "x" * 60, "ünder"])
-def test_what_can_be_no_name_is_refused(name: str) -> None:
+def test_invalid_plugin_names_are_refused(name: str) -> None:
     with pytest.raises(CliError) as refused:
         check_name(name)
     assert refused.value.hint
@@ -153,14 +153,14 @@ def test_check_runs_the_kit_on_everything_a_plugin_provides(installed: Callable[
     assert "raftkit-conformance 1: storage demofile:check: " in result.output
 
 
-def test_check_says_where_only_the_author_knows_the_commands(installed: Callable[[str, str], str]) -> None:
+def test_check_reports_that_it_needs_sample_commands_from_the_author(installed: Callable[[str, str], str]) -> None:
     installed("state-machine", "demobank")
     result = CliRunner().invoke(cli, ["plugins", "check", "demobank", "-k", "test_m1"])
     assert result.exit_code == 0, result.output
     assert "skipped" in result.output
 
 
-def test_a_broken_plugin_of_a_third_party_cannot_stop_a_verb(
+def test_a_broken_third_party_plugin_cannot_stop_a_subcommand(
     installed: Callable[[str, str], str], tmp_path: Path
 ) -> None:
     module = installed("storage", "demofile")

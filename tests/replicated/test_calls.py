@@ -105,7 +105,7 @@ async def test_a_mistake_in_a_method_is_shown_where_it_is(caplog: pytest.LogCapt
         assert "shelf = self.shelves.pop(item)" in caplog.text
 
 
-async def test_a_refusal_of_ones_own_is_raised_as_it_is() -> None:
+async def test_an_explicit_command_rejected_reaches_the_caller_unchanged() -> None:
     async with warehouses() as (_, objects):
         await objects[0].add("bolt")
         await objects[1].reserve("bolt", "ann")
@@ -190,7 +190,7 @@ async def test_a_session_writes_once_however_often_it_is_sent() -> None:
             await warehouse.count("bolt")
 
 
-async def test_a_held_leadership_writes_only_within_it() -> None:
+async def test_an_object_bound_to_a_leadership_writes_only_during_it() -> None:
     async with warehouses() as (cluster, objects):
         leader = await cluster.leader()
         async with leader.leadership() as term:
@@ -203,7 +203,7 @@ async def test_a_held_leadership_writes_only_within_it() -> None:
         assert await objects[0].count("bolt") == 1
 
 
-def test_a_node_without_an_event_loop_takes_results() -> None:
+def test_a_blocking_node_returns_results_without_an_event_loop() -> None:
     members = {"n1": Node("memory:blocking/n1")}
     with open_raft(
         "n1", storage="memory:", network="memory:blocking", state_machine=Warehouse, initial_cluster=members
@@ -216,7 +216,7 @@ def test_a_node_without_an_event_loop_takes_results() -> None:
         assert next(answers) == 2
 
 
-async def test_an_object_needs_something_that_reaches_a_cluster() -> None:
+async def test_an_object_needs_a_node_or_a_client() -> None:
     with pytest.raises(ConfigError, match=r"Warehouse\(\) reaches no cluster"):
         Warehouse()  # type: ignore[call-arg]
     with pytest.raises(ConfigError, match="'n1' reaches no cluster") as refused:

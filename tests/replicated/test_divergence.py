@@ -70,7 +70,7 @@ ISOLATE = Config(on_divergence="isolate")
 
 
 @pytest.mark.parametrize(("fees", "setting", "named"), [((0, 1, 2), "auto", "n1 n2 n3"), ((0, 0, 2), "alarm", "n3")])
-async def test_without_a_majority_or_by_the_setting_there_is_only_the_alarm(fees, setting, named):
+async def test_without_a_majority_or_in_alarm_mode_a_diverged_node_keeps_serving(fees, setting, named):
     kinds = machines(*(variant(fee=fee) for fee in fees))
     async with memory_cluster(3, machine=kinds, config=Config(on_divergence=setting)) as cluster:
         await Account(cluster.raft("n1")).pay(1)
@@ -109,7 +109,7 @@ class Total(SimpleStateMachine):
         self.total = state
 
 
-async def test_another_machine_gets_the_alarm_and_goes_on():
+async def test_a_machine_that_is_no_replicated_class_gets_the_alarm_and_keeps_serving():
     async with memory_cluster(3, machine=Total) as cluster:
         cluster.raft("n2").machine.total = 7
         await alarmed(cluster, "n2")
@@ -166,7 +166,7 @@ async def test_an_error_of_the_leader_alone_leaves_the_outcome_unknown():
         await alarmed(cluster, "n1")
 
 
-async def test_a_repeated_write_gets_the_outcome_of_the_majority():
+async def test_a_retried_write_gets_the_outcome_of_the_majority():
     async with memory_cluster(3, machine=machines(Account, *[variant(has_disk=True)] * 2)) as cluster:
         async with cluster.raft("n2").open_session() as session:
             assert await Account(session).archive() is None

@@ -273,7 +273,7 @@ class Habits(Scripted):
         return 3 * self.top
 
 
-def test_a_first_value_keeps_its_behaviour_after_a_restore():
+def test_an_initial_value_keeps_its_behaviour_after_a_restore():
     replica = Replica(Habits)
     for name in "ab":
         replica.run(lambda app, name=name: app.hits[name][name].append(1))

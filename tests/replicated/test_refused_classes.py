@@ -147,7 +147,7 @@ def no_command_at_all() -> None:
         (no_command_at_all, "Bank has no command"),
     ],
 )
-def test_it_is_refused_with_advice(define: Callable[[], Any], message: str) -> None:
+def test_an_unreplicable_class_is_refused_with_a_hint(define: Callable[[], Any], message: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(message)) as refused:
         define()
     assert refused.value.hint

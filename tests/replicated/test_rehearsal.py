@@ -143,7 +143,7 @@ def _today() -> str:
         (Careless.by_cache, r"by_cache\(\) gives False on one node and True on another"),
     ],
 )
-def test_it_names_the_method(call: Any, message: str) -> None:
+def test_a_nondeterministic_method_is_named(call: Any, message: str) -> None:
     careless = rehearse(Careless)
     careless.tag(names=["a", "b", "c"]).result()
     with pytest.raises(AssertionError, match=message):
@@ -158,7 +158,7 @@ def test_the_order_of_a_set_is_noticed_whatever_the_hashes_are() -> None:
             careless.by_order().result()
 
 
-def test_it_names_methods_with_arguments() -> None:
+def test_nondeterministic_methods_with_arguments_are_named() -> None:
     careless = rehearse(Careless)
     with pytest.raises(AssertionError, match="depends on a hash"):
         careless.by_hash("x").result()
@@ -168,7 +168,7 @@ def test_it_names_methods_with_arguments() -> None:
         careless.changing().result()
 
 
-def test_what_is_put_into_the_state_twice_is_there_twice() -> None:
+def test_an_object_stored_twice_becomes_two_copies() -> None:
     careless = rehearse(Careless)
     careless.share().result()
     careless.grow().result()
@@ -203,7 +203,7 @@ class Fine(Replicated):
         return self.draws[-1]
 
 
-def test_what_is_alike_everywhere_is_not_reported() -> None:
+def test_deterministic_methods_are_not_reported() -> None:
     fine = rehearse(Fine)
     for name in ("b", "a", "c"):
         fine.tag(name).result()
@@ -242,11 +242,11 @@ ORDINARY: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("name", ORDINARY)
-def test_the_standard_library_is_not_reported_for_work_that_is_alike_everywhere(name: str) -> None:
+def test_deterministic_use_of_the_standard_library_is_not_reported(name: str) -> None:
     assert rehearse(Ordinary).run(name).result() == str(ORDINARY[name](Job({"a"})))
 
 
-async def test_in_an_event_loop_it_can_be_awaited_too() -> None:
+async def test_a_rehearsed_call_can_be_awaited_in_an_event_loop() -> None:
     assert await rehearse(Warehouse).add("bolt") == 1
     assert rehearse(Warehouse).add("bolt").result() == 1
 

@@ -106,7 +106,7 @@ def test_behaviour_that_is_too_new_is_named() -> None:
 
 
 @pytest.mark.virtual_time
-async def test_what_is_new_can_be_written_when_every_node_knows_it() -> None:
+async def test_new_commands_are_accepted_once_every_node_knows_them() -> None:
     async with memory_cluster(3, machine=Stock1) as cluster:
         assert await Stock1(cluster.rafts["n1"]).add("bolt", 10) == 10
         for node_id in ("n1", "n2", "n3"):

@@ -1,4 +1,4 @@
-"""The client's half of a session: serials, room, and what may be said after several attempts."""
+"""The client side of a session: sequence numbers, the write window, and the outcome after retries."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class Fake(ClientSession):
         self.closed += 1
 
 
-def test_the_floor_is_below_the_oldest_that_waits_whatever_the_order() -> None:
+def test_the_floor_stays_below_the_oldest_pending_write_in_any_completion_order() -> None:
     serials, rng = Serials(), Random(3)
     waiting = {serials.take() for _ in range(200)}
     for serial in rng.sample(sorted(waiting), len(waiting)):
@@ -87,19 +87,19 @@ AGAIN = [ForwardToLeader(), QuorumNotEnough(), Overloaded(), NotApplied(), Sessi
 
 
 @pytest.mark.parametrize(("error", "told"), DEFINITE)
-def test_what_settles_a_write_that_was_sent_once(error: RaftError, told: type[RaftError]) -> None:
+def test_final_errors_of_a_first_attempt_go_to_the_caller(error: RaftError, told: type[RaftError]) -> None:
     assert type(Attempts("w").failed(error)) is told
 
 
 @pytest.mark.parametrize("error", AGAIN, ids=lambda error: error.code)
-def test_what_is_sent_again(error: RaftError) -> None:
+def test_retryable_and_uncertain_errors_are_retried(error: RaftError) -> None:
     attempts = Attempts("w")
     assert attempts.failed(error) is None
     assert attempts.is_uncertain == (error.outcome == "unknown")
 
 
 @pytest.mark.parametrize("error", [BadCommand("no"), SessionExpired("over"), QuorumNotEnough("none")])
-def test_after_an_attempt_without_an_answer_only_an_answer_from_applying_is_definite(error: RaftError) -> None:
+def test_after_a_lost_response_only_a_result_from_the_log_is_definite(error: RaftError) -> None:
     attempts = Attempts("write 3")
     assert attempts.failed(OutcomeUnknown("lost")) is None
     told = attempts.given_up(error) if error.retryable else attempts.failed(error)
@@ -111,7 +111,7 @@ def test_after_an_attempt_without_an_answer_only_an_answer_from_applying_is_defi
 
 
 @pytest.mark.virtual_time
-async def test_each_write_takes_the_next_serial_and_acknowledges_what_is_settled() -> None:
+async def test_each_write_takes_the_next_sequence_number_and_acknowledges_finished_writes() -> None:
     async with Fake() as session:
         session.gate.clear()
         slow = asyncio.ensure_future(session.write("slow"))
@@ -132,7 +132,7 @@ async def test_each_write_takes_the_next_serial_and_acknowledges_what_is_settled
 
 
 @pytest.mark.virtual_time
-async def test_serials_run_no_further_ahead_than_the_cluster_remembers() -> None:
+async def test_sequence_numbers_stay_within_the_window_of_remembered_results() -> None:
     assert MAX_RESULTS >= 2 * WINDOW
     async with Fake(ttl_ms=60_000) as session:
         session.gate.clear()
@@ -150,7 +150,7 @@ async def test_serials_run_no_further_ahead_than_the_cluster_remembers() -> None
 
 
 @pytest.mark.virtual_time
-async def test_a_session_that_is_over_says_so_before_anything_is_sent() -> None:
+async def test_an_ended_session_raises_before_anything_is_sent() -> None:
     async with Fake() as session:
         session.answer = lambda _once: SessionExpired("over")
         assert isinstance(await outcome(session.write("fast")), SessionExpired)
@@ -161,7 +161,7 @@ async def test_a_session_that_is_over_says_so_before_anything_is_sent() -> None:
 
 
 @pytest.mark.virtual_time
-async def test_keep_alives_go_three_times_in_a_valid_time_and_faster_when_unanswered() -> None:
+async def test_keep_alives_are_sent_three_times_per_ttl_and_faster_without_a_response() -> None:
     async with Fake(ttl_ms=3000) as session:
         await asyncio.sleep(9.1)
         assert len(session.kept) == 10
@@ -183,7 +183,7 @@ async def test_keep_alives_go_three_times_in_a_valid_time_and_faster_when_unansw
 
 
 @pytest.mark.virtual_time
-async def test_the_time_counts_from_the_send_of_a_keep_alive_not_from_its_answer() -> None:
+async def test_the_ttl_counts_from_sending_a_keep_alive_not_from_its_response() -> None:
     async with Fake(ttl_ms=10_000) as session:
         session.delay = 2.0
         await asyncio.sleep(3.0)  # sent at 3.0
@@ -193,7 +193,7 @@ async def test_the_time_counts_from_the_send_of_a_keep_alive_not_from_its_answer
 
 
 @pytest.mark.virtual_time
-async def test_waiting_for_room_ends_with_the_session() -> None:
+async def test_waiting_for_the_write_window_ends_with_the_session() -> None:
     session = Fake(ttl_ms=60_000)
     session.gate.clear()
     slow = asyncio.ensure_future(session.write("slow", timeout=60))
@@ -209,7 +209,7 @@ async def test_waiting_for_room_ends_with_the_session() -> None:
 
 
 @pytest.mark.virtual_time
-async def test_an_idle_session_repeats_only_a_write_that_has_its_result() -> None:
+async def test_an_idle_session_resends_only_a_write_that_has_its_result() -> None:
     """A refused one was never carried out, and must not be later."""
 
     class Together(Fake):
@@ -234,7 +234,7 @@ async def test_an_idle_session_repeats_only_a_write_that_has_its_result() -> Non
 
 
 @pytest.mark.virtual_time
-async def test_a_session_that_writes_one_by_one_repeats_nothing() -> None:
+async def test_a_session_with_sequential_writes_resends_nothing() -> None:
     session = Fake(ttl_ms=60_000)
     for _ in range(20):
         await session.write("w")

@@ -71,7 +71,7 @@ async def test_concurrent_duplicates_have_one_effect() -> None:
         assert await total(leader) == 3
 
 
-async def test_a_write_with_a_lost_answer_is_repeated_and_gets_its_result() -> None:
+async def test_a_write_with_a_lost_response_is_retried_and_gets_its_result() -> None:
     async with counters() as cluster:
         leader = await cluster.leader()
         follower = cluster.raft(others(leader)[0])
@@ -91,7 +91,7 @@ async def test_a_write_with_a_lost_answer_is_repeated_and_gets_its_result() -> N
             assert await total(follower) == 3
 
 
-async def test_without_a_session_a_lost_answer_stays_unknown() -> None:
+async def test_without_a_session_a_lost_response_leaves_the_outcome_unknown() -> None:
     async with counters() as cluster:
         leader = await cluster.leader()
         follower = cluster.raft(others(leader)[0])
@@ -116,7 +116,7 @@ async def test_a_write_survives_the_leader_that_took_it() -> None:
             assert await total(new_leader) == 11
 
 
-async def test_a_write_that_commits_while_its_answer_is_lost_is_not_repeated_by_the_next_leader() -> None:
+async def test_a_committed_write_with_a_lost_response_is_not_applied_again_by_the_next_leader() -> None:
     async with counters() as cluster:
         leader = await cluster.leader()
         follower = cluster.raft(others(leader)[0])
@@ -145,7 +145,7 @@ async def test_pipelined_writes_of_a_session_all_arrive_once_and_old_results_are
             assert (await leader.write(Add(1), session=SessionSerial(session.ref, 1501))).data == 1501
 
 
-async def test_an_idle_session_leaves_no_room_taken_by_results_that_it_has() -> None:
+async def test_an_idle_session_acknowledges_the_results_it_has_received() -> None:
     async with counters() as cluster:
         leader = await cluster.leader()
         session = await cluster.raft(others(leader)[0]).open_session(ttl=300)
@@ -189,7 +189,7 @@ async def test_a_cancelled_write_blocks_no_later_one() -> None:
 # --- what a session is not --------------------------------------------------------------------------------------------
 
 
-async def test_thousands_of_writes_that_wait_for_room_are_woken_once_each(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_thousands_of_writes_waiting_for_the_window_are_woken_once_each(monkeypatch: pytest.MonkeyPatch) -> None:
     wait, waits = asyncio.wait, 0
 
     async def counted(*args: Any, **options: Any) -> Any:
@@ -214,7 +214,7 @@ async def test_thousands_of_writes_that_wait_for_room_are_woken_once_each(monkey
             assert not session._room
 
 
-async def test_writes_that_wait_for_room_end_with_their_session() -> None:
+async def test_writes_waiting_for_the_window_end_with_their_session() -> None:
     async with counters() as cluster:
         leader = await cluster.leader()
         session = await cluster.raft(others(leader)[0]).open_session(ttl=5)

@@ -151,7 +151,7 @@ def test_a_session_s_token_names_its_cluster() -> None:
             SessionRef.parse(wrong)
 
 
-async def test_the_public_names() -> None:
+async def test_the_session_types_are_exported() -> None:
     async with memory_cluster(1) as cluster:
         session = await cluster.raft("n1").open_session()
         assert isinstance(session, Session)

@@ -83,8 +83,8 @@ async def test_an_isolated_leader_does_not_answer_repeated_open_requests() -> No
 
 
 async def test_an_open_request_repeated_at_a_new_leader_leaves_an_unused_session_that_expires() -> None:
-    """Which request opened what is in the memory of the leader that took it. The orphan costs a place for its time to
-    live, and nothing is written under it."""
+    """Only the leader that took an open request remembers it. The orphaned session counts towards the limit until it
+    expires, and nothing is written in it."""
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
         opening = OpenSession(2000, "n")

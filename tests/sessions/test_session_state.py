@@ -70,7 +70,7 @@ class Applying:
         self.sessions.settle(self._pending.__getitem__)
 
     def told(self, index: int) -> Any:
-        """What the entry's client is told, in a form that compares."""
+        """The response to the entry's client, in a comparable form."""
         seen = self._told[index]
         if isinstance(seen, Remembered):
             seen = seen.refusal() or msgspec.msgpack.decode(seen.body or b"")
@@ -120,7 +120,7 @@ def test_a_refusal_of_the_machine_is_remembered_like_a_result(applying: Applying
 
 
 @pytest.mark.claim("rule-duplicate-reaches-machine")
-def test_serials_may_overtake_each_other(applying: Applying) -> None:
+def test_writes_may_arrive_out_of_sequence_order(applying: Applying) -> None:
     session = applying.opened()
     for serial in (3, 1, 2, 3, 2, 1):
         assert applying.write(session, serial) == f"{session}/{serial}"
@@ -198,7 +198,7 @@ def test_a_session_that_acknowledges_nothing_is_refused_at_its_limit_and_goes_on
 
 
 @pytest.mark.claim("rule-every-limit-typed")
-def test_more_sessions_than_are_kept_are_refused() -> None:
+def test_sessions_beyond_the_limit_are_refused() -> None:
     applying = Applying(Limits(sessions=2))
     first = applying.opened()
     applying.opened()
@@ -226,7 +226,7 @@ def test_all_sessions_together_have_a_limit_of_results() -> None:
 
 @pytest.mark.claim("rule-every-limit-typed")
 @pytest.mark.parametrize("limits", [Limits(session_bytes=1000), Limits(total_bytes=1000)])
-def test_beyond_the_limit_of_bytes_only_that_it_was_applied_is_remembered(limits: Limits) -> None:
+def test_beyond_the_byte_limit_a_write_is_remembered_without_its_result(limits: Limits) -> None:
     applying = Applying(limits)
     session = applying.opened()
     applying.write(session, 1, result="x" * 600)
@@ -368,7 +368,7 @@ def test_damaged_and_unknown_records_are_found(records: dict[bytes, bytes]) -> N
     assert system.encode() == before
 
 
-def test_every_refusal_says_what_it_means_for_the_write() -> None:
+def test_every_session_error_states_the_outcome_of_the_write() -> None:
     told: dict[type[RaftError], str] = {
         SessionExpired: "not_applied",
         SessionFull: "not_applied",

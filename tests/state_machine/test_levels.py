@@ -76,7 +76,7 @@ def difference(newer: Levels, older: Levels, level: int = 1) -> Difference:
 # --- what is read -----------------------------------------------------------------------------------------------------
 
 
-def test_the_description_names_every_place_with_its_type_limit_and_default() -> None:
+def test_the_description_has_every_field_path_with_its_type_limit_and_default() -> None:
     assert levels().description(1) == {
         "command": "tagged",
         "command[add]": "map",
@@ -148,7 +148,7 @@ def newer() -> Levels:
     return levels({2: [Move, (Add, "note"), (Part, "colour")], 3: [Colour.BLUE]}, command=Add | Remove | Move)
 
 
-def test_what_is_declared_as_new_is_not_part_of_the_levels_before() -> None:
+def test_declared_additions_are_not_part_of_earlier_levels() -> None:
     older = levels(command=OlderAdd | Remove, state=OlderShelf)
 
     assert newer().description(1) == older.description(1)
@@ -176,7 +176,7 @@ def encoded(level: int, state: Any) -> bytes:
     return msgspec.msgpack.encode(newer().as_read_at(level, state))
 
 
-def test_a_state_is_encoded_as_older_code_would_while_what_is_new_is_not_used() -> None:
+def test_state_is_encoded_as_by_older_code_while_new_fields_are_unused() -> None:
     used, unused = Part("nut", colour=Colour.BLUE), Part("bolt", 3)
 
     assert encoded(1, {"nut": used, "bolt": unused}) == msgspec.msgpack.encode(
@@ -211,7 +211,7 @@ def test_a_dataclass_is_encoded_as_older_code_would_too() -> None:
     assert msgspec.json.encode(newer.as_read_at(2, Box(1))) == msgspec.json.encode(Box(1))
 
 
-def test_an_array_keeps_its_places() -> None:
+def test_an_array_like_struct_keeps_its_field_positions() -> None:
     class Line(msgspec.Struct, frozen=True, array_like=True):
         x: int
         y: int = 0
@@ -283,7 +283,7 @@ def test_the_hint_is_the_whole_declaration(more: list[Any], level: int, released
     assert found.hint == f"say so in the newer code: new_in = {whole}"
 
 
-def test_what_is_gone_or_changed_is_named() -> None:
+def test_removed_and_changed_fields_are_reported() -> None:
     class Remove(msgspec.Struct, frozen=True, tag="remove"):
         name: int
 
@@ -321,7 +321,7 @@ class Row(msgspec.Struct, array_like=True):
         ({}, 0, "oldest_level is 0"),
     ],
 )
-def test_a_declaration_that_cannot_be_is_refused(new_in: Any, oldest: int, said: str) -> None:
+def test_an_invalid_declaration_is_refused(new_in: Any, oldest: int, said: str) -> None:
     with pytest.raises(ConfigError) as raised:
         levels(new_in, oldest)
     assert said in raised.value.message

@@ -47,7 +47,7 @@ def on_a_short_stack(function: Callable[[], T]) -> T:
 
 
 def on_a_long_stack(function: Callable[[], T], frames: int | None = None) -> T:
-    """Call ``function`` with room for few more frames."""
+    """Call ``function`` just below the recursion limit."""
     if frames is None:
         frame, used = sys._getframe(), 0
         while frame.f_back is not None:
@@ -76,7 +76,7 @@ def test_a_command_that_contains_itself_is_refused() -> None:
 
 
 @stacks
-def test_what_an_earlier_version_accepted_is_read_on_every_stack(on_stack: Callable[..., Any]) -> None:
+def test_deep_commands_of_earlier_versions_decode_at_any_stack_depth(on_stack: Callable[..., Any]) -> None:
     command = on_stack(lambda: CODEC.decode_command(b"\x91" * DEEP + b"\x00"))
     assert levels_of(command) == DEEP
 
@@ -153,7 +153,7 @@ def test_the_depth_of_encoded_data_is_that_of_the_data(value: Any) -> None:
 
 
 @pytest.mark.parametrize("size", [255, 256, 65_535, 65_536])
-def test_long_data_is_passed_over_to_its_end(size: int) -> None:
+def test_the_depth_check_skips_over_long_values(size: int) -> None:
     text, data = "a" * size, b"\x91" * size
     for value in (text, data, msgspec.msgpack.Ext(1, data), [0] * size, dict.fromkeys(range(size), 0)):
         encoded = msgspec.msgpack.encode([value, nested(4)])

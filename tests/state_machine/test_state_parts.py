@@ -1,4 +1,4 @@
-"""A state encoded in parts has the bytes it has as a whole."""
+"""Encoding a state in parts gives the same bytes as encoding it at once."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ STATES: dict[str, Any] = {
 
 @pytest.mark.parametrize("order", [None, "deterministic"])
 @pytest.mark.parametrize("name", STATES)
-def test_the_parts_are_the_whole(name: str, order: Any) -> None:
+def test_the_joined_parts_equal_the_whole_encoding(name: str, order: Any) -> None:
     state = STATES[name]
     whole = msgspec.msgpack.encode(state, order=order)
     parts = list(encoded_parts(state, order))
@@ -54,7 +54,7 @@ def test_the_parts_are_the_whole(name: str, order: Any) -> None:
     assert msgspec.msgpack.encode(state, order=order) == whole, "the state is as it was"
 
 
-def test_the_state_is_that_of_the_call() -> None:
+def test_later_changes_do_not_affect_the_parts() -> None:
     state = {"values": dict.fromkeys(NAMES, 1), "lists": [[1]]}
     whole = msgspec.msgpack.encode(state)
     parts = encoded_parts(state)
@@ -63,7 +63,7 @@ def test_the_state_is_that_of_the_call() -> None:
     assert b"".join(parts) == whole
 
 
-def test_names_that_are_no_text_are_sorted_too() -> None:
+def test_non_string_keys_are_sorted_too() -> None:
     one, other = {5: {"b", "a"}, 30: 1}, {30: 1, 5: {"a", "b"}}
     assert b"".join(encoded_parts(one, "deterministic")) == b"".join(encoded_parts(other, "deterministic"))
     assert b"".join(encoded_parts(one, "deterministic")) != b"".join(encoded_parts({5: {"b"}, 30: 1}, "deterministic"))

@@ -275,7 +275,7 @@ async def test_a_full_disk_ends_the_sink_and_keeps_the_old_snapshot(
         assert (await storage.current(), _files(tmp_path)) == (old, [CURRENT])
 
 
-async def test_a_file_that_grows_is_synced_on_the_way(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_growing_file_is_synced_periodically(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Else the whole of it is written at the end, and the log of the node waits for the disk meanwhile."""
     synced_at: list[int] = []
     monkeypatch.setattr(file_snapshots, "SYNC_BYTES", 1000)

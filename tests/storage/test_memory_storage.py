@@ -146,7 +146,7 @@ async def test_a_read_gives_a_prefix_and_at_least_one_entry() -> None:
 
 
 @pytest.mark.parametrize(("start", "stop"), [(0, 2), (5, 6), (3, 3)])
-async def test_a_read_of_what_is_not_there_is_an_error(start: int, stop: int) -> None:
+async def test_reading_missing_entries_is_an_error(start: int, stop: int) -> None:
     storage = await _opened()
     storage.write(LogBatch(entries=[_entry(index) for index in range(5)]))
     storage.write(LogBatch(purge_upto=_log_id(0)))
@@ -207,7 +207,7 @@ async def test_an_older_memory_snapshot_does_not_replace_the_current_one() -> No
     assert await storage.current() == newer
 
 
-async def test_a_memory_receive_resumes_where_it_was_kept() -> None:
+async def test_a_memory_snapshot_transfer_resumes_from_the_kept_bytes() -> None:
     storage = MemorySnapshotStorage()
     data = await _container(_meta(5))
     sink = await storage.sink("aa")

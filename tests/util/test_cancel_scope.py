@@ -9,7 +9,7 @@ from raftkit_core.util.cancel_scope import CancelScope
 pytestmark = pytest.mark.virtual_time
 
 
-async def test_a_cancellation_that_was_taken_back_comes_again() -> None:
+async def test_an_undone_cancellation_is_repeated() -> None:
     interruption = CancelScope()
     interruption.request()
     with pytest.raises(asyncio.CancelledError):

@@ -1,4 +1,4 @@
-"""An ``CancelScope`` cancels one block of the current task and nothing else."""
+"""A ``CancelScope`` cancels one block of the current task and nothing else."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def test_the_block_is_cancelled_and_the_task_goes_on() -> None:
     assert await in_a_task(work()) == 0
 
 
-async def test_a_task_that_interrupts_itself_is_cancelled_inside_the_block_only() -> None:
+async def test_a_task_that_cancels_its_own_scope_is_cancelled_inside_the_block_only() -> None:
     async def work(*, waits: bool) -> Any:
         interruption = CancelScope()
         interruption.request()
@@ -69,7 +69,7 @@ async def test_a_cancellation_from_before_the_block_is_not_counted() -> None:
     assert await in_a_task(work()) == (True, 1)
 
 
-async def test_somebody_else_s_cancellation_in_the_block_is_theirs() -> None:
+async def test_an_outside_cancellation_is_not_claimed_by_the_scope() -> None:
     async def work() -> Any:
         me = asyncio.current_task()
         assert me is not None

@@ -1,4 +1,4 @@
-"""Steps of long work share the turns of the event loop."""
+"""Steps of long work share the time budget of each event loop iteration."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.virtual_time
 
 
 async def steps_per_turn(callers: int, steps: int, share: float) -> list[int]:
-    """How many steps were made in each turn of the loop, in which any was made."""
+    """The number of steps in each loop iteration that had any."""
     turn, made, is_over = 0, Counter[int](), False
 
     async def work() -> None:
@@ -34,7 +34,7 @@ async def steps_per_turn(callers: int, steps: int, share: float) -> list[int]:
 
 
 @pytest.mark.parametrize(("callers", "share", "most"), [(1, 1.0, 1), (100, 1.0, 1), (100, 0.25, 4)])
-async def test_a_turn_of_the_loop_has_as_many_steps_as_fit(callers: int, share: float, most: int) -> None:
+async def test_a_loop_iteration_runs_as_many_steps_as_fit_its_budget(callers: int, share: float, most: int) -> None:
     made = await steps_per_turn(callers, 5, share)
     assert sum(made) == 5 * callers
     assert max(made) <= 2 * most, "those that waited, and one that came"
@@ -48,7 +48,7 @@ async def test_a_cancelled_caller_does_not_hold_up_the_others() -> None:
     assert given_up.cancelled()
 
 
-async def test_steps_one_after_the_other_do_not_each_wait_for_the_crowd_in_another_line() -> None:
+async def test_sequential_steps_do_not_wait_behind_another_long_queue() -> None:
     crowd = [asyncio.create_task(checkpoint(line="crowd")) for _ in range(100)]
     await crowd[0]
     for _ in range(10):

@@ -23,7 +23,7 @@ def put(deadlines: Deadlines, pending: dict[int, Waits], key: int, due: float) -
         deadlines.arm(due, asyncio.get_running_loop())
 
 
-async def test_each_ends_at_its_time_in_whatever_order_they_came() -> None:
+async def test_deadlines_expire_on_time_in_any_insertion_order() -> None:
     loop = asyncio.get_running_loop()
     began = loop.time()
     ended: list[tuple[int, float]] = []
@@ -44,7 +44,7 @@ async def test_each_ends_at_its_time_in_whatever_order_they_came() -> None:
     assert ended[-1] == (5, 11.0), "one that comes when nothing waited has its end too"
 
 
-async def test_the_end_of_one_that_goes_wrong_leaves_the_others_their_ends() -> None:
+async def test_a_failing_callback_does_not_stop_other_deadlines() -> None:
     loop = asyncio.get_running_loop()
     heard: list[str] = []
     loop.set_exception_handler(lambda _, context: heard.append(str(context["exception"])))
@@ -64,7 +64,7 @@ async def test_the_end_of_one_that_goes_wrong_leaves_the_others_their_ends() -> 
     assert (ended, heard) == ([1, 2, 3], ["of this one"])
 
 
-async def test_a_closed_one_ends_nothing_more() -> None:
+async def test_nothing_expires_after_close() -> None:
     pending: dict[int, Waits] = {}
     deadlines = Deadlines(lambda _key: pytest.fail("ended"), pending)
     put(deadlines, pending, 1, asyncio.get_running_loop().time() + 1)

@@ -50,7 +50,7 @@ def test_a_failed_replacement_leaves_the_old_file_alone(tmp_path: Path, monkeypa
     [(None, 0), (errno.ENOTSUP, 1), (errno.EIO, 0)],
     ids=["synced", "unknown to the file system", "failed"],
 )
-def test_macos_empties_the_cache_of_the_drive(
+def test_macos_flushes_the_drive_cache(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sync: object, answer: int | None, fsyncs: int
 ) -> None:
     calls: list[str] = []

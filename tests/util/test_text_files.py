@@ -67,12 +67,12 @@ def test_a_history_from_any_editor_is_read(tmp_path: Path, saved: Callable[[str]
         (b"\xff\xfea", "line 1 is not UTF-16 text"),
     ],
 )
-def test_what_cannot_be_read_names_the_cause(data: bytes, cause: str) -> None:
+def test_an_unreadable_file_names_the_cause(data: bytes, cause: str) -> None:
     with pytest.raises(ValueError, match=cause):
         decode_text(data)
 
 
-def test_json_of_notepad_is_json(tmp_path: Path) -> None:
+def test_json_saved_by_notepad_is_parsed(tmp_path: Path) -> None:
     (tmp_path / "contexts.json").write_bytes(EDITORS["Notepad"]('{"a": 1}\n'))
     assert json.loads(read_text(tmp_path / "contexts.json")) == {"a": 1}
 

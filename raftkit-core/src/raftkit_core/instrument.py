@@ -98,31 +98,31 @@ class Instruments(Instrument):
         self.is_tracing = bool(self._listeners["trace"])
 
     def on_server_state(self, state: ServerState) -> None:
-        self._tell("on_server_state", state)
+        self._notify("on_server_state", state)
 
     def on_leader_change(self, leader: NodeId | None, term: int) -> None:
-        self._tell("on_leader_change", leader, term)
+        self._notify("on_leader_change", leader, term)
 
     def on_membership(self, membership: StoredMembership) -> None:
-        self._tell("on_membership", membership)
+        self._notify("on_membership", membership)
 
     def on_snapshot(self, meta: SnapshotMeta) -> None:
-        self._tell("on_snapshot", meta)
+        self._notify("on_snapshot", meta)
 
     def on_storage_stall(self, seconds: float) -> None:
-        self._tell("on_storage_stall", seconds)
+        self._notify("on_storage_stall", seconds)
 
     def on_plugin_stall(self, name: str, seconds: float) -> None:
-        self._tell("on_plugin_stall", name, seconds)
+        self._notify("on_plugin_stall", name, seconds)
 
     def on_fatal(self, error: BaseException) -> None:
-        self._tell("on_fatal", error)
+        self._notify("on_fatal", error)
 
     def trace(self, step: str) -> None:
         if self.is_tracing:
-            self._tell("trace", step)
+            self._notify("trace", step)
 
-    def _tell(self, name: str, *arguments: object) -> None:
+    def _notify(self, name: str, *arguments: object) -> None:
         for method in self._listeners[name]:
             started = 0.0 if self.timer is None else self.timer.now()
             try:

@@ -39,7 +39,7 @@ class ClusterStatus:
 
     @property
     def reachable(self) -> list[NodeStatus]:
-        return [answer for answer in self.answers.values() if answer is not None]
+        return [node for node in self.answers.values() if node is not None]
 
     @property
     def leader(self) -> str | None:
@@ -48,17 +48,17 @@ class ClusterStatus:
         It counts only if it confirms that it leads or is unreachable, since a follower may still name a former
         leader.
         """
-        for answer in sorted(self.reachable, key=lambda status: status.term, reverse=True):
-            if answer.leader is None:
+        for node in sorted(self.reachable, key=lambda status: status.term, reverse=True):
+            if node.leader is None:
                 continue
-            named = self.answers.get(answer.leader)
+            named = self.answers.get(node.leader)
             if named is None or named.role == "leader":
-                return answer.leader
+                return node.leader
         return None
 
     @property
     def term(self) -> int:
-        return max(answer.term for answer in self.reachable)
+        return max(node.term for node in self.reachable)
 
     @property
     def leader_status(self) -> NodeStatus | None:
@@ -109,15 +109,15 @@ class ClusterStatus:
     def diverged(self) -> list[Divergence]:
         """Divergence alarms, one per node: those the nodes report, or else those found by comparing their digests."""
         members = {member.id for member in self.members}
-        alarms = [each for answer in self.reachable for each in answer.diverged if each.node in members]
+        alarms = [each for node in self.reachable for each in node.diverged if each.node in members]
         digested = [each for each in self.reachable if each.digest is not None and each.id in members]
         voters = {member.id for member in self.members if member.voter}
-        for answer in digested if not alarms else ():
-            peers = [each for each in digested if each.applied == answer.applied]
+        for node in digested if not alarms else ():
+            peers = [each for each in digested if each.applied == node.applied]
             votes = Counter(each.digest for each in peers if each.id in voters)
             majority = next((digest for digest, count in votes.items() if 2 * count > len(voters)), None)
-            if answer.digest != majority and any(each.digest != answer.digest for each in peers):
-                alarms.append(Divergence(answer.id, DIGEST, 0, answer.applied or 0, majority is not None))
+            if node.digest != majority and any(each.digest != node.digest for each in peers):
+                alarms.append(Divergence(node.id, DIGEST, 0, node.applied or 0, majority is not None))
         return one_for_each_node(alarms)
 
     @property
@@ -125,15 +125,15 @@ class ClusterStatus:
         """Nodes of other clusters with this name: those that answered here, and those that members have met. A node
         that has been emptied or has rejoined since is left out."""
         found = [OtherCluster(node=each.id, cluster_id=each.cluster_id or "") for each in self.outsiders]
-        for answer in self.reachable:
-            found += [other for other in answer.other_clusters if not self._has_come_back(other.node, answer)]
+        for node in self.reachable:
+            found += [other for other in node.other_clusters if not self._has_come_back(other.node, node)]
         return sorted(set(found), key=lambda other: (other.cluster_id, other.node))
 
-    def _has_come_back(self, node_id: str, witness: NodeStatus) -> bool:
+    def _has_come_back(self, node_id: str, reporter: NodeStatus) -> bool:
         """Whether ``node_id`` has just restarted, in this cluster or none. If it has run for longer, ``reporter`` has
         met a second node with that id."""
-        answer = self.answers.get(node_id)
-        return answer is not None and answer is not witness and answer.uptime_ms < OTHER_CLUSTER_MS
+        node = self.answers.get(node_id)
+        return node is not None and node is not reporter and node.uptime_ms < OTHER_CLUSTER_MS
 
     @property
     def cut_off(self) -> list[str]:
@@ -153,15 +153,15 @@ class ClusterStatus:
         """Members that have another store than the membership names, because they lost their data."""
         found = []
         for member in self.members:
-            answer = self.answers.get(member.id)
-            if answer is not None and answer.store_id and member.node.store_id not in (None, answer.store_id):
+            node = self.answers.get(member.id)
+            if node is not None and node.store_id and member.node.store_id not in (None, node.store_id):
                 found.append(member.id)
         return found
 
 
-def is_working(answer: NodeStatus | None) -> bool:
+def is_working(node: NodeStatus | None) -> bool:
     """Whether a node answers and has not failed."""
-    return answer is not None and not answer.fatal and not answer.needs_rejoin
+    return node is not None and not node.fatal and not node.needs_rejoin
 
 
 def doubt_about(status: NodeStatus) -> str | None:
@@ -190,69 +190,69 @@ def split_sentence(status: NodeStatus, others: list[OtherCluster]) -> str:
     return f"more than one cluster is named {status.cluster}: {status.cluster_id} at {status.id}, {theirs}"
 
 
-def verdict(survey: ClusterStatus) -> tuple[str, str]:
+def verdict(cluster: ClusterStatus) -> tuple[str, str]:
     """State (``healthy``, ``degraded``, ``diverged``, ``split``, ``no leader``, ``no quorum`` or ``not initialized``)
     and a sentence about it."""
-    state, sentence = _availability(survey)
-    if alarms := survey.diverged:
+    state, sentence = _availability(cluster)
+    if alarms := cluster.diverged:
         state = "diverged" if state in ("healthy", "degraded") else state
         sentence = "; ".join([*map(str, alarms), sentence])
-    if others := survey.other_clusters:
-        return "split", f"{split_sentence(survey.asked, others)}; in that of {survey.asked.id}, {sentence}"
+    if others := cluster.other_clusters:
+        return "split", f"{split_sentence(cluster.asked, others)}; in that of {cluster.asked.id}, {sentence}"
     return state, sentence
 
 
-def _availability(survey: ClusterStatus) -> tuple[str, str]:
-    if not survey.members:
-        asked = survey.asked
+def _availability(cluster: ClusterStatus) -> tuple[str, str]:
+    if not cluster.members:
+        asked = cluster.asked
         lost = f", but had data in one: {asked.needs_rejoin}" if asked.needs_rejoin else " yet"
         return "not initialized", f"{asked.id} belongs to no cluster{lost}"
-    working, needed, voters = survey.quorum()
+    working, needed, voters = cluster.quorum()
     if working < needed:
-        gone = _listed([m.id for m in survey.members if m.voter and not survey.counts(m.id)])
-        if survey.leads_a_quorum:
-            return "degraded", f"{survey.leader} leads a quorum, but from here there is no answer from {gone}"
-        strange = "".join(f"; {node_id} lost its store" for node_id in survey.strangers)
-        if _is_outdated(survey):
-            strange += f"; {survey.asked.id} is no member, so its list of members may be outdated"
+        gone = _listed([m.id for m in cluster.members if m.voter and not cluster.counts(m.id)])
+        if cluster.leads_a_quorum:
+            return "degraded", f"{cluster.leader} leads a quorum, but from here there is no answer from {gone}"
+        strange = "".join(f"; {node_id} lost its store" for node_id in cluster.strangers)
+        if _is_outdated(cluster):
+            strange += f"; {cluster.asked.id} is no member, so its list of members may be outdated"
         return "no quorum", f"{working} of {voters} voters answer, {needed} needed; missing: {gone}{strange}"
-    if survey.leader is None:
+    if cluster.leader is None:
         return "no leader", f"{working} of {voters} voters answer, an election is under way"
-    troubles = _troubles(survey)
-    spare = max(0, working - needed - sum(m.voter and m.id in survey.cut_off for m in survey.members))
+    troubles = _troubles(cluster)
+    spare = max(0, working - needed - sum(m.voter and m.id in cluster.cut_off for m in cluster.members))
     tolerates = f"{working} of {voters} voters answer, tolerates {spare} more {'failure' if spare == 1 else 'failures'}"
-    unseen = [f"{m.id} works, but refuses to say more" for m in survey.members if survey.works_unseen(m.id)]
+    unseen = [f"{m.id} works, but refuses to say more" for m in cluster.members if cluster.works_unseen(m.id)]
     return "degraded" if troubles else "healthy", "; ".join([tolerates, *troubles, *unseen])
 
 
-def _is_outdated(survey: ClusterStatus) -> bool:
+def _is_outdated(cluster: ClusterStatus) -> bool:
     """Whether only removed nodes have answered."""
-    return all(member.id != answer.id for member in survey.members for answer in survey.reachable)
+    return all(member.id != node.id for member in cluster.members for node in cluster.reachable)
 
 
-def _troubles(survey: ClusterStatus) -> list[str]:
+def _troubles(cluster: ClusterStatus) -> list[str]:
     troubles = []
-    for member in survey.members:
-        answer = survey.answers.get(member.id)
-        if survey.works_unseen(member.id):
+    for member in cluster.members:
+        node = cluster.answers.get(member.id)
+        if cluster.works_unseen(member.id):
             continue
-        if answer is None:
+        if node is None:
             troubles.append(f"{member.id} does not answer")
-        elif answer.fatal:
-            troubles.append(f"{member.id} has stopped: {answer.fatal}")
-        elif answer.needs_rejoin:
-            troubles.append(f"{member.id} needs to rejoin: {answer.needs_rejoin}")
-        elif member.id in survey.strangers:
+        elif node.fatal:
+            troubles.append(f"{member.id} has stopped: {node.fatal}")
+        elif node.needs_rejoin:
+            troubles.append(f"{member.id} needs to rejoin: {node.needs_rejoin}")
+        elif member.id in cluster.strangers:
             troubles.append(f"{member.id} lost its store and needs to rejoin: raftkit member rejoin {member.id}")
-        elif answer.refused_snapshot:
-            troubles.append(f"{member.id} cannot catch up: {answer.refused_snapshot}")
-        elif member.id in survey.cut_off:
+        elif node.refused_snapshot:
+            troubles.append(f"{member.id} cannot catch up: {node.refused_snapshot}")
+        elif member.id in cluster.cut_off:
             troubles.append(f"{member.id} answers here, but the leader cannot reach it")
-        elif (warning := answer.space.warning()) is not None:
+        elif (warning := node.space.warning()) is not None:
             troubles.append(f"{member.id} {warning}")
-    if survey.leader_status is not None and survey.leader_status.refuses_writes:
+    if cluster.leader_status is not None and cluster.leader_status.refuses_writes:
         troubles.append("writes are refused for lack of space")
-    if survey.is_joint:
+    if cluster.is_joint:
         troubles.append("a membership change is under way")
     return troubles
 
@@ -273,50 +273,50 @@ def first_step(status: NodeStatus) -> str:
     )
 
 
-def next_step(survey: ClusterStatus) -> str | None:
+def next_step(cluster: ClusterStatus) -> str | None:
     """Advice for the current state; None if nothing needs to be done."""
-    state, _ = verdict(survey)
+    state, _ = verdict(cluster)
     if state == "not initialized":
-        return first_step(survey.asked)
+        return first_step(cluster.asked)
     if state == "split":
         return (
             "stop the nodes of the cluster that should not exist, save what was written to it, start them with empty"
             ' folders, then: raftkit member rejoin NODE; see "Two clusters" in the manual'
         )
-    if state == "no quorum" and _is_outdated(survey):
+    if state == "no quorum" and _is_outdated(cluster):
         return "ask a current member: raftkit -e URL status"
     if state == "diverged":
-        return _step_after_divergence(survey.diverged)
+        return _step_after_divergence(cluster.diverged)
     if state == "no leader":
-        return "look again in a second: raftkit status"
-    gone = [m.id for m in survey.members if survey.answers.get(m.id) is None and not survey.works_unseen(m.id)]
-    if gone and survey.leads_a_quorum and survey.quorum()[0] < survey.quorum()[1]:
+        return "check again in a second: raftkit status"
+    gone = [m.id for m in cluster.members if cluster.answers.get(m.id) is None and not cluster.works_unseen(m.id)]
+    if gone and cluster.leads_a_quorum and cluster.quorum()[0] < cluster.quorum()[1]:
         return "see what the nodes say of each other: raftkit ui"
     if state == "no quorum":
-        missing = [member.id for member in survey.members if member.voter and member.id in (*gone, *survey.strangers)]
-        kept = [member.id for member in survey.members if survey.counts(member.id)]
+        missing = [member.id for member in cluster.members if member.voter and member.id in (*gone, *cluster.strangers)]
+        kept = [member.id for member in cluster.members if cluster.counts(member.id)]
         start = "repair the nodes that have stopped"
         if missing:
             start = f"start {_listed(missing, 'or')} with the data it had"
-        if gone and len(gone) == len(survey.members) - 1:
+        if gone and len(gone) == len(cluster.members) - 1:
             start += "; if all nodes have moved: raftkit storage set-addresses --help"
         if not kept:
             return start
         stores = " ".join(f"{node_id}=FOLDER" for node_id in kept)
         stop = f"stop {_listed(kept, 'and')}, then: raftkit recover {stores}"
         return f"{start}; if a majority lost its data for good, {stop}"
-    rejoin = [status.id for status in survey.reachable if status.needs_rejoin or status.id in survey.strangers]
+    rejoin = [status.id for status in cluster.reachable if status.needs_rejoin or status.id in cluster.strangers]
     if rejoin:
         return f"raftkit member rejoin {rejoin[0]}"
-    if unbound := [m.id for m in survey.members if m.id in gone and not m.voter and m.node.store_id is None]:
+    if unbound := [m.id for m in cluster.members if m.id in gone and not m.voter and m.node.store_id is None]:
         return f"start {unbound[0]} with an empty data folder, then: raftkit member rejoin {unbound[0]}"
     if gone:
         return f"start {_listed(gone, 'and')}"
-    if any(status.space.is_disk_low or status.refused_snapshot for status in survey.reachable):
+    if any(status.space.is_disk_low or status.refused_snapshot for status in cluster.reachable):
         return "delete data or enlarge the disk"
-    if survey.cut_off:
-        return f"check the network and the certificates between {survey.leader} and {_listed(survey.cut_off, 'and')}"
-    if any(status.space.is_quota_low for status in survey.reachable):
+    if cluster.cut_off:
+        return f"check the network and the certificates between {cluster.leader} and {_listed(cluster.cut_off, 'and')}"
+    if any(status.space.is_quota_low for status in cluster.reachable):
         return "delete data or raise max_state_bytes"
     return None
 
@@ -325,46 +325,46 @@ def _step_after_divergence(alarms: list[Divergence]) -> str:
     page = 'see "Divergence" in the manual'
     for alarm in alarms:
         if alarm.is_minority:
-            return f"mend the cause, then replace the data of {alarm.node}: raftkit member rejoin {alarm.node}; {page}"
+            return f"fix the cause, then replace the data of {alarm.node}: raftkit member rejoin {alarm.node}; {page}"
     if all(alarm.check == REPLAY for alarm in alarms):
         return f"a command depends on more than its arguments and the state; {page}"
     return f"no majority agrees: start the missing nodes, or choose the node whose state shall stand; {page}"
 
 
-def lag_entries(survey: ClusterStatus, node_id: str) -> int | None:
+def lag_entries(cluster: ClusterStatus, node_id: str) -> int | None:
     """How many entries a node is behind the leader's log, from its own status or the leader's."""
-    leader, answer = survey.leader_status, survey.answers.get(node_id)
+    leader, node = cluster.leader_status, cluster.answers.get(node_id)
     if leader is None:
         return None
     if node_id == leader.id:
         return 0
-    if answer is not None:
-        return max(0, (leader.last_log_index or 0) - (answer.last_log_index or 0))
+    if node is not None:
+        return max(0, (leader.last_log_index or 0) - (node.last_log_index or 0))
     peer = (leader.replication or {}).get(node_id)
     return (
         peer.lag if peer is not None and peer.matching is not None else None
     )  # unknown for a node that never answered
 
 
-def lag_ms(survey: ClusterStatus, node_id: str) -> int | None:
+def lag_ms(cluster: ClusterStatus, node_id: str) -> int | None:
     """Difference in applied cluster time between the leader and this node; None if one of them did not answer."""
-    leader, answer = survey.leader_status, survey.answers.get(node_id)
-    if leader is None or answer is None:
+    leader, node = cluster.leader_status, cluster.answers.get(node_id)
+    if leader is None or node is None:
         return None
-    return max(0, leader.applied_time_ms - answer.applied_time_ms)
+    return max(0, leader.applied_time_ms - node.applied_time_ms)
 
 
-def contact_ms(survey: ClusterStatus, node_id: str) -> int | None:
+def contact_ms(cluster: ClusterStatus, node_id: str) -> int | None:
     """Time since the leader last heard from this node. If the leader did not answer, time since the last contact
     between the node and a leader or follower."""
-    leader, answer = survey.leader_status, survey.answers.get(node_id)
+    leader, node = cluster.leader_status, cluster.answers.get(node_id)
     if leader is not None and node_id == leader.id:
         return None
     peer = (leader.replication or {}).get(node_id) if leader is not None else None
     if peer is not None:
         return peer.last_contact_ms
-    if answer is not None:
-        return answer.millis_since_leader_contact
-    followers = [each for each in survey.reachable if each.leader == node_id]
+    if node is not None:
+        return node.millis_since_leader_contact
+    followers = [each for each in cluster.reachable if each.leader == node_id]
     heard = [each.millis_since_leader_contact for each in followers if each.millis_since_leader_contact is not None]
     return min(heard, default=None)

@@ -26,17 +26,19 @@ async def locks_status(node_id: str, system: SystemMachine, prefix: str, limit: 
     held = 0
     waiting: dict[str, int] = {}
     for number, name in enumerate(names, start=1):
-        if (line := places.line(name)) is not None:
-            held += len(line.held)
-            waiting[name] = len(line.waiting)
+        if (queue := places.line(name)) is not None:
+            held += len(queue.held)
+            waiting[name] = len(queue.waiting)
         if number % STEP_NAMES == 0:
             await checkpoint()
     lines: list[LineStatus] = []
     for number, name in enumerate(sorted(waiting, key=waiting.__getitem__, reverse=True)[:limit], start=1):
-        if (line := places.line(name)) is not None:
-            holders, waiters = _first(line.held.items(), sessions, wall), _first(line.waiting.items(), sessions, wall)
+        if (queue := places.line(name)) is not None:
+            holders, waiters = _first(queue.held.items(), sessions, wall), _first(queue.waiting.items(), sessions, wall)
             lines.append(
-                LineStatus(name=name, held=len(line.held), waiting=len(line.waiting), holders=holders, waiters=waiters)
+                LineStatus(
+                    name=name, held=len(queue.held), waiting=len(queue.waiting), holders=holders, waiters=waiters
+                )
             )
         if number % STEP_LINES == 0:
             await checkpoint()
@@ -51,8 +53,8 @@ async def sessions_status(node_id: str, system: SystemMachine, after: int, limit
         if session not in system.sessions:
             continue
         details, places = system.sessions.details(session), system.places.of_session(session).values()
-        holds = [place.name for place in places if place.token]
-        waits_for = [place.name for place in places if not place.token]
+        holds = [record.name for record in places if record.token]
+        waits_for = [record.name for record in places if not record.token]
         found.append(
             SessionStatus(
                 id=session,
@@ -76,14 +78,14 @@ def _first(places: Iterable[tuple[LockRequestId, LockRecord]], sessions: Session
     return [
         PlaceStatus(
             session=session,
-            token=place.token,
-            label=_label(place.value),
+            token=record.token,
+            label=_label(record.value),
             host=details.owner.host or None,
             pid=details.owner.pid or None,
-            age_ms=_age_ms(place.wall_ms, wall),
+            age_ms=_age_ms(record.wall_ms, wall),
             evicted=details.is_evicted,
         )
-        for (session, _), place in islice(places, REQUESTS_SHOWN)
+        for (session, _), record in islice(places, REQUESTS_SHOWN)
         for details in (sessions.details(session),)
     ]
 

@@ -184,22 +184,22 @@ class KvWatch:
     def _scan(self, limit: int) -> tuple[list[KvEvent], bool]:
         """Return the next events, and whether the end of the buffer was reached."""
         found: list[KvEvent] = []
-        looked = 0
+        scanned = 0
         for part in self._ring.parts_from(self._next):
             commands: Sequence[Any] = self._ring.commands_of(part)
             indexes = indexes_of(part.entries)
             for at in range(bisect_left(indexes, self._next), len(indexes)):
                 command, index = commands[at], indexes[at]
                 self._next = index + 1
-                looked += 1
+                scanned += 1
                 if type(command) is Transaction:
-                    looked += len(command.commands)
+                    scanned += len(command.commands)
                     found += _events_of(command, index, part.results[at], self._prefix)
                 elif command.key.startswith(self._prefix):
                     event = event_of(command, index, part.results[at])
                     if event is not None:
                         found.append(event)
-                if len(found) >= limit or looked >= SCAN_ENTRIES:
+                if len(found) >= limit or scanned >= SCAN_ENTRIES:
                     return found, False
         self._next = max(self._next, self._ring.position + 1)
         return found, True

@@ -32,7 +32,7 @@ class Use(LockRequest):
     is_block = False
     guard: object = None
     """Keeps the callback of :func:`guard` alive; it releases the lock if ``__aexit__`` is interrupted."""
-    interruption: CancelScope | None = None
+    cancel_scope: CancelScope | None = None
 
     def raise_if_lost(self, cause: BaseException | None = None) -> None:
         """Raises: LockLost."""
@@ -77,8 +77,8 @@ class Requests:
             self._uses[use] = None
             if is_block:
                 use.is_block = True
-                use.interruption = CancelScope()
-                use.on_lost = use.interruption.request
+                use.cancel_scope = CancelScope()
+                use.on_lost = use.cancel_scope.request
                 use.guard = guard(self, use, partial(self._end_soon, asyncio.get_running_loop(), use))
             return await self._keeper.enter(use)
         except BaseException:
@@ -96,7 +96,7 @@ class Requests:
         self._keeper.release(use)
         self._uses.pop(use, None)
         use.guard = None
-        return use.interruption is not None and use.interruption.withdraw()
+        return use.cancel_scope is not None and use.cancel_scope.withdraw()
 
     async def _release(self, use: Use | None, error: BaseException | None) -> bool:
         if use is None or use.process != os.getpid():
@@ -206,8 +206,8 @@ class LockClient:
     async def elected(self, name: str) -> Holder | None:
         """Who is elected, with its value; None if nobody is."""
         keeper = self._place_keeper()
-        line = await keeper.calls.line(_enter(ELECTION, name).name, None, keeper.timeout)
-        return line.holders[0] if line.holders else None
+        current = await keeper.calls.line(_enter(ELECTION, name).name, None, keeper.timeout)
+        return current.holders[0] if current.holders else None
 
     def register(self, name: str, value: bytes) -> Registration:
         """``async with client.register("web", b"10.0.0.5:80")``: ``value`` is among :meth:`members` during the block.
@@ -217,8 +217,8 @@ class LockClient:
     async def members(self, name: str) -> list[Holder]:
         """Return the registered values, oldest first."""
         keeper = self._place_keeper()
-        line = await keeper.calls.line(_enter(REGISTRY, name).name, None, keeper.timeout)
-        return line.holders
+        current = await keeper.calls.line(_enter(REGISTRY, name).name, None, keeper.timeout)
+        return current.holders
 
     def watch_members(self, name: str) -> AsyncGenerator[list[Holder], None]:
         """Yield the list of :meth:`members` now and after each change, never an older list after a newer one. Fast
@@ -229,19 +229,19 @@ class LockClient:
     async def _member_lists(self, name: str) -> AsyncGenerator[list[list[Holder]], None]:
         keeper = self._place_keeper()
         known = _enter(REGISTRY, name).name
-        line = await keeper.calls.line(known, None, keeper.timeout)
-        yield [list(line.holders)]
+        current = await keeper.calls.line(known, None, keeper.timeout)
+        yield [list(current.holders)]
         while True:
-            former = line
+            former = current
             try:
                 # Each response is linearizable. Revisions are not compared: they decrease when a backup is restored.
-                line = await self._place_keeper().calls.line(known, former.revision, WATCH_SECONDS)
+                current = await self._place_keeper().calls.line(known, former.revision, WATCH_SECONDS)
             except RaftError as error:
                 if keeper.calls.is_final(error):
                     raise
                 await asyncio.sleep(PAUSE_SECONDS)
-            if line.holders != former.holders:
-                yield [list(line.holders)]
+            if current.holders != former.holders:
+                yield [list(current.holders)]
 
 
 def _is_seconds(wait: object) -> bool:

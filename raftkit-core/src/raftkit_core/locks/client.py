@@ -176,7 +176,7 @@ class LockRequest:
         self.process = os.getpid()
 
 
-class _Hearing:
+class _GrantPoll:
     """Long-poll state of one session: its waiting lock requests, and the grants received so far."""
 
     def __init__(self, session: ClientSession) -> None:
@@ -187,17 +187,17 @@ class _Hearing:
         """The greatest fencing token received."""
         self.waiting: dict[int, asyncio.Future[Granted | RaftError]] = {}
         self.task: asyncio.Task[None] | None = None
-        self._heard: dict[int, Granted] = {}
+        self._received: dict[int, Granted] = {}
         """Grants by sequence number. A grant can arrive before the response to its own request."""
 
     @property
     def is_needed(self) -> bool:
         return not all(waiter.done() for waiter in self.waiting.values())
 
-    async def of(self, place: int, timeout: float) -> Granted | None:
+    async def wait_for(self, place: int, timeout: float) -> Granted | None:
         """Wait for the grant of ``place``; None after ``timeout``. Raises: the error that :meth:`end` got."""
-        if place in self._heard:
-            return self._heard[place]
+        if place in self._received:
+            return self._received[place]
         waiter = self.waiting[place] = asyncio.get_running_loop().create_future()
         try:
             await asyncio.wait([waiter], timeout=None if timeout == inf else max(timeout, 0))
@@ -210,12 +210,12 @@ class _Hearing:
             raise type(granted)(granted.message, hint=granted.hint)
         return granted
 
-    def hear(self, grants: list[Granted]) -> None:
+    def add_grants(self, grants: list[Granted]) -> None:
         floor = self.session.acknowledged_floor
-        self._heard = {place: granted for place, granted in self._heard.items() if place > floor}
+        self._received = {place: granted for place, granted in self._received.items() if place > floor}
         for granted in grants:
             self.after = max(self.after, granted.token)
-            self._heard[granted.place] = granted
+            self._received[granted.place] = granted
             waiter = self.waiting.get(granted.place)
             if waiter is not None and not waiter.done():
                 waiter.set_result(granted)
@@ -242,7 +242,7 @@ class LockKeeper:
         self._retired: dict[ClientSession, asyncio.Task[None]] = {}
         """Sessions that are closed once their blocks have ended."""
         self._has_connected = False
-        self._hearing: _Hearing | None = None
+        self._poll: _GrantPoll | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._is_closed = False
@@ -308,45 +308,45 @@ class LockKeeper:
         entered: Entered = await session.write(enter, timeout=timeout, on_serial=sending)
         if entered.token is None or request.place is None:
             request.place = None  # nothing to release
-            raise self._too_late(enter)
+            raise self._wait_timeout(enter)
         if entered.token:
             return entered
         left = until - asyncio.get_running_loop().time()
         if session is not self._session:
             raise SessionExpired(f"the session {session.id} may have ended")
-        hearing = self._hearing
-        if hearing is None:
-            hearing = _Hearing(session)
-            self._ask_anew(hearing)
-            self._hearing = hearing
-        granted = await hearing.of(request.place[1], left)
+        poll = self._poll
+        if poll is None:
+            poll = _GrantPoll(session)
+            self._restart_poll(poll)
+            self._poll = poll
+        granted = await poll.wait_for(request.place[1], left)
         if granted is None:
-            raise self._too_late(enter)
+            raise self._wait_timeout(enter)
         return Entered(granted.token, granted.slot)
 
     @staticmethod
-    def _too_late(enter: Enter) -> WaitTimeout:
+    def _wait_timeout(enter: Enter) -> WaitTimeout:
         return WaitTimeout(f"{enter.name} is held by another client", hint="try again later, or wait longer")
 
-    def _ask_anew(self, hearing: _Hearing) -> None:
-        if hearing.task is not None:
-            hearing.task.cancel()
-        hearing.task = self._spawn(self._hear(hearing))
+    def _restart_poll(self, poll: _GrantPoll) -> None:
+        if poll.task is not None:
+            poll.task.cancel()
+        poll.task = self._spawn(self._poll_grants(poll))
 
-    async def _hear(self, hearing: _Hearing) -> None:
+    async def _poll_grants(self, poll: _GrantPoll) -> None:
         """Long-poll for grants while a lock request waits. One poll covers all requests of the session."""
-        while hearing.is_needed:
-            hearing.was_late = hearing.session.was_late
-            seconds = hearing.session.coalesced(WAIT_SECONDS)
+        while poll.is_needed:
+            poll.was_late = poll.session.was_late
+            seconds = poll.session.coalesced(WAIT_SECONDS)
             try:
-                hearing.hear(await self.calls.granted(hearing.session.ref, hearing.after, seconds))
+                poll.add_grants(await self.calls.granted(poll.session.ref, poll.after, seconds))
             except RaftError as error:
                 if self.calls.is_final(error):
-                    hearing.end(error)
+                    poll.end(error)
                 else:
                     await asyncio.sleep(PAUSE_SECONDS)
-        if self._hearing is hearing:
-            self._hearing = None
+        if self._poll is poll:
+            self._poll = None
 
     def release(self, request: LockRequest) -> None:
         """Begin to release a request, granted or not. May be repeated, also after it was interrupted. Sets
@@ -483,8 +483,8 @@ class LockKeeper:
         self._timer = asyncio.get_running_loop().call_later(min(left, session.coalesced(POLL_SECONDS)), self._look)
         # The polled node may never respond, which would stall the wait queue. Poll again only when `was_late` changes:
         # an overloaded cluster, where every keep-alive is late, must not get more requests.
-        if self._hearing is not None and self._hearing.was_late != session.was_late:
-            self._ask_anew(self._hearing)
+        if self._poll is not None and self._poll.was_late != session.was_late:
+            self._restart_poll(self._poll)
 
     def _retire(self, session: ClientSession) -> None:
         """Stop using a session that may have expired: notify its lock holders, and close it once they finish."""
@@ -501,10 +501,10 @@ class LockKeeper:
                 request.entering = self._spawn(self._register_again(request))
             elif not request.is_ended:
                 request.on_lost()
-        hearing, self._hearing = self._hearing, None
-        if hearing is not None and hearing.task is not None:
-            hearing.task.cancel()
-            hearing.end(SessionExpired(f"the session {session.id} may have ended"))
+        poll, self._poll = self._poll, None
+        if poll is not None and poll.task is not None:
+            poll.task.cancel()
+            poll.end(SessionExpired(f"the session {session.id} may have ended"))
         self._retired[session] = self._spawn(self._close_session(session))
 
     def _holders_in(self, session: ClientSession) -> list[LockRequest]:

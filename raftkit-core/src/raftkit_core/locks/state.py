@@ -62,43 +62,43 @@ class Line:
         self.free_slots: list[int] = []
         """Min-heap of released slot numbers. Together with the slots in use they form a range from 0."""
 
-    def has_room_for(self, place: LockRecord) -> bool:
+    def has_room_for(self, record: LockRecord) -> bool:
         smallest = min(self.capacities, default=sys.maxsize)
-        return len(self.held) < min(smallest, place.capacity or sys.maxsize)
+        return len(self.held) < min(smallest, record.capacity or sys.maxsize)
 
-    def grant(self, request_id: LockRequestId, place: LockRecord, token: int) -> None:
-        place.token = token
-        place.slot = heappop(self.free_slots) if self.free_slots else len(self.held)
-        self._hold(request_id, place)
+    def grant(self, request_id: LockRequestId, record: LockRecord, token: int) -> None:
+        record.token = token
+        record.slot = heappop(self.free_slots) if self.free_slots else len(self.held)
+        self._hold(request_id, record)
 
-    def _hold(self, request_id: LockRequestId, place: LockRecord) -> None:
-        self.held[request_id] = place
-        if place.capacity:
-            self.capacities[place.capacity] += 1
+    def _hold(self, request_id: LockRequestId, record: LockRecord) -> None:
+        self.held[request_id] = record
+        if record.capacity:
+            self.capacities[record.capacity] += 1
 
-    def restore(self, request_id: LockRequestId, place: LockRecord) -> None:
-        if place.token:
-            self._hold(request_id, place)
+    def restore(self, request_id: LockRequestId, record: LockRecord) -> None:
+        if record.token:
+            self._hold(request_id, record)
         else:
-            self.waiting[request_id] = place
+            self.waiting[request_id] = record
 
     def restore_slots(self) -> None:
-        used = {place.slot for place in self.held.values()}
+        used = {record.slot for record in self.held.values()}
         if not all(0 <= slot <= MAX_LOCK_REQUESTS for slot in used):
             raise ValueError("its slot is out of range")
         self.free_slots = [slot for slot in range(max(used, default=0)) if slot not in used]
         heapify(self.free_slots)
 
-    def remove(self, request_id: LockRequestId, place: LockRecord) -> None:
-        if not place.token:
+    def remove(self, request_id: LockRequestId, record: LockRecord) -> None:
+        if not record.token:
             del self.waiting[request_id]
             return
         del self.held[request_id]
-        heappush(self.free_slots, place.slot)
-        if place.capacity:
-            self.capacities[place.capacity] -= 1
-            if not self.capacities[place.capacity]:
-                del self.capacities[place.capacity]
+        heappush(self.free_slots, record.slot)
+        if record.capacity:
+            self.capacities[record.capacity] -= 1
+            if not self.capacities[record.capacity]:
+                del self.capacities[record.capacity]
 
 
 class News:
@@ -156,14 +156,14 @@ class LockTable:
         """Names with at least one lock request, sorted."""
         return iter(sorted(name for name in self._lines if name.startswith(prefix)))
 
-    def is_free(self, place: LockRecord) -> bool:
+    def is_free(self, record: LockRecord) -> bool:
         """Whether this lock request would be granted at once."""
-        line = self._lines.get(place.name)
-        return line is None or (not line.waiting and line.has_room_for(place))
+        queue = self._lines.get(record.name)
+        return queue is None or (not queue.waiting and queue.has_room_for(record))
 
     # --- changes ----------------------------------------------------------------------------------------------------
 
-    def enter(self, request_id: LockRequestId, place: LockRecord) -> TooManyPlaces | None:
+    def enter(self, request_id: LockRequestId, record: LockRecord) -> TooManyPlaces | None:
         """Append a lock request to the wait queue of its name. Returns an error if a limit is reached."""
         session = request_id[0]
         if len(self._by_session.get(session, ())) >= self.limits.session_requests:
@@ -172,57 +172,57 @@ class LockTable:
             )
         if self._count >= self.limits.places:
             return TooManyPlaces(f"the cluster has {self.limits.places} places, the most it may have")
-        place.wall_ms = self.wall_ms
-        self._add(request_id, place)
-        self._lines[place.name].waiting[request_id] = place
+        record.wall_ms = self.wall_ms
+        self._add(request_id, record)
+        self._lines[record.name].waiting[request_id] = record
         self._changed.add(request_id)
-        self.news.names[place.name] = None
+        self.news.names[record.name] = None
         return None
 
-    def _add(self, request_id: LockRequestId, place: LockRecord) -> None:
+    def _add(self, request_id: LockRequestId, record: LockRecord) -> None:
         session, serial = request_id
-        self._by_session.setdefault(session, {})[serial] = place
+        self._by_session.setdefault(session, {})[serial] = record
         self._count += 1
-        if place.name not in self._lines:
-            self._lines[place.name] = Line()
+        if record.name not in self._lines:
+            self._lines[record.name] = Line()
 
     def leave(self, request_id: LockRequestId) -> LockRecord | None:
         """Remove a lock request, granted or waiting; return it if it existed."""
         session, serial = request_id
         places = self._by_session.get(session, {})
-        place = places.pop(serial, None)
-        if place is None:
+        record = places.pop(serial, None)
+        if record is None:
             return None
         if not places:
             del self._by_session[session]
-        self._lines[place.name].remove(request_id, place)
+        self._lines[record.name].remove(request_id, record)
         self._count -= 1
         self._changed.add(request_id)
         self.news.sessions[request_id[0]] = None
-        self.news.names[place.name] = None
-        return place
+        self.news.names[record.name] = None
+        return record
 
     def end(self, session: int) -> list[str]:
         """Remove all lock requests of a session; return their names."""
         places = [self.leave((session, serial)) for serial in list(self.of_session(session))]
-        return [place.name for place in places if place is not None]
+        return [record.name for record in places if record is not None]
 
     def grant(self, names: Iterable[str], token: int) -> None:
         """Grant the first requests in the wait queues of ``names``, while capacity allows."""
         for name in dict.fromkeys(names):
-            line = self._lines.get(name)
-            if line is None:
+            queue = self._lines.get(name)
+            if queue is None:
                 continue
-            while line.waiting:
-                request_id, place = next(iter(line.waiting.items()))
-                if not line.has_room_for(place):
+            while queue.waiting:
+                request_id, record = next(iter(queue.waiting.items()))
+                if not queue.has_room_for(record):
                     break
-                del line.waiting[request_id]
-                line.grant(request_id, place, token)
-                place.wall_ms = self.wall_ms
+                del queue.waiting[request_id]
+                queue.grant(request_id, record, token)
+                record.wall_ms = self.wall_ms
                 self._changed.add(request_id)
                 self.news.sessions[request_id[0]] = None
-            if not line.waiting and not line.held:
+            if not queue.waiting and not queue.held:
                 del self._lines[name]
 
     # --- as records -------------------------------------------------------------------------------------------------
@@ -231,8 +231,8 @@ class LockTable:
         """Changed and deleted records since the last call."""
         changes: list[Change] = []
         for session, serial in sorted(self._changed):
-            place = self.get(session, serial)
-            changes.append((_key((session, serial)), None if place is None else _encode(place)))
+            record = self.get(session, serial)
+            changes.append((_key((session, serial)), None if record is None else _encode(record)))
         self._changed.clear()
         return changes
 
@@ -255,21 +255,21 @@ class LockTable:
         try:
             found = [(_request_id(key), _decoder.decode(value)) for key, value in records.items()]
             # Requests with the same token were granted by one entry, in queue order.
-            for request_id, place in sorted(found, key=lambda each: (each[1].token, each[1].since)):
-                places._add(request_id, place)
-                places._lines[place.name].restore(request_id, place)
-            for line in places._lines.values():
-                line.restore_slots()
+            for request_id, record in sorted(found, key=lambda each: (each[1].token, each[1].since)):
+                places._add(request_id, record)
+                places._lines[record.name].restore(request_id, record)
+            for queue in places._lines.values():
+                queue.restore_slots()
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise StorageCorrupt(
-                f"damaged record of a place: {error}", subject="state machine", verb="restore"
+                f"damaged record of a lock request: {error}", subject="state machine", verb="restore"
             ) from error
         return places
 
 
-def _encode(place: LockRecord) -> bytes:
+def _encode(record: LockRecord) -> bytes:
     """Omits an unknown time, so that the bytes are the same as on older nodes."""
-    return _encoder.encode(place if place.wall_ms else msgspec.structs.astuple(place)[:-1])
+    return _encoder.encode(record if record.wall_ms else msgspec.structs.astuple(record)[:-1])
 
 
 def _key(request_id: LockRequestId) -> bytes:

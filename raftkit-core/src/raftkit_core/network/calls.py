@@ -103,7 +103,7 @@ class Connection:
     """One connection attempt of a channel; the transport's reader reports to it. Old attempts are ignored."""
 
     def __init__(self, lane: CallLane) -> None:
-        self._lane = lane
+        self._channel = lane
         self.link: Link | None = None
         self.heard_at = 0.0
         self.is_probed = False
@@ -114,7 +114,7 @@ class Connection:
 
     def received(self, data: FrameBytes) -> None:
         """A frame has arrived."""
-        lane = self._lane
+        lane = self._channel
         if lane._connection is self:
             self.heard_at = self.now()
             lane._received(self, data)
@@ -126,7 +126,7 @@ class Connection:
 
         The frames are not used after that. A caller that batches with ``RaftService.cork`` may call :meth:`received`.
         """
-        service = self._lane._service
+        service = self._channel._service
         service.cork()
         try:
             for data in frames:
@@ -138,8 +138,8 @@ class Connection:
         """One request cannot be delivered, but the connection is still open."""
         if self.hello is not None:
             self.lost(error)
-        elif self._lane._connection is self and self._lane._is_pending(request_id):
-            self._lane._forget(request_id).set_exception(error)
+        elif self._channel._connection is self and self._channel._is_pending(request_id):
+            self._channel._forget(request_id).set_exception(error)
 
     def lost(self, error: RPCError) -> None:
         """The connection broke, or the peer closed it."""
@@ -148,8 +148,8 @@ class Connection:
             if not self.hello.done():
                 self.hello.set_exception(error)
                 self.hello.exception()  # mark as retrieved, so that asyncio logs no warning
-        elif self._lane._connection is self:
-            self._lane._lost(error)
+        elif self._channel._connection is self:
+            self._channel._lost(error)
 
 
 Dial = Callable[[Connection], Awaitable[Link]]
@@ -388,7 +388,7 @@ class CallLane:
                 return  # a late response: its call has timed out
             error: RaftError | None = None
             if frame.kind == _ANSWER:
-                answer = decode_answer(call.kind, frame.body)
+                response = decode_answer(call.kind, frame.body)
             elif frame.kind == _ERROR:
                 error = remote_error(call.kind, self.target, frame.body)
             else:
@@ -400,7 +400,7 @@ class CallLane:
         self._call_bytes -= call.size
         call.seconds = connection.heard_at - call.sent_at
         if error is None:
-            call.set_result(answer)
+            call.set_result(response)
         else:
             call.set_exception(error)
 
@@ -510,7 +510,7 @@ def remote_error(kind: Kind, target: NodeId, body: Any) -> RaftError:
     if kind is Kind.HELLO:
         return typed
     if kind in RAISED_AS_ITSELF:
-        is_the_answer = not isinstance(typed, ABOUT_THE_PEER)
+        is_passed_on = not isinstance(typed, ABOUT_THE_PEER)
     else:
-        is_the_answer = isinstance(typed, PeerBusy | PayloadTooLarge)  # tells the caller what to do next
-    return typed if is_the_answer else RemoteError(f"{target}: {info.message}", info=info)
+        is_passed_on = isinstance(typed, PeerBusy | PayloadTooLarge)  # tells the caller what to do next
+    return typed if is_passed_on else RemoteError(f"{target}: {info.message}", info=info)

@@ -140,7 +140,7 @@ class _Pipe:
             return
         self._late.append((self._loop.time() + delay, frame))
         if self._timer is None:
-            self._timer = self._loop.call_at(self._late[0][0], self._come)
+            self._timer = self._loop.call_at(self._late[0][0], self._deliver_delayed)
 
     def close(self) -> None:
         self._ready.clear()
@@ -163,14 +163,14 @@ class _Pipe:
             # Later frames are dropped too, since they would arrive out of order.
             self._broken(FrameError(f"a frame could not be delivered: {type(error).__name__}"))
 
-    def _come(self) -> None:
+    def _deliver_delayed(self) -> None:
         """Deliver the delayed frames that are due."""
         self._timer = None
         late, now = self._late, self._loop.time()
         while late and late[0][0] <= now:
             self._ready.append(late.popleft()[1])
         if late:
-            self._timer = self._loop.call_at(late[0][0], self._come)
+            self._timer = self._loop.call_at(late[0][0], self._deliver_delayed)
         self.service.cork()
         try:
             self.flush()
@@ -190,7 +190,7 @@ class _MemoryLink(Link):
         server: MemoryNetworkFactory,
         group: str,
         connection: Connection,
-        lane: str,
+        channel: str,
         service: RaftService,
     ) -> None:
         self._hub = hub
@@ -200,18 +200,18 @@ class _MemoryLink(Link):
         self._connection = connection
         self._closing: asyncio.Task[None] | None = None
         self._aborted = False
-        self._answered_kinds: dict[int, str] = {}
+        self._request_kinds: dict[int, str] = {}
         """Kinds of requests by id, for the post-hook."""
         self.served = ServedConnection(
             group,
             lambda: server.services.get(group),
-            CONTROL_KINDS if lane == "control" else DATA_KINDS,
+            CONTROL_KINDS if channel == "control" else DATA_KINDS,
             send=self._send_answer,
             refused=lambda: None,  # the caller drops the connection when it sees the refusal
             offer=self._offer,
         )
         self._requests = _Pipe(hub, server.services[group], self.served.received, self._broken)
-        self._answers = _Pipe(hub, service, connection.received, self._broken)
+        self._responses = _Pipe(hub, service, connection.received, self._broken)
 
     def send(self, frame: bytes, request_id: int) -> None:
         if self._aborted:
@@ -228,7 +228,7 @@ class _MemoryLink(Link):
             return
         if not isinstance(verdict, str):
             if hub.post_hook is not None:
-                self._answered_kinds[request_id] = request_kind(decode_frame(frame).kind).name.lower()
+                self._request_kinds[request_id] = request_kind(decode_frame(frame).kind).name.lower()
             self._requests.push_late(frame, verdict or 0.0)
 
     def abort(self) -> None:
@@ -236,7 +236,7 @@ class _MemoryLink(Link):
             return
         self._aborted = True
         self._requests.close()
-        self._answers.close()
+        self._responses.close()
         self._server.links.pop(self, None)
         self._closing = asyncio.get_running_loop().create_task(self.served.close())
 
@@ -260,14 +260,14 @@ class _MemoryLink(Link):
         if self._aborted:
             return
         if self._hub.is_undisturbed:
-            self._answers.push(frame)
+            self._responses.push(frame)
             return
         if self._hub.fault(self._dst, self._src) is not None:
             return
-        kind = self._answered_kinds.pop(decode_frame(frame).request_id, None) if self._answered_kinds else None
+        kind = self._request_kinds.pop(decode_frame(frame).request_id, None) if self._request_kinds else None
         hook = self._hub.post_hook
         if kind is None or hook is None or hook(self._src, self._dst, kind) != DROP:
-            self._answers.push_late(frame, 0.0)
+            self._responses.push_late(frame, 0.0)
 
     def _offer(self, request: InstallSnapshotRequest, peer: PeerIdentity) -> str:
         return self._server.make_ticket(self.served.group, request, peer)
@@ -323,17 +323,17 @@ class MemoryNetwork(LaneNetwork):
         self._service = service
         self._group = service.group
 
-        def lane(name: str) -> CallLane:
+        def channel(name: str) -> CallLane:
             async def dial(connection: Connection) -> Link:
                 return self._open(connection, name)
 
             return CallLane(f"{name} lane", target, service, dial, dial_timeout=DIAL_TIMEOUT)
 
-        super().__init__(lane("control"), lane("data"), factory.encoder)
+        super().__init__(channel("control"), channel("data"), factory.encoder)
 
-    def _open(self, connection: Connection, lane: str) -> Link:
+    def _open(self, connection: Connection, channel: str) -> Link:
         link = _MemoryLink(
-            self._factory.hub, self._factory.node_id, self._server(), self._group, connection, lane, self._service
+            self._factory.hub, self._factory.node_id, self._server(), self._group, connection, channel, self._service
         )
         link._server.links[link] = None
         return link
@@ -372,7 +372,7 @@ class MemoryNetwork(LaneNetwork):
         finally:
             if not stream.task.done():
                 stream.break_off()
-        return self._answer(stream.task)
+        return self._response(stream.task)
 
     async def _passage(self) -> None:
         """Return when both directions are open. Otherwise wait until they are, or fail."""
@@ -382,7 +382,7 @@ class MemoryNetwork(LaneNetwork):
                 raise Unreachable(f"{dst} cannot be reached from {src}")
             await asyncio.sleep(KEEPALIVE_INTERVAL)
 
-    def _answer(self, task: asyncio.Task[InstallSnapshotResponse]) -> InstallSnapshotResponse:
+    def _response(self, task: asyncio.Task[InstallSnapshotResponse]) -> InstallSnapshotResponse:
         """Encode and decode the response, as for other calls."""
         if task.cancelled():
             raise NetworkError(f"{self.target} stopped serving while it received a snapshot")

@@ -103,14 +103,14 @@ class ServedConnection:
         self._running: dict[int, _Running] = {}
         self._replying = 0
         self._running_bytes = 0
-        self._next_serial = 1
+        self._next_key = 1
         self._last_forward = 0
         """Request id of the last forwarded operation; ids only grow."""
         self._leadership: Vote | None = None
         """The vote with which the peer was last admitted as leader."""
         self._greeting = False
         self._closed = False
-        self._room: asyncio.Future[None] | None = None
+        self._capacity_waiter: asyncio.Future[None] | None = None
         self._deadlines = Deadlines(self._expired, self._running)
 
     def received_many(self, frames: Sequence[FrameBytes]) -> None:
@@ -146,7 +146,7 @@ class ServedConnection:
             greeting = decode_request(kind, frame.body)
             self._start(self._hello(greeting), frame.request_id, len(data), frame.timeout_ms)
             return
-        if kind is _FORWARD and self._came_before(frame.request_id):
+        if kind is _FORWARD and self._is_duplicate(frame.request_id):
             return
         message = decode_request(kind, frame.body)
         service = self._find_service()
@@ -155,18 +155,18 @@ class ServedConnection:
             return
         try:
             if kind is _APPEND_ENTRIES and self._admission is None:
-                answer = service.append_entries(message, peer)
+                response = service.append_entries(message, peer)
             else:
-                answer = self._dispatch(service, kind, message, peer)
+                response = self._dispatch(service, kind, message, peer)
         except Exception as error:
             self._reply_failure(frame.request_id, error)
             return
-        if isinstance(answer, Reply) and answer.answered:
-            self._reply(frame.request_id, answer.outcome)
+        if isinstance(response, Reply) and response.answered:
+            self._reply(frame.request_id, response.outcome)
         else:
-            self._start(answer, frame.request_id, len(data), frame.timeout_ms)
+            self._start(response, frame.request_id, len(data), frame.timeout_ms)
 
-    def _came_before(self, request_id: int) -> bool:
+    def _is_duplicate(self, request_id: int) -> bool:
         """Whether this forwarded request is a duplicate, as from a faulty proxy. A forwarded write must not run twice;
         other duplicates are harmless."""
         if request_id <= self._last_forward:
@@ -183,8 +183,8 @@ class ServedConnection:
     async def wait_for_room(self) -> None:
         """Wait until another frame may be read. Ends because every request in progress has a deadline."""
         while not self.has_room and not self._closed:
-            self._room = asyncio.get_running_loop().create_future()
-            await self._room
+            self._capacity_waiter = asyncio.get_running_loop().create_future()
+            await self._capacity_waiter
 
     async def close(self) -> None:
         """Cancel every handler and drop its response. Idempotent."""
@@ -192,7 +192,7 @@ class ServedConnection:
         self._deadlines.close()
         tasks = [each.future for each in self._running.values() if isinstance(each.future, asyncio.Task)]
         self._running.clear()
-        self._make_room()
+        self._wake_reader()
         for task in tasks:
             task.cancel()
         if tasks:
@@ -257,25 +257,25 @@ class ServedConnection:
             self._replying += 1
             awaitable.then(self._replied, (request_id, size))
             return
-        serial = self._next_serial
-        self._next_serial += 1
+        key = self._next_key
+        self._next_key += 1
         future = awaitable if isinstance(awaitable, asyncio.Future) else asyncio.ensure_future(awaitable)
         loop = asyncio.get_running_loop()
         timeout = min(timeout_ms / 1000, HANDLER_TIMEOUT) if timeout_ms else HANDLER_TIMEOUT
-        running = self._running[serial] = _Running(future, request_id, size, loop.time() + timeout)
+        running = self._running[key] = _Running(future, request_id, size, loop.time() + timeout)
         if future.done():
-            self._done(serial, future)
+            self._done(key, future)
             return
         if running.due < self._deadlines.timer_at:
             self._deadlines.arm(running.due, loop)
-        future.add_done_callback(partial(self._done, serial))
+        future.add_done_callback(partial(self._done, key))
 
     def _replied(self, reply: Reply[Any], asked: tuple[int, int]) -> None:
         request_id, size = asked
         self._replying -= 1
         self._running_bytes -= size
-        if self._room is not None:
-            self._make_room()
+        if self._capacity_waiter is not None:
+            self._wake_reader()
         if self._closed:
             return
         if reply.failed:
@@ -283,13 +283,13 @@ class ServedConnection:
         else:
             self._reply(request_id, reply.outcome)
 
-    def _done(self, serial: int, future: asyncio.Future[Any]) -> None:
+    def _done(self, key: int, future: asyncio.Future[Any]) -> None:
         error = None if future.cancelled() else future.exception()  # always retrieved, so that asyncio logs no warning
-        running = self._running.pop(serial, None)
+        running = self._running.pop(key, None)
         if running is None or self._closed:
             return
         self._running_bytes -= running.size
-        self._make_room()
+        self._wake_reader()
         if future.cancelled():
             self._reply_error(running.request_id, ErrorInfo("STOPPED", "the request was cancelled", outcome="unknown"))
         elif error is None:
@@ -299,11 +299,11 @@ class ServedConnection:
         if self.peer is None:
             self._refused()
 
-    def _expired(self, serial: int) -> None:
+    def _expired(self, key: int) -> None:
         """Drop a request whose deadline has passed."""
-        running = self._running.pop(serial)
+        running = self._running.pop(key)
         self._running_bytes -= running.size
-        self._make_room()
+        self._wake_reader()
         if isinstance(running.future, asyncio.Task):
             running.future.cancel()
         if self.peer is None:
@@ -326,9 +326,9 @@ class ServedConnection:
         else:
             self._send(frame)
 
-    def _make_room(self) -> None:
-        if self._room is not None and not self._room.done() and (self._closed or self.has_room):
-            self._room.set_result(None)
+    def _wake_reader(self) -> None:
+        if self._capacity_waiter is not None and not self._capacity_waiter.done() and (self._closed or self.has_room):
+            self._capacity_waiter.set_result(None)
 
 
 def _not_served(group: str) -> IdentityError:

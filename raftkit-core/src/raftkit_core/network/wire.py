@@ -324,10 +324,10 @@ def _check_leader_id(leader_id: LeaderId) -> None:
         raise FrameError(f"{leader_id.node_id[:80]!r} is not a node id")
 
 
-def _check_success(answer: Success) -> None:
-    if len(answer.store_id) > TEXT_MAX:
-        _check(answer.store_id)
-    _check_log_id(answer.matching)
+def _check_success(response: Success) -> None:
+    if len(response.store_id) > TEXT_MAX:
+        _check(response.store_id)
+    _check_log_id(response.matching)
 
 
 def _check_heartbeat(request: HeartbeatRequest) -> None:

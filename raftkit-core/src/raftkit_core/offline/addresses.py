@@ -28,8 +28,8 @@ async def set_addresses(
     found = await look(store, standing)
     if found.retired:
         raise IdentityError(f"{store.location} is retired: {found.retired}", hint="name the store the node starts on")
-    told = store.identity.addresses
-    held = found.membership.with_addresses(told) if told else found.membership
+    saved = store.identity.addresses
+    held = found.membership.with_addresses(saved) if saved else found.membership
     strangers = sorted(set(addresses) - set(held.membership.nodes))
     if strangers:
         raise IdentityError(

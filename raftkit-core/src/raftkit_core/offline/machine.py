@@ -90,7 +90,7 @@ async def cover_purged(
                 f"the log is purged up to {purged}, but the machine {machine.name} stands at {held.applied}",
                 subject="state machine",
                 verb="read",
-                hint="look at it: raftkit storage verify",
+                hint="check it: raftkit storage verify",
             )
         return await _publish(store, machine, held, snapshot_id, progress)
     finally:

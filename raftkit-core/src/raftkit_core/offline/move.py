@@ -266,7 +266,7 @@ async def migrate(
                 raise IdentityError(
                     f"{new.location} contains an unfinished copy of store {new.identity.store_id}, this is"
                     f" {old.identity.store_id}",
-                    hint="name a place without a store",
+                    hint="name a location without a store",
                 )
             state = await old.log.read_state()
             first, last = next_index(state.last_purged), index_of(state.last_log_id)

@@ -141,7 +141,7 @@ def plan_recovery(candidates: list[Candidate], *, random_hex: str) -> RecoveryPl
     present = {
         each.node_id
         for each in candidates
-        if each.cluster_id in (old_id, survivor.cluster_id) and _is_member_s(each, before)
+        if each.cluster_id in (old_id, survivor.cluster_id) and _is_store_of_member(each, before)
     }
     canonical = ["recover", old_id, survivor.node_id, last, random_hex, membership]
     return RecoveryPlan(
@@ -157,7 +157,7 @@ def plan_recovery(candidates: list[Candidate], *, random_hex: str) -> RecoveryPl
     )
 
 
-def _is_member_s(candidate: Candidate, membership: Membership) -> bool:
+def _is_store_of_member(candidate: Candidate, membership: Membership) -> bool:
     """Whether this is the store named in the membership. A restored one is not, and may miss acknowledged entries."""
     node = membership.nodes.get(candidate.node_id)
     return node is not None and node.store_id in (None, candidate.store_id)
@@ -169,7 +169,7 @@ async def apply_recovery(store: OfflineStore, plan: RecoveryPlan) -> None:
     Raises: StorageError, also if the store has changed since the plan was made; it is then left unchanged.
     """
     identity = store.identity
-    await _check_still(store, plan)
+    await _check_unchanged(store, plan)
     marked = msgspec.structs.replace(
         identity, cluster_id=plan.new_cluster_id, retired=f"{RECOVERY}{plan.old_cluster_id}"
     )
@@ -181,7 +181,7 @@ async def apply_recovery(store: OfflineStore, plan: RecoveryPlan) -> None:
     await store.save_identity(msgspec.structs.replace(marked, retired="", needs_index_jump=True))
 
 
-async def _check_still(store: OfflineStore, plan: RecoveryPlan) -> None:
+async def _check_unchanged(store: OfflineStore, plan: RecoveryPlan) -> None:
     """Check that the store has not changed since it was read: a supervisor may have started its node."""
     state = await store.log.read_state()
     snapshot = await store.snapshots.current()

@@ -1,4 +1,4 @@
-"""Creates a new cluster from a saved snapshot. Only the state is taken over, nothing of the old cluster."""
+"""Creates a new cluster from a saved snapshot. It keeps the state, but not the old cluster's id or membership."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ PIECE_BYTES = 1024 * 1024
 
 
 class SavedSnapshot(msgspec.Struct, frozen=True, kw_only=True):
-    """A snapshot file that was read completely and is sound."""
+    """A snapshot file that was read completely and passed its checksums."""
 
     header: SnapshotHeader
     meta: SnapshotMeta
@@ -84,7 +84,7 @@ async def seed_cluster(
     random_hex: str,
     progress: ProgressListener = no_progress,
 ) -> StoreIdentity:
-    """Fill an empty place with the store of a new cluster's only member, with the state of the snapshot.
+    """Create the store of a new single-node cluster at an empty location, with the state of the snapshot.
 
     Raises: IdentityError if there is a store already, or the snapshot is of another machine; StorageError.
     """

@@ -1,4 +1,4 @@
-"""The plugin of raftkit-core: ``memory:``, ``file:`` snapshots, ``kv`` and ``import:``, by the same hooks as others.
+"""The built-in plugin: registers ``memory:``, ``file:`` snapshots, ``kv`` and ``import:`` through the usual hooks.
 
 Adapters are imported by the factories that make them.
 """

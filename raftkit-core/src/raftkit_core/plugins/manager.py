@@ -72,7 +72,7 @@ _REGISTRIES: Final[dict[str, type[AdapterRegistry]]] = {
     "raftkit_register_clients": ClientRegistry,
     "raftkit_register_state_machine": StateMachineRegistry,
 }
-"""The argument of each hook that registers factories."""
+"""The registry class for each hook that registers factories."""
 
 
 class LoadedPlugins:
@@ -110,7 +110,7 @@ class LoadedPlugins:
         return self._adapter("storage", url, context, RaftLogStorage)
 
     def snapshot_storage(self, url: AdapterChoice[RaftSnapshotStorage], context: AdapterContext) -> RaftSnapshotStorage:
-        """A snapshot storage the user named."""
+        """Create the snapshot storage that ``url`` names."""
         return self._adapter("snapshots", url, context, RaftSnapshotStorage)
 
     def paired_snapshot_storage(
@@ -211,10 +211,10 @@ class LoadedPlugins:
         return self._known_schemes(kind)
 
     def find(self, kind: Kind, scheme: str) -> Registration:
-        """Who provides ``scheme``. Loads the plugin of that name first, and the others only if it does not.
+        """Return the registration of ``scheme``. Loads the plugin of that name first, the others only if needed.
 
         Raises:
-            UnknownScheme: nobody; the error lists what is known and, for raftkit's own packages, what to install.
+            UnknownScheme: no plugin provides it; the error lists known schemes and, for raftkit's own, what to install.
             BrokenPlugin: the plugin of that name cannot be loaded.
             DuplicateScheme: several plugins provide it.
         """
@@ -269,7 +269,7 @@ class LoadedPlugins:
             self._load(plugin)
 
     def check_pending(self) -> None:
-        """Load every plugin and accept no fault. For the tests of a plugin.
+        """Load every plugin and raise on the first problem. For the tests of a plugin.
 
         Raises:
             BrokenPlugin: the first plugin that cannot be loaded, or has a hook that does not exist.
@@ -290,7 +290,7 @@ class LoadedPlugins:
             with self._trace.step(str(plugin), f"import {plugin.module}"):
                 loaded = plugin.load()
             twin = next((known for known in self._plugins if known.state == "active" and known.loaded is loaded), None)
-            if twin is not None:  # installed, and handed over as an object as well
+            if twin is not None:  # installed, and also passed as an object
                 plugin.state, plugin.reason = "disabled", f"it is loaded already, as {twin}"
                 return
             self._register(plugin, loaded)

@@ -81,7 +81,7 @@ class Plugin:
         return any(canonical(name) in (canonical(self.name), canonical(self.distribution)) for name in names)
 
     def probably_provides(self, kind: Kind, scheme: str) -> bool:
-        """Judged by names alone, without loading it: load this plugin first when ``scheme`` is asked for."""
+        """Guess from names alone, without importing it, whether this plugin provides ``scheme``."""
         return self.name == scheme or canonical(self.distribution) == PUBLISHED[kind].get(scheme)
 
     def schemes(self, kind: Kind) -> list[str]:
@@ -102,7 +102,7 @@ class Plugin:
     def error(self) -> BrokenPlugin:
         """The error for a broken plugin, with what to do about it."""
         if self.distribution == APPLICATION:
-            hint = f"correct {self.module}; it was handed over by the application"
+            hint = f"correct {self.module}; it was passed in by the application"
         elif isinstance(self.cause, PluginError):
             hint = f"report it to the authors of {self.distribution}, or set {DISABLE_VARIABLE}={self.name}"
         else:
@@ -145,7 +145,7 @@ def _discover() -> list[Plugin]:
 
     with suppress(*_UNPARSABLE):
         return [from_entry_point(each) for each in metadata.entry_points(group=PROJECT)]
-    found: dict[str, list[Plugin]] = {}  # slower, because it reads the name of each; the first on the path counts
+    found: dict[str, list[Plugin]] = {}  # slower: reads each distribution's name; the first on the path wins
     for distribution in metadata.distributions():
         with suppress(Exception):  # damaged metadata
             found.setdefault(distribution.name, _plugins_of(distribution))

@@ -59,7 +59,7 @@ PUBLISHED: dict[Kind, dict[str, str]] = {
 """The schemes of raftkit's own packages: which distribution to load first, or to install."""
 
 APPLICATION = "application"
-"""Stands for the distribution of a plugin that the application hands over."""
+"""Placeholder distribution name for a plugin that the application passes in directly."""
 
 T = TypeVar("T")
 
@@ -89,7 +89,7 @@ class Registration:
 
 
 class AdapterRegistry:
-    """What one plugin registers in one hook."""
+    """Collects the factories that one plugin registers in one hook call."""
 
     kind: Kind
 

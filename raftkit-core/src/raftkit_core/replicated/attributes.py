@@ -1,6 +1,6 @@
 """Descriptors for the attributes of a replicated class.
 
-Each asks the object's ``_raftkit``: on a node that is its state, in a caller its connection.
+Each delegates to the object's ``_raftkit``: the state when a method runs on a node, the connection in a client.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Constant:
 
     @staticmethod
     def is_needed(value: Any) -> bool:
-        """Whether a change of ``value`` can be seen and undone."""
+        """Whether ``value`` contains mutable objects whose changes can be detected and undone."""
         return any(
             isinstance(each, dict | list | set | deque | bytearray) or record_type(type(each)) is not None
             for each in objects_in(value, {})
@@ -70,10 +70,10 @@ class Cached:
 
 
 class Unguarded:
-    """Leaves constants and cached properties as Python has them."""
+    """Default hooks for constants and cached properties: no change detection, and ordinary caching."""
 
     def guard(self, name: str, value: Any) -> None:
-        """A method reads the constant ``name``."""
+        """Called when a method reads the constant ``name``."""
 
     def cached(self, name: str, compute: Any, instance: Any) -> Any:
         """Return the value of a cached property."""

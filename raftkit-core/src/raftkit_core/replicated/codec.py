@@ -28,7 +28,7 @@ class CallCodec(MsgspecCodec):
         self._schema = schema
         self._query = msgspec.msgpack.Decoder(schema.query_type)
         self._simple = {each.call_type for each in schema.commands.values() if each.is_immutable and not schema.new_in}
-        """Types of calls that have no fields to leave out or to lose."""
+        """Call types that can skip the checks: their arguments are immutable, and the class has no ``new_in``."""
 
     def encode_checked(self, command: Any) -> tuple[bytes, Any]:
         if type(command) in self._simple:
@@ -73,7 +73,7 @@ class CallCodec(MsgspecCodec):
             raise BadCommand(f"the query cannot be decoded: {refusal_of(error)}") from error
 
     def _whole(self, body: bytes, call: Any) -> Any:
-        """Return ``call``, which was decoded from ``body``. Raises: BadCommand if it lacks a field of that."""
+        """Return ``call``, decoded from ``body``. Raises: BadCommand if decoding dropped an unknown field."""
         if with_stack_headroom(encode, call) != body:
             try:
                 data = with_stack_headroom(msgspec.msgpack.decode, body)

@@ -1,4 +1,4 @@
-"""The dicts and sets of the state. They record the keys that a call touches, so that it costs only those.
+"""Change-tracking dicts and sets for the state, so that a call's cost depends only on the keys it touches.
 
 One rule keeps the state safe: a method never holds a committed value that it could change. It gets one of these
 containers, an immutable value, or a copy that stands in for the committed value until the call ends.
@@ -21,25 +21,25 @@ _get, _set, _pop = dict.get, dict.__setitem__, dict.pop
 
 
 class Transaction(Protocol):
-    """What containers need of the call under way."""
+    """The interface through which containers report changes to the current method call."""
 
     is_open: bool
     is_command: bool
     unsorted: list[StateDict]
-    """The dicts at whose end the rollback under way has put removed keys back."""
+    """Dicts whose key order is wrong, because the current rollback re-inserted removed keys at the end."""
     savepoints: list[Backup]
-    """For each inner command under way, the untracked objects that it may change."""
+    """For each running nested command, a backup of the untracked objects that it may change."""
     undo_steps: list[Callable[[], Any]]
-    """Undo the changes of the inner commands under way, from the last to the first."""
+    """Undo log of the running nested commands; run it in reverse order."""
 
     def enlist(self, container: Container) -> None:
         """``container`` is about to be touched for the first time in this call."""
 
     def refuse_change(self) -> None:
-        """Raises: ConfigError, because no command is under way."""
+        """Raises: ConfigError, because the state may change only in a command."""
 
     def lend(self, shape: Shape, value: Any) -> Any:
-        """Return what a method gets in place of a committed value."""
+        """Return a committed value in a form that a method may get: itself if immutable, else a copy."""
 
 
 class StateDict(dict[Any, Any], Tracked):
@@ -50,7 +50,7 @@ class StateDict(dict[Any, Any], Tracked):
     transaction: Transaction
     entries: Entries
     path: tuple[Any, ...]
-    """The attribute and the keys that lead to it."""
+    """The attribute name and the keys that lead to this dict."""
     seed: int
     """The hash of ``path``."""
     before: dict[Any, Any]
@@ -180,10 +180,10 @@ class StateDict(dict[Any, Any], Tracked):
         return dict, (), None, None, iter(self.items())
 
     def in_order(self) -> Self:
-        """Move the keys that a rollback has put back to their places."""
+        """Restore the insertion order if a rollback has re-inserted keys at the end."""
         if self._is_unsorted:
-            places = dict(zip(chain(self._order or (), self.added), count()))
-            keys = sorted(dict.keys(self), key=places.__getitem__)
+            positions = dict(zip(chain(self._order or (), self.added), count()))
+            keys = sorted(dict.keys(self), key=positions.__getitem__)
             content = dict(zip(keys, map(partial(_get, self), keys), strict=True))
             dict.clear(self)
             dict.update(self, content)
@@ -235,7 +235,7 @@ class StateDict(dict[Any, Any], Tracked):
 
 
 class LendingDict(StateDict):
-    """A dict of the state whose values may be mutable."""
+    """A dict of the state whose values may be mutable: a method gets a copy of each value that it reads."""
 
     __slots__ = ()
 
@@ -413,7 +413,7 @@ def _stored(container: Container, key: Any) -> Any:
 
 
 class _Probe:
-    """Looks up a key, and takes the equal key that the lookup compares it with."""
+    """A lookup key that captures the stored key it compares equal to."""
 
     __slots__ = ("key",)
 

@@ -17,7 +17,7 @@ from raftkit_core.state_machine.state_parts import PART_BYTES
 from raftkit_core.util.checkpoint import checkpoint
 
 FRAME_BYTES = 64 * 1024
-"""A part of a collection takes about this much."""
+"""Target size of one part of a collection."""
 
 _LENGTH = struct.Struct(">I")
 _decode = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw]).decode
@@ -41,7 +41,7 @@ def frames_of(name: str, items: Iterable[Any], encode: Callable[[list[Any]], byt
 
 
 def chunks_of(frames: Iterable[bytes]) -> Iterator[bytes]:
-    """Frames, cut where they are too long."""
+    """Yield the frames in chunks of at most ``PART_BYTES``."""
     for each in frames:
         for start in range(0, len(each), PART_BYTES):
             yield each[start : start + PART_BYTES]

@@ -25,7 +25,7 @@ committed: Content = methodcaller("committed")
 
 
 def seed_below(seed: int, key: Any, newer: NewerFields) -> int:
-    """The hash of the path that goes on with ``key``."""
+    """Extend the path hash ``seed`` by ``key``."""
     return crc32(encode(canonical(key, newer)), seed)
 
 
@@ -50,7 +50,7 @@ def _plain_hash(seed: int, pairs: Iterator[tuple[Any, Any]]) -> int:
 
 
 def partial_hashes(container: Any, newer: NewerFields, content: Content) -> Iterator[int]:
-    """Numbers whose sum is the hash of ``container``; each takes a short time."""
+    """Yield numbers whose sum is the hash of ``container``, so that it can be computed in short steps."""
     seed = container.seed
     yield seed**2
     all_keys, all_values = content(container)

@@ -1,7 +1,7 @@
 """The state of a replicated class as releases up to 0.1.13 keep it, for entries below level 4 of the system machine.
 
 Such entries must give the state that those releases give, including their faults: older nodes apply them too, and
-their results were acknowledged. So nothing here may be mended. ``state`` has the rules in force.
+their results were acknowledged. So no bug here may be fixed. ``replicated/state.py`` has the current rules.
 
 A journal records what a command changes, for each key of a :class:`StateDict` and by a copy of other objects.
 """
@@ -56,7 +56,7 @@ def may_change(info: Any) -> bool:
 
 
 def plain_kinds(info: Any) -> frozenset[type]:
-    """The plain types that a value of this type may have without a further look."""
+    """The plain types whose values fit this type without further checks."""
     if isinstance(info, inspect.UnionType):
         return frozenset().union(*map(plain_kinds, info.types))
     kind = _KINDS.get(type(info))
@@ -85,25 +85,25 @@ def _is_sound(value: Any, kinds: frozenset[type]) -> bool:
 
 
 class Keeper(Protocol):
-    """Keeps values as they are now, because a command may change them."""
+    """A snapshot in progress, which saves a value before a command may change it."""
 
     def keep(self, source: StateDict[Any, Any], key: Any, value: Any) -> None: ...
 
 
 class Journal:
-    """What the command under way has changed."""
+    """The undo log of the current command."""
 
     def __init__(self) -> None:
         self.keepers: WeakSet[Keeper] = WeakSet()
         """Snapshots that are being written."""
         self.is_open = False
-        """Whether a command is under way."""
+        """Whether a command is running."""
         self.dicts: list[StateDict[Any, Any]] = []
-        """Dicts with keys to take over."""
+        """Dicts whose touched values must be re-encoded when the command ends (``take_over``)."""
         self.attributes: dict[str, StateAttribute] = {}
-        """Attributes to take over."""
+        """Attributes that must be re-encoded when the command ends (``take_over``)."""
         self._steps: list[Callable[[], Any]] = []
-        """Undo the changes, if called from the last to the first."""
+        """Undo steps; run them in reverse order."""
         self._copied: dict[int, tuple[Any, Any]] = {}
         """Objects that were recorded, with a copy, by id. The references keep the ids unique."""
 
@@ -134,17 +134,17 @@ class Journal:
         self._steps.append(step)
 
     def lend(self, value: Any) -> Any:
-        """Return ``value``, which the caller may change."""
+        """Record ``value`` for undo and return it, so that the caller may change it in place."""
         if self.is_open:
             self._copy(value)
         return value
 
     def copy_of(self, value: Any) -> Any:
-        """``value`` as it was when it was lent; None if it is new."""
+        """Return the copy that :meth:`lend` made of ``value``; None if it made none."""
         return self._copied.get(id(value), (None, None))[1]
 
     def is_first(self, value: Any, copied: Any = None) -> bool:
-        """Whether the command under way asks for ``value`` for the first time."""
+        """Whether the current command asks for ``value`` for the first time."""
         if id(value) in self._copied:
             return False
         self._copied[id(value)] = value, copied
@@ -207,11 +207,11 @@ def _fields(kind: Any) -> _Fields:
 
 
 ORDERED_KEYS = 10_000
-"""If a failed command has removed a key, it comes back at its place; in a larger dict, at the end."""
+"""Up to this dict size, undoing a removal restores the key's position; in a larger dict the key goes to the end."""
 
 
 class StateDict(dict[K, V]):
-    """A dict of the state. It costs a command only the keys that it changes."""
+    """A dict of the state that journals changes per key, so that a command pays only for the keys it changes."""
 
     __slots__ = ("_attribute", "_inserted", "_journal", "touched")
 
@@ -220,9 +220,9 @@ class StateDict(dict[K, V]):
         self._attribute = attribute
         self._journal = journal
         self.touched: dict[K, None] = {}
-        """Keys whose values must be taken over."""
+        """Keys whose values must be re-encoded when the command ends."""
         self._inserted: list[K] | None = None
-        """Keys in the order they were inserted, also removed ones; the last place of a key counts. None if unknown."""
+        """Keys in insertion order, including removed ones; the last occurrence counts. None if unknown."""
 
     def __setitem__(self, key: K, value: V) -> None:
         before = super().get(key, _MISSING)
@@ -299,7 +299,7 @@ class StateDict(dict[K, V]):
         return copy.deepcopy(dict(self.items()), memo)
 
     def _in_order(self) -> Callable[[], None]:
-        """A key is about to be removed: return what puts the keys that are here now back in their order."""
+        """Return an undo step that restores the current key order. Call it before removing a key."""
         size = len(self)
         if not self._journal.is_first(self):
             return _nothing  # the first removal of a command does it
@@ -320,7 +320,7 @@ class StateDict(dict[K, V]):
 
 
 def _nothing() -> None:
-    """The order is not kept."""
+    """An undo step that does nothing, where the key order need not be restored."""
 
 
 class LendingDict(StateDict[K, V]):
@@ -380,12 +380,12 @@ class StateAttribute:
         members = info.types if isinstance(info, inspect.UnionType) else (info,)
         collections = [each for each in members if isinstance(each, inspect.DictType | inspect.ListType)]
         self.is_in_parts = any(_is_in_parts(each) for each in collections)
-        """Whether snapshots have it in parts, as a collection that may be large."""
+        """Whether snapshots split this attribute into parts, because it is a collection that may be large."""
         dicts = [each for each in collections if isinstance(each, inspect.DictType) and _is_in_parts(each)]
         self._is_dict = bool(dicts)
         self._is_lending = any(may_change(each.value_type) for each in dicts)
         self._is_flat = len(members) == 1 and not any(map(may_change, _inside(info)))
-        """Whether the value can change, but nothing in it."""
+        """Whether the value is mutable but all its items are immutable."""
         self._kinds = plain_kinds(info)
         self._key_kinds = plain_kinds(dicts[0].key_type) if dicts else frozenset()
         self._value_kinds = plain_kinds(dicts[0].value_type) if dicts else frozenset()
@@ -415,7 +415,7 @@ class StateAttribute:
         held[self.name] = self.adopted(journal, self.restored(value))
 
     def adopted(self, journal: Journal, value: Any) -> Any:
-        """``value`` as the state holds it."""
+        """Wrap a dict in a journaling :class:`StateDict`; return other values unchanged."""
         if type(value) is not dict or not self._is_dict:
             return value
         return (LendingDict if self._is_lending else StateDict)(self, journal, value)
@@ -492,7 +492,7 @@ class View:
 
 
 class LegacyState(Unguarded):
-    """Has the methods of ``state.State``, and runs commands itself."""
+    """The state under the rules of 0.1.13. Same interface as ``replicated.state.State``, plus :meth:`apply`."""
 
     def __init__(self, schema: Schema, machine: Any, levels: Levels) -> None:
         self.machine = machine

@@ -23,7 +23,7 @@ ENCODING_ERRORS = (msgspec.MsgspecError, TypeError, ValueError, OverflowError)
 
 
 class Losses:
-    """Compares what one command has left with what a node would restore.
+    """Detects data that a command wrote and that would not survive a snapshot and restore.
 
     ``__post_init__`` runs at each decoding. It may recompute a field, unless the command has written that field. So
     this class remembers what such records held when they were made.
@@ -32,10 +32,10 @@ class Losses:
     def __init__(self) -> None:
         self._made: dict[int, tuple[Any, dict[str, bytes | None]]] = {}
         self.is_unsure = False
-        """Whether a loss was reported for a record that was not remembered; its field may only be out of date."""
+        """Whether a loss was reported for a record that was not remembered; it may be just a stale derived field."""
 
     def remember(self, value: Any, *, is_anew: bool = False) -> None:
-        """The records in ``value`` have just been made. ``is_anew``: its own ``__post_init__`` has run once more."""
+        """Remember the fields of the new records in ``value``. ``is_anew``: its ``__post_init__`` has run again."""
         if is_anew:
             self._made.pop(id(value), None)
         for each in objects_in(value, {}):
@@ -44,7 +44,7 @@ class Losses:
                 self._made[id(each)] = each, {name: _mark(held) for name, held in attributes_of(each, record).items()}
 
     def remember_copy(self, original: Any, copied: Any) -> None:
-        """The module ``copy`` has made ``copied``, without ``__post_init__``. It counts as made like ``original``."""
+        """Give ``copied`` the remembered fields of ``original``; the module ``copy`` runs no ``__post_init__``."""
         if id(original) in self._made:
             self._made.setdefault(id(copied), (copied, self._made[id(original)][1]))
 

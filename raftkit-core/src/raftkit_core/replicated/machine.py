@@ -116,7 +116,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         raise refusal from None
 
     def _run_again(self, state: State, body: bytes) -> tuple[Any, int] | BaseException:
-        """Run a failed command in a new thread, to learn whether the failure was its own.
+        """Run a failed command again in a new thread, to learn whether the command itself caused the failure.
 
         The stack is empty there, so the recursion limit is the same at every run. No signal handler runs there. And a
         profile function can see what ``__post_init__`` leaves in new records, without disturbing a profiler.
@@ -146,18 +146,20 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         """Run a query. Raises: BadCommand if it is none; CommandRejected if it raises."""
         query = self.codec.decode_query(query)
         method = self._methods[type(query)]
-        result = self._answer(method, query)
+        result = self._run_query(method, query)
         if not isinstance(result, BaseException):
             return result
         if isinstance(result, RaftError):
             result.message = escaped(str(result.message))
             raise result
-        if not isinstance(result, Exception) and type(_in_new_thread(self._answer, method, query)) is not type(result):
+        if not isinstance(result, Exception) and type(_in_new_thread(self._run_query, method, query)) is not type(
+            result
+        ):
             raise result  # it came from a signal handler
         self._log(method, result)
         raise refusal_of(result) from None
 
-    def _answer(self, method: Method, query: Any) -> Any:
+    def _run_query(self, method: Method, query: Any) -> Any:
         """The result of a query, or the exception that it has raised."""
         state = self._state
         try:
@@ -295,11 +297,11 @@ def machine_type(kind: Any) -> type[ReplicatedMachine]:
 
 
 MachineChoice: TypeAlias = Callable[[], RaftStateMachine] | type[Replicated]
-"""What makes the state machine of a node: a class or function, or a replicated class."""
+"""A factory for a node's state machine: a class or function, or a replicated class."""
 
 
 def machine_maker(machine: MachineChoice) -> Callable[[], RaftStateMachine]:
-    """What makes the machine of a node: ``machine`` itself, or that of a replicated class."""
+    """Return a state machine factory: ``machine`` itself, or the one generated for a replicated class."""
     if isinstance(machine, type) and issubclass(machine, Replicated):
         return machine_type(machine)  # type: ignore[arg-type]  # a class is hashable
     return machine  # type: ignore[return-value]

@@ -27,7 +27,7 @@ def command(*, frees_space: bool) -> _CommandDecorator: ...
 def command(method: Any = None, *, frees_space: bool = False) -> Any:
     """Mark a method that changes the state. Every node runs it, with the same arguments and in the same order.
 
-    So it must give the same everywhere: no clock, no randomness, no files, no order of a set. If it raises an
+    So it must be deterministic: no clock, no randomness, no files, no iteration over a set. If it raises an
     exception, the state stays as it was, and the caller gets the exception.
 
     ``@command(frees_space=True)`` marks one that removes data. It is accepted while others get ``NoSpace``.

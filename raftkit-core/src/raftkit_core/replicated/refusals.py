@@ -1,4 +1,4 @@
-"""Turns the exception of a method into the refusal that its caller gets."""
+"""Converts a method's exception to the ``CommandRejected`` that its caller gets."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _CAUSES = 16
 
 
 def refusal_of(error: BaseException) -> CommandRejected:
-    """The refusal for ``error``. It can be encoded, whatever the error does or holds."""
+    """Convert ``error`` to a ``CommandRejected`` that can always be encoded, whatever the error does or holds."""
     name = type(error).__name__
     if isinstance(error, CommandRejected) and type(error).__module__ == CommandRejected.__module__:
         refusal = type(error)(_text(error.message), hint=None if error.hint is None else _text(error.hint))

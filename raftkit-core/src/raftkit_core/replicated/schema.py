@@ -1,4 +1,4 @@
-"""From a class to the types of its commands, queries, results and state. Refuses what cannot be replicated."""
+"""Derives the command, query, result and state types of a replicated class; rejects what cannot be replicated."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class MethodCall(msgspec.Struct, frozen=True):
     """Base class of the calls of all methods: a command or a query as data."""
 
     __levels__: ClassVar[Callable[[], Levels] | None] = None
-    """Gives the levels of its class, if that has more than one."""
+    """Returns the feature levels of the replicated class; None if it has only one."""
 
     @classmethod
     def name_in_new_in(cls, parameter: str | None) -> str:
@@ -171,7 +171,7 @@ class Schema:
         oldest_level: int,
         names: Mapping[str, Any],
     ) -> None:
-        """``names`` are those that annotations may use beside the module's."""
+        """``names``: additional names, besides the module's, for resolving annotations."""
         self.owner = owner
         self.name = name
         self.oldest_level = oldest_level
@@ -221,7 +221,7 @@ class Schema:
         return reduce(or_, [method.call_type for method in self.queries.values()]) if self.queries else None
 
     def _additions(self, parts: Sequence[Any]) -> Iterator[Any]:
-        """``"rename"``, ``"add.note"`` and ``"prices"`` as the types and fields that they name."""
+        """Resolve ``new_in`` strings such as ``"rename"`` or ``"add.note"`` to the types and fields that they name."""
         for part in parts:
             if not isinstance(part, str):
                 yield part
@@ -266,15 +266,15 @@ class Schema:
 
 @cache
 def _named(owner: Any, name: str) -> type[Exception] | None:
-    """The exception with this name: of the class, its module, the function around it, or Python."""
-    places: list[Mapping[str, Any]] = []
+    """Find an exception class by name in the class, its module, its enclosing function, or the builtins."""
+    namespaces: list[Mapping[str, Any]] = []
     for part in owner.__mro__[:-1]:
-        places.append(vars(part))
+        namespaces.append(vars(part))
         for each in vars(part).values():
             function = getattr(each, "function", each)
             if inspect.isfunction(function):
-                places += [function.__globals__, inspect.getclosurevars(function).nonlocals]
-    found = (names[name] for names in (*places, vars(builtins)) if name in names)
+                namespaces += [function.__globals__, inspect.getclosurevars(function).nonlocals]
+    found = (names[name] for names in (*namespaces, vars(builtins)) if name in names)
     return next((each for each in found if isinstance(each, type) and issubclass(each, Exception)), None)
 
 

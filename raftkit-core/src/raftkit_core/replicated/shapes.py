@@ -48,7 +48,7 @@ _LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "p
 class Shape:
     """A declared type. Its dicts and sets are tracked key by key; other mutable values are copied as a whole.
 
-    ``first`` is a first value. If it is a ``defaultdict`` or another subclass of dict, all values behave like it.
+    ``first`` is the initial value. If it is a ``defaultdict`` or another subclass of dict, all values behave like it.
     """
 
     def __init__(self, info: Any, first: Any = None, depth: int = 0) -> None:
@@ -161,7 +161,7 @@ class Entries:
 
 
 def members_of(info: Any) -> list[Any]:
-    """The members of a union, or the type itself; without descriptions."""
+    """The members of a union, or the type itself, with ``Metadata`` wrappers removed."""
     if isinstance(info, inspect.Metadata):
         return members_of(info.type)
     if isinstance(info, inspect.UnionType):

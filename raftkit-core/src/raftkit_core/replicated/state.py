@@ -1,7 +1,7 @@
 """The state of a replicated class on one node. Each call of a method is a transaction.
 
 A query is always rolled back. A command commits what a node would restore from a snapshot: values of the declared
-types, and no object in two places. If that would lose something, the command fails.
+types, and no object referenced twice. If that would lose something, the command fails.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class State:
         self._warned: set[str] = set()
         self._has_unsorted = False
         """Whether a large dict was ever left unsorted."""
-        # The call under way:
+        # State of the current call:
         self.is_open = self.is_command = self._was_read = False
         self.savepoints: list[Backup] = []
         self.undo_steps: list[Callable[[], Any]] = []
@@ -95,7 +95,7 @@ class State:
 
     @property
     def machine(self) -> Any:
-        """Has the log index, the time and the level."""
+        """The state machine, for its log index, cluster time and feature level. Counts as a read of the state."""
         self._was_read = True
         return self._machine
 
@@ -193,8 +193,8 @@ class State:
         return change
 
     def prepare(self, writes: list[Callable[[], Any]]) -> int:
-        """Check what the call has left, and return its change of the hash. ``writes`` gets the steps that put the
-        restored values in place. Raises: TypeError if something cannot be kept; the call must be rolled back then."""
+        """Check the call's changes, and return its change of the hash. ``writes`` gets the steps that store the
+        re-decoded values. Raises: TypeError if something cannot be stored; the call must be rolled back then."""
         self.is_open = self.is_command = False
         if self._guarded and (names := self._restore_constants()):
             raise TypeError(
@@ -328,7 +328,7 @@ class State:
     # --- the state as a whole ---------------------------------------------------------------------------------------
 
     def load(self, name: str, part: Any) -> None:
-        """Take a decoded attribute, or the next part of it."""
+        """Load a decoded attribute from a snapshot, or the next part of it."""
         held = _get(self._root, name)
         if isinstance(held, StateDict) and type(part) is dict:
             self._fill(held, part)
@@ -338,7 +338,7 @@ class State:
             dict.__setitem__(self._root, name, self._adopted(self._root, name, part))
 
     def load_first(self, name: str) -> None:
-        """Give an attribute its first value."""
+        """Give an attribute its initial value."""
         self.load(name, self._first(name))
 
     def _first(self, name: str) -> Any:
@@ -346,7 +346,7 @@ class State:
         return attribute.shape.decode(encode(attribute.initial))[0]
 
     def _adopted(self, parent: StateDict, key: Any, value: Any) -> Any:
-        """A decoded value as ``parent`` holds it: its dicts and sets are tracked."""
+        """Convert the dicts and sets of a decoded value to tracked containers, for storing in ``parent``."""
         entries = parent.entries.value_at(key).tracked.get(type(value))
         if entries is None:
             return value
@@ -374,12 +374,12 @@ class State:
         return view
 
     def frames(self) -> Iterator[bytes]:
-        """The snapshot of the state at the call."""
+        """Return the snapshot frames of the state as it is now."""
         return self._view().frames()
 
     def digested(self) -> Iterator[bytes]:
-        """The hash of the state at the call, after an empty part for each step. An attribute that the cluster's level
-        does not have yet, or whose first value is simple, counts only if it has changed."""
+        """Yield an empty part for each step of work, then the hash of the state as it is now. An attribute that the
+        cluster's level does not have yet, or whose initial value is simple, counts only if it has changed."""
         hidden = self._schema.hidden_at(self._machine.cluster_level)
         hidden |= {name for name, each in self._schema.attributes.items() if is_simple_default(each.initial)}
         firsts = [

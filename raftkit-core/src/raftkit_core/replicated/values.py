@@ -1,4 +1,4 @@
-"""Looks into values of the state. A *record* is a msgspec struct, a dataclass, an attrs object or a named tuple."""
+"""Inspects and copies state values. A *record* is a msgspec struct, a dataclass, an attrs object or a named tuple."""
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ def objects_in(value: Any, seen: dict[int, Any]) -> Iterator[Any]:
 
 
 class Backup:
-    """The content of objects, to be put back in place: references to them stay valid."""
+    """Saves the content of objects and restores it in place, so that references to them stay valid."""
 
     def __init__(self) -> None:
         self._seen: dict[int, Any] = {}

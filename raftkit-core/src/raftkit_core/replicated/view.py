@@ -12,14 +12,14 @@ from raftkit_core.state_machine.nesting import with_stack_headroom
 
 
 class View:
-    """Committed values never change, so only the references of a container are copied, before a command touches it."""
+    """A copy-on-write view. Committed values never change, so it copies only the references of a touched container."""
 
     def __init__(self, root: StateDict) -> None:
         self.root = root
         self._kept: dict[int, tuple[Container, tuple[list[Any], list[Any] | None]]] = {}
 
     def keep(self, container: Container) -> None:
-        """``container`` is about to change."""
+        """Save the committed content of ``container``, which is about to change."""
         if id(container) not in self._kept:
             self._kept[id(container)] = container, container.committed()
 

@@ -146,7 +146,7 @@ class Levels:
 
     def fingerprint(self, level: int) -> str:
         """A hash of :meth:`description`, 16 hex digits."""
-        text = "\n".join(f"{place}: {what}" for place, what in sorted(self.description(level).items()))
+        text = "\n".join(f"{path}: {what}" for path, what in sorted(self.description(level).items()))
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 
     def difference(self, known: Mapping[str, str], level: int, released: int | None = None) -> Difference | None:
@@ -162,15 +162,15 @@ class Levels:
             return Difference(
                 f"{gone[0]} is gone", "start the earlier code, or put it back: nothing may ever be removed"
             )
-        for place, before in known.items():
-            if description[place] != before:
+        for path, before in known.items():
+            if description[path] != before:
                 return Difference(
-                    f"{place} was {before}, and is {description[place]}",
+                    f"{path} was {before}, and is {description[path]}",
                     "leave it as it was, and add a new field or command for the new meaning",
                 )
-        added = [place for place in description if place not in known]
-        news = [place for place in added if not any(place.startswith((f"{p}.", f"{p}[")) for p in added)]
-        declared = self._declaration(max(released or 1, level), [sources[place] for place in news])
+        added = [path for path in description if path not in known]
+        news = [path for path in added if not any(path.startswith((f"{p}.", f"{p}[")) for p in added)]
+        declared = self._declaration(max(released or 1, level), [sources[path] for path in news])
         return Difference(f"{news[0]} is new", f"say so in the newer code: new_in = {declared}", is_addition=True)
 
     def _declaration(self, released: int, additions: Iterable[str]) -> str:
@@ -199,7 +199,7 @@ class Levels:
                 continue  # msgspec does not know these types
             if not isinstance(info, inspect.AnyType) and reader.is_known(info):
                 reader.add(root, reader.describe(root, info), getattr(type_, "__name__", str(type_)))
-        return reader.places, reader.sources
+        return reader.paths, reader.sources
 
     # --- values -----------------------------------------------------------------------------------------------------
 
@@ -266,7 +266,7 @@ class _Describer:
         self, level: int, new: Mapping[Any, int], new_fields: Mapping[type, Mapping[str, int]], enters_metadata: bool
     ) -> None:
         self._enters_metadata = enters_metadata
-        self.places: Description = {}
+        self.paths: Description = {}
         self.sources: dict[str, str] = {}
         self._level = level
         self._new = new
@@ -274,18 +274,18 @@ class _Describer:
         self._around: dict[type, str] = {}
         """The enclosing types with their field paths, to detect recursive types."""
 
-    def describe(self, place: str, info: Any) -> str:
+    def describe(self, path: str, info: Any) -> str:
         """Describe ``info``. Parts that may be extended later get their own field paths below ``path``: fields, enum
         members, and types with a tag."""
         match info:
             case inspect.Metadata() if self._enters_metadata:
-                return f"described {self.describe(place, info.type)}"
+                return f"described {self.describe(path, info.type)}"
             case inspect.UnionType():
-                return " | ".join(sorted({self.describe(place, each) for each in info.types if self.is_known(each)}))
+                return " | ".join(sorted({self.describe(path, each) for each in info.types if self.is_known(each)}))
             case inspect.EnumType():
                 for member in info.cls:
                     if self._new.get(member, 1) <= self._level:
-                        self.add(f"{place}[{member.value!r}]", "member", f"{info.cls.__name__}.{member.name}")
+                        self.add(f"{path}[{member.value!r}]", "member", f"{info.cls.__name__}.{member.name}")
                 return "enum"
             case inspect.LiteralType():
                 return f"one of {', '.join(sorted(map(repr, info.values)))}"
@@ -294,39 +294,39 @@ class _Describer:
             case inspect.StructType() | inspect.DataclassType() | inspect.NamedTupleType() | inspect.TypedDictType():
                 tag = getattr(info, "tag", None)
                 if tag is None:
-                    return self._describe_fields(place, info)
-                place = f"{place}[{tag}]"
-                self.add(place, self._describe_fields(place, info), _source(info.cls))
+                    return self._describe_fields(path, info)
+                path = f"{path}[{tag}]"
+                self.add(path, self._describe_fields(path, info), _source(info.cls))
                 return "tagged"
             case _:
-                return self._describe_plain(place, info)
+                return self._describe_plain(path, info)
 
     def is_known(self, info: Any) -> bool:
         return self._new.get(getattr(info, "cls", None), 1) <= self._level
 
-    def add(self, place: str, what: str, source: str) -> None:
-        self.places[place] = what
-        self.sources[place] = source
+    def add(self, path: str, what: str, source: str) -> None:
+        self.paths[path] = what
+        self.sources[path] = source
 
-    def _describe_fields(self, place: str, info: Any) -> str:
+    def _describe_fields(self, path: str, info: Any) -> str:
         if info.cls in self._around:
             return f"as {self._around[info.cls]}"
-        self._around[info.cls] = place
+        self._around[info.cls] = path
         new = self._new_fields.get(info.cls, {})
         for field in info.fields:
             if new.get(field.name, 1) <= self._level:
-                inner = f"{place}.{getattr(field, 'encode_name', field.name)}"
+                inner = f"{path}.{getattr(field, 'encode_name', field.name)}"
                 what = self.describe(inner, field.type) + _default_text(field)
                 self.add(inner, what, _source((info.cls, field.name)))
         del self._around[info.cls]
         kind = "array" if getattr(info, "array_like", isinstance(info, inspect.NamedTupleType)) else "map"
         return kind if getattr(info, "tag_field", None) in (None, "type") else f"{kind} told apart by {info.tag_field}"
 
-    def _describe_plain(self, place: str, info: Any) -> str:
+    def _describe_plain(self, path: str, info: Any) -> str:
         """Describe numbers, text and collections, with their limits."""
         inner = [("", getattr(info, name, None)) for name in ("item_type", "key_type", "value_type")]
         inner += [(f"[{at}]", each) for at, each in enumerate(getattr(info, "item_types", ()))]
-        said = [self.describe(place + at, each) for at, each in inner if each is not None]
+        said = [self.describe(path + at, each) for at, each in inner if each is not None]
         said += [f"{name} {getattr(info, name)!r}" for name in _LIMITS if getattr(info, name, None) is not None]
         kind = type(info).__name__.removesuffix("Type").lower()
         return f"{kind}({', '.join(said)})" if said else kind

@@ -18,8 +18,8 @@ T = TypeVar("T")
 MAX_COMMAND_DEPTH: Final = 500
 """Maximum depth of arrays and maps in a new command."""
 
-_ROOM_LEVELS: Final = 100_000
-_ROOM_BYTES: Final = 64 * 1024 * 1024
+_STACK_LEVELS: Final = 100_000
+_STACK_BYTES: Final = 64 * 1024 * 1024
 """Stack size for 100,000 levels; msgspec needs less than 500 bytes for each."""
 _ONE_AT_A_TIME = threading.Lock()
 """Guards the recursion limit and the thread stack size, which are both process-wide."""
@@ -36,8 +36,8 @@ def with_stack_headroom(function: Callable[[Any], T], argument: Any) -> T:
         pass
     with _ONE_AT_A_TIME:
         levels = sys.getrecursionlimit()
-        sys.setrecursionlimit(max(levels, _ROOM_LEVELS))
-        size_bytes = threading.stack_size(_ROOM_BYTES)
+        sys.setrecursionlimit(max(levels, _STACK_LEVELS))
+        size_bytes = threading.stack_size(_STACK_BYTES)
         try:
             with LastingExecutor(1) as thread:
                 return thread.submit(function, argument).result()

@@ -33,13 +33,13 @@ def encoded_parts(state: Any, order: Order = None) -> Iterator[bytes]:
     """
     for attempt in count():
         large: dict[bytes, dict[Any, Any] | list[Any]] = {}
-        encoded = _encode(_with_locks(state, partial(_place_of, large, order, attempt)), order)
+        encoded = _encode(_with_placeholders(state, partial(_placeholder_for, large, order, attempt)), order)
         if all(encoded.count(name) == 1 for name in large):
             return _parts(encoded, large, order)
     raise AssertionError("a state has finitely many bytes")
 
 
-def _place_of(large: dict[bytes, dict[Any, Any] | list[Any]], order: Order, attempt: int, value: Any) -> Any:
+def _placeholder_for(large: dict[bytes, dict[Any, Any] | list[Any]], order: Order, attempt: int, value: Any) -> Any:
     """Return a 16-byte placeholder if ``value`` is a large collection to encode later; else ``value``."""
     if type(value) not in _HEADS or len(value) < LARGE_ITEMS:
         return value
@@ -53,18 +53,18 @@ def _place_of(large: dict[bytes, dict[Any, Any] | list[Any]], order: Order, atte
     return name
 
 
-def _with_locks(state: Any, place_of: Callable[[Any], Any]) -> Any:
-    place = place_of(state)
-    if place is not state:
-        return place
+def _with_placeholders(state: Any, placeholder_for: Callable[[Any], Any]) -> Any:
+    found = placeholder_for(state)
+    if found is not state:
+        return found
     if type(state) is dict and len(state) < LARGE_ITEMS:
-        return {name: place_of(value) for name, value in state.items()}
+        return {name: placeholder_for(value) for name, value in state.items()}
     if isinstance(state, msgspec.Struct):
-        places = {name: place_of(getattr(state, name)) for name in state.__struct_fields__}
-        if any(place is not getattr(state, name) for name, place in places.items()):
+        fields = {name: placeholder_for(getattr(state, name)) for name in state.__struct_fields__}
+        if any(found is not getattr(state, name) for name, found in fields.items()):
             state = copy.copy(state)
-            for name, place in places.items():
-                msgspec.structs.force_setattr(state, name, place)
+            for name, found in fields.items():
+                msgspec.structs.force_setattr(state, name, found)
     return state
 
 
@@ -85,12 +85,12 @@ def _encode(value: Any, order: Order) -> bytes:
 def _parts(encoded: bytes, large: dict[bytes, Any], order: Order) -> Iterator[bytes]:
     """Yield ``encoded`` in parts, with each placeholder replaced by its collection."""
     start = 0
-    for place, name in sorted((encoded.index(name), name) for name in large):
-        head = place - 2  # the placeholder's two header bytes: type and size
+    for found, name in sorted((encoded.index(name), name) for name in large):
+        head = found - 2  # the placeholder's two header bytes: type and size
         yield from _cut(encoded[start:head])
         for part in _collection(large[name], order):
             yield from _cut(part) if part else (part,)
-        start = place + len(name)
+        start = found + len(name)
     yield from _cut(encoded[start:])
 
 

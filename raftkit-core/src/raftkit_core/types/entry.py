@@ -96,9 +96,9 @@ class Entries(Sequence[Entry]):
         if entry is not None and -1 <= at <= 0:
             return entry
         payload = self.payloads[at]
-        place = at if at >= 0 else at + len(self.payloads)
+        offset = at if at >= 0 else at + len(self.payloads)
         first = self.first
-        log_id = first if place == 0 else LogId(first.leader_id, first.index + place)
+        log_id = first if offset == 0 else LogId(first.leader_id, first.index + offset)
         entry = Entry(log_id, self.time_ms if self.times is None else self.times[at], self.kind, payload)
         if len(self.payloads) == 1:
             self._only = entry

@@ -134,10 +134,10 @@ class EntryLog(MutableSequence[Entry]):
         if isinstance(at, slice):
             start, stop, step = at.indices(len(self))
             return list(self)[at] if step != 1 else self.part(start, stop) if start < stop else []
-        place = at if at >= 0 else at + len(self)
-        if not 0 <= place < len(self):
+        offset = at if at >= 0 else at + len(self)
+        if not 0 <= offset < len(self):
             raise IndexError(at)
-        return self.part(place, place + 1)[0]
+        return self.part(offset, offset + 1)[0]
 
     def part(self, start: int, stop: int) -> Entries:
         """The slice ``[start, stop)``, which must not be empty or go beyond the end."""

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Iterable
 from weakref import WeakKeyDictionary
 
 
-class _Turns:
+class _Scheduler:
     """Schedules the steps of one event loop: first come, first served within each queue."""
 
     def __init__(self) -> None:
@@ -21,17 +21,17 @@ class _Turns:
         """Remaining fraction of this loop iteration's time budget."""
         self._waiting: dict[str, deque[tuple[float, asyncio.Future[None]]]] = {}
         """The non-empty queues by name; the first is served next."""
-        self._are_called = False
+        self._has_woken = False
         """Whether waiters were woken in this iteration. New callers must then queue, so as not to overtake them."""
         self._is_due = False
 
     async def take(self, share: float, line: str) -> None:
         loop = asyncio.get_running_loop()
-        if self._waiting or self._are_called or self._left <= 0:
-            turn = loop.create_future()
-            self._waiting.setdefault(line, deque()).append((share, turn))
+        if self._waiting or self._has_woken or self._left <= 0:
+            waiter = loop.create_future()
+            self._waiting.setdefault(line, deque()).append((share, waiter))
             self._schedule(loop)
-            await turn
+            await waiter
             return
         self._left -= share
         self._schedule(loop)
@@ -45,32 +45,32 @@ class _Turns:
         """Start a loop iteration: reset the budget, and wake as many waiters as it allows."""
         self._is_due = False
         self._left = 1.0
-        self._are_called = False
+        self._has_woken = False
         while self._waiting and self._left > 0:
             line = next(iter(self._waiting))
             steps = self._waiting.pop(line)
-            share, turn = steps.popleft()
+            share, waiter = steps.popleft()
             if steps:
                 self._waiting[line] = steps
-            if not turn.done():  # else its caller was cancelled
+            if not waiter.done():  # else its caller was cancelled
                 self._left -= share
-                turn.set_result(None)
-                self._are_called = True
+                waiter.set_result(None)
+                self._has_woken = True
         if self._left < 1.0:
             self._schedule(loop)
 
 
-_turns: WeakKeyDictionary[asyncio.AbstractEventLoop, _Turns] = WeakKeyDictionary()
+_schedulers: WeakKeyDictionary[asyncio.AbstractEventLoop, _Scheduler] = WeakKeyDictionary()
 
 
 async def checkpoint(share: float = 1.0, *, line: str = "") -> None:
     """Wait until the event loop has time for another step of long work. ``share``: the step's fraction of the budget
     of one loop iteration, which is about a millisecond. ``line``: the name of the queue to wait in."""
     loop = asyncio.get_running_loop()
-    turns = _turns.get(loop)
-    if turns is None:
-        turns = _turns[loop] = _Turns()
-    await turns.take(share, line)
+    scheduler = _schedulers.get(loop)
+    if scheduler is None:
+        scheduler = _schedulers[loop] = _Scheduler()
+    await scheduler.take(share, line)
 
 
 async def with_checkpoints(parts: Iterable[bytes]) -> AsyncIterator[bytes]:
