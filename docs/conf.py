@@ -34,6 +34,8 @@ def _add_navigation(app: Sphinx, name: str, source: list[str]) -> None:
             f"\n```{{toctree}}\n:hidden:\n:caption: {title}\n\n" + "\n".join(PAGE.findall(body)) + "\n```\n"
             for title, body in SECTION.findall(source[0])
         )
+    elif name == "docs/python-api":
+        source[0] += "\n```{toctree}\n:hidden:\n:glob:\n\npython/*\n```\n"
 
 
 def setup(app: Sphinx) -> None:

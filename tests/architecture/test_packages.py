@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import raftkit_core
+from architecture.public_names_contract import internal_imports
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = sorted(path.parent for path in ROOT.glob("raftkit-*/pyproject.toml"))
@@ -149,3 +150,17 @@ def test_the_top_level_holds_what_it_should_and_nothing_else() -> None:
         ".gitignore",
     }
     assert top == files | {package.name for package in PACKAGES} | {"tests", "docs", ".ci"}
+
+
+def test_the_contract_for_adapters_tells_public_names_from_internal_ones() -> None:
+    source = """
+from raftkit_core import Raft
+from raftkit_core.types.entry import Entry, envelope_head
+from raftkit_core.runtime.raft_core import RaftCore
+import raftkit_core.engine
+"""
+    assert list(internal_imports(source, "raftkit_core")) == [
+        "raftkit_core.types.entry.envelope_head",
+        "raftkit_core.runtime.raft_core.RaftCore",
+        "raftkit_core.engine",
+    ]

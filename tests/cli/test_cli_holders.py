@@ -6,8 +6,8 @@ import re
 from typing import Any
 
 import msgspec
-
 from held_places import fill_lines
+
 from raftkit_core import Node, open_raft
 from raftkit_core.testing.ports import free_urls
 from raftkit_http import SyncClient

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftkit_cli.remote.cluster_status import ClusterStatus
 from raftkit_cli.remote.releases import release_lines
+from raftkit_core.admin.health import ClusterStatus
 from raftkit_core.admin.status import LevelStatus, NodeStatus
 
 

@@ -9,9 +9,8 @@ import zipfile
 from importlib.metadata import version
 from pathlib import Path
 
-import pytest
-
 import clean_commands
+import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 STEP_S = 300

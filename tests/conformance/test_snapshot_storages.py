@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from damage import damage_snapshot
+
 from raftkit_core.storage.file_snapshots import CURRENT, FileSnapshotStorage
 from raftkit_core.storage.memory import MemoryDisk, MemorySnapshotStorage
 from raftkit_core.testing import SnapshotStorageConformance

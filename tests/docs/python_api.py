@@ -1,77 +1,165 @@
-"""Writes the Python API as Markdown, from signatures and docstrings."""
+"""Writes the Python API as Markdown: every name in an ``__all__``, with its signature and docstring."""
 
 from __future__ import annotations
 
 import ast
 import inspect
 import re
+import sys
 import textwrap
+from collections import defaultdict
 from collections.abc import Iterator
+from fnmatch import fnmatchcase
+from functools import cache
+from importlib import import_module
+from itertools import groupby
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 import msgspec
 
-import raftkit_core
-import raftkit_http
-from raftkit_core import instrument, recipes, testing
-from raftkit_core.network import interface as network
-from raftkit_core.plugins import registry, url
-from raftkit_core.state_machine import interface as machine
-from raftkit_core.state_machine import simple
-from raftkit_core.storage import interface as storage
-from raftkit_core.storage.identity import check_store_identity
-from raftkit_core.testing.conformance import kit, log_case, machine_case
-from raftkit_core.types import adapter, entry, identity, kv, response, security, snapshot
+from raftkit_core.errors import RaftError
 
+ROOT = Path(__file__).resolve().parents[2]
 ROLE = re.compile(r":\w+:`[~.]?([^`]+)`")
 FIRST = ("open_raft", "Raft", "Replicated", "command", "query", "Config")
 CODE = re.compile(r"::\n\n((?:    .*\n|\n)+)")
 
+SHOWS_INTERNALS = ("Inside",)
+"""Classes whose purpose is to show internal objects to tests."""
 
-def named(module: ModuleType) -> list[tuple[str, Any]]:
-    """What the package exports, without its modules."""
-    found = [(name, getattr(module, name)) for name in getattr(module, "__all__", ())]
-    found = [(name, thing) for name, thing in found if inspect.isclass(thing) or inspect.isroutine(thing)]
-    return sorted(found, key=lambda pair: FIRST.index(pair[0]) if pair[0] in FIRST else len(FIRST))
+PAGES = {
+    "applications": (
+        "raftkit_core",
+        "raftkit_http",
+        "raftkit_core.recipes",
+        "raftkit_core.errors",
+        "raftkit_core.config",
+        "raftkit_core.sessions.client",
+        "raftkit_core.types.kv",
+        "raftkit_core.types.response",
+        "raftkit_core.types.session",
+        "raftkit_core.types.security",
+        "raftkit_core.kv.watch",
+        "raftkit_core.replicated.calls",
+        "raftkit_core.locks.blocking",
+        "raftkit_core.services.*",
+        "raftkit_core.node.*",
+    ),
+    "monitoring": (
+        "raftkit_core.admin.status",
+        "raftkit_core.admin.health",
+        "raftkit_core.instrument",
+        "raftkit_core.runtime.metrics",
+        "raftkit_core.runtime.stats",
+        "raftkit_core.types.metrics",
+        "raftkit_core.types.space",
+        "raftkit_core.types.divergence",
+    ),
+    "testing": ("raftkit_core.testing", "raftkit_core.testing.*"),
+    "plugins": (
+        "raftkit_core.plugins",
+        "raftkit_core.plugins.*",
+        "raftkit_core.state_machine.*",
+        "raftkit_core.storage.*",
+        "raftkit_core.network.*",
+        "raftkit_core.admin.client",
+        "raftkit_core.types.*",
+        "raftkit_sqlite",
+        "raftkit_http.api",
+    ),
+    "adapter_helpers": ("*",),
+}
+"""The modules of each page, in order. A module is on the first page that names it, and a name at its first module."""
 
 
-def defined(*modules: ModuleType) -> list[tuple[str, Any]]:
-    """The public classes of modules."""
-    return [
-        (name, thing)
-        for module in modules
-        for name, thing in vars(module).items()
-        if inspect.isclass(thing) and thing.__module__ == module.__name__ and not name.startswith("_")
-    ]
+@cache
+def public_modules() -> list[ModuleType]:
+    """The modules that have an ``__all__``, in the order of the pages."""
+    files = [file for file in ROOT.glob("raftkit-*/src/**/*.py") if "\n__all__ = " in file.read_text()]
+    names = sorted(
+        ".".join(file.with_suffix("").relative_to(ROOT).parts[2:]).removesuffix(".__init__") for file in files
+    )
+    patterns = [pattern for page in PAGES.values() for pattern in page]
+    names.sort(key=lambda name: next(at for at, pattern in enumerate(patterns) if fnmatchcase(name, pattern)))
+    return [import_module(name) for name in names]
 
 
-def sections() -> dict[str, list[tuple[str, Any]]]:
-    return {
-        "raftkit_core": named(raftkit_core),
-        "raftkit_core.recipes": named(recipes),
-        "raftkit_core.types: commands, results, entries": defined(
-            kv, response, entry, identity, security, snapshot, adapter
-        ),
-        "raftkit_http": named(raftkit_http),
-        "raftkit_core.testing": named(testing),
-        "raftkit_core.testing.conformance: what an adapter's test may override": defined(kit, log_case, machine_case),
-        "raftkit_core.state_machine: contracts of state machines": defined(machine, simple),
-        "raftkit_core.storage.interface: contracts of storage": defined(storage),
-        "raftkit_core.storage.identity": [("check_store_identity", check_store_identity)],
-        "raftkit_core.network.interface: contracts of networks": defined(network),
-        "raftkit_core.plugins, raftkit_core.instrument: what hooks get and give": defined(registry, url, instrument),
-    }
+def public_names() -> Iterator[tuple[ModuleType, str, Any]]:
+    for module in public_modules():
+        for name in sorted(module.__all__, key=lambda name: FIRST.index(name) if name in FIRST else len(FIRST)):
+            yield module, name, getattr(module, name)
 
 
-def render() -> str:
+def page_of(module: ModuleType) -> str:
+    return next(
+        page for page, patterns in PAGES.items() if any(fnmatchcase(module.__name__, each) for each in patterns)
+    )
+
+
+def render(page: str) -> str:
     lines: list[str] = []
-    for title, things in sections().items():
-        if things:
-            lines += [f"## {title}", ""]
-            for name, thing in things:
-                lines += [f"### {name}", "", *_described(name, thing)]
+    homes: dict[int, str] = {}
+    for module, names in groupby(public_names(), key=lambda each: each[0]):
+        described, values, elsewhere = [], [], defaultdict(list)
+        for _, name, thing in names:
+            if inspect.ismodule(thing):
+                continue
+            if not (inspect.isclass(thing) or inspect.isroutine(thing)) or not _is_ours(thing):
+                values += _value(module, name)
+            elif (home := homes.setdefault(id(thing), module.__name__)) != module.__name__:
+                elsewhere[home].append(f"`{name}`")
+            elif inspect.isclass(thing) and issubclass(thing, RaftError) and thing is not RaftError:
+                elsewhere["[Errors](../errors.md)"].append(f"`{name}`")
+            else:
+                described += [f"### {name}", "", *_described(name, thing)]
+        if page_of(module) == page:
+            lines += [f"## {module.__name__}", "", *(_code("\n".join(values)) if values else ())]
+            for home, listed in elsewhere.items():
+                lines += [f"{', '.join(listed)}: see {home if home.startswith('[') else f'`{home}`'}.", ""]
+            lines += described
     return "\n".join(lines)
+
+
+def _value(module: ModuleType, name: str) -> list[str]:
+    """A constant or a type alias as it is written, with its description."""
+    body = ast.parse(inspect.getsource(module)).body
+    for each, after in zip(body, [*body[1:], None], strict=True):
+        target = each.targets[0] if isinstance(each, ast.Assign) else getattr(each, "target", None)
+        if target is not None and ast.unparse(target) == name:
+            text = f"{name} = {ast.unparse(each.value)}"
+            about = markdown_of(after.value.value) if _is_text(after) else ""
+            return [*_comment(about), *textwrap.wrap(text, 100, subsequent_indent="    ")]
+    return [name]
+
+
+def unexported_results() -> dict[type, str]:
+    """Our classes that a public call or field gives to its caller, but that no module exports; each with that call."""
+    public = {id(thing) for _, _, thing in public_names()}
+    found = {}
+    for _, name, thing in public_names():
+        for member, annotation, module in _results(thing) if name not in SHOWS_INTERNALS else ():
+            for word in re.findall(r"\w+", annotation):
+                result = getattr(sys.modules[module], word, None)
+                if inspect.isclass(result) and _is_ours(result) and id(result) not in public:
+                    found.setdefault(result, f"{name}.{member}")
+    return found
+
+
+def _results(thing: Any) -> Iterator[tuple[str, str, str]]:
+    """Name, annotated result and module of a function, or of each public method, property and field of a class."""
+    if inspect.isfunction(thing):
+        yield thing.__name__, str(thing.__annotations__.get("return", "")), inspect.unwrap(thing).__module__
+    for base in filter(_is_ours, thing.__mro__ if inspect.isclass(thing) else ()):
+        if issubclass(base, msgspec.Struct):
+            fields = inspect.get_annotations(base).items()
+            yield from ((name, str(annotation), base.__module__) for name, annotation in fields)
+        for name, member in vars(base).items():
+            if not name.startswith(("_", "test_")):
+                yield from _results(
+                    member.fget if isinstance(member, property) else getattr(member, "__func__", member)
+                )
 
 
 def _described(name: str, thing: Any) -> Iterator[str]:
@@ -111,7 +199,7 @@ def _methods(cls: type) -> Iterator[tuple[str, str, str]]:
             continue
         if isinstance(value, property):
             yield name, f"{name}: {value.fget.__annotations__['return']}", markdown_of(_docstring(cls, name))
-        elif isinstance(value, staticmethod | classmethod) or inspect.isroutine(value):
+        elif inspect.isfunction(getattr(value, "__func__", value)):
             yield name, signature(name, getattr(value, "__func__", value)), markdown_of(_docstring(cls, name))
 
 
@@ -121,8 +209,8 @@ def _docstring(cls: type, name: str) -> str | None:
     return next((text for member in members if (text := getattr(member, "__func__", member).__doc__)), None)
 
 
-def _is_ours(cls: type) -> bool:
-    return cls.__module__.startswith("raftkit_")
+def _is_ours(thing: Any) -> bool:
+    return str(getattr(thing, "__module__", "")).startswith("raftkit_")
 
 
 def fields_of(cls: type) -> dict[str, tuple[str, str]]:

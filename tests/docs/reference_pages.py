@@ -13,6 +13,7 @@ import re
 import sys
 import tomllib
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import click
@@ -136,7 +137,7 @@ PARTS: dict[str, Callable[[], str]] = {
     **figures.PARTS,
     "metrics": served_metrics.table,
     "pages": render_pages,
-    "python_api": python_api.render,
+    **{f"api_{page}": partial(python_api.render, page) for page in python_api.PAGES},
     "tested": render_tested,
     "cli": render_cli,
     "settings": render_settings,

@@ -40,12 +40,25 @@ def test_generated_parts_are_up_to_date(page: Path) -> None:
 
 
 def test_every_public_name_of_raft_stands_in_the_python_api() -> None:
-    described = (DOCS / "python-api.md").read_text().partition("\n### Raft\n")[2].partition("\n### ")[0]
+    described = (DOCS / "python/applications.md").read_text().partition("\n### Raft\n")[2].partition("\n### ")[0]
     names = [name for name in dir(Raft) if not name.startswith("_")]
     assert len(names) > 50
     assert not [
         name for name in names if not re.search(rf"^(#### Raft\.|    (async )?(def )?){name}\b", described, re.M)
     ]
+
+
+def test_every_type_that_a_public_call_returns_is_public() -> None:
+    assert reference.python_api.unexported_results() == {}
+
+
+def test_pages_and_templates_import_only_public_names() -> None:
+    public = {(module.__name__, name) for module, name, _ in reference.python_api.public_names()}
+    files = [*DOCS.rglob("*.md"), *DOCS.rglob("*.py"), *DOCS.parent.glob("raftkit-cli/src/**/*.tmpl")]
+    imports = re.compile(r"from (raftkit_(?:core|http|sqlite|redis|cli)[\w.]*) import (\([^)]*\)|[\w, ]+)")
+    found = [each for file in files for each in imports.findall(file.read_text())]
+    assert len(found) > 50
+    assert {(module, name) for module, names in found for name in re.findall(r"\w+", names)} - public == set()
 
 
 def test_looking_at_every_command_changes_none(capsys: pytest.CaptureFixture[str]) -> None:

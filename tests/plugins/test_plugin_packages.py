@@ -7,7 +7,6 @@ import sys
 from pathlib import Path
 
 import pytest
-
 from clean_commands import run
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]

@@ -123,9 +123,10 @@ def _words(command: click.Command) -> list[str]:
 
 def http_api() -> dict[str, dict[str, Any]]:
     """Routes, the fields of their types, and the codes of errors. ``!`` marks what must be there."""
+    from raftkit_http.api.routes import routes
+
     from raftkit_core.errors import ERRORS_BY_CODE
     from raftkit_http.api.openapi import document
-    from raftkit_http.api.routes import routes
 
     described = document(routes())
     operations = {
@@ -184,14 +185,9 @@ def _readable(api: dict[str, dict[str, Any]]) -> str:
 
 
 def documented_names(source: Path) -> Iterator[str]:
-    """The errors, the names of the Python API page, and what the pages in ``source`` import."""
+    """The names of the Python API of the release in ``source``."""
     page = runpy.run_path(str(source / "tests/docs/python_api.py"))
-    errors = {"errors": page["defined"](importlib.import_module("raftkit_core.errors"))}
-    for title, things in (page["sections"]() | errors).items():
-        yield from (f"{title if title in sys.modules else thing.__module__}:{name}" for name, thing in things)
-    for path in (source / "docs").glob("*.md"):
-        for module, names in re.findall(r"^ *from (raftkit_(?:core|http)\S*) import (.+)", path.read_text(), re.M):
-            yield from (f"{module}:{name}" for name in names.split(", "))
+    return (f"{module.__name__}:{name}" for module, name, _ in page["public_names"]())
 
 
 if __name__ == "__main__":

@@ -11,10 +11,9 @@ import zipfile
 from importlib.metadata import version
 from pathlib import Path
 
+import clean_commands
 import pytest
 from old_version import PACKAGES, ROOT
-
-import clean_commands
 
 README = (ROOT / "README.md").read_text()
 CONSOLE = re.compile(r"^```console\n(.*?)^```", re.DOTALL | re.MULTILINE)

@@ -9,6 +9,7 @@ import asyncio
 import random
 from pathlib import Path
 
+import clean_commands
 import pytest
 from inventory import Add, Reserve
 from mixed_cluster import (
@@ -24,7 +25,6 @@ from mixed_cluster import (
 )
 from nodes import RealCluster, said, trial
 
-import clean_commands
 from raftkit_core.errors import LevelTooLow
 from raftkit_core.types.membership import Node
 from raftkit_http import Client

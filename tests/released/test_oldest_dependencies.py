@@ -10,11 +10,10 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+import clean_commands
 import pytest
 from old_version import PACKAGES, ROOT, STEP_S
 from redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
-
-import clean_commands
 
 pytestmark = [pytest.mark.released, pytest.mark.timeout(300)]
 

@@ -9,10 +9,10 @@ import sys
 import tarfile
 from pathlib import Path
 
+import clean_commands
 import pytest
 from page_programs import run_as_described
 
-import clean_commands
 from raftkit_core.testing.ports import free_ports
 
 pytestmark = [pytest.mark.released, pytest.mark.timeout(300)]

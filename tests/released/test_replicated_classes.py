@@ -6,11 +6,11 @@ from itertools import count
 from pathlib import Path
 from random import Random
 
+import clean_commands
 import pytest
 from lending import Lending, NoCopyLeft
 from mixed_cluster import TODAY, Release, eventually, lead, start, started
 
-import clean_commands
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.testing.conformance.machine_case import meta_at, stream
 from raftkit_http import Client

@@ -20,6 +20,7 @@ import pytest
 from click.testing import CliRunner
 from inventory import AddTimes, Reserve
 from lending import Lending, NoCopyLeft
+from raftkit_core.network.tokens import read_tokens
 from redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
 from write_stores import CONFIG, STORES, opened, settings, store_options
 from write_stores_with_locks import HALVES, ON_SQLITE, content
@@ -28,7 +29,6 @@ from raftkit_cli.cluster.layout import ClusterFolder
 from raftkit_cli.main import cli
 from raftkit_core import Raft, open_raft
 from raftkit_core.errors import LevelMismatch, WaitTimeout
-from raftkit_core.network.tokens import read_tokens
 from raftkit_core.types.kv import Get, ListKeys, Put
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.operations import CloseSession

@@ -20,6 +20,7 @@ from typing import Any
 import msgspec
 from archives import pack
 from lending import Lending, NoCopyLeft
+from raftkit_core.types.places import Enter
 from write_stores import DAY_MS, HERE, PLACE, opened, raftkit, store_options, with_redis
 
 from raftkit_core import Raft
@@ -27,7 +28,6 @@ from raftkit_core.errors import PreconditionFailed
 from raftkit_core.types.kv import CompareAndSet, Delete, ListKeys, Put
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.operations import EnterPlace, OpenSession
-from raftkit_core.types.places import Enter
 from raftkit_core.types.session import SessionSerial
 
 ON_SQLITE = ("class", "transactions", "transactions-durable")

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from damage import damage_snapshot
+
 from raftkit_core.errors import StorageFull
 from raftkit_core.storage.interface import RaftLogStorage
 from raftkit_core.testing import LogStorageConformance, SnapshotStorageConformance, StateMachineConformance

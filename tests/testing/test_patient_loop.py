@@ -8,8 +8,8 @@ import time
 from collections.abc import Awaitable, Callable
 
 import pytest
-
 from patient_loop import TURN_SECONDS_MAX, PatientLoop
+
 from raftkit_core.clock import SystemClock
 
 STALL = 5 * TURN_SECONDS_MAX

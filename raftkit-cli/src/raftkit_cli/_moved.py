@@ -65,6 +65,7 @@ MOVED = {
     "raftkit_cli.node.offline:Verb": "raftkit_cli.node.offline:Subcommand",
     "raftkit_cli.remote.client:LOOK_S": "raftkit_cli.remote.client:POLL_S",
     "raftkit_cli.remote.cluster_status:Survey": "raftkit_core.admin.health:ClusterStatus",
+    "raftkit_cli.remote.cluster_status:next_step": "raftkit_core.admin.health:next_step",
     "raftkit_cli.remote.cluster_status:take_survey": "raftkit_cli.remote.cluster_status:collect_status",
     "raftkit_cli.remote.holders:ask_places": "raftkit_cli.remote.holders:ask_locks",
     "raftkit_cli.remote.holders:show_places": "raftkit_cli.remote.holders:show_locks",

@@ -126,6 +126,8 @@ MOVED = {
     "raftkit_core.locks.state:Place": "raftkit_core.locks.state:LockRecord",
     "raftkit_core.locks.state:PlaceId": "raftkit_core.locks.state:LockRequestId",
     "raftkit_core.locks.state:Places": "raftkit_core.locks.state:LockTable",
+    "raftkit_core.node.raft:RuntimeConfig": "raftkit_core.services.controls:RuntimeConfig",
+    "raftkit_core.node.raft:Trigger": "raftkit_core.services.controls:Trigger",
     "raftkit_core.offline.move:Place": "raftkit_core.offline.move:StoreLocation",
     "raftkit_core.replicated.machine:FRAME_BYTES": "raftkit_core.replicated.frames:FRAME_BYTES",
     "raftkit_core.replicated.machine:View": "raftkit_core.replicated.legacy:View",
@@ -186,6 +188,7 @@ MOVED = {
         "raftkit_core.testing.simulation.sim_locks:ATTEMPT_SECONDS"
     ),
     "raftkit_core.testing.simulation.sim_locks:SimPlaces": "raftkit_core.testing.simulation.sim_locks:SimLockCalls",
+    "raftkit_core.testing.simulation.sim_network:RPCError": "raftkit_core.errors:RPCError",
     "raftkit_core.testing.virtual_time:TURNS_AT_ONCE_MAX": "raftkit_core.testing.virtual_time:ITERATIONS_AT_ONCE_MAX",
     "raftkit_core.types.locks:PlaceName": "raftkit_core.types.locks:LockName",
     "raftkit_core.types.locks:PlaceValue": "raftkit_core.types.locks:LockValue",

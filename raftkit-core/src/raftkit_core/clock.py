@@ -34,3 +34,6 @@ class SystemClock:
 
     def wall(self) -> float:
         return time.time()
+
+
+__all__ = ["SystemClock"]

@@ -221,3 +221,6 @@ _POSITIVE = (
     "install_snapshot_timeout_ms",
     "storage_stall_timeout_ms",
 )
+
+
+__all__ = ["AnyReadPolicy", "ReadPolicy", "read_policy"]

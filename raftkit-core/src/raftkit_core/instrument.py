@@ -138,3 +138,6 @@ class Instruments(Instrument):
         self.errors[kind] += 1
         if self.errors[kind] == 1:
             log.warning("instrument %s.%s failed; counted from now on", owner, name, exc_info=error)
+
+
+__all__ = ["Instrument", "Instruments", "StepTimer"]

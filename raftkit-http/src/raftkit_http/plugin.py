@@ -6,13 +6,12 @@ from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raftkit_core.plugins.hookspecs import hookimpl
+from raftkit_core.plugins import hookimpl
 
 if TYPE_CHECKING:
     from raftkit_core.admin.client import ClusterClient
     from raftkit_core.network.interface import RaftNetworkFactory
-    from raftkit_core.plugins.registry import ClientRegistry, NetworkRegistry
-    from raftkit_core.plugins.url import AdapterUrl
+    from raftkit_core.plugins import AdapterUrl, ClientRegistry, NetworkRegistry
     from raftkit_core.types.adapter import AdapterContext
 
 

@@ -12,7 +12,7 @@ from typing import Literal
 import msgspec
 
 from raftkit_core.errors import BadAdapterUrl, StorageError
-from raftkit_core.plugins.url import AdapterUrl
+from raftkit_core.plugins import AdapterUrl
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.util.pem import load_own, read_certificates
 from raftkit_core.util.text_files import read_text

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftkit_core.plugins.hookspecs import hookimpl
+from raftkit_core.plugins import hookimpl
 
 if TYPE_CHECKING:
-    from raftkit_core.plugins.registry import StateMachineRegistry, StorageRegistry
-    from raftkit_core.plugins.url import AdapterUrl
+    from raftkit_core.plugins import AdapterUrl, StateMachineRegistry, StorageRegistry
     from raftkit_core.state_machine.interface import RaftStateMachine
     from raftkit_core.storage.interface import RaftLogStorage
     from raftkit_core.types.adapter import AdapterContext

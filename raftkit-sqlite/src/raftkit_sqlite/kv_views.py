@@ -199,3 +199,6 @@ def _select(
     ):
         check_row(path, key, value, revision, crc)
         yield key, value, revision
+
+
+__all__ = ["View"]

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from damage import damage_snapshot
+
 from raftkit_core.storage import memory
 from raftkit_core.storage.interface import SnapshotSink
 from raftkit_core.storage.memory import MemoryDisk, MemorySnapshotStorage

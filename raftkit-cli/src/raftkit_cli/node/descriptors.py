@@ -27,6 +27,3 @@ def raise_limit() -> None:
         log.warning("the limit of open files stays at %d: %s", soft, error)
     else:
         log.info("the limit of open files is raised from %d to %d", soft, raised)
-
-
-__all__ = ["WANTED", "raise_limit"]

@@ -19,7 +19,6 @@ from raftkit_core.admin.health import (
     first_step,
     lag_entries,
     lag_ms,
-    next_step,
     split_sentence,
     verdict,
 )
@@ -240,17 +239,3 @@ def _node_data(survey: ClusterStatus, node_id: str) -> dict[str, Any]:
         "needs_rejoin": answer and answer.needs_rejoin,
         "digest": answer and answer.digest,
     }
-
-
-__all__ = [
-    "ClusterStatus",
-    "as_data",
-    "collect_status",
-    "contact_ms",
-    "find_leader",
-    "first_step",
-    "lag_entries",
-    "lag_ms",
-    "next_step",
-    "verdict",
-]

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 from raftkit_cli.invocation.output import Output, human_ms, printable, shortened
 
 if TYPE_CHECKING:
-    from raftkit_cli.remote.cluster_status import ClusterStatus
     from raftkit_core.admin.client import ClusterClient
+    from raftkit_core.admin.health import ClusterStatus
     from raftkit_core.admin.status import PlacesStatus, PlaceStatus, SessionStatus
 
 HEADERS = ("NAME", "HELD BY", "WAITING")

@@ -8,7 +8,7 @@ from raftkit_core.system.machine import SYSTEM_MACHINE
 from raftkit_core.types.kv import KV_MACHINE
 
 if TYPE_CHECKING:
-    from raftkit_cli.remote.cluster_status import ClusterStatus
+    from raftkit_core.admin.health import ClusterStatus
     from raftkit_core.admin.status import LevelStatus
 
 

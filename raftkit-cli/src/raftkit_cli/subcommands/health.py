@@ -12,8 +12,8 @@ from raftkit_cli.invocation.options import Invocation, Subcommand, pass_invocati
 from raftkit_cli.remote.client import with_client
 
 if TYPE_CHECKING:
-    from raftkit_cli.remote.cluster_status import ClusterStatus
     from raftkit_core.admin.client import ClusterClient
+    from raftkit_core.admin.health import ClusterStatus
 
 _CODES = {
     "degraded": "DEGRADED",
@@ -44,7 +44,8 @@ def health(invocation: Invocation, only_node: bool) -> None:
     if only_node:
         _show_node(invocation)
         return
-    from raftkit_cli.remote.cluster_status import as_data, collect_status, next_step
+    from raftkit_cli.remote.cluster_status import as_data, collect_status
+    from raftkit_core.admin.health import next_step
 
     per_node_s = min(2.0, invocation.timeout_s)
 

@@ -18,8 +18,8 @@ from raftkit_cli.remote.holders import ask_locks, show_locks
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from raftkit_cli.remote.cluster_status import ClusterStatus
     from raftkit_core.admin.client import ClusterClient
+    from raftkit_core.admin.health import ClusterStatus
     from raftkit_core.admin.status import PlacesStatus
 
     Seen = tuple[ClusterStatus, PlacesStatus | None]
@@ -85,7 +85,7 @@ async def _watch(invocation: Invocation, once: Callable[[ClusterClient], Awaitab
 
 def show(invocation: Invocation, survey: ClusterStatus, places: PlacesStatus | None) -> None:
     """Print a survey, as text or JSON."""
-    from raftkit_cli.remote.cluster_status import next_step
+    from raftkit_core.admin.health import next_step
 
     def human() -> None:
         _show_human(invocation.out, survey, places)
@@ -96,8 +96,7 @@ def show(invocation: Invocation, survey: ClusterStatus, places: PlacesStatus | N
 
 
 def _fail(invocation: Invocation, survey: ClusterStatus, places: PlacesStatus | None) -> NoReturn:
-    from raftkit_cli.remote.cluster_status import next_step
-    from raftkit_core.admin.health import split_sentence
+    from raftkit_core.admin.health import next_step, split_sentence
 
     if not invocation.out.as_json:
         _show_human(invocation.out, survey, places)
@@ -117,8 +116,8 @@ def _data(survey: ClusterStatus, places: PlacesStatus | None) -> dict[str, Any]:
 
 
 def _show_human(out: Output, survey: ClusterStatus, places: PlacesStatus | None) -> None:
-    from raftkit_cli.remote.cluster_status import verdict
     from raftkit_cli.remote.releases import release_lines
+    from raftkit_core.admin.health import verdict
 
     state, sentence = verdict(survey)
     leader = f"leader {survey.leader}" if survey.leader else "no leader"
@@ -142,7 +141,7 @@ def _show_human(out: Output, survey: ClusterStatus, places: PlacesStatus | None)
 
 
 def _row(out: Output, survey: ClusterStatus, node_id: str) -> list[str]:
-    from raftkit_cli.remote.cluster_status import contact_ms, lag_entries, lag_ms
+    from raftkit_core.admin.health import contact_ms, lag_entries, lag_ms
 
     answer = survey.answers[node_id]
     if answer is None:

@@ -494,6 +494,3 @@ def _snapshots_stay(source: Any, target: Any) -> bool:
 
     context = AdapterContext(source.node_id, clock=SystemClock(), data_dir=source.data_dir.resolve())
     return all(each.plugins.paired_snapshot_storage(each.storage, context) is None for each in (source, target))
-
-
-__all__ = ["back_up_parts", "storage"]

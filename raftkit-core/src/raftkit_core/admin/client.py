@@ -198,3 +198,6 @@ class ClusterClient(LockClient, ABC):
         Raises, also while iterating: Compacted (no reachable node keeps the revision any more), Unreachable.
         """
         raise ConfigError(f"{type(self).__name__} cannot watch", hint="talk to the cluster over http")
+
+
+__all__ = ["LINES_SHOWN", "SESSIONS_SHOWN", "ClusterClient", "Consistency"]

@@ -368,3 +368,6 @@ def contact_ms(cluster: ClusterStatus, node_id: str) -> int | None:
     followers = [each for each in cluster.reachable if each.leader == node_id]
     heard = [each.millis_since_leader_contact for each in followers if each.millis_since_leader_contact is not None]
     return min(heard, default=None)
+
+
+__all__ = ["ClusterStatus", "contact_ms", "lag_entries", "next_step", "verdict"]

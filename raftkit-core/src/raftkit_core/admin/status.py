@@ -171,3 +171,20 @@ class MembershipResult(msgspec.Struct, frozen=True, kw_only=True):
     members: list[MemberStatus]
     log_index: int
     membership_id: str | None = None
+
+
+__all__ = [
+    "LevelStatus",
+    "LineStatus",
+    "MemberStatus",
+    "MembershipResult",
+    "NodeReport",
+    "NodeStatus",
+    "OtherCluster",
+    "PeerStatus",
+    "PlaceStatus",
+    "PlacesStatus",
+    "SessionStatus",
+    "SessionsStatus",
+    "StorageStatus",
+]

@@ -24,3 +24,6 @@ class KvMachineBase(RaftStateMachine):
 
     def frees_space(self, command: Any) -> bool:
         return all(isinstance(each, Delete) for each in commands_in(command))
+
+
+__all__ = ["KvMachineBase"]

@@ -146,3 +146,6 @@ def _check_keys(transaction: Transaction) -> None:
         raise BadCommand(
             f"the transaction has {count} commands for the key {key[:60]!a}", hint="give one command for each key"
         )
+
+
+__all__ = ["KvCodec"]

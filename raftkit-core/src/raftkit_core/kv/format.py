@@ -83,3 +83,6 @@ class RowDecoder:
 
 def _corrupt(what: str) -> StorageCorrupt:
     return StorageCorrupt(f"damaged kv/1 state: {what}", subject="state machine", verb="restore")
+
+
+__all__ = ["Row", "RowDecoder", "encode_rows"]

@@ -225,4 +225,4 @@ def _events_of(transaction: Transaction, index: int, results: Any, prefix: str) 
     return [replace(event, more=True) for event in events[:-1]] + events[-1:]
 
 
-__all__ = ["RING_BYTES", "RING_ENTRIES", "ChangeRing", "KvWatch", "event_of"]
+__all__ = ["KvWatch"]

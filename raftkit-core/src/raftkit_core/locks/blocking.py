@@ -273,3 +273,6 @@ class SyncLockClient:
     def watch_members(self, name: str) -> Generator[list[Holder], None, None]:
         """See ``Client.watch_members``."""
         return BlockingIterator(self._running, lambda client: client.watch_members(name))
+
+
+__all__ = ["SyncLockClient", "SyncRegistration", "close_locks"]

@@ -514,3 +514,6 @@ def remote_error(kind: Kind, target: NodeId, body: Any) -> RaftError:
     else:
         is_passed_on = isinstance(typed, PeerBusy | PayloadTooLarge)  # tells the caller what to do next
     return typed if is_passed_on else RemoteError(f"{target}: {info.message}", info=info)
+
+
+__all__ = ["CallLane", "Connection", "Link", "remote_error"]

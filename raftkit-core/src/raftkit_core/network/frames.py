@@ -71,3 +71,6 @@ class AppendBody(msgspec.Struct, array_like=True, gc=False):
     leader_commit: LogId | None
     lease_ms: Natural
     runs: list[AppendedRun]
+
+
+__all__ = ["Frame", "FrameError", "Kind", "SnapshotOffer"]

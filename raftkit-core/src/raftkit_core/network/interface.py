@@ -207,3 +207,6 @@ class RaftNetworkFactory(ABC):
     @abstractmethod
     async def close(self) -> None:
         """Stop serving, close every connection, end every task. Idempotent."""
+
+
+__all__ = ["RaftNetwork", "RaftNetworkFactory", "RaftService"]

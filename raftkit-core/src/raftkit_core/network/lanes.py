@@ -128,3 +128,6 @@ class LaneNetwork(RaftNetwork):
                 scope.reschedule(0)
         await self._control.close()
         await self._data.close()
+
+
+__all__ = ["LaneNetwork"]

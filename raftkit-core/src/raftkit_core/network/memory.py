@@ -487,3 +487,6 @@ class MemoryNetworkFactory(RaftNetworkFactory):
                 f"{peer[:100]!r} is no address on the hub memory:{self.name}", hint=f"write it as {prefix}<node id>"
             )
         return node_id
+
+
+__all__ = ["MemoryHub"]

@@ -127,3 +127,6 @@ def failed_reply(error: BaseException) -> Reply[Any]:
 
 def _listener_failed(error: Exception) -> None:
     asyncio.get_running_loop().call_exception_handler({"message": "the listener of a reply failed", "exception": error})
+
+
+__all__ = ["Reply"]

@@ -335,3 +335,6 @@ def _not_served(group: str) -> IdentityError:
     return IdentityError(
         f"group {group!r} is not served here", hint="the node may still be starting; else check the peer address"
     )
+
+
+__all__ = ["ServedConnection"]

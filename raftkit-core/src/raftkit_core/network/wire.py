@@ -381,3 +381,18 @@ def _check(value: Any) -> None:
             _check(item)
     else:
         raise FrameError(f"a {type(value).__name__} has no place in a frame")
+
+
+__all__ = [
+    "CONTROL_KINDS",
+    "DATA_KINDS",
+    "AppendEncoder",
+    "FrameError",
+    "Kind",
+    "SnapshotOffer",
+    "decode_answer",
+    "decode_frame",
+    "encode_answer",
+    "encode_error",
+    "encode_frame",
+]

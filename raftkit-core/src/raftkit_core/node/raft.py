@@ -24,7 +24,7 @@ from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.node.admin import RaftAdmin
 from raftkit_core.node.parts import Adapters, NodeParts, assemble, close_node, opened
 from raftkit_core.services.client_address import ClientAddress
-from raftkit_core.services.controls import LeadershipTerm, RuntimeConfig, Trigger, hold_leadership
+from raftkit_core.services.controls import LeadershipTerm, hold_leadership
 from raftkit_core.services.dispatch import OperationRunner
 from raftkit_core.services.divergence.comparison import Comparison
 from raftkit_core.services.divergence.confirmation import Confirmation
@@ -519,6 +519,3 @@ class Raft(RaftAdmin, LockClient):
             reads=self._reads,
         )
         await self._confirmation.close()
-
-
-__all__ = ["Raft", "RuntimeConfig", "Trigger"]

@@ -188,3 +188,6 @@ def _accepts(factory: Callable[..., Any], count: int) -> bool:
     except (TypeError, ValueError):
         return False
     return True
+
+
+__all__ = ["AdapterRegistry", "Registration"]

@@ -240,3 +240,6 @@ class Done(Call[T]):
 
     async def _run(self) -> T:
         return self._value
+
+
+__all__ = ["Answers", "Call", "Query"]

@@ -381,3 +381,6 @@ _TYPES = "use int, str, list, dict …, a msgspec.Struct or a dataclass"
 
 def _refused(message: str, hint: str) -> ConfigError:
     return ConfigError(message, hint=hint)
+
+
+__all__ = ["MethodCall", "encode_call", "query_as_json"]

@@ -107,9 +107,6 @@ class EventLog(Instrument):
         self.add("fatal", f"stopped for good: {error}")
 
 
-__all__ = ["EVENTS_KEPT", "EventLog"]
-
-
 log = logging.getLogger("raftkit.runtime")
 
 

@@ -75,3 +75,6 @@ class LeaderContact:
         """As :meth:`check`, but a node that has just started may wait for its first leader."""
         if self._has_heard:
             self.check()
+
+
+__all__ = ["can_fail_over"]

@@ -166,3 +166,6 @@ def _brief(m: RaftMetrics) -> str:
         f"{m.id} {m.state.value} term {m.current_term} leader {m.current_leader} last {m.last_log_id}"
         f" committed {m.committed} applied {m.last_applied} voters {m.membership.membership.voter_ids}"
     )
+
+
+__all__ = ["Wait", "Watch"]

@@ -273,3 +273,6 @@ class FullSnapshots:
             return await within(installing, timeout, "installing the snapshot")
         except TimeoutError as error:
             raise OutcomeUnknown(str(error), hint="look at: raftkit status") from None
+
+
+__all__ = ["RuntimeConfig", "Trigger"]

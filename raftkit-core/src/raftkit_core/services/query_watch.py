@@ -93,3 +93,6 @@ def _comparable(result: Any) -> bytes:
         return msgspec.msgpack.encode(result, order="deterministic")
     except TypeError:  # msgspec sorts only keys that are text
         return msgspec.msgpack.encode(result)
+
+
+__all__ = ["QueryWatch"]

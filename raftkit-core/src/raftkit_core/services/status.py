@@ -163,9 +163,6 @@ class StatusCollector:
         return report if report.id == member else NodeReport(id=member, error=f"answers as {report.id}")
 
 
-__all__ = ["SURVEY_SECONDS", "StatusCollector"]
-
-
 STORAGE_INFO_SECONDS = 0.5
 """Seconds after which the status is returned without the storage's size, so that a slow disk cannot block it."""
 
@@ -288,3 +285,6 @@ async def node_status(
         membership_id=None if m.membership.log_id is None else str(m.membership.log_id),
         other_clusters=other_clusters,
     )
+
+
+__all__ = ["toolkit_version"]

@@ -376,3 +376,6 @@ class Session(ClientSession):
 
     async def _send_close(self, timeout: float) -> None:
         await self._call(CloseSession(self.ref), min(timeout, CLOSE_TIMEOUT))
+
+
+__all__ = ["Session"]

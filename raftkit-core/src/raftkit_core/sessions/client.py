@@ -356,3 +356,6 @@ class OpeningSession(Generic[SessionT]):
     async def __aexit__(self, *exc_info: object) -> None:
         if self._session is not None:
             await self._session.close()
+
+
+__all__ = ["WRITE_TIMEOUT", "ClientSession", "OpeningSession", "this_process"]

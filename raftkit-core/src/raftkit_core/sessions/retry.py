@@ -46,3 +46,6 @@ class Attempts:
         )
         unknown.__cause__ = error
         return unknown
+
+
+__all__ = ["Attempts"]

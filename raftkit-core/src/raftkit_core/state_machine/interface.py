@@ -312,6 +312,7 @@ __all__ = [
     "Codec",
     "CommandRejected",
     "MsgspecCodec",
+    "NoneRefused",
     "RaftStateMachine",
     "decoder_of",
 ]

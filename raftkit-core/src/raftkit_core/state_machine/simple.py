@@ -147,3 +147,6 @@ def _batch_or_command(plain: Callable[[Any, Any], Any]) -> Callable[[Any, Any], 
     apply.__doc__ = plain.__doc__
     apply.__isabstractmethod__ = getattr(plain, "__isabstractmethod__", False)  # type: ignore[attr-defined]
     return apply
+
+
+__all__ = ["SimpleStateMachine"]

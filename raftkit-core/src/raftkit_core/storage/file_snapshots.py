@@ -368,3 +368,6 @@ def _translated(verb: str, path: Path) -> Iterator[None]:
         raise StorageError(
             message, subject="snapshot", verb=verb, hint="check that the folder exists and is writable by this user"
         ) from error
+
+
+__all__ = ["in_thread", "make_durable_folder", "sync_folder"]

@@ -29,3 +29,6 @@ def check_store_identity(identity: StoreIdentity | None, context: AdapterContext
             f"{location} belongs to group {identity.group!r}, not to {context.group!r}",
             hint="give each group its own store",
         )
+
+
+__all__ = ["check_store_identity"]

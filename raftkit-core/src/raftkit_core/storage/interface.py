@@ -219,3 +219,14 @@ class RaftSnapshotStorage(UsesDisk, ABC):
     async def free_bytes(self) -> int | None:
         """Free space for snapshots; None if unknown."""
         return None
+
+
+__all__ = [
+    "LogBatch",
+    "LogState",
+    "RaftLogStorage",
+    "RaftSnapshotStorage",
+    "SmallMethodsLogStorage",
+    "SnapshotSink",
+    "StorageInfo",
+]

@@ -85,3 +85,6 @@ class Inside:
     def service(self) -> PeerService:
         """Answers the node's peers: call it as a peer would."""
         return self._raft._service
+
+
+__all__ = ["Inside"]

@@ -78,6 +78,3 @@ async def _result(machine: RaftStateMachine[Any, Any], index: int, body: bytes, 
     if isinstance(result, CommandRejected):
         return f"a refusal: {result.message}"
     return reader.codec.decode_result(machine.codec.encode_result(result))
-
-
-__all__ = ["check_upgrade"]

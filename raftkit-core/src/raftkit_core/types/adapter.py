@@ -38,3 +38,6 @@ class AdapterContext:
         self.clock = clock
         self.security = Security() if security is None else security
         self.creates = creates
+
+
+__all__ = ["AdapterContext"]

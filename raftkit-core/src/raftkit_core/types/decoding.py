@@ -25,3 +25,6 @@ def strictly(decode: Callable[[Any], T]) -> Callable[[Any], T]:
             raise msgspec.DecodeError(f"{type(error).__name__}: {error}") from None
 
     return decoded
+
+
+__all__ = ["strictly"]

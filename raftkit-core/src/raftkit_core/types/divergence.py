@@ -41,3 +41,6 @@ def one_for_each_node(alarms: Iterable[Divergence]) -> list[Divergence]:
     """Return the most significant alarm for each node, sorted by node id."""
     ranked = sorted(alarms, key=lambda each: (each.node, each.is_minority, each.check == OUTCOMES))
     return list({each.node: each for each in ranked}.values())
+
+
+__all__ = ["Divergence"]

@@ -335,3 +335,6 @@ def decode_membership(payload: bytes) -> Membership:
     if problem is not None:
         raise msgspec.DecodeError(problem)
     return membership
+
+
+__all__ = ["Entries", "Entry", "Envelope", "MixedEntries", "indexes_of", "payload_bytes", "times_of"]

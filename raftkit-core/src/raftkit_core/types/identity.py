@@ -63,3 +63,6 @@ class PeerIdentity(msgspec.Struct, frozen=True):
     store_id: str
     protocol: int = 1
     start: str = ""
+
+
+__all__ = ["PeerIdentity", "StoreIdentity"]

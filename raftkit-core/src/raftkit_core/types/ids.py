@@ -39,3 +39,6 @@ MAX_ENTRY_BYTES = 16 * 1024 * 1024
 def is_node_id(text: str) -> bool:
     """Whether ``text`` may name a node."""
     return NODE_ID_PATTERN.match(text) is not None
+
+
+__all__ = ["DEFAULT_GROUP", "MAX_ENTRY_BYTES", "MAX_FRAME_BYTES", "NodeId", "is_node_id"]

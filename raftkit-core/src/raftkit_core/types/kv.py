@@ -114,3 +114,22 @@ class WriteResult(msgspec.Struct, frozen=True, gc=False):
     revision: int
     previous_revision: int = 0
     changed: bool = True
+
+
+__all__ = [
+    "KV_MACHINE",
+    "KV_NEW_IN",
+    "MAX_KEY_BYTES",
+    "MAX_TRANSACTION_COMMANDS",
+    "CompareAndSet",
+    "Delete",
+    "Get",
+    "KeyList",
+    "KeyValue",
+    "KvCommand",
+    "KvEvent",
+    "ListKeys",
+    "Put",
+    "Transaction",
+    "WriteResult",
+]

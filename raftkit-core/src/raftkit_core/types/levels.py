@@ -32,3 +32,6 @@ class StoredLevel(msgspec.Struct, frozen=True, array_like=True):
 
     level: int
     places: dict[str, str]
+
+
+__all__ = ["CodeLevels", "StoredLevel"]

@@ -59,3 +59,6 @@ class Line(msgspec.Struct, frozen=True, kw_only=True):
     holders: list[Holder]
     """In the order in which they were granted."""
     waiting: int
+
+
+__all__ = ["MAX_VALUE_BYTES", "Capacity", "Enter", "Entered", "Granted", "Holder", "Line", "LockName"]

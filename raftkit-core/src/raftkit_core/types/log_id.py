@@ -60,3 +60,6 @@ def index_of(log_id: LogId | None) -> int:
 def next_index(log_id: LogId | None) -> int:
     """The index after ``log_id``: 0 for none."""
     return 0 if log_id is None else log_id.index + 1
+
+
+__all__ = ["LOG_ID_PATTERN", "LogId", "index_of", "next_index", "parse_log_id"]

@@ -186,3 +186,6 @@ class ReplaceAllNodes(msgspec.Struct, frozen=True, tag="ReplaceAllNodes"):
 ChangeMembers: TypeAlias = (
     AddVoterIds | AddVoters | RemoveVoters | ReplaceAllVoters | AddNodes | SetNodes | RemoveNodes | ReplaceAllNodes
 )
+
+
+__all__ = ["AddVoterIds", "Membership", "Node", "RemoveNodes", "ReplaceAllVoters", "SetNodes", "StoredMembership"]

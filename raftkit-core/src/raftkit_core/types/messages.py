@@ -185,3 +185,15 @@ class ForwardResponse(msgspec.Struct, frozen=True, array_like=True):
     """The operation's result as MessagePack. A failure is sent as the transport's error response instead."""
 
     body: bytes
+
+
+__all__ = [
+    "ForwardResponse",
+    "HelloRequest",
+    "HelloResponse",
+    "InstallSnapshotRequest",
+    "InstallSnapshotResponse",
+    "ReadIndexResponse",
+    "TransferLeaderResponse",
+    "VoteResponse",
+]

@@ -116,3 +116,6 @@ class NodeCounters(msgspec.Struct):
     snapshots: int = 0
     storage_stalls: int = 0
     plugin_stalls: int = 0
+
+
+__all__ = ["NodeCounters", "NodeEvent", "PeerMetrics", "RaftDataMetrics", "RaftMetrics", "RaftServerMetrics"]

@@ -230,3 +230,24 @@ Operation = (
     | ReleaseLock
     | Evict
 )
+
+
+__all__ = [
+    "AcquireLock",
+    "AddLearner",
+    "ChangeMembership",
+    "CloseSession",
+    "Evict",
+    "Evicted",
+    "IfMembership",
+    "KeepSession",
+    "LockReleased",
+    "MembershipDone",
+    "OpenSession",
+    "ReleaseLock",
+    "SessionClosed",
+    "SessionKept",
+    "SessionOpened",
+    "TransferDone",
+    "TransferLeader",
+]

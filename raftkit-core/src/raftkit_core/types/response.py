@@ -32,3 +32,6 @@ class QueryAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
     revision: int
     result: Any = None
+
+
+__all__ = ["ClientWriteResponse", "QueryAnswer"]

@@ -28,3 +28,6 @@ class Security(msgspec.Struct, frozen=True, kw_only=True):
     insecure: bool = False
     allowed_hosts: tuple[str, ...] = ()
     peer_networks: tuple[str, ...] = ()
+
+
+__all__ = ["Security"]

@@ -58,3 +58,16 @@ class SessionSerial(msgspec.Struct, frozen=True, array_like=True):
     session: SessionRef
     serial: int
     acknowledged_floor: int = 0
+
+
+__all__ = [
+    "DEFAULT_TTL_MS",
+    "MAX_HOST_CHARS",
+    "MAX_PID",
+    "MAX_SERIAL",
+    "MAX_TTL_MS",
+    "MIN_TTL_MS",
+    "Owner",
+    "SessionRef",
+    "SessionSerial",
+]

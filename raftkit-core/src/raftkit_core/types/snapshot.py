@@ -47,3 +47,6 @@ class SnapshotSource(ABC):
     @abstractmethod
     async def close(self) -> None:
         """Release the bytes; they can be deleted when a newer snapshot has replaced them."""
+
+
+__all__ = ["SnapshotMeta", "SnapshotSource"]

@@ -71,3 +71,6 @@ class Space(msgspec.Struct, frozen=True, kw_only=True):
 
 def _is_low(spare_bytes: int | None, whole_bytes: int | None) -> bool:
     return spare_bytes is not None and spare_bytes < min(WARNING_SHARE * (whole_bytes or 0), WARNING_BYTES_MAX)
+
+
+__all__ = ["Space", "UsesDisk"]

@@ -70,3 +70,6 @@ def vote_ge(new: Vote, mine: Vote, single_term_leader: bool) -> bool:
         assert not (new.committed and mine.committed), f"two leaders in one term: {new} and {mine}"
         return new.committed
     return left > right
+
+
+__all__ = ["LeaderId", "Vote"]

@@ -49,3 +49,6 @@ class CancelScope:
             self._is_requested = False
             self._is_ours = self._task.uncancel() <= self._cancelled_before
         return self._is_ours
+
+
+__all__ = ["CancelScope"]

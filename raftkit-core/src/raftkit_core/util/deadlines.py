@@ -58,3 +58,6 @@ class Deadlines:
                 first = min(waits.due for waits in pending.values())
                 if first < self.timer_at:
                     self.arm(first, loop)
+
+
+__all__ = ["Deadlines"]

@@ -12,3 +12,6 @@ async def digest_of(chunks: AsyncIterator[bytes]) -> str:
     async for chunk in chunks:
         digest.update(chunk)
     return digest.hexdigest()
+
+
+__all__ = ["digest_of"]

@@ -112,3 +112,6 @@ def write_at(descriptor: int, data: bytes, offset: int) -> None:
             written = os.write(descriptor, view)
         offset += written
         view = view[written:]
+
+
+__all__ = ["make_durable_folder", "open_file", "sync_data", "sync_folder", "write_at", "write_durably"]

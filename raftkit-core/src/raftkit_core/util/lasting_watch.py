@@ -58,3 +58,6 @@ class LastingWatch(AsyncGenerator[T, None]):
         if self._reading is not None:
             with suppress(RuntimeError):  # the loop is closed
                 self._reading.get_loop().call_soon_threadsafe(self._reading.cancel)
+
+
+__all__ = ["LastingWatch"]

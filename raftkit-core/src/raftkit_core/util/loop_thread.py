@@ -422,3 +422,6 @@ def _close_in_worker() -> None:
 with suppress(RuntimeError):  # the main thread has ended already
     threading._register_atexit(_close_in_worker)  # type: ignore[attr-defined]
 atexit.register(close_all)  # runs after all non-daemon threads, and after handlers that are registered later
+
+
+__all__ = ["BlockingIterator", "LastingExecutor", "LoopEnded", "LoopThread"]

@@ -118,3 +118,6 @@ class _Forwarding(ModuleType):
 
 
 _finder = _Finder()
+
+
+__all__ = ["keep_importable"]

@@ -81,3 +81,6 @@ def _why_unusable(cert: tuple[Path, bytes], key: tuple[Path, bytes]) -> str | No
 
 def _is_binary(data: bytes) -> bool:
     return data.startswith(b"\x30") and b"-----BEGIN" not in data  # an ASN.1 sequence
+
+
+__all__ = ["load_own", "read_certificates"]

@@ -105,3 +105,6 @@ def _no_text(line: int, encoding: str) -> ValueError:
 def _refuse_nulls(text: str) -> None:
     if "\0" in text:
         raise ValueError("it has null characters, as UTF-16 without a byte order mark: not UTF-8 text")
+
+
+__all__ = ["read_text"]

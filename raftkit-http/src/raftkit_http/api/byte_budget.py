@@ -118,6 +118,3 @@ class ByteBudget:
             return True
         own = self._used_by.get(host, 0)
         return self.used_bytes + size <= self._total_bytes and (not own or own + size <= self._share_bytes)
-
-
-__all__ = ["ByteBudget"]

@@ -46,7 +46,7 @@ from raftkit_http.server.access import (
 from raftkit_http.server.connection import CONNECTION
 
 if TYPE_CHECKING:
-    from raftkit_core.node.raft import Raft
+    from raftkit_core import Raft
 
 T = TypeVar("T")
 log = logging.getLogger("raftkit_http.api")

@@ -34,6 +34,3 @@ async def refuse_body(request: web.Request, response: web.Response, limit_bytes:
         await response.prepare(request)
         await response.write_eof()
     await discard_body(request, limit_bytes)
-
-
-__all__ = ["refuse_body", "send_in_pieces"]

@@ -14,7 +14,7 @@ from raftkit_http.protocol.printable import clean
 from raftkit_http.protocol.schema import QueryResult
 
 if TYPE_CHECKING:
-    from raftkit_core.node.raft import Raft
+    from raftkit_core import Raft
 
 
 def query_of(raft: Raft, data: Any) -> Any:

@@ -23,7 +23,7 @@ from raftkit_http.routes.data_routes import data_routes
 from raftkit_http.server.access import Access
 
 if TYPE_CHECKING:
-    from raftkit_core.node.raft import Raft
+    from raftkit_core import Raft
     from raftkit_http.server.app import HttpServer
 
 

@@ -26,7 +26,7 @@ from raftkit_http.protocol.schema import (
 )
 
 if TYPE_CHECKING:
-    from raftkit_core.node.raft import Raft
+    from raftkit_core import Raft
     from raftkit_core.types.response import ClientWriteResponse
 
 SESSION_HEADER = "Raftkit-Session"

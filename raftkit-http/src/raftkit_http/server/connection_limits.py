@@ -99,6 +99,3 @@ class ConnectionSlots(Generic[C]):
                 return True
             held.move_to_end(connection)
         return False
-
-
-__all__ = ["IDLE_SECONDS", "Connection", "ConnectionSlots"]

@@ -35,6 +35,3 @@ def connections_allowed(wanted: int, listeners: int = 1) -> int:
         "none" if hard == resource.RLIM_INFINITY else hard,
     )
     return allowed
-
-
-__all__ = ["CONNECTIONS_MIN", "RESERVED", "connections_allowed"]

@@ -138,3 +138,6 @@ def same_bytes(found: bytes, expected: bytes) -> bool:
     """Whether two contents are equal. Compared here and not in an ``assert``: on a difference pytest would explain it
     byte by byte where it runs in CI, which takes minutes for a container."""
     return found == expected
+
+
+__all__ = ["ConformanceKit", "PowerSwitch"]

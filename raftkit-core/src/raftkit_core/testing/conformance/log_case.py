@@ -124,3 +124,6 @@ class LogStorageCase(ConformanceKit):
     async def damage_vote(self, opener: Opener) -> None:
         """Change some bits of the vote of a closed store, behind the adapter's back."""
         pytest.skip("this adapter gives no way to damage the vote (damage_vote)")
+
+
+__all__ = ["LogStorageCase", "entries", "log_id", "opened", "read_all", "vote", "write"]

@@ -188,3 +188,6 @@ class _Place:
 
     def __call__(self) -> RaftStateMachine:
         return load_plugins().state_machine(self._url, self.context)
+
+
+__all__ = ["MadeBatch", "StateMachineCase"]

@@ -493,3 +493,6 @@ async def _until_answered(call: Callable[[], Awaitable[Any]]) -> Any:
                 return await call()
             except (Unreachable, NetworkError, RPCTimeout):
                 await asyncio.sleep(0.02)
+
+
+__all__ = ["Pair"]

@@ -270,3 +270,6 @@ def _shown(value: str | UnsetType | None) -> str:
     if value is UNSET:
         return "?"
     return "absent" if value is None else repr(value)
+
+
+__all__ = ["History"]

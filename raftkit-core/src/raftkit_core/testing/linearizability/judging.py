@@ -97,3 +97,6 @@ def _judge_key(
     if searched and is_explained:
         return [*searched, finding("judge", key, "the order of the log and the search disagree: one of them has a bug")]
     return searched or zoned or []
+
+
+__all__ = ["judge"]

@@ -229,3 +229,6 @@ class _Run:
 def call_was_answered(error: RaftError) -> bool:
     """Whether the cluster works and just said no."""
     return error.code == "PRECONDITION_FAILED"
+
+
+__all__ = ["Workload", "record"]

@@ -446,6 +446,3 @@ def _quiet() -> Iterator[None]:
             gc.collect()
         for log, level in zip(logs, levels, strict=True):
             log.setLevel(level)
-
-
-__all__ = ["RuntimeRun", "run", "run_seed", "run_with_history"]

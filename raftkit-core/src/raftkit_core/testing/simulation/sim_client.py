@@ -427,3 +427,6 @@ def _write_of(command: Any) -> Write:
 
 def _bytes(value: bytes | str) -> bytes:
     return value.encode() if isinstance(value, str) else value
+
+
+__all__ = ["SimClient", "SimSession"]

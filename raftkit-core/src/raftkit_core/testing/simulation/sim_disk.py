@@ -463,3 +463,6 @@ class SimSink(_MemorySink):
 
 def rotten(disk: SimDisk, what: str) -> StorageCorrupt:
     return StorageCorrupt(f"the checksum of {what} on the disk of {disk.node_id} is wrong", subject="log", verb="read")
+
+
+__all__ = ["SimDisk"]

@@ -129,3 +129,6 @@ class SimEnvironment(ABC):
             context = self._contexts[process] = copy_context()
             context.run(OWNER.set, process)
         return context
+
+
+__all__ = ["SimClock"]

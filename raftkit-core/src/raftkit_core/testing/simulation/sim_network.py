@@ -17,7 +17,7 @@ from random import Random
 from typing import Any, Protocol
 from zlib import crc32
 
-from raftkit_core.errors import NetworkError, RPCError, Unreachable
+from raftkit_core.errors import NetworkError, Unreachable
 from raftkit_core.network.calls import Connection
 from raftkit_core.network.interface import RaftService
 from raftkit_core.network.memory import MemoryHub, MemoryNetwork, MemoryNetworkFactory, _MemoryLink, _Stream
@@ -405,4 +405,4 @@ class SimNetworkFactory(MemoryNetworkFactory):
                 link.abort()
 
 
-__all__ = ["RPCError", "SimHub", "SimLink", "SimNetwork", "SimNetworkFactory", "Weather", "WireObserver"]
+__all__ = ["SimHub"]
