@@ -1,4 +1,4 @@
-"""An environment of its own with a wheel whose engine is native code; skips with words where none can be built."""
+"""Builds a wheel with a compiled engine and installs it in its own environment. Skips if it cannot be built."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SAME_AS_HERE = ("msgspec", "pluggy", "pytest", "pytest-timeout", "pytest-xdist",
 
 
 def why_not() -> str | None:
-    """What keeps this machine from compiling; None: nothing."""
+    """Return why this machine cannot compile the engine, or None if it can."""
     if sys.implementation.name != "cpython" or sys.platform == "win32":
         return "needs CPython and a Unix: the wheel for others is the pure one"
     if shutil.which("uv") is None:
@@ -32,7 +32,7 @@ def why_not() -> str | None:
 
 
 def run(*command: str | Path, cwd: Path = ROOT, **variables: str) -> str:
-    """Raises: AssertionError with all it said."""
+    """Run a command. Raises: AssertionError with its output if it fails."""
     return clean_commands.run(*command, cwd=cwd, seconds=STEP_S, **variables)
 
 
@@ -52,7 +52,7 @@ class Wheel:
 
     @property
     def native(self) -> set[str]:
-        """Native modules in it, without what their names say of Python and platform."""
+        """Names of the wheel's native modules, without the Python and platform tags."""
         return {name.split(".")[0] for name in self.files if name.endswith((".so", ".pyd"))}
 
 

@@ -1,4 +1,4 @@
-"""The engine as native code: built from the same source, and not to be told from the other by what it does.
+"""The compiled engine is built from the same source as the interpreted one, and behaves the same.
 
 Run with ``-m compiled -n 0``; without a C compiler all of it is skipped.
 """
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.compiled, pytest.mark.timeout(600)]
 
 SOURCE = ROOT / "raftkit-core" / "src"
 STRUCTS = {"raftkit_core/engine/commands", "raftkit_core/engine/inflight"}
-"""Modules of msgspec Structs, native in their way already."""
+"""Modules that only define msgspec Structs, which are native code already."""
 NATIVE = {
     path.relative_to(SOURCE).with_suffix("").as_posix()
     for path in (SOURCE / "raftkit_core" / "engine").rglob("*.py")
@@ -59,7 +59,7 @@ except ConfigError as error:
 
 @pytest.mark.parametrize("name", sorted(NATIVE))
 def test_what_mypyc_does_otherwise_is_not_in_the_source(name: str) -> None:
-    """What waits or yields within ``try`` may see an exception handled outside raised again; a cause is lost."""
+    """Under mypyc, an await or yield within ``try`` may re-raise an exception handled outside, and causes are lost."""
     for node in ast.walk(ast.parse((SOURCE / f"{name}.py").read_text(encoding="utf-8"))):
         assert not isinstance(node, ast.AsyncFunctionDef | ast.Yield | ast.YieldFrom), node.lineno
         if isinstance(node, ast.Raise) and node.cause is not None:
@@ -100,7 +100,7 @@ def test_the_engine_suite_passes_on_it(native_python: Path) -> None:
 
 @pytest.mark.parametrize("suite", ["network", "state_machine", "runtime"])
 def test_the_other_suites_pass_on_it(native_python: Path, suite: str) -> None:
-    """But for what replaces a part of what is native code here, and says so (``interpreted``)."""
+    """Except for tests that patch compiled code, which are marked ``interpreted``."""
     words = ("-m", "pytest", "-q", "-n", "2", "-p", "no:cacheprovider", "-m", f"not interpreted and {DEFAULT}")
     assert " passed" in run(native_python, *words, f"tests/{suite}")
 

@@ -1,4 +1,4 @@
-"""The machines core ships, and those users write with its base class, keep the contract of state machines."""
+"""The built-in state machines, and users' machines on the base classes, keep the state machine contract."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class TestSimpleStateMachine(StateMachineConformance):
 
 
 class Ledger(Replicated, name="ledger/1"):
-    """As the bank, and what it changes is changed in place."""
+    """Like ``Bank``, but a replicated object that changes its state in place."""
 
     accounts: dict[str, list[int]]
 

@@ -1,4 +1,4 @@
-"""The kit itself is tested: right adapters pass all of it, each wrong one fails the case that names its fault."""
+"""Tests of the kit itself: correct adapters pass all cases, and each faulty one fails the case for its fault."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from raftkit_core.testing.conformance.kit import case_names, clause_of, clauses_of
 from raftkit_core.testing.run_kit import run_kit, summary
 
-sys.path.insert(0, str(Path(__file__).parent))  # tests are no packages: what they share is imported from their folder
+sys.path.insert(0, str(Path(__file__).parent))  # test folders are not packages, so shared helpers are imported by path
 try:
     from wrong.log_storages import WRONG, Right, WrongLogStorage
     from wrong.snapshot_storages import WRONG_SNAPSHOTS, RightSnapshots, WrongSnapshots

@@ -1,4 +1,4 @@
-"""Fixtures of the fault suite; skips with words where the machine cannot have such faults."""
+"""Fixtures of the fault suite. They skip, with a reason, if the machine cannot inject such faults."""
 
 from __future__ import annotations
 

@@ -69,12 +69,12 @@ class Container:
         self._process: subprocess.Popen[bytes] | None = None
         for made in (self._root, self._data):
             made.mkdir()
-        # As a volume comes to a pod with fsGroup.
+        # Owner and mode as Kubernetes sets them on a volume with fsGroup.
         os.chown(self._data, 0, USER)
         self._data.chmod(0o2775)
 
     def start(self, *arguments: str, host: str | None = None) -> None:
-        """``raftkit`` with these arguments."""
+        """Start ``raftkit`` with these arguments in a new container."""
         assert self._process is None, f"{self.name} runs already"
         needed = {sys.prefix, sys.base_prefix, *(path for path in sys.path if os.path.isdir(path))}
         needed |= {str(Path(__file__).resolve().parents[2])}
@@ -122,6 +122,6 @@ class Container:
 
 
 def _signal_children(process: subprocess.Popen[bytes], number: int) -> None:
-    """To process 1 of the container. ``unshare --kill-child`` cannot end it: it has changed its user."""
+    """Signal process 1 of the container. ``unshare --kill-child`` cannot end it, because it has changed its user."""
     for child in Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split():
         os.kill(int(child), number)

@@ -63,7 +63,7 @@ class FuseDisk:
             time.sleep(0.01)
 
     def stop(self) -> None:
-        """Forget what is not synced, unmount. Whoever has files open there gets errors."""
+        """Drop unsynced data and unmount. Processes with open files there get errors."""
         process, self._process = self._process, None
         if process is not None:
             process.kill()
@@ -74,7 +74,7 @@ class FuseDisk:
         subprocess.run(["umount", "--lazy", str(self.mount)], check=False, stderr=subprocess.DEVNULL)
 
     def lose_power(self) -> None:
-        """What was not synced is gone; the disk is there again, healthy."""
+        """Drop unsynced data, and mount the disk again without faults."""
         self.stop()
         self.start()
 
@@ -134,7 +134,7 @@ class _File:
         self.size_changed = False
 
     def forget(self) -> None:
-        """A failed sync: the pages count as clean, and what the disk has is what it had."""
+        """Simulate a failed sync: the dirty pages count as clean, but never reach the disk."""
         self.dirty.clear()
         self.size_changed = False
 

@@ -68,7 +68,7 @@ class Namespaces:
         _run("ip", "-n", own, "address", "add", f"{self._addresses[name]}/24", "dev", "eth0")
 
     def inside(self, name: str = HUB) -> list[str]:
-        """What to put before a command that shall run there."""
+        """The command prefix that runs a program in the namespace ``name``."""
         return ["ip", "netns", "exec", self._prefix + name]
 
     def __enter__(self) -> Namespaces:
@@ -117,14 +117,14 @@ class Namespaces:
         self._nft(target, f"add rule inet raftkit in ip saddr {self.address(source)} drop")
 
     def isolate(self, name: str) -> None:
-        """From the other nodes; clients still reach it."""
+        """Cut ``name`` off from the other nodes. Clients still reach it."""
         for other in self.names:
             if other != name:
                 self.drop(name, other)
                 self.drop(other, name)
 
     def lose(self, name: str, percent: int) -> None:
-        """So many of the packets that come from other nodes are lost."""
+        """Drop ``percent`` of the packets from other nodes to ``name``."""
         for other in self.names:
             if other != name:
                 self._nft(

@@ -1,4 +1,4 @@
-"""What is done to real nodes while clients use them; each can be given to ``trial``."""
+"""Faults that are injected into real nodes while clients use them. Each can be passed to ``trial``."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raftkit_cli.cluster.layout import free_ports
 
 
 async def kills(cluster: RealCluster, chance: random.Random, *, rounds: int = 8) -> None:
-    """One after another, the leader half of the time; every fourth time all at once."""
+    """Kill one node per round, the leader half of the time. Every fourth round kills all nodes at once."""
     for turn in range(rounds):
         await asyncio.sleep(chance.uniform(0.2, 1.0))
         cluster.check_alive()
@@ -31,7 +31,7 @@ async def kills(cluster: RealCluster, chance: random.Random, *, rounds: int = 8)
 
 
 async def pauses(cluster: RealCluster, chance: random.Random) -> None:
-    """Shorter and longer than a lease and an election; a resumed leader must not answer from the past."""
+    """Pause nodes for less and for more than a lease and an election. A resumed leader must not serve stale reads."""
     for _ in range(6):
         await asyncio.sleep(chance.uniform(0.2, 0.8))
         victim = await pick_leader_first(cluster, chance, cluster.nodes)
@@ -41,7 +41,7 @@ async def pauses(cluster: RealCluster, chance: random.Random) -> None:
 
 
 async def transfers(cluster: RealCluster, chance: random.Random) -> None:
-    """Leadership is handed over, and half of the time the one that gave it or got it is killed at once."""
+    """Transfer the leadership. Half of the time, kill the old or the new leader at once."""
     for _ in range(6):
         await asyncio.sleep(chance.uniform(0.2, 0.8))
         before, to = await cluster.leader(), chance.choice(list(cluster.nodes))
@@ -94,7 +94,7 @@ LinkNemesis = Callable[[Links, RealCluster, random.Random], Awaitable[None]]
 
 @asynccontextmanager
 async def proxied(folder: Path, count: int = 3) -> AsyncIterator[tuple[RealCluster, Links]]:
-    """A running cluster whose members know each other by their proxies; clients come in by the front door."""
+    """A running cluster whose members reach each other through proxies. Clients connect directly."""
     ports = free_ports(2 * count)
     names = [f"n{number}" for number in range(1, count + 1)]
     listen = {name: f"http://127.0.0.1:{port}" for name, port in zip(names, ports[:count], strict=True)}
@@ -117,7 +117,7 @@ async def proxied(folder: Path, count: int = 3) -> AsyncIterator[tuple[RealClust
 
 
 async def slow(links: Links, cluster: RealCluster, chance: random.Random) -> None:
-    """Delays around a heartbeat, and up to an election, per direction."""
+    """Delay each direction by between about a heartbeat interval and an election timeout."""
     for _ in range(4):
         for source in cluster.nodes:
             for target in others(cluster, source):
@@ -128,7 +128,7 @@ async def slow(links: Links, cluster: RealCluster, chance: random.Random) -> Non
 
 
 async def one_way(links: Links, cluster: RealCluster, chance: random.Random) -> None:
-    """Somebody can speak and not hear, or hear and not speak."""
+    """Cut links one way, so that a node can send but not receive, or the reverse."""
     for turn in range(4):
         victim = await pick_leader_first(cluster, chance, cluster.nodes)
         for other in others(cluster, victim):
@@ -140,7 +140,7 @@ async def one_way(links: Links, cluster: RealCluster, chance: random.Random) -> 
 
 
 async def partitions(links: Links, cluster: RealCluster, chance: random.Random) -> None:
-    """A leader alone, and connections that break under way."""
+    """Isolate the leader, and break open connections."""
     for _ in range(4):
         victim = await pick_leader_first(cluster, chance, cluster.nodes)
         links.isolate(victim, others(cluster, victim))
@@ -177,7 +177,7 @@ async def garbles(links: Links, cluster: RealCluster, chance: random.Random) -> 
 
 
 def on(links: Links, nemesis: LinkNemesis) -> Callable[[RealCluster, random.Random], Awaitable[None]]:
-    """``nemesis`` for ``trial``; the links are good again afterwards."""
+    """Adapt ``nemesis`` for ``trial``, and heal the links afterwards."""
 
     async def break_links(cluster: RealCluster, chance: random.Random) -> None:
         assert {("n1", "n2"), ("n2", "n1")} <= set(links.links), "the proxy does not know who dials"

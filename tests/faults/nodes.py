@@ -1,7 +1,7 @@
-"""Real nodes as processes: started, killed, paused and mended by a test, while recorded clients use them.
+"""Real nodes as processes: started, killed, paused and restarted by a test, while recorded clients use them.
 
-Whoever starts a process here stops it, by its pid, whatever happens. A trial ends with the books: the recorded history
-must be linearizable, all nodes must come to one state, and nothing that was acknowledged may be missing.
+Every process started here is stopped by its pid, whatever happens. A trial ends with three checks: the recorded history
+is linearizable, all nodes reach the same state, and no acknowledged write is missing.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from raftkit_core.testing.linearizability.workload import Workload, header_of, r
 from raftkit_http.client.base import HttpClusterClient
 
 SETTLE_S = 60.0
-"""How long a mended cluster may take until it serves and all nodes agree; machines that run tests are busy."""
+"""Seconds that a repaired cluster may take until it serves and all nodes agree. Generous, for busy machines."""
 
 SETTINGS = """
 [raft]
@@ -56,10 +56,10 @@ class RealNode:
         self.machine = machine
         self.prefix = prefix
         self.python = sys.executable
-        """Whose raftkit the node runs from its next start on."""
+        """The interpreter, and so the raftkit version, that the node runs from its next start on."""
         self.log = folder.parent / f"{folder.name}.log"
         self._log_bytes = 0
-        """Of the log when the process began."""
+        """Size of the log file when the process started."""
         self.process: subprocess.Popen[bytes] | None = None
         self.is_paused = False
 
@@ -163,7 +163,7 @@ class RealCluster:
         self._settings = folder / "raftkit.toml"
         self._settings.write_text(settings)
         self.counts: Counter[str] = Counter()
-        """What was done to it."""
+        """How often each fault was injected."""
         self.may_die: set[str] = set()
         """Nodes that are allowed to end by themselves just now."""
 
@@ -199,14 +199,14 @@ class RealCluster:
         self.counts["SIGSTOP"] += 1
 
     async def transfer(self, to: str) -> None:
-        """Ask for it; what comes of it is seen elsewhere."""
+        """Request a leadership transfer, without checking its outcome."""
         async with self.client() as client:
             with contextlib.suppress(RaftError):
                 await client.transfer_leader(to)
         self.counts["hand-over"] += 1
 
     def mend(self) -> None:
-        """Everybody runs again."""
+        """Make all nodes run again."""
         for node in self.nodes.values():
             node.resume()
             if node.exit_code is not None and node.id in self.may_die:
@@ -224,7 +224,7 @@ class RealCluster:
     # --- asking -----------------------------------------------------------------------------------------------------
 
     def client(self, number: int = 0, *, timeout: float = 2.0) -> HttpClusterClient:
-        """A client that enters by the ``number``-th node first."""
+        """A client that tries the ``number``-th node first."""
         first = number % len(self.addresses)
         return HttpClusterClient(self.addresses[first:] + self.addresses[:first], timeout=timeout)
 
@@ -248,7 +248,7 @@ class RealCluster:
         return max(leading, key=lambda answer: answer.term).id if leading else None
 
     async def serving(self, limit_s: float = SETTLE_S) -> float:
-        """Wait until a write is answered; gives the seconds it took."""
+        """Wait until a write is answered; returns the seconds it took."""
         began = time.monotonic()
         async with self.client() as client:
             while True:
@@ -283,7 +283,7 @@ Nemesis = Callable[[RealCluster, random.Random], Awaitable[None]]
 
 
 class Trial:
-    """What a trial showed."""
+    """The result of a trial."""
 
     def __init__(self, history: History, report: Report, applied: int, recovery_s: float) -> None:
         self.history = history
@@ -293,7 +293,7 @@ class Trial:
 
     @property
     def acknowledged(self) -> int:
-        """Changes that were answered."""
+        """Number of acknowledged writes."""
         return sum(o.outcome == "ok" and o.kind != "get" for o in self.history.operations)
 
 
@@ -307,9 +307,9 @@ async def trial(
     keys: int = 4,
     consistency: Consistency = "linearizable",
 ) -> Trial:
-    """Clients use the cluster while ``nemesis`` breaks it; then it is mended, and the books must balance.
+    """Run clients while ``nemesis`` injects faults. Then repair the cluster, and check history and final state.
 
-    A history that does not stand is kept in ``keep``.
+    A history that fails the check is saved in ``keep``.
     """
     chance = random.Random(seed)
     workload = Workload(
@@ -366,7 +366,7 @@ def others(cluster: RealCluster, *node_ids: str | None) -> list[str]:
 
 
 async def pick_leader_first(cluster: RealCluster, chance: random.Random, candidates: Iterable[str]) -> str:
-    """The leader half of the time, where there is one."""
+    """Pick a random node: the leader half of the time, if there is one."""
     names = list(candidates)
     leader = await cluster.leader() if chance.random() < 0.5 else None
     return leader if leader in names else chance.choice(names)

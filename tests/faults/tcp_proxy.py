@@ -26,7 +26,7 @@ class Link:
 
     delay_s: tuple[float, float] = (0.0, 0.0)
     passage: asyncio.Event = field(default_factory=asyncio.Event)
-    """Not set: nothing arrives until it is."""
+    """While this event is clear, the link holds all bytes back."""
     repeat: float = 0.0
     """How likely a whole frame arrives twice."""
     garble: float = 0.0
@@ -74,7 +74,7 @@ class Links:
 
 
 class Proxy:
-    """In front of one node."""
+    """The proxy in front of one node."""
 
     def __init__(self, links: Links, node_id: str, target_port: int) -> None:
         self._links = links
@@ -109,7 +109,7 @@ class Proxy:
 
 
 class Connection:
-    """Two pumps."""
+    """One proxied connection, with a forwarding task for each direction."""
 
     def __init__(self, links: Links, source: str | None, target: str) -> None:
         self._links = links
@@ -137,7 +137,7 @@ class Connection:
             ]
             await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
         except (OSError, asyncio.CancelledError):
-            pass  # nobody listens there now, or this connection was cut
+            pass  # the node is not listening now, or this connection was cut
         finally:
             for pump in pumps:
                 pump.cancel()
@@ -178,8 +178,10 @@ class Connection:
                 await writer.drain()
 
     def _garbled(self, frame: bytes) -> bytes:
-        """The length stays, every byte behind it is another one. (A single byte of a command that changes on its way is
-        for the checksums of TCP and TLS: a frame has none of its own.)"""
+        """Keep the frame's length, and change every byte after it.
+
+        Frames have no checksum of their own: detecting a single changed byte is left to TCP and TLS.
+        """
         self._links.garbled += 1
         chance = self._links.chance
         return frame[:LENGTH_BYTES] + bytes(each ^ chance.randrange(1, 256) for each in frame[LENGTH_BYTES:])

@@ -2,9 +2,9 @@
 
     uv run --group faults pytest -m soak tests/faults/test_faults_soak.py -n 0 -s
 
-Every round is a new cluster, seeded by its number: kills, pauses, hand-overs, power cuts, bad links. Its history must
-be linearizable, its nodes must come to one state, nothing acknowledged may be missing. It prints a table at the end;
-docs/reliability.md gives its totals.
+Every round is a new cluster, seeded by its number: kills, pauses, leadership transfers, power cuts, bad links. Its
+history must be linearizable, its nodes must come to one state, nothing acknowledged may be missing. It prints a table
+at the end; docs/reliability.md gives its totals.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ async def links(name: str, seed: int, folder: Path) -> tuple[Trial, Counter[str]
 
 
 def plan() -> list[tuple[str, Round]]:
-    """One of each kind, over and over."""
+    """One round of each kind, repeated."""
     more_kills = partial(kills, rounds=12)
     rounds: list[tuple[str, Round]] = [
         ("kill -9, 3 nodes", partial(processes, more_kills, 3, "kv")),

@@ -27,7 +27,7 @@ BATCHES = 4
 
 
 def killed_at(number: int, folder: Path) -> int:
-    """Run the writer until its ``number``-th write or sync below ``folder``; gives how much it had acknowledged."""
+    """Run the writer until its ``number``-th write or sync below ``folder``; returns how much it had acknowledged."""
     inject = f"inject={CALLS}:signal=SIGKILL:when={number}"
     words = ["strace", "-f", "-q", "-o", "/dev/null", "-P", str(folder), "-e", f"trace={CALLS}", "-e", inject]
     for name in ("log.db", "log.db-wal", "log.db-journal"):

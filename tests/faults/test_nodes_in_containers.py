@@ -63,7 +63,7 @@ class Machines:
         return subprocess.run(command, cwd=self.folder, capture_output=True, text=True, check=False)
 
     def probe(self, name: str, path: str) -> int:
-        """As a kubelet does: by address, whatever the certificate says."""
+        """Send a health probe as a kubelet does: by IP address, without checking the certificate."""
         url = f"https://{self.network.address(name)}:7401{path}"
         command = [*self.network.inside(), sys.executable, "-c", PROBE, url]
         return int(subprocess.run(command, capture_output=True, text=True, check=True).stdout)

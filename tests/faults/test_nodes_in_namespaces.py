@@ -1,4 +1,4 @@
-"""Real nodes in networks of their own whose packets vanish: nobody is told, nothing is reset.
+"""Real nodes in network namespaces whose packets are dropped silently, without a connection reset.
 
 The clients are ``raftkit check linearizable``, as anybody would run it, in the namespace of the bridge.
 """
@@ -54,7 +54,7 @@ def one_way(network: Namespaces, chance: random.Random) -> None:
 
 
 def partial(network: Namespaces, chance: random.Random) -> None:
-    """Two do not see each other, both see the third."""
+    """Partial partition: two nodes cannot reach each other, but both reach the third."""
     one, other, _ = chance.sample(NODES, 3)
     network.drop(one, other)
     network.drop(other, one)
@@ -117,7 +117,7 @@ def test_vanishing_packets_lose_nothing_and_show_nothing_stale(
 
 
 def _until_healthy(command: list[str]) -> dict[str, Any]:
-    """Every node is there and follows one leader."""
+    """Wait until every node is up and follows the same leader."""
     deadline = time.monotonic() + 60
     while True:
         done = subprocess.run([*command, "status"], capture_output=True, text=True, timeout=30, check=False)

@@ -1,4 +1,4 @@
-"""Real nodes under kill -9 and SIGSTOP, with recorded clients; the history must stand, nothing acknowledged be lost."""
+"""Real nodes under kill -9 and SIGSTOP, with recorded clients; the history is linearizable and no write is lost."""
 
 from __future__ import annotations
 

@@ -41,7 +41,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 def fill(disk: Path) -> Path:
-    """Nothing more fits."""
+    """Fill the file system completely."""
     filler = disk / "filler"
     with filler.open("ab", buffering=0) as file:
         for size in (1 << 16, 1 << 12, 1):
@@ -59,7 +59,7 @@ async def test_a_node_whose_disk_is_full_stops_with_words_and_comes_back(
         node = cluster.nodes["n1"]
         await cluster.serving()
         async with cluster.client() as client:
-            # The room it has decides who is meant, so leadership is moved, not awaited.
+            # The test needs the node with the small disk, so it moves the leadership instead of waiting for it.
             with contextlib.suppress(RaftError):
                 await client.transfer_leader("n1" if is_leader else chance.choice(others(cluster, "n1")))
         await asyncio.sleep(0.5)
@@ -99,7 +99,7 @@ async def test_power_cuts_of_one_and_of_all_nodes_lose_nothing(machine: str, see
 
 @needs_fuse
 async def test_the_same_power_cuts_with_relaxed_durability_are_found_out(tmp_path: Path) -> None:
-    """The disks really forget: a node says so itself, or the judges do. Else the test above would show nothing."""
+    """Control for the test above: the disks do lose unsynced data, and a node or the checker reports it."""
     with (
         fuse_disks(tmp_path, 3) as disks,
         RealCluster(

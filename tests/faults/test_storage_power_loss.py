@@ -30,7 +30,7 @@ ROUNDS = (1, 3, 20, 60, 150)
 
 
 def write_until_killed(writer: str, url: str, folder: Path, acknowledged: int) -> int:
-    """Run the kit's writer; kill it once it has said ``acknowledged``. Gives the last it said."""
+    """Run the kit's writer, and kill it after ``acknowledged`` batches. Returns the last number that it printed."""
     process = subprocess.Popen(
         [sys.executable, "-m", f"{KIT}.{writer}", url, str(folder)], stdout=subprocess.PIPE, text=True
     )
@@ -153,9 +153,9 @@ def redis_on(disk: FuseDisk, name: str | None, **settings: str) -> RedisServer:
 
 
 def cut_under_redis(server: RedisServer, url: str, folder: Path, acknowledged: int, disk: FuseDisk) -> int:
-    """The writer and its witness are on a good disk; Redis is not."""
+    """The writer and its high-water mark are on a reliable disk; the disk of Redis loses power."""
     said = write_until_killed("log_writer", url, folder, acknowledged)
-    disk.stop()  # the power goes with both: nothing is synced on the way down
+    disk.stop()  # the disk loses power with both processes, so that nothing is synced at shutdown
     server.kill()
     disk.start()
     return said
@@ -193,7 +193,7 @@ def test_a_snapshot_file_that_was_published_survives(disk: FuseDisk, writes: int
 @pytest.mark.claim("fault-D1", "fault-D2")
 @pytest.mark.parametrize("fault", ["fail fsync 1", "fail write 1", "full"])
 def test_a_disk_error_ends_the_handle_and_what_was_acknowledged_stays(disk: FuseDisk, fault: str) -> None:
-    """D1, D2, D3: SQLite would go on after a failed sync as if nothing had been lost; the store must not."""
+    """After a failed sync, a failed write or a full disk, SQLite would go on. The store must not (faults D1 to D3)."""
 
     async def run() -> None:
         storage = load_plugins().log_storage("sqlite:n1.db", context(disk.mount))
@@ -218,7 +218,7 @@ def test_a_disk_error_ends_the_handle_and_what_was_acknowledged_stays(disk: Fuse
 
 @pytest.mark.claim("fault-D3")
 def test_a_checkpoint_that_finds_no_room_loses_nothing(disk: FuseDisk) -> None:
-    """D3: the write-ahead log is full of confirmed entries, and the file cannot grow to take them."""
+    """Full disk (fault D3): the write-ahead log is full of confirmed entries, and the file cannot grow to take them."""
 
     async def run() -> None:
         storage = SqliteLogStorage(disk.mount / "n1.db")

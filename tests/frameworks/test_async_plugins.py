@@ -35,7 +35,7 @@ async def test_theirs():
 
 @pytest.fixture(scope="module")
 def plugins(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with pytest-asyncio, which in the environment itself would take part in every pytest run."""
+    """A folder with pytest-asyncio. It is not installed in the environment, where it would affect every pytest run."""
     if shutil.which("uv") is None:
         pytest.skip("needs uv on PATH")
     folder = tmp_path_factory.mktemp("plugins")

@@ -105,7 +105,7 @@ class Shop:
         except ConnectionRefusedError:
             return False
         except json.JSONDecodeError:
-            pass  # a page that says that there is nothing
+            pass  # an error page that is not JSON
         return True
 
 
@@ -155,7 +155,7 @@ def test_a_server_asks_the_nodes_and_tells_what_became_of_it(shop: Shop, program
             assert answers == [(200, left(5 - number)) for number in range(6)] + [(409, {"detail": "not 1 of bolt"})]
             node.kill()
             node.wait()
-            # A worker that has not noticed yet sends once more: that may have happened.
+            # A worker that has not noticed the failure sends one more request, whose outcome is unknown.
             refusals = iter(lambda: shop.ask(method, "/take/bolt"), None)
             status, refusal = next(answer for answer in refusals if answer[0] != 504)
             assert (status, "no node answers" in refusal["detail"]) == (503, True)

@@ -124,7 +124,7 @@ def warped(random: Random, tree: Any) -> Any:
 
 
 def hostile(random: Random) -> Any:
-    """A value of any type, likely where no type was thought of."""
+    """A random value of any type, chosen to hit unhandled cases."""
     return random.choice(
         (
             None,

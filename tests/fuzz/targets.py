@@ -1,4 +1,4 @@
-"""Every decoder of what others wrote: with valid inputs to begin with, and the one kind of error that may come out."""
+"""Every decoder of untrusted input, with valid sample inputs and the only error types that it may raise."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ def _sample_field(field: Any) -> Any:
 
 
 def with_checksum(body_of: Callable[[bytes], bytes], decode: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
-    """Checksums are put right, so that what lies behind them is reached; and now and then left wrong."""
+    """Usually repair the checksum, so that the decoder behind it is reached; sometimes leave it wrong."""
 
     def decoded(data: bytes) -> Any:
         return decode(data if zlib.crc32(data) % 16 == 0 else body_of(data))

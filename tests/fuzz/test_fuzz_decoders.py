@@ -1,4 +1,4 @@
-"""Nothing but the typed error comes out of a decoder, whatever goes in; what is accepted is encoded to the same again.
+"""Decoders raise only their typed error, whatever the input. Accepted input survives a round trip.
 
 A share of the inputs runs with every test run; ``-m fuzz`` runs more than a million (CONTRIBUTING). One input again:
 ``RAFTKIT_FUZZ=TARGET:NUMBER``.
@@ -56,7 +56,7 @@ def test_valid_inputs_are_accepted(name: str) -> None:
 @pytest.mark.claim("threat-N9", "threat-T10")
 @pytest.mark.parametrize("name", TARGETS)
 def test_only_the_typed_error_comes_out(name: str) -> None:
-    """T10, N9."""
+    """Inputs that are made to break a parser, or damaged in transit, cause only the typed error (threats T10, N9)."""
     single = os.environ.get("RAFTKIT_FUZZ", "")
     if single.startswith(f"{name}:"):
         number = int(single.rpartition(":")[2])
@@ -94,7 +94,7 @@ def test_what_is_accepted_is_the_same_when_it_is_encoded_again(kind: wire.Kind) 
 
 
 def test_every_decoder_of_the_sources_is_fuzzed_or_named_here() -> None:
-    """A new decoder appears here, with the target that reaches it, or why there is none."""
+    """Fails for a new decoder until it is listed here, with the target that fuzzes it or the reason why none does."""
     reached = {
         "raftkit-core/src/raftkit_core/services/forwarding.py": "a forwarded body: refused as BadRequest, as api.*",
         "raftkit-core/src/raftkit_core/system/machine.py": "a snapshot's system section: sessions.records",
@@ -142,7 +142,7 @@ CANARY = "raftkit-canary-of-a-pickle"
 @pytest.mark.claim("threat-T1")
 @pytest.mark.parametrize("name", TARGETS)
 def test_a_pickle_is_never_loaded(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """T1."""
+    """Deserializing never runs code (threat T1)."""
     import pickle
 
     monkeypatch.chdir(tmp_path)

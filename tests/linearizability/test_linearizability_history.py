@@ -1,4 +1,4 @@
-"""Recording, and the file: what was written is what is read, and what is no history is refused with its line."""
+"""Recording histories and their file format: a round trip loses nothing, and errors name the invalid line."""
 
 from __future__ import annotations
 

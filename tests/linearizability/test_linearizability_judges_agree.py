@@ -1,4 +1,4 @@
-"""Independent judges give one answer: brute force on tiny histories, the zone check and the search on larger ones."""
+"""Independent checkers agree: brute force on tiny histories, the zone check and the search on larger ones."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_no_judge_complains_about_what_a_real_register_did(kinds: str) -> None:
 
 
 def test_the_witness_check_finds_what_the_search_finds() -> None:
-    """A spoilt answer that is no longer linearizable is nearly always named by the cheap check already."""
+    """The cheap witness check finds nearly every corrupted response that makes a history non-linearizable."""
     illegal = named = 0
     for seed in range(800):
         chance = Random(seed)

@@ -1,4 +1,4 @@
-"""Histories that are wrong on purpose: every check can say no, and says what it saw."""
+"""Histories that are wrong on purpose: each check rejects them and says why."""
 
 from __future__ import annotations
 
@@ -199,7 +199,7 @@ def test_the_zone_check_says_no_by_values_and_times_alone(name: str) -> None:
 
 @pytest.mark.parametrize("name", [name for name, planted in PLANTED.items() if not planted.is_visible])
 def test_what_only_the_witness_shows_is_legal_without_it(name: str) -> None:
-    """Else the case would prove less than it says."""
+    """Otherwise the case would not show that the witness check is needed."""
     assert search(without_revisions(PLANTED[name].operations))[0] == []
 
 

@@ -1,4 +1,4 @@
-"""Unknown outcomes: what may have happened is allowed to, and what a search did not finish is not a pass."""
+"""Operations of unknown outcome may or may not take effect, and an unfinished search is not a pass."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def is_legal(*operations: Operation) -> bool:
 
 
 def test_absent_is_not_unknown() -> None:
-    """A read that found nothing is an observation; a read without an answer is none."""
+    """A read that found nothing is an observation; a read without a response is none."""
     written = put("a", "1", 0, 1)
     assert not is_legal(written, get("b", None, 2, 3))
     assert is_legal(written, Operation(client="b", kind="get", key="k", called=2, returned=3, outcome="unknown"))
@@ -65,7 +65,7 @@ def test_the_final_log_decides_about_unknown_writes() -> None:
     log = [DurableWrite(index=5, kind="put", key="k", value="2"), DurableWrite(index=7, kind="put", key="k", value="3")]
     third = put("a", "3", 4, 6, revision=7, previous_revision=5)
     assert settle([lost, third], log) == [
-        put("b", "2", 0, 6, revision=5),  # by the time somebody was told of 7
+        put("b", "2", 0, 6, revision=5),  # it must have happened before revision 7 was reported
         third,
     ]
     assert settle([lost], []) == []
@@ -88,7 +88,7 @@ def test_a_write_the_log_places_must_have_happened_by_then() -> None:
 
 
 def hard(key: str = "k") -> list[Operation]:
-    """Wrong, and only after every subset of 14 concurrent writes was tried."""
+    """A non-linearizable history that the search can reject only after trying every subset of 14 concurrent writes."""
     writes = [put(f"c{n}", f"{n}", 0, 10, key=key) for n in range(14)]
     return [*writes, cas("a", "0", "x", 11, 12, key=key), cas("a", "1", "y", 13, 14, key=key)]
 

@@ -1,4 +1,4 @@
-"""Fixtures: Redis servers and places for a log on them."""
+"""Fixtures: Redis servers and log locations on them."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def start_redis(redis_binary: Path, tmp_path_factory: pytest.TempPathFactory) ->
 
 
 class Store:
-    """One place for a log: a server, a prefix and a data folder. Handles are made anew for each opening."""
+    """The location of one log: a server, a prefix and a data folder. Each opening creates a new handle."""
 
     def __init__(self, port: int, data_dir: Path | None) -> None:
         self.port = port

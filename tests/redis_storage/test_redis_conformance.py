@@ -1,4 +1,4 @@
-"""The shared clauses, proved on every Redis server found. What only Redis can break is in the files beside this one."""
+"""The conformance kit, run on every Redis server found. Redis-specific faults are tested in the other files here."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What servers, connections and people do to a log that is open, or was (faults R1 to R11)."""
+"""Faults of servers, connections and operators on an open or closed Redis log (claims R1 to R11)."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ def last(stop: int) -> LogId:
 
 
 def hurry(log: Any, seconds: float) -> None:
-    """From now on ``log`` waits no longer than that for its server; a busy one had the time it needed before."""
+    """Shorten the timeout of ``log`` to ``seconds``. It opened with a long one, in case the machine is busy."""
     session = log._session
     session.options = session._link._options = replace(session.options, timeout_s=seconds)
 
 
 async def becomes_clean(log: Any) -> bool:
-    """Give the loop the turns it takes to see a closed connection."""
+    """Let the event loop run until it notices that the connection was closed."""
     for _ in range(1000):
         if not await log._session._link.is_clean():
             return False
@@ -172,7 +172,7 @@ async def test_a_crash_between_redis_and_the_witness_accuses_nobody(store: Any) 
     before = witness.read_bytes()
     async with store.opened() as log:
         await log.write(LogBatch(truncate_since=3))
-    witness.write_bytes(before)  # as if the last notes had not been made
+    witness.write_bytes(before)  # as if the last updates of the high-water mark had not been written
     async with store.opened() as log:
         assert (await log.read_state()).last_log_id == last(3)
 
@@ -383,7 +383,7 @@ async def test_a_claim_whose_release_failed_does_not_lock_this_process_out(start
 async def test_a_server_busy_with_somebody_s_script_ends_the_write_and_changes_nothing(
     start_redis: Any, store_at: Any
 ) -> None:
-    """R6. The script ran into its time limit, so the server answers BUSY at once."""
+    """The script ran into its time limit, so the server answers BUSY at once (fault R6)."""
     server = start_redis(lua_time_limit="10")
     store = store_at(server)
     async with store.opened() as log:
@@ -415,7 +415,7 @@ def is_busy(server: Any) -> bool:
 async def test_an_entry_larger_than_the_server_takes_is_told_and_changes_nothing(
     start_redis: Any, store_at: Any
 ) -> None:
-    """R10. The server closes the connection over it; the settings are looked at again before anything is sent."""
+    """The server closes the connection. Its settings are checked again before anything more is sent (fault R10)."""
     server = start_redis()
     store = store_at(server)
     async with store.opened() as log:
@@ -430,7 +430,7 @@ async def test_an_entry_larger_than_the_server_takes_is_told_and_changes_nothing
 
 @pytest.mark.claim("fault-R9", "threat-T29")
 async def test_a_server_without_tls_is_told_apart_from_one_that_is_down(redis_server: Any, tmp_path: Path) -> None:
-    """R9. No handshake with it, and no silent fall back to plain text."""
+    """The TLS handshake fails, and there is no silent fallback to plain text (fault R9)."""
     url = AdapterUrl.parse(f"rediss://127.0.0.1:{redis_server.port}/0?prefix=tls&timeout_ms=500ms")
     context = AdapterContext("n1", clock=SystemClock(), cluster="test", data_dir=tmp_path)
     log = make_log_storage(url, context)

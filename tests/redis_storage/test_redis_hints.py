@@ -20,7 +20,7 @@ from raftkit_core.types.vote import LeaderId, Vote
 VOTE = Vote(LeaderId(7, "n1"))
 FOREIGN_KEYS = 500
 SAVED_NOW_AND_THEN = {"save": "3600 1", "appendonly": "no", "appendfsync": "always"}
-"""An ordinary server: snapshots alone."""
+"""Settings of an ordinary server: RDB snapshots only, no append-only file."""
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""``redis-kv`` beyond the shared clauses: what only a server between node and data can break."""
+"""``redis-kv`` beyond the conformance kit: faults that only a separate server can cause."""
 
 from __future__ import annotations
 

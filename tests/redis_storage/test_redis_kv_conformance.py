@@ -1,4 +1,4 @@
-"""The shared clauses of state machines, proved for ``redis-kv`` on every Redis server found."""
+"""The conformance kit for state machines, run for ``redis-kv`` on every Redis server found."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class TestRedisKv(StateMachineConformance):
 
     def opener(self) -> Opener:
         self.places += 1
-        # The first is where the url says: a process of its own opens it there.
+        # the first store is at the plain URL, where the kit's writer process opens it
         url = AdapterUrl.parse(f"{self.url}-{self.places}" if self.places > 1 else str(self.url))
         return lambda: make_kv_machine(url, self.context())
 

@@ -1,4 +1,4 @@
-"""The clauses L1–L11 as Redis could break them, on every server found."""
+"""Redis-specific tests of the log storage contract, on every server found."""
 
 from __future__ import annotations
 
@@ -214,7 +214,7 @@ async def test_a_damaged_or_missing_field_is_never_a_default(store: Any, redis_s
         await log.write(LogBatch(vote=vote(3), purge_upto=log_id(4)))
     key = f"{{{store.prefix}}}:meta"
     good = redis_server.command("HGET", key, field)
-    store.data_dir = None  # without a witness, which would notice it first
+    store.data_dir = None  # without a high-water mark, which would detect the damage first
     redis_server.command("HSET", key, field, good[:-1] + bytes([good[-1] ^ 1]))
     with pytest.raises(StorageCorrupt, match="damaged"):
         async with store.opened():

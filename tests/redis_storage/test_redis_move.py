@@ -23,7 +23,7 @@ def raftkit(*words: str) -> dict[str, Any]:
 
 
 async def write(storage: str, folder: Path, hub: str, *keys: str, machine: str = "kv") -> str:
-    """Run the node: it has the keys before ``keys``, and gets the last of them. Gives its store id."""
+    """Run the node, check that it has the earlier ``keys``, and write the last one. Returns its store id."""
     async with open_raft("n1", storage=storage, network=hub, data_dir=folder, state_machine=machine) as raft:
         if raft.is_pristine:
             await raft.initialize({"n1": Node(f"{hub}/n1")})

@@ -1,4 +1,4 @@
-"""What costs nothing and needs no server: the entry point, options, formats, and who is dead."""
+"""Tests that need no server: the entry point, options, stored formats, and the detection of dead holders."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ def test_only_a_process_known_to_be_gone_counts_as_dead() -> None:
 
 
 def test_a_lock_proves_across_containers_that_a_holder_is_gone(tmp_path: Path) -> None:
-    """Which have hosts and process ids of their own."""
+    """Containers have their own host names and process ids, so only the file lock can prove it."""
     pytest.importorskip("fcntl")
     former, later = ProcessLock(tmp_path / "lock"), ProcessLock(tmp_path / "lock")
     held = former.take()

@@ -1,4 +1,6 @@
-"""The rules of the engine ring do not depend on what an engine reports. The tests change the ring's own records."""
+"""The rules of the engine harness do not depend on what an engine reports. The tests change the harness's own
+records.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs in which the nodes did right, and that the simulator once called violations."""
+"""Runs in which the nodes behaved correctly, but for which the simulator once reported a violation."""
 
 from __future__ import annotations
 

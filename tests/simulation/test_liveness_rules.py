@@ -1,4 +1,4 @@
-"""Rules V3 and V5 to V12: what must happen in time in a cluster with a single fault."""
+"""Liveness rules (V3, V5 to V12): what must happen in time in a cluster with a single fault."""
 
 from __future__ import annotations
 

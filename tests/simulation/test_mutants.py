@@ -59,8 +59,9 @@ QUICK = [each.id for each in countable() if each.ring == "engine" and RECORDS[ea
 
 @pytest.mark.parametrize("mutant", QUICK[::3])
 def test_simulator_finds_mutant(mutant: str) -> None:
-    """Tests every third mutant of the engine ring; ``raftkit sim --ci`` tests all of both rings. After a change of the
-    product other seeds or rules may find a mutant, so the first seeds are tried as well."""
+    """Tests every third mutant of the engine harness; ``raftkit sim --ci`` tests all of both harnesses. After a change
+    of the product other seeds or rules may find a mutant, so the first seeds are tried as well.
+    """
     record = RECORDS[mutant]
     ring = HARNESSES[MUTANTS[mutant].ring]
     seeds = [(kill.seed, record.profile) for kill in record.kills] + [

@@ -139,7 +139,7 @@ def commits_what_one_disk_holds(world: World) -> None:
 
 
 def applies_what_one_disk_holds(world: World) -> None:
-    """It is the leader and applies before it sends the new commit index."""
+    """A leader applies an entry that only its own disk holds, before it sends the new commit index."""
     world.write("n1", ("entry", entry(1, 4, kind=NORMAL)))
     world.oracle.applying("n1", 3, [entry(1, 4, kind=NORMAL)], {4: None})
 

@@ -15,7 +15,7 @@ RAISED = re.compile(r'(?<!")f?"([SV]\d+)\b')
 IN_THE_RUNTIME_RING = ("oracle*.py", "system_rules.py", "place_rules.py", "sim_*.py")
 IN_THE_ENGINE_RING = ("engine_*.py", "invariants.py")
 UNDER_ANOTHER_NAME = {"V3", "V4"}
-"""V3 and V4 are V1 and V2 for a quorum only, or without a write."""
+"""V3 and V4 are the convergence and service checks (V1, V2) with only a quorum, or without a write."""
 
 
 def raised(patterns: tuple[str, ...]) -> set[str]:

@@ -1,4 +1,4 @@
-"""Runs of the runtime ring: they are deterministic and find nothing in the product."""
+"""Runs of the runtime harness: they are deterministic and find nothing in the product."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ print([run_seed(*run[:2], seconds=run[2]).trace_hash for run in runs])
 
 
 def test_one_seed_gives_one_trace_in_every_process() -> None:
-    """S30: the two processes have different hash seeds and object addresses."""
+    """The two processes have different hash seeds and object addresses (rule S30)."""
     seeds = ["3", "5", "11"]
     printed = []
     for hash_seed in ("1", "2"):

@@ -151,7 +151,7 @@ def test_a_correct_scenario_is_neither_shortened_nor_saved() -> None:
 
 
 def test_shortening_keeps_the_kind_of_failure(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A scenario that loses a write, and after some shortening only has no leader."""
+    """The scenario loses a write. A shorter one that merely has no leader must not be accepted in its place."""
 
     def judged(ring: str, scenario: EngineScenario, mutant: str | None = None) -> SeedReport:
         kinds = [action.kind for action in scenario.actions]

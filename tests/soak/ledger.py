@@ -1,4 +1,4 @@
-"""What a soak run has proved so far: one JSON line per round, so that a stopped run goes on where it was."""
+"""The results of a soak run, one JSON line per round, so that a stopped run can resume."""
 
 from __future__ import annotations
 

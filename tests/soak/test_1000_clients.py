@@ -67,7 +67,7 @@ async def terms(client: Client, nodes: Nodes) -> list[int]:
 
 
 async def use(nodes: Nodes, seconds: float) -> Counter[str]:
-    """Run all clients. Returns how many calls had which outcome."""
+    """Run all clients. Returns the number of calls per outcome."""
     script = Path(__file__).with_name("many_clients.py")
     count = CLIENTS // PROCESSES
     programs = [

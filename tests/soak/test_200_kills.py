@@ -40,7 +40,7 @@ SETTLE_SECONDS = 30.0
 
 
 def raftkit(folder: Path, *arguments: str, timeout: float = 60.0) -> dict[str, Any]:
-    """Run the command as a user would; gives its JSON document."""
+    """Run the command as a user would; returns its JSON document."""
     done = subprocess.run(
         [sys.executable, "-m", "raftkit_cli", *arguments, "--json"],
         capture_output=True,
@@ -57,7 +57,7 @@ def raftkit(folder: Path, *arguments: str, timeout: float = 60.0) -> dict[str, A
 
 @contextmanager
 def local_cluster(folder: Path, base_port: int) -> Iterator[list[str]]:
-    """A persistent cluster of three real processes on loopback; gives its addresses."""
+    """A persistent cluster of three real processes on loopback; returns its addresses."""
     place = ("--dir", str(folder / "cluster"))
     raftkit(folder, "local", "up", *place, "--nodes", "3", "--base-port", str(base_port))
     try:
@@ -139,7 +139,7 @@ async def digests_agree(addresses: list[str]) -> bool:
 
 
 async def kill_batch(folder: Path, addresses: list[str], first: int, count: int) -> list[dict[str, Any]]:
-    """``count`` kills under load, then the books."""
+    """Kill nodes ``count`` times under load, then check the keys and digests."""
     chance = random.Random(SEED + first)
     prefix = f"batch{first:04d}"
     writers = Writers(addresses, prefix)

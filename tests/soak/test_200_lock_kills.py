@@ -32,7 +32,7 @@ ROUNDS = 25
 KINDS = ("async", "async", "sync", "sync", "shell")
 WORKERS = 3
 SIGNALS = [SIGKILL] * 8 + [SIGSTOP] * 4
-"""Those of one round."""
+"""The signals that one round sends."""
 SEED = 20261225
 SETTLE_SECONDS = 90.0
 WORKER = Path(__file__).with_name("lock_worker.py")
@@ -138,7 +138,7 @@ async def hit_leader(folder: Path, client: Client, number: Signals, after: float
 
 
 async def one_round(folder: Path, client: Client, locks: list[Counted], chance: random.Random) -> Counter[str]:
-    """Returns what happened how often."""
+    """Run one round. Returns how often each event happened."""
     signals = chance.sample(SIGNALS, len(SIGNALS))
     happened: Counter[str] = Counter()
 

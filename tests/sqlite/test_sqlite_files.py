@@ -1,4 +1,4 @@
-"""What ``sqlite:`` does with files that are not what they should be: it refuses, says why, and changes nothing."""
+"""``sqlite:`` refuses damaged or foreign files, says why, and changes nothing."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def fill(path: Path, count: int = 20) -> None:
 
 
 async def refusal(path: Path, at: AdapterContext | None = None) -> Exception:
-    """The error an opener (and, if it opens, a reader of everything) gets."""
+    """The error from opening the store or, if it opens, from reading all of it."""
     storage = SqliteLogStorage(path)
     try:
         await storage.open(at or context())

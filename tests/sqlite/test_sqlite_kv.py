@@ -1,4 +1,4 @@
-"""``sqlite-kv:`` beyond the shared clauses: its file, its settings, and what of it may block the event loop."""
+"""``sqlite-kv:`` beyond the conformance kit: its file, its settings, and what may block the event loop."""
 
 from __future__ import annotations
 
@@ -188,7 +188,7 @@ async def test_the_rows_of_a_view_that_outlives_the_machine_are_refused(tmp_path
 async def test_a_list_that_is_cut_reads_no_row_beyond_and_holds_nothing_open(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A thousand values may be a gigabyte, and whoever asks takes eight megabytes."""
+    """A thousand values may take a gigabyte, but the caller wants only eight megabytes."""
     machine = await made(tmp_path / "kv.db", 0)
     await apply(machine, batch_of(2, [Put(f"k{number:02}", b"x" * 100) for number in range(50)]))
     checked: list[bytes] = []

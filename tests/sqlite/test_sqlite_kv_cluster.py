@@ -19,7 +19,7 @@ from raftkit_core.types.kv import Delete, Get, ListKeys, Put
 from raftkit_core.types.log_id import index_of
 
 PATIENT = Config(storage_stall_timeout_ms=60_000, election_timeout_min_ms=2_000, election_timeout_max_ms=3_000)
-"""A machine that is busy with others does not cost the leader its place."""
+"""Long timeouts, so that a busy machine does not cause an election."""
 CONFIG = replace(PATIENT, snapshot_policy=SnapshotPolicy.Never(), max_in_snapshot_log_to_keep=0, purge_batch_size=1)
 VOTERS = ("n1", "n2", "n3")
 WRITES = 30
@@ -59,7 +59,7 @@ class Nodes:
 
     async def stop_all(self) -> None:
         for node_id in list(self.rafts):
-            self.rafts[node_id].fail(Stopped("all stop at once"))  # no time for handing leadership over
+            self.rafts[node_id].fail(Stopped("all stop at once"))  # no time for a leadership transfer
         await self.stop(*list(self.rafts))
 
     async def leader(self) -> Raft:
@@ -140,7 +140,7 @@ async def test_three_nodes_restart_on_their_files_and_a_learner_gets_the_state_b
 
 @pytest.mark.claim("rule-durable-machine-gives")
 async def test_a_durable_machine_writes_no_snapshot_until_a_learner_needs_one(tmp_path: Path) -> None:
-    kept = 2 * WRITES  # all are level before each batch: what a slow voter lacks of it is never purged before it has it
+    kept = 2 * WRITES  # all nodes catch up before each batch, so that no entry is purged before a slow voter has it
     config = replace(
         PATIENT,
         snapshot_policy=SnapshotPolicy.LogsSinceLast(20),

@@ -21,14 +21,14 @@ from raftkit_sqlite.records import entry_of, place, rows_of
 
 
 class Model:
-    """The contract in its plainest form: a list, and what was purged before it."""
+    """The simplest model of the contract: a list of entries and the last purged log id."""
 
     def __init__(self) -> None:
         self.entries: list[Entry] = []
         self.state = LogState()
 
     def apply(self, batch: LogBatch) -> bool:
-        """Do ``batch`` as a whole; False, and nothing done, if it would leave a hole."""
+        """Apply ``batch``. Returns False, and changes nothing, if it would leave a hole."""
         kept, purged = list(self.entries), self.state.last_purged
         if batch.truncate_since is not None:
             kept = [item for item in kept if item.index < batch.truncate_since]

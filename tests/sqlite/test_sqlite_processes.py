@@ -1,4 +1,4 @@
-"""``sqlite:`` across processes: the claim, sudden death, and programs that fail with a store open."""
+"""``sqlite:`` across processes: the lock, killed processes, and programs that fail with a store open."""
 
 from __future__ import annotations
 
@@ -137,12 +137,12 @@ async def kill_a_writer(tmp_path: Path) -> None:
 
 @pytest.mark.claim("fault-D15")
 async def test_a_write_ahead_log_that_was_removed_is_missed(tmp_path: Path) -> None:
-    """SQLite opens the rest without a word; what was confirmed is gone, so the store must not (D15)."""
+    """SQLite would open the rest without an error. Confirmed writes are gone, so the store must refuse (fault D15)."""
     await kill_a_writer(tmp_path)
     wal = tmp_path / "n1.db-wal"
     kept = wal.read_bytes()
     wal.unlink()
-    for _ in range(2):  # and it is not forgotten by having been said once
+    for _ in range(2):  # the second open is refused too
         with pytest.raises(StorageCorrupt, match=r"n1\.db-wal is missing"):
             await SqliteLogStorage(tmp_path / "n1.db").open(context())
     wal.write_bytes(kept)
@@ -150,12 +150,14 @@ async def test_a_write_ahead_log_that_was_removed_is_missed(tmp_path: Path) -> N
         assert await read_all(storage, 0, 5) == entries(1, 0, 5)
     assert not wal.exists()
     async with opened(lambda: SqliteLogStorage(tmp_path / "n1.db")):
-        pass  # closed in good order, nothing is missed
+        pass  # after a clean close no write-ahead log is expected
 
 
 async def test_a_write_ahead_log_that_another_program_emptied_is_told_apart_by_who_knows_it(tmp_path: Path) -> None:
-    """A look with the sqlite3 shell after a crash moves the content over and removes the file. Nobody can see that from
-    the files, so the refusal says what to do about it: it must not make a whole store look lost."""
+    """Opening a crashed store in the sqlite3 shell checkpoints and removes the write-ahead log.
+
+    The files do not show that, so the refusal must explain it: an intact store must not look lost.
+    """
     await kill_a_writer(tmp_path)
     shell = sqlite3.connect(tmp_path / "n1.db")
     shell.execute("SELECT count(*) FROM log").fetchall()
@@ -170,7 +172,7 @@ async def test_a_write_ahead_log_that_another_program_emptied_is_told_apart_by_w
 
 @pytest.mark.claim("fault-D15")
 async def test_the_write_ahead_log_of_another_store_is_not_believed(tmp_path: Path) -> None:
-    """D15: it fits SQLite; the checksums of rows and records know whose they are."""
+    """SQLite accepts it, but the checksums of rows and records include their owner (fault D15)."""
     here, there = tmp_path / "here", tmp_path / "there"
     for folder in (here, there):
         folder.mkdir()
@@ -208,7 +210,7 @@ def test_a_program_that_ends_with_a_store_open_is_gone(tmp_path: Path, end: str)
     with start(tmp_path, body.replace("END", end)) as program:
         assert program.stdout is not None
         assert program.stdout.readline() == "open\n"
-        assert (program.wait(60) == 0) == (end == "return")  # no thread of the store keeps it
+        assert (program.wait(60) == 0) == (end == "return")  # no thread of the store keeps the process alive
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="needs RLIMIT_FSIZE")

@@ -86,7 +86,7 @@ async def test_one_changed_byte_in_an_older_transaction_is_refused_whatever_fiel
             with pytest.raises(StorageCorrupt, match=r"n1\.db-wal") as refused:
                 await state_of(path)
             assert refused.value.hint, (field, at)
-            with pytest.raises(StorageCorrupt):  # and it is not forgotten by having been said once
+            with pytest.raises(StorageCorrupt):  # the second open is refused too
                 await state_of(path)
 
 
@@ -267,7 +267,7 @@ async def test_a_relaxed_store_that_was_full_before_is_not_held_to_what_it_does_
 
 
 async def test_a_store_behind_a_link_keeps_its_files_beside_the_target(tmp_path: Path) -> None:
-    """SQLite does too: looked for beside the link, a healthy log would be missed."""
+    """SQLite does the same. Looking beside the link would report a healthy write-ahead log as missing."""
     crashed, states = await crashed_store(tmp_path)
     (tmp_path / "link.db").symlink_to(crashed)
     assert await state_of(tmp_path / "link.db") == states[-1]

@@ -11,7 +11,7 @@ COMMANDS = [Sell("a", 1), Sell("b", 2), Sell("a", 3)]
 
 
 class Hasty(Release2):
-    """Does not ask for the level before it behaves otherwise."""
+    """Changes its behaviour without checking the cluster's level."""
 
     name = "shop/1"
 

@@ -1,4 +1,4 @@
-"""The loop of tests on real time: a busy machine makes no timer due before what should come first."""
+"""The event loop for tests on real time: a stall of a busy machine does not make timeouts fire early."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_what_is_waited_for_counts_whole_and_time_never_falls() -> None:
 
 
 def test_what_came_in_during_a_stall_comes_before_the_timer_that_waits_for_it() -> None:
-    """It takes two turns: the bytes, then whoever waits for the answer to them."""
+    """It takes two loop iterations: one reads the bytes, the next wakes the task that waits for them."""
 
     async def program() -> None:
         loop = asyncio.get_running_loop()

@@ -1,4 +1,4 @@
-"""Ports of tests: nobody else is given one while it waits for its server."""
+"""Ports for tests: a port is not given out again while it waits for its server."""
 
 from __future__ import annotations
 

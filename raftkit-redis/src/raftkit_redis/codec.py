@@ -1,7 +1,8 @@
 """Encodes entries, votes, identities and state for Redis: MessagePack with a checksum.
 
-Every value starts with a CRC-32 of *its place* and its content, so that damage, a swapped value and a misplaced list
-element are all found when read. There are no defaults for unreadable values: they are a ``StorageCorrupt``.
+Every value starts with a CRC-32 of *its location* (index, key or field) and its content, so that damage, a swapped
+value and a misplaced list element are all found when read. There are no defaults for unreadable values: they are a
+``StorageCorrupt``.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 Redis can lose confirmed writes: by FLUSHALL, a restart without its file, an older copy, or a promoted replica. Redis
 itself does not show that afterwards, and a voter that trusted it could vote twice in one term. So every change has a
-sequence number, saved in Redis and here. A store with a lower number than this file is ``StoreLostWrites``.
+sequence number, saved in Redis and here (the high-water mark). A store with a lower number than this file is
+``StoreLostWrites``.
 
 **When it is written.** After Redis has confirmed a change and before the caller gets the result. Writing it earlier
 could report a loss after a crash in between. Writing it only every N entries is not enough, because a promoted replica
@@ -17,7 +18,7 @@ With ``durability=strict`` Redis loses entries only through an operator or a bro
 
 **What it cannot detect**: a loss while ``data_dir`` is lost too, and an old copy of both restored together.
 
-The file has two slots, written in turn, each with a checksum, so an interrupted write damages only one of them.
+The file has two slots, written alternately, each with a checksum, so an interrupted write damages only one of them.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ _decode = strictly(msgspec.msgpack.Decoder(Record).decode)
 
 
 class HighWaterMark:
-    """The file of one group in one ``data_dir``. For one caller at a time."""
+    """The high-water mark file of one group in one ``data_dir``. Not for concurrent use."""
 
     def __init__(self, path: Path, *, sync: bool) -> None:
         self.path = path
@@ -174,7 +175,7 @@ class HighWaterMark:
                 await asyncio.sleep(SYNC_INTERVAL_S)
                 await self._sync()
         except StorageError:
-            return  # kept: the next note raises it
+            return  # the error is stored, and the next call of note() raises it
         finally:
             self._later = None
 

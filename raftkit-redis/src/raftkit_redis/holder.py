@@ -71,7 +71,7 @@ def decode_holder(blob: bytes) -> Holder | None:
 def is_known_dead(holder: Holder, me: Holder) -> bool:
     """Whether the process of ``holder`` has certainly ended. False if in doubt."""
     if holder.lock and (holder.lock, holder.boot_id) == (me.lock, me.boot_id):
-        return True  # this process now has the lock of that one
+        return True  # this process holds the holder's file lock now, so the holder has ended
     if holder.host != me.host or holder.machine_id != me.machine_id:
         return False
     if holder.boot_id != me.boot_id:

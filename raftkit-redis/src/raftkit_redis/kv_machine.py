@@ -123,7 +123,7 @@ class RedisKvStateMachine(KvMachineBase):
         return AppliedState(applied, membership, found) if membership else AppliedState(applied, records=found)
 
     async def measure_state_bytes(self) -> int:
-        """The server's estimate of the memory that keys and values take."""
+        """Return the server's estimate of the memory that keys and values take."""
         answer = await self._ask(kv_scripts.SIZE, self._opened().names.cells(self._generation), [])
         return int(answer[2])
 
@@ -161,10 +161,10 @@ class RedisKvStateMachine(KvMachineBase):
             return results
 
     async def _cells(self, keys: Mapping[str, bool]) -> dict[str, Cell | None]:
-        """The cells of ``keys``; where the value is not needed, it is empty."""
+        """Read the cells (value and revision) of ``keys``. Where the flag is False, the value is left empty."""
         if not keys:
             return {}
-        ordered = sorted(keys, key=keys.__getitem__, reverse=True)  # first those with values
+        ordered = sorted(keys, key=keys.__getitem__, reverse=True)  # keys whose value is needed come first
         whole = sum(keys.values())
         blobs = await self._blobs(whole, [key.encode() for key in ordered])
         assert blobs is not None, "only this handle changes the generation, under the lock"
@@ -226,8 +226,10 @@ class RedisKvStateMachine(KvMachineBase):
     # --- Views ------------------------------------------------------------------------------------------------------
 
     def snapshot(self) -> View:
-        """While the view is open, every change first copies the old cells. Raises: StorageError if too many views are
-        open."""
+        """Open a view of the current state. While it is open, every change first copies the old cells.
+
+        Raises: StorageError if too many views are open.
+        """
         session, reader = self._opened(), self._reading()
         if not self._free_slots:
             raise StorageError(

@@ -33,7 +33,7 @@ local function store(records, removed_from, put_from, last)
 end
 """
 )
-# A change that was already made answers OK: it is repeated only if its answer was lost.
+# Common start of the scripts that write. A retry of a change that was made (its response was lost) returns OK.
 
 PEEK = Script(
     "kv-peek",

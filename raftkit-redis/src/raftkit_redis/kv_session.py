@@ -16,7 +16,9 @@ from raftkit_redis.scripts import IDENTITY, Script
 from raftkit_redis.session import FencedSession, Seen
 
 VIEWS_MAX = 8
-"""Limit of snapshots, digests and long lists read at once. Their keys have fixed names, so that none is left behind."""
+"""Most views (snapshots, digests, long lists) open at once. Their keys have fixed names, so that none is left
+behind.
+"""
 
 
 class KvKeys:
@@ -40,7 +42,10 @@ class KvKeys:
 
 
 class KvSession(FencedSession):
-    """Needs no witness: a state that has lost writes is behind the log, which replays them."""
+    """The connection of a ``redis-kv`` machine.
+
+    It needs no high-water mark: a state that has lost writes is merely behind the log, which replays them.
+    """
 
     peek = kv_scripts.PEEK
     claim = kv_scripts.CLAIM

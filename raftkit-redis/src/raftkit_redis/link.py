@@ -2,7 +2,7 @@
 
 redis-py's clients reconnect and repeat commands silently, but a raft log must know of every broken connection. So this
 module uses redis-py's ``Connection`` directly. If an exchange is interrupted by an error, a timeout or a cancellation,
-the connection is closed, because the next answer would belong to another command (redis-py#2624).
+the connection is closed, because the next response would belong to another command (redis-py#2624).
 """
 
 from __future__ import annotations
@@ -91,14 +91,14 @@ class RedisLink:
             logger.debug("closing the connection to %s: %s", self._options.location, error)
 
     async def call(self, *command: Argument) -> Any:
-        """Send one command and return its answer."""
+        """Send one command and return its response."""
         answers = await self.exchange([command], self._options.timeout_s)
         if isinstance(answers[0], Exception):
             raise answers[0]
         return answers[0]
 
     async def exchange(self, commands: Sequence[Sequence[Argument]], timeout_s: float) -> list[Any]:
-        """Send ``commands`` together and return their answers in order; an error reply is an exception *in* the list.
+        """Send ``commands`` together and return their responses in order; an error reply is an exception *in* the list.
 
         Raises: the driver's connection errors, TimeoutError after ``timeout_s``. The connection is then closed.
         """
@@ -129,7 +129,7 @@ class RedisLink:
         *,
         then: Sequence[Sequence[Argument]] = (),
     ) -> tuple[list[Any], list[Any]]:
-        """Run ``script`` and, in the same round trip, the commands ``then``. Returns the script's answer, and theirs.
+        """Run ``script`` and, in the same round trip, the commands ``then``. Returns the script's response, and theirs.
 
         Raises: the driver's exceptions. After an error reply the script has changed nothing.
         """

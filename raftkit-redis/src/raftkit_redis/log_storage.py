@@ -1,4 +1,4 @@
-"""``RaftLogStorage`` on one Redis server, with clauses L1 to L11 of ``raftkit_core.storage.interface``."""
+"""``RaftLogStorage`` on one Redis server. The contract is in ``raftkit_core.storage.interface``."""
 
 from __future__ import annotations
 
@@ -143,7 +143,7 @@ class RedisLogStorage(RaftLogStorage):
         ]
 
     def _remember(self, batch: LogBatch, arguments: list[Argument], last_entry: bytes) -> None:
-        """Update the values for the witness."""
+        """Update the vote, last and purged log ids for the next record of the high-water mark."""
         if batch.vote is not None:
             self._vote = bytes(arguments[0])  # type: ignore[arg-type]
         last = codec.decode_log_id("last", self._last)
@@ -189,7 +189,7 @@ class RedisLogStorage(RaftLogStorage):
         return self._session
 
     def _fail(self, error: StorageError) -> StorageError:
-        """L7: keep the first failure; nothing more is written through this handle."""
+        """Keep the first failure; nothing more is written through this handle (clause L7)."""
         if self._failure is None:
             self._failure = error
         return error

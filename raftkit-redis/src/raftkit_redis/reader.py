@@ -35,7 +35,7 @@ class FencedReader:
         *,
         subject: str,
     ) -> list[Any]:
-        """Run a read-only script as the owner of ``session``. Its answer is ``OK, seq, ...``.
+        """Run a read-only script as the owner of ``session``. Its response is ``OK, seq, ...``.
 
         Raises: StorageError or a subclass; StoreLostWrites if Redis has lost changes that it confirmed to ``session``.
         """

@@ -19,7 +19,7 @@ Every script checks before it writes. Redis runs a script alone and writes its e
 transaction, so a crash leaves all of it or nothing. Numbers are formatted with ``%.0f``, because Lua prints large ones
 as 1e+15.
 
-Answers are lists whose first element is a status: ``OK``, ``NONE`` (no such store), ``KIND`` and ``FOREIGN`` (keys of
+Responses are lists whose first element is a status: ``OK``, ``NONE`` (no such store), ``KIND`` and ``FOREIGN`` (keys of
 another program), ``FENCED`` (another handle holds the store; its holder), ``GONE`` (the hash no longer exists), ``SEQ``
 (another sequence number than expected; that number), ``DAMAGED``, ``GAP``, ``TERM``, ``HELD``, ``CHANGED``, ``ABSENT``.
 """
@@ -51,8 +51,8 @@ local held = redis.call('HMGET', KEYS[1], 'owner', 'epoch', 'holder', 'seq', 'fi
 if not held[1] then return {'GONE'} end
 if held[1] ~= ARGV[1] then return {'FENCED', held[3] or ''} end
 """
-# Reads compare only the owner, because a write may be raising the epoch meanwhile. So does the release, since the
-# answer to its own claim may be lost.
+# Reads compare only the owner, because a write may be raising the epoch meanwhile. So does the release script, because
+# the response to the claim, which has the epoch, may have been lost.
 
 _SHAPE = """
 local first, next = tonumber(held[5]), tonumber(held[6])

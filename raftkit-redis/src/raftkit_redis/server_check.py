@@ -1,6 +1,6 @@
 """Checks that a Redis server keeps confirmed writes, at open and after every reconnect.
 
-``strict`` requires that a confirmed write is on disk: by an append-only file that is flushed before the answer
+``strict`` requires that a confirmed write is on disk: by an append-only file that is flushed before the response
 (``appendfsync always``), or by a server whose ``WAITAOF`` waits for the flush (:data:`_WAITAOF_SINCE`). These settings
 are read again with every write, because they can change while a node runs. Replication does not replace this: a
 promoted replica may have lost a vote, so replicas, Sentinel and Cluster are always refused.
@@ -80,7 +80,7 @@ class ServerFacts:
         return ["CONFIG", "GET", *(_FILE_KEYS if self.has_waitaof else ["*append*"])]
 
     def with_file_settings(self, answer: Any) -> ServerFacts:
-        """These facts, updated from the answer to :attr:`read_file_settings`."""
+        """These facts, updated from the response to :attr:`read_file_settings`."""
         config = self.config | _pairs(answer)
         return replace(self, config=config, aof_enabled=config.get("appendonly") != "no")
 
@@ -247,7 +247,7 @@ async def _read_config(link: RedisLink, info: dict[str, str]) -> dict[str, str]:
 
 
 def _pairs(answer: Any) -> dict[str, str]:
-    """The settings in an answer to CONFIG GET."""
+    """The settings in a response to CONFIG GET."""
     pairs = answer.items() if isinstance(answer, dict) else zip(answer[::2], answer[1::2], strict=True)
     return {_text(key): _text(value) for key, value in pairs}
 

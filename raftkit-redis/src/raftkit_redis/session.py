@@ -47,7 +47,7 @@ _live_owners: set[str] = set()
 
 
 class Seen(NamedTuple):
-    """The store before the claim; by default empty."""
+    """What was found in the store before claiming it. The defaults describe an empty store."""
 
     owner: str = ""
     identity_blob: bytes = b""
@@ -56,7 +56,9 @@ class Seen(NamedTuple):
 
 
 class FencedSession:
-    """Raises only errors of ``raftkit_core``. Not for concurrent use: the caller holds a lock.
+    """The claim on a store and its connection for writes. Raises only errors of ``raftkit_core``.
+
+    Not for concurrent use: the caller holds a lock.
 
     This class is for a log; subclasses for other data override the scripts, the keys and :meth:`_look`.
     """
@@ -86,8 +88,10 @@ class FencedSession:
     # --- Opening and closing ----------------------------------------------------------------------------------------
 
     async def open(self) -> StoreIdentity | None:
-        """Connect, check the server, compare with the witness, and claim the store. Raises: as
-        ``RaftLogStorage.open``."""
+        """Connect, check the server, compare with the high-water mark, and claim the store.
+
+        Raises: as ``RaftLogStorage.open``.
+        """
         try:
             await self._connect_loaded()
             await self._check_server()
@@ -171,7 +175,7 @@ class FencedSession:
             await asyncio.sleep(_RECONNECT_PAUSE_S)
 
     def _look(self, answer: list[Any], me: Holder) -> Seen:
-        """Evaluate the answer of ``peek``. Raises: IdentityError, StorageCorrupt, StorageLocked, StorageError."""
+        """Evaluate the response of ``peek``. Raises: IdentityError, StorageCorrupt, StorageLocked, StorageError."""
         if answer[0] == b"OK":
             _, form, owner, holder_blob, seq, identity_blob, vote, purged, next_index, last = answer
             seen = self._seen(form, owner, holder_blob, identity_blob, me)
@@ -243,7 +247,7 @@ class FencedSession:
     # --- Changes ----------------------------------------------------------------------------------------------------
 
     async def commit(self, script: Script, arguments: Sequence[Argument], *, subject: str) -> list[Any]:
-        """Make one change durable and return the script's answer. After any error this handle is unusable.
+        """Make one change durable and return the script's response. After any error this handle is unusable.
 
         Raises: StorageError or a subclass.
         """
@@ -256,7 +260,7 @@ class FencedSession:
             except CONNECTION_ERRORS as error:
                 if not await self._reestablish(in_flight=True):
                     raise self._not_made(error, subject) from error
-                answer, proof = await self._run(script, arguments)  # the change was made: this only gets its answer
+                answer, proof = await self._run(script, arguments)  # the change was made: this only gets its response
             check_status(answer, self.options, subject=subject, verb="write")
             self._check_proof(proof)
         except DRIVER_ERRORS as error:

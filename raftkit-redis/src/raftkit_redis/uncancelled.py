@@ -20,4 +20,4 @@ async def uncancelled(work: Coroutine[Any, Any, T]) -> T:
 
 def _look_at_result(task: asyncio.Task[Any]) -> None:
     if not task.cancelled() and isinstance(task.exception(), RaftError):
-        return  # raised at the caller, or kept as the handle's failure
+        return  # the caller has received the error, or the handle has stored it as its failure

@@ -89,7 +89,7 @@ class Database:
     def run(self, job: Callable[[sqlite3.Connection], Result]) -> asyncio.Task[Result]:
         """Start ``job`` in the thread, after all earlier ones. The task returns or raises what the job does.
 
-        If the task is cancelled before the next loop turn, the job does not start.
+        If the task is cancelled before the next event loop iteration, the job does not start.
         """
         return asyncio.get_running_loop().create_task(self._run(job))
 

@@ -52,7 +52,7 @@ class FileSession(ABC):
         self._keeps_what_it_confirms = True
         self._syncs_every_commit = True
         self._has_own_wal = False
-        """Whether the write-ahead log was empty when this session started to write."""
+        """Whether the write-ahead log was empty when this connection started to write."""
         self.lock = FileLock(self._path)
 
     @abstractmethod
@@ -115,7 +115,7 @@ class FileSession(ABC):
             self._empty_wal(connection)
         except sqlite3.OperationalError as error:
             connection.close()
-            if "no such table" in str(error):  # the header is right, but the tables are missing
+            if "no such table" in str(error):  # the header is valid, but the tables are missing
                 raise corrupt(self._path, subject="store", verb="open", what=str(error)) from error
             raise translate(error, self._path, subject="store", verb="open") from error
         except sqlite3.Error as error:
@@ -237,7 +237,7 @@ class FileSession(ABC):
             if connection.in_transaction:
                 connection.execute("ROLLBACK")
         except sqlite3.Error:
-            pass  # the session is unusable already; the next open reads what is on the disk
+            pass  # the connection is unusable already; the next open reads what is on the disk
         raise self.failure from error
 
     # --- Housekeeping -----------------------------------------------------------------------------------------------
@@ -245,7 +245,7 @@ class FileSession(ABC):
     def tidy(self, connection: sqlite3.Connection, kept_pages: int = _FREE_PAGES_KEPT) -> bool:
         """Do one small step of maintenance while idle. Returns whether more is left.
 
-        Raises: StorageError, after which the session is unusable, because a checkpoint syncs like a write.
+        Raises: StorageError, after which the connection is unusable, because a checkpoint syncs like a write.
         """
         if self.failure is not None:
             return False
@@ -281,7 +281,7 @@ class FileSession(ABC):
         return False
 
     def _checkpoint(self, connection: sqlite3.Connection) -> None:
-        """Copy the write-ahead log into the database. Raises: StorageError, after which the session is unusable."""
+        """Copy the write-ahead log into the database. Raises: StorageError, after which the connection is unusable."""
         try:
             connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
         except sqlite3.Error as error:

@@ -173,7 +173,7 @@ class SqliteKvStateMachine(KvMachineBase):
         return self._path.parent
 
     async def measure_state_bytes(self) -> int:
-        """The pages of the file that are in use."""
+        """Return the size in bytes of the file's pages that are in use."""
         session, database = self._opened()
         return await asyncio.shield(database.run(session.used_bytes))
 

@@ -175,7 +175,7 @@ class View(AsyncIterator[bytes]):
         return found
 
 
-# Generators without a reference to the view, which would keep an abandoned view open.
+# These generators are not methods, because a reference to the view would keep an abandoned view open.
 
 
 def _nothing() -> Generator[bytes, None, None]:

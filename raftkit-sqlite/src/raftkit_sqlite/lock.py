@@ -205,7 +205,7 @@ def _read_holder(fd: int) -> Holder | None:
 
 
 def _service_of(pid: int) -> str | None:
-    """The systemd service that runs a process of this machine; None if there is none, or nothing says so."""
+    """The systemd service that runs a process of this machine; None if there is none, or it is unknown."""
     try:
         return service_in(Path(f"/proc/{pid}/cgroup").read_text())
     except (OSError, ValueError):

@@ -1,7 +1,7 @@
 """``sqlite:``: the log, vote and identity of one node in one SQLite file.
 
-The contract is ``raftkit_core.storage.interface``. This module runs in the event loop and has no data; ``Session`` has
-it, in aiosqlite's thread. A batch is one transaction.
+The contract is ``raftkit_core.storage.interface``. This module runs in the event loop and has no data; the data is in
+``Session``, the connection's state in aiosqlite's thread. A batch is one transaction.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raftkit_sqlite.options import SqliteOptions
 from raftkit_sqlite.session import Session
 
 IDLE_S = 0.25
-"""After this time without a write, the file gets maintenance."""
+"""Seconds without a write after which maintenance (checkpoint, vacuum) begins."""
 
 _logger = logging.getLogger("raftkit_sqlite.log_storage")
 
@@ -98,7 +98,8 @@ class SqliteLogStorage(RaftLogStorage):
             self._idle_timer.cancel()
             self._idle_timer = None
         if self._tidying is not None:
-            await asyncio.wait([self._tidying])  # at most one small step: it stops when there is no session
+            # waits for one small step at most: maintenance stops once the store is closed
+            await asyncio.wait([self._tidying])
         try:
             if session is not None and database is not None:
                 try:

@@ -1,6 +1,6 @@
 """Table rows and their checksums.
 
-SQLite has no checksums in the database file. Each row has a CRC-32 of its content *and its place* (node, group, and
+SQLite has no checksums in the database file. Each row has a CRC-32 of its content *and its location* (node, group, and
 index or key), so that a row from another store or index is detected like a flipped bit.
 """
 
@@ -33,7 +33,7 @@ def place(node_id: NodeId, group: str) -> int:
 
 
 def rows_of(entries: Iterable[Entry], start: int) -> list[EntryRow]:
-    """Rows to insert; ``start`` is :func:`place`."""
+    """Build the rows to insert. ``start`` is the store's initial checksum, from :func:`place`."""
     rows: list[EntryRow] = []
     head = _ENTRY_HEAD.pack
     if type(entries) is Entries:

@@ -65,7 +65,9 @@ class Session(FileSession):
         self.identity, self.state = store.identity, state
 
     def _check_owner(self, connection: sqlite3.Connection, store: schema.StoreRecord) -> None:
-        """Refuse another node's or a newer store (L1). A file that was never used is taken over."""
+        """Refuse another node's store, or one of a newer format (clause L1). A file that was never used is taken
+        over.
+        """
         check_store_identity(store.identity, self._context, str(self._path))
         owner = (store.node_id, store.group)
         if owner == (self.node_id, self.group):
@@ -161,7 +163,8 @@ class Session(FileSession):
         self.state = state
         self._written_bytes += payload_bytes(batch.entries) + len(batch.entries) * _ROW_OVERHEAD_BYTES + 4096
         if batch.purge_upto is not None:
-            # Deleting changes many pages. Copied now they delay the next write a little; those of many steps, a lot.
+            # A purge changes many pages. Checkpoint now: a short delay per purge step is better than a long one after
+            # many.
             self._checkpoint(connection)
 
     def save_identity(self, connection: sqlite3.Connection, identity: StoreIdentity) -> None:
@@ -196,7 +199,7 @@ class Session(FileSession):
             last = entries[-1].log_id
         committed = batch.committed
         if committed is None or index_of(committed) > index_of(last):
-            committed = self.state.committed  # it may lag, and may never be ahead of what is durable (L10)
+            committed = self.state.committed  # the commit index may lag, but must never be beyond the log (clause L10)
         if index_of(committed) > index_of(last):
             committed = last
         vote = self.state.vote if batch.vote is None else batch.vote

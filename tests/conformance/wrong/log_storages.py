@@ -91,7 +91,7 @@ class FirstIndexAnything(Right):
 
 
 class VoteLost(Right):
-    """Keeps the vote in the handle (PySyncObj until 0.3.17)."""
+    """Keeps the vote only in memory, as PySyncObj did until 0.3.17."""
 
     async def close(self) -> None:
         self.disk.vote = None
@@ -99,7 +99,7 @@ class VoteLost(Right):
 
 
 class VoteNeverFlushedAlone(Right):
-    """Syncs when entries are written, and forgets that a vote matters as much."""
+    """Syncs when entries are written, but not for a vote alone."""
 
     def write(self, batch: LogBatch) -> None:
         if batch.entries:
@@ -138,7 +138,7 @@ class PurgeKeepsItsLast(Right):
 
 
 class OlderPurgeGoesBack(Right):
-    """Takes every purge as the newest."""
+    """Accepts an older purge, which moves the purged log id back."""
 
     def _purge(self, upto: LogId) -> None:
         super()._purge(upto)
@@ -146,7 +146,7 @@ class OlderPurgeGoesBack(Right):
 
 
 class TwoOpeners(Right):
-    """Takes no claim."""
+    """Does not lock the store against a second opener."""
 
     async def open(self, context: AdapterContext) -> StoreIdentity | None:
         self.disk.crash()
@@ -154,7 +154,7 @@ class TwoOpeners(Right):
 
 
 class ClaimTakenAlong(Right):
-    """A refused opener, when closed, gives back the claim of the holder."""
+    """Closing a refused handle releases the holder's lock."""
 
     async def close(self) -> None:
         self.disk.holder = None
@@ -163,7 +163,7 @@ class ClaimTakenAlong(Right):
 
 
 class HolderNotNamed(Right):
-    """Refuses a second opener without a word about the first."""
+    """Refuses a second opener without naming the holder."""
 
     async def open(self, context: AdapterContext) -> StoreIdentity | None:
         if self.disk.holder is not None:
@@ -172,7 +172,7 @@ class HolderNotNamed(Right):
 
 
 class NoFsync(Right):
-    """Writes, and leaves it to the system when it becomes durable (PySyncObj's journal, still)."""
+    """Never syncs, like PySyncObj's journal."""
 
     def write(self, batch: LogBatch) -> None:
         MemoryLogStorage.write(self, batch)
@@ -183,7 +183,7 @@ class NoFsync(Right):
 
 
 class OneFlushBehind(Right):
-    """Reports a batch as durable when it is the one before that is."""
+    """Reports a batch as durable when only the previous one is."""
 
     def write(self, batch: LogBatch) -> None:
         self.disk.sync()
@@ -221,7 +221,7 @@ class EntriesBeforeTheCheck(Right):
 
 
 class TruncatesTooMuch(Right):
-    """Removes the entry before, too."""
+    """Truncates one entry too many."""
 
     def _truncate(self, since: int) -> None:
         super()._truncate(max(since - 1, 0))
@@ -239,7 +239,7 @@ class TruncatesTooLittle(Right):
 
 
 class EmptyRead(Right):
-    """Gives nothing where there is nothing (openraft #1795: an empty read taken as "nothing to send")."""
+    """Returns an empty list for absent entries (openraft #1795: an empty read taken as "nothing to send")."""
 
     async def read(self, start: int, stop: int, max_bytes: int) -> list[Entry]:
         first = next_index(self.disk.last_purged)
@@ -249,7 +249,7 @@ class EmptyRead(Right):
 
 
 class NothingFitsTheLimit(Right):
-    """Gives no entry that is larger than the limit."""
+    """Returns no entry that is larger than the limit."""
 
     async def read(self, start: int, stop: int, max_bytes: int) -> list[Entry]:
         found = await super().read(start, stop, max_bytes)
@@ -265,7 +265,7 @@ class HoleOnRead(Right):
 
 
 class StaleCache(Right):
-    """Caches entries by index, and does not look when they are replaced."""
+    """Caches entries by index, and keeps them in the cache when they are replaced."""
 
     def __init__(self, disk: Disk) -> None:
         super().__init__(disk)
@@ -331,7 +331,7 @@ class CancelLeavesHalf(Right):
 
 
 class FailedWriteNotLatched(Right):
-    """Reports a failed write, and takes the next one as if nothing had been (SQLite does after an EIO)."""
+    """Accepts further writes after a failed one, as SQLite does after an EIO."""
 
     def write(self, batch: LogBatch) -> None:
         try:
@@ -381,7 +381,7 @@ class IdentityLost(Right):
 
 
 class IdentityInPart(Right):
-    """Stores the fields of the identity it knows, not those that came later."""
+    """Stores only the older fields of the identity."""
 
     async def save_identity(self, identity: StoreIdentity) -> None:
         await super().save_identity(msgspec.structs.replace(identity, largest_lease_ms=0))
@@ -396,7 +396,7 @@ class GroupIgnored(Right):
 
 
 class PayloadsAsText(Right):
-    """Decodes payloads as text, and replaces what is none."""
+    """Decodes payloads as text, and replaces invalid bytes."""
 
     def write(self, batch: LogBatch) -> None:
         changed = [
@@ -407,7 +407,7 @@ class PayloadsAsText(Right):
 
 
 class SilentInfo(Right):
-    """Says nothing about itself."""
+    """Returns an empty ``info()``."""
 
     async def info(self) -> StorageInfo:
         return StorageInfo(adapter="", location="", size_bytes=0, durability="")
@@ -454,7 +454,7 @@ WRONG: dict[type[Right], str] = {
 
 
 class WrongLogStorage(LogStorageConformance):
-    """The kit on one of them; subclassed with ``adapter``."""
+    """Runs the kit on one faulty storage, which a subclass names in ``adapter``."""
 
     adapter: type[Right] = Right
 

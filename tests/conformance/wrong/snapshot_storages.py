@@ -69,7 +69,7 @@ class NotMonotonic(RightSnapshots):
 
 
 class NotChecked(RightSnapshots):
-    """Believes what it was told about the bytes."""
+    """Does not verify the bytes when it publishes."""
 
     class sink_type(RightSink):  # noqa: N801
         async def publish(self, meta: SnapshotMeta) -> SnapshotMeta:
@@ -90,7 +90,7 @@ class DigestNotCompared(RightSnapshots):
 
 
 class ReceiveForgotten(RightSnapshots):
-    """Keeps nothing of a broken receive."""
+    """Keeps nothing of an interrupted download."""
 
     class sink_type(RightSink):  # noqa: N801
         async def abort(self, *, keep: bool = False) -> None:
@@ -126,7 +126,7 @@ class UnfinishedIsCurrent(RightSnapshots):
 
 
 class OffsetIgnored(RightSnapshots):
-    """Reads from the beginning, wherever one wants to begin."""
+    """Always reads from the beginning, ignoring the offset."""
 
     async def source(self) -> SnapshotSource | None:
         found = await super().source()
@@ -152,7 +152,7 @@ WRONG_SNAPSHOTS: dict[type[RightSnapshots], str] = {
 
 
 class WrongSnapshots(SnapshotStorageConformance):
-    """The kit on one of them; subclassed with ``adapter``."""
+    """Runs the kit on one faulty storage, which a subclass names in ``adapter``."""
 
     adapter: type[RightSnapshots] = RightSnapshots
 

@@ -1,5 +1,5 @@
-"""What others test with: the conformance kit for adapters, an event loop with virtual time, a file layer that loses
-what was not synced, a service that records what a transport brings.
+"""Test helpers: the conformance kit for adapters, an event loop with virtual time, a file layer that loses unsynced
+data, and a service that records what a transport delivers.
 
 Names are resolved on first use (PEP 562): the pytest plugin of this package must cost nothing where it is not used.
 """

@@ -1,4 +1,4 @@
-"""Running an ``async def`` test: a fresh event loop each, and nothing may be left behind in it."""
+"""Runs each ``async def`` test in a fresh event loop, and fails it if it leaks a task or an unhandled error."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from typing import Any, TypeAlias
 
 LoopFactory: TypeAlias = Callable[[], asyncio.AbstractEventLoop]
 GRACE_TURNS = 20
-"""Loop turns a cancelled task may take to end before it counts as leaked."""
+"""Event loop iterations that a cancelled task may take to end before it counts as leaked."""
 
 
 class LeftBehind(AssertionError):
-    """The test passed, but a task still runs, or an error reached nobody."""
+    """The test passed, but a task still runs, or an exception was never handled."""
 
 
 def in_a_loop(
     test: Callable[..., Awaitable[Any]], *, virtual: bool = False, new_loop: LoopFactory = asyncio.new_event_loop
 ) -> Callable[..., None]:
-    """``test`` as a plain function, on ``new_loop``. ``virtual``: on a loop whose time jumps when everything waits.
+    """Wrap ``test`` in a plain function that runs it on ``new_loop``, or in virtual time if ``virtual`` is set.
 
     Raises: what the test raises, else LeftBehind.
     """
@@ -32,7 +32,7 @@ def in_a_loop(
             runner.get_loop().set_exception_handler(lambda _loop, context: unhandled.append(context))
             leaked = runner.run(_run_and_find_leaks(test(*args, **kwargs)))
             del leaked[50:]
-            gc.collect(1)  # a failed task tells the loop when it is collected
+            gc.collect(1)  # a failed task reports its exception to the loop when it is garbage-collected
             problems = [f"leaked task: {text}" for text in leaked]
             problems += [f"unhandled in the loop: {_describe(context)}" for context in unhandled]
         if problems:

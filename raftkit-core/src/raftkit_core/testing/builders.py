@@ -1,6 +1,6 @@
 """Short builders for tests that drive the engine directly: ids, entries, memberships, and engines in a given state.
 
-Nodes are bound to :func:`store_of` their id unless said otherwise. Times are seconds, as the engine sees them.
+Each node has the store id :func:`store_of` returns, unless stated otherwise. Times are in seconds.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raftkit_core.types.vote import ZERO_LEADER_ID, ZERO_VOTE, LeaderId, Vote
 
 
 class FixedEntropy:
-    """Draws the same number every time, or the given ones in turn."""
+    """A random source that returns the given numbers in order, and then repeats the last one."""
 
     def __init__(self, *values: float) -> None:
         self._values = list(values) or [0.0]
@@ -35,7 +35,7 @@ class FixedEntropy:
 
 
 def store_of(node_id: NodeId) -> str:
-    """The store id a built membership binds ``node_id`` to."""
+    """The store id that :func:`membership` records for ``node_id``."""
     return node_id.encode().hex().zfill(32)
 
 
@@ -48,7 +48,7 @@ def vote(term: int, node_id: NodeId = "n1", *, committed: bool = False) -> Vote:
 
 
 def log_id(term: int, node_id: NodeId, index: int) -> LogId:
-    """Term 0 stands for the entry of ``initialize``, which no leader proposed."""
+    """Build a log id. Term 0 stands for the entry of ``initialize``, which no leader proposed."""
     return LogId(ZERO_LEADER_ID if term == 0 else LeaderId(term, node_id), index)
 
 
@@ -83,7 +83,10 @@ def stored(members: Membership, at: LogId | None = None) -> StoredMembership:
 
 
 def log_ids(*ids: LogId, purged: LogId | None = None) -> LogIdList:
-    """A log whose leaders begin at ``ids``; the last one is the last entry. Without ids: nothing after ``purged``."""
+    """Build a log in which each leader's entries begin at one of ``ids``. The last id is the last entry.
+
+    Without ids, the log is empty after ``purged``.
+    """
     log = LogIdList(purged)
     starts = list(ids)
     for first, following in zip(starts, [*starts[1:], None], strict=False):
@@ -128,7 +131,7 @@ def engine_with(
     """An engine that was started at ``now`` with this state on disk; the commands of its start are dropped.
 
     ``members`` is the membership of index 0, committed if anything is; ``applied`` defaults to ``committed``.
-    ``entropy`` 0.0 means that every election timeout is the least.
+    ``entropy`` 0.0 means that every election timeout is the minimum.
     """
     config = Config(**dict(settings or {}))
     if memberships is None:
@@ -154,13 +157,13 @@ def engine_with(
 
 
 def flush(engine: Engine, now: float = 0.0) -> list[Command]:
-    """Everything asked of the log lane is durable. Gives what the engine orders thereupon."""
+    """Report all submitted log writes as durable. Returns the commands that the engine emits next."""
     engine.on_log_flushed(engine.state.io.last_io, now)
     return engine.take_commands()
 
 
 def grant(engine: Engine, voter: NodeId, asked: Vote, now: float = 0.0, *, pre_vote: bool = False) -> None:
-    """``voter`` grants the campaign for ``asked``."""
+    """Deliver the response in which ``voter`` grants the vote ``asked``."""
     answered = engine.on_pre_vote_response if pre_vote else engine.on_vote_response
     answered(asked, voter, VoteResponse(store_of(voter), asked, True, None), now)
 
@@ -168,7 +171,7 @@ def grant(engine: Engine, voter: NodeId, asked: Vote, now: float = 0.0, *, pre_v
 def elect(engine: Engine, now: float = 0.0) -> list[Command]:
     """Win an election with the grant of every other voter; the granted vote is *not* flushed yet.
 
-    Gives the commands from establishing on.
+    Returns the commands that the engine emitted after its own candidacy became durable.
     """
     engine.handle_elect(now)
     others = [voter for voter in engine.effective.voter_ids if voter != engine.config.id]

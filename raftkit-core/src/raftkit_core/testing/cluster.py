@@ -1,8 +1,8 @@
-"""A cluster of whole nodes in one program, on memory adapters: what scenario tests are written on.
+"""A cluster of whole nodes in one process, on memory adapters, for scenario tests.
 
 Nodes are reached through the public :class:`~raftkit_core.node.raft.Raft` handle. Their disks outlive them, so that
 they can be stopped, killed and started again; the hub between them can lose, refuse and delay messages. In a
-virtual-time loop nothing is waited for, and equal seeds take equal steps.
+virtual-time loop no real time passes, and the same seed gives the same run.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class MemoryCluster:
         self.hub = MemoryHub.named(self.name)
         self.disks: dict[NodeId, MemoryDisk] = {}
         self.rafts: dict[NodeId, Raft] = {}
-        """The nodes that were started and not taken down since."""
+        """The running nodes, by id."""
         self._seed = seed
         self._storage = storage
         self._machine = machine
@@ -76,11 +76,11 @@ class MemoryCluster:
         return {node_id: self.address(node_id) for node_id in node_ids}
 
     def disk(self, node_id: NodeId) -> MemoryDisk:
-        """The node's disk, made when it is first asked for."""
+        """Return the node's disk; create it on first use."""
         return self.disks.setdefault(node_id, MemoryDisk(node_id))
 
     def log(self, node_id: NodeId) -> list[Entry]:
-        """What is durable there."""
+        """Return the entries that are durable on the node's disk."""
         return list(self.disk(node_id).entries)
 
     async def start(
@@ -91,7 +91,7 @@ class MemoryCluster:
         instruments: Iterable[Instrument] = (),
         machine: MachineChoice | None = None,
     ) -> Raft:
-        """Start ``node_id`` on its disk; ``machine`` for other code than the cluster's."""
+        """Start ``node_id`` on its disk. ``machine`` replaces the cluster's state machine for this node."""
         assert node_id not in self.rafts, f"{node_id} runs already"
         self._starts += 1
         disk = self.disk(node_id)
@@ -114,7 +114,7 @@ class MemoryCluster:
         await self.rafts.pop(node_id).shutdown()
 
     async def kill(self, node_id: NodeId) -> None:
-        """End ``node_id`` where it is: no hand-over, nothing more written, no answer to anybody."""
+        """Crash ``node_id``: it transfers no leadership, writes nothing more and sends no response."""
         raft = self.rafts.pop(node_id)
         raft.fail(Stopped(f"{node_id} was killed by its test"))
         await raft.shutdown()
@@ -135,7 +135,7 @@ class MemoryCluster:
         return self.rafts[node_id]
 
     async def close(self) -> None:
-        """Take everything down at once."""
+        """Kill all running nodes."""
         for node_id in sorted(self.rafts):
             self.rafts[node_id].fail(Stopped("the test is over"))
         for node_id in sorted(self.rafts):
@@ -144,7 +144,7 @@ class MemoryCluster:
     # --- waiting ----------------------------------------------------------------------------------------------------
 
     async def leader(self, *among: NodeId, timeout: float = 20.0) -> Raft:
-        """The node that leads and that every other running one (or those ``among``) knows as its leader.
+        """Wait until all running nodes (or those ``among``) agree on one leader, and return it.
 
         Raises: WaitTimeout.
         """
@@ -166,7 +166,7 @@ class MemoryCluster:
         return found
 
     async def eventually(self, look: Callable[[], Any], what: str, timeout: float = 20.0) -> Any:
-        """What ``look`` gives, as soon as that is true. Raises: WaitTimeout."""
+        """Poll ``look`` until it returns a true value, and return that. Raises: WaitTimeout."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         while not (found := look()):
@@ -192,7 +192,7 @@ async def memory_cluster(
 ) -> AsyncIterator[MemoryCluster]:
     """A running cluster of ``voters`` (a number: n1, n2, …) with a leader, and ``learners`` added to it.
 
-    ``initialize=False`` starts the nodes and leaves them pristine; ``options`` go to :class:`MemoryCluster`.
+    ``initialize=False`` starts the nodes and leaves them uninitialized; ``options`` go to :class:`MemoryCluster`.
     """
     voter_ids = [f"n{number}" for number in range(1, voters + 1)] if isinstance(voters, int) else list(voters)
     learner_ids = list(learners)
@@ -212,7 +212,7 @@ async def memory_cluster(
 
 
 async def outcome(call: Any) -> Any:
-    """What ``call`` gives, or the ``RaftError`` it raises: for tests that look at many of them."""
+    """Return the result of ``call``, or the ``RaftError`` that it raises."""
     try:
         return await call
     except RaftError as error:

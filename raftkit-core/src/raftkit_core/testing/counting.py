@@ -1,4 +1,4 @@
-"""A state machine on which every effect shows: it adds up, so what was done twice, or not, is seen in the total."""
+"""A counter state machine for tests: a command that is lost or applied twice shows in the total."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ from raftkit_core.types.log_id import LogId
 
 
 class Inside:
-    """What a running node holds besides its metrics. Look at it; change nothing."""
+    """Internal state of a running node that its metrics do not show. Callers must not change it."""
 
     __slots__ = ("_core", "_raft")
 
@@ -38,7 +38,7 @@ class Inside:
 
     @property
     def places(self) -> LockTable:
-        """The places in the lines of names as of ``applied``."""
+        """The lock requests, granted and waiting, as of ``applied``."""
         return self._core.worker.system.places
 
     @property
@@ -48,7 +48,7 @@ class Inside:
 
     @property
     def system_state(self) -> bytes:
-        """Sessions and levels, encoded: equal on all nodes that have applied the same entries."""
+        """Sessions and feature versions (levels), encoded: equal on all nodes that have applied the same entries."""
         return self._core.worker.system.encode()
 
     @property
@@ -58,17 +58,17 @@ class Inside:
 
     @property
     def machine_jobs(self) -> int:
-        """Reads, snapshot builds and installs that wait for the state machine."""
+        """Number of reads, snapshot builds and installations that wait for the state machine."""
         return len(self._core.worker._jobs)
 
     @property
     def parked_commands(self) -> int:
-        """Orders of the engine that wait until the log is durable."""
+        """Number of engine commands that wait for a log write to become durable."""
         return len(self._core.runner._parked)
 
     @property
     def waiting(self) -> int:
-        """Futures kept for clients and peers that wait for an answer."""
+        """Number of client and peer requests that wait for a response."""
         return len(self._core.waiting) + len(self._core.waiting._requests)
 
     def overdue_sessions(self, now: float) -> list[int]:
@@ -78,12 +78,12 @@ class Inside:
         return [known for known, at in keeper._deadlines.items() if at <= now] if is_counting else []
 
     def overdue(self, since: float) -> int:
-        """How many callers had a deadline before ``since`` (monotonic time of this node) and are not answered."""
+        """Count the waiting requests whose deadline was before ``since``, on this node's monotonic clock."""
         return self._core.waiting.overdue(since)
 
     @property
     def service(self) -> PeerService:
-        """Answers the node's peers: call it as a peer would."""
+        """The handler of peer requests. Tests can call it as a peer would."""
         return self._raft._service
 
 

@@ -1,8 +1,7 @@
 """Ports for nodes and servers of a test, on the loopback address.
 
-They lie below the range that systems give to outgoing connections: while nobody listens on one, the other end of
-somebody's connection must not take it. Processes that run tests side by side have ranges of their own, and none gives a
-port twice within hundreds.
+The ports lie below the ephemeral range, so that no outgoing connection takes one while its server is down. Parallel
+test processes use separate ranges, and a process reuses a port only after 500 others.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ _next = counted()
 
 
 def free_ports(count: int) -> list[int]:
-    """``count`` ports nobody listens on now, all different."""
+    """Return ``count`` different ports that are free now."""
     first = FIRST + os.getpid() % RANGES * PORTS_PER_RANGE
     found: list[int] = []
     for _ in range(PORTS_PER_RANGE):
@@ -36,7 +35,7 @@ def free_ports(count: int) -> list[int]:
 
 def _is_free(port: int) -> bool:
     with socket.socket() as probe:
-        if os.name == "posix":  # as servers do, so that a port of connections that have just ended counts as free
+        if os.name == "posix":  # as servers do, so that a port in TIME_WAIT counts as free
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((LOCAL, port))

@@ -1,9 +1,9 @@
 """A file layer that drops what was not synced: power losses for stores written in Python.
 
-``os.fsync`` and ``os.fdatasync`` are watched while a folder is. What a file held when it was last synced survives, and
-so does the list of names a folder had when *it* was last synced: a rename or a new file whose folder was not synced is
-undone. That is the harshest reading of POSIX, so a store that survives here survives on every file system. Writers in
-C (SQLite) sync behind Python's back and cannot be watched.
+``os.fsync`` and ``os.fdatasync`` are patched while a folder is watched. What a file held when it was last synced
+survives, and so does the list of names a folder had when *it* was last synced: a rename or a new file whose folder was
+not synced is undone. That is the harshest reading of POSIX, so a store that survives here survives on every file
+system. Writers in C (SQLite) do not sync through Python and cannot be watched.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class UnsyncedFiles:
         self._kept_open.clear()
 
     def cut(self) -> None:
-        """Decide what survives: later syncs come too late."""
+        """Simulate the power loss: only what was synced until now survives."""
         with self._lock:
             self._survivors = {}
             self._collect(self.folder, _key(os.stat(self.folder)), self._survivors)
@@ -77,7 +77,9 @@ class UnsyncedFiles:
         return watched
 
     def _remember(self, descriptor: int) -> None:
-        """What this file or folder holds now survives. It is kept open, so that no other file gets its inode number."""
+        """Record the current content of this file or folder as durable. It stays open, so that its inode is not
+        reused.
+        """
         self._kept_open.append(descriptor)
         found = os.fstat(descriptor)
         if stat.S_ISDIR(found.st_mode):

@@ -1,10 +1,9 @@
 """The pytest plugin ``raftkit`` (entry point ``pytest11``): runs the kits' ``async def`` cases, quotes their clauses,
 and gives tests a simulated cluster.
 
-Loaded by every pytest run of an environment with raftkit-core, so it imports nothing until a kit or the fixture is
-found. It runs ``async def`` tests of the kits, and those that use ``raftkit_cluster``; those of a whole project with
-``raftkit_async = true`` in its pytest settings.
-Turned off with ``-p no:raftkit``.
+Every pytest run in an environment with raftkit-core loads it, so it imports nothing until a kit or the fixture is
+found. It runs ``async def`` tests of the kits, and those that use ``raftkit_cluster``. It runs all ``async def`` tests
+of a project with ``raftkit_async = true`` in its pytest settings. Turn it off with ``-p no:raftkit``.
 """
 
 from __future__ import annotations
@@ -16,7 +15,8 @@ from typing import Any
 
 import pytest
 
-pytest.register_assert_rewrite("raftkit_core.testing.conformance")  # also where it is installed editable
+# explicit, so that it also works in an editable install
+pytest.register_assert_rewrite("raftkit_core.testing.conformance")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -68,15 +68,17 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Iterator[Any]:
 
 @contextmanager
 def run_in_a_loop(pyfuncitem: pytest.Function, **how: Any) -> Iterator[None]:
-    """Within the block an ``async def`` test, hypothesis or not, is a plain function that makes an event loop. So other
-    plugins for such tests (pytest-asyncio, anyio) let it be. ``how``: more for ``async_tests.in_a_loop``."""
+    """Within the block, replace an ``async def`` test (also one of hypothesis) by a plain function with its own loop.
+
+    Other async plugins (pytest-asyncio, anyio) then leave it alone. ``how`` is passed to ``async_tests.in_a_loop``.
+    """
     from raftkit_core.testing.async_tests import in_a_loop
 
     hypothesis = getattr(pyfuncitem.obj, "hypothesis", None)
     owner, name = (pyfuncitem, "obj") if hypothesis is None else (hypothesis, "inner_test")  # one loop per example
     given = function = getattr(owner, name)
     if getattr(given, "__globals__", {}).get("__name__", "").startswith("pytest_asyncio."):
-        function = given.__wrapped__  # it has made a plain function of the test already
+        function = given.__wrapped__  # pytest-asyncio has already wrapped the test in a plain function
     if not inspect.iscoroutinefunction(function):
         yield
         return
@@ -93,7 +95,7 @@ def run_in_a_loop(pyfuncitem: pytest.Function, **how: Any) -> Iterator[None]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Any:
-    """A case that failed quotes the clause it proves."""
+    """Add the text of the contract's clause to the report of a failed kit case."""
     report = yield
     kit = getattr(item, "cls", None)
     if report.failed and getattr(kit, "raftkit_kit", False):

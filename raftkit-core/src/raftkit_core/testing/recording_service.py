@@ -1,4 +1,4 @@
-"""A :class:`RaftService` that writes down what arrives: what transports are tested against."""
+"""A :class:`RaftService` that records every call, for testing transports."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ from raftkit_core.types.messages import (
 from raftkit_core.types.snapshot import SnapshotMeta, SnapshotSource
 
 Reaction = Callable[[Any], Any]
-"""Gives the answer to a message, or an awaitable of it; what it raises travels to the caller."""
+"""Returns the response to a message, or an awaitable of it. An exception that it raises is sent to the caller."""
 
 
 class RecordingService:
     """Answers everything with success. ``calls`` holds (kind, message, peer) in order of arrival.
 
-    ``reactions[kind]`` replaces an answer: kinds are ``hello, append_entries, heartbeat, vote, pre_vote,
+    ``reactions[kind]`` replaces the default response. The kinds are ``hello, append_entries, heartbeat, vote, pre_vote,
     transfer_leader, read_index, forward, snapshot_offset, install_snapshot``.
     """
 
@@ -61,14 +61,14 @@ class RecordingService:
         self.snapshot_bytes: dict[str, bytearray] = {}
         self.stream_errors: list[BaseException] = []
         self.shut_out: set[NodeId] = set()
-        """Whom :meth:`admits` refuses."""
+        """The nodes that :meth:`admits` refuses."""
 
     def count(self, kind: str) -> int:
         """How often ``kind`` arrived."""
         return sum(1 for known, _, _ in self.calls if known == kind)
 
     def cork(self) -> None:
-        """Nothing to gather: every call is recorded as it comes."""
+        """Do nothing: this service does not batch calls."""
 
     def uncork(self) -> None:
         """See :meth:`cork`."""
@@ -132,7 +132,7 @@ class RecordingService:
         return self._answer("forward", request, peer, ForwardResponse(request.body))
 
     def _answer(self, kind: str, request: Any, peer: PeerIdentity, default: Any) -> Awaitable[Any]:
-        """Recorded at the call, before anything can wait: the order of ``calls`` is the order of arrival."""
+        """Record the call before any await, so that ``calls`` is in order of arrival, and return its response."""
         self.calls.append((kind, request, peer))
         if kind in self.reactions:
             reaction = self.reactions[kind](request)
@@ -153,7 +153,7 @@ class RecordingService:
     async def install_snapshot(
         self, request: InstallSnapshotRequest, offset: int, chunks: AsyncIterator[bytes], peer: PeerIdentity
     ) -> InstallSnapshotResponse:
-        """Keeps what comes; a broken stream is noted in ``stream_errors`` and keeps what came before."""
+        """Store the received bytes. If the stream breaks, keep them and add the error to ``stream_errors``."""
         self.calls.append(("install_snapshot", request, peer))
         kept = self.snapshot_bytes.setdefault(request.meta.snapshot_id, bytearray())
         del kept[offset:]

@@ -1,4 +1,4 @@
-"""A replicated object without a cluster, which finds what would make nodes differ."""
+"""Runs a replicated object without a cluster, and detects code that would make nodes diverge."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ def rehearse(kind: type[R], *, step_ms: int = 1000, level: int | None = None) ->
 
     There is no cluster. Each command runs on two copies of the state, ``step_ms`` of cluster time after the one before.
     AssertionError names the method if it reads the clock, draws random numbers, does I/O, or if the copies differ, as
-    they do if it depends on the order of a set. (Of a set that is written as ``{a, b}`` this is not seen.)
-    ``level`` is what methods see as ``cluster_level``; default: the newest of the class.
+    they do if it depends on the order of a set. (This is not detected for set literals such as ``{a, b}``.) ``level``
+    is what methods see as ``cluster_level``; default: the newest of the class.
     """
     return kind(Rehearsal(kind, step_ms, level))
 
 
 class Rehearsal:
-    """What :func:`rehearse` runs the methods on."""
+    """Runs the methods of an object from :func:`rehearse` on two copies of the state, and compares them."""
 
     def __init__(self, kind: type[Replicated], step_ms: int = 1000, level: int | None = None) -> None:
         self.machine: ReplicatedMachine = machine_type(kind)(_Watched)  # type: ignore[arg-type]  # a class is hashable
@@ -89,7 +89,7 @@ class Rehearsal:
             return refusal
 
     def _copy(self) -> ReplicatedMachine:
-        """The machine of a node that has restored a snapshot. Its sets have another order."""
+        """Copy the machine as a snapshot restore would, but with the opposite iteration order in its sets."""
         other = type(self.machine)(_Reversed)
         other.cluster_level = self.machine.cluster_level
         other.set_state(self.machine.get_state())
@@ -102,7 +102,7 @@ def _keys(machine: ReplicatedMachine) -> list[list[Any]]:
 
 
 class _QueryChanged(Exception):
-    """A node discards what a query changes; but the method was probably meant as a command."""
+    """A query changed the state. A node would discard the change, but the method was probably meant as a command."""
 
 
 # --- What nodes would not have alike ----------------------------------------------------------------------------------
@@ -118,7 +118,7 @@ _ON_TEXT = frozenset(("fspath", "_path_normpath", "_path_splitroot", "_path_spli
 
 
 def _verdict(function: Any, caller: FrameType) -> str | None:
-    """Why a function of the interpreter has no place in a command; None if it has."""
+    """Return why a command must not call this built-in function, or None if it may."""
     owner = getattr(function, "__self__", None)
     module, name = getattr(function, "__module__", None) or type(owner).__module__, function.__name__
     if module == "time":
@@ -145,7 +145,7 @@ def _package_of(frame: FrameType) -> str:
 
 @contextmanager
 def _watched(method: Any) -> Iterator[list[str]]:
-    """Collect what ``method`` does that nodes would not have alike, directly or through other functions."""
+    """Collect the non-deterministic calls that ``method`` makes, directly or through other functions."""
     seen: list[str] = []
 
     def look(frame: FrameType, event: str, called: Any) -> None:
@@ -166,7 +166,10 @@ _HARMLESS = frozenset(("importlib", "logging", "msgspec", "raftkit_core"))
 
 
 def _line_of(method: Any, frame: FrameType | None) -> int | None:
-    """The line in the module of ``method`` that leads to ``frame``. None if there is none, or only to import or log."""
+    """Return the line number in the module of ``method`` that led to ``frame``.
+
+    Returns None if there is none, or if the call went through a harmless package such as ``logging``.
+    """
     while frame is not None:
         if frame.f_globals is method.__globals__:
             return frame.f_lineno
@@ -185,8 +188,9 @@ class _AnySet(type):
 
 
 class _Ordered(set[Any]):
-    """A set with a fixed order; so are the sets that are computed from it. The two copies of the state have opposite
-    orders. Python's own order would not do for one of them: by chance it can equal the other."""
+    """A set with a fixed iteration order, which sets computed from it inherit. The two copies of the state have
+    opposite orders. Python's own order would not do for one of them: by chance it can equal the other.
+    """
 
     __slots__ = ()
     is_reversed: ClassVar[bool] = False
@@ -224,7 +228,7 @@ for _name in ("__sub__", "__and__", "__or__", "__xor__", "difference", "intersec
 
 
 class _Forwards(_Ordered, metaclass=_AnySet):
-    """Stands in for the name ``set``."""
+    """Replaces the built-in name ``set`` in the module of a method under test."""
 
 
 class _Backwards(_Forwards):
@@ -275,7 +279,7 @@ class _Watched(_OrderedState):
         try:
             has_changed = self.is_open and not self.is_command and self.prepare([]) != 0
         except TypeError:
-            has_changed = False  # such as a cache beside the fields
+            has_changed = False  # the state cannot be encoded, for example because of a cache attribute
         super().roll_back()
         if has_changed:
             raise _QueryChanged

@@ -1,4 +1,4 @@
-"""Running a kit without pytest's machinery: what ``raftkit plugins check`` does, and what proves the kit itself.
+"""Runs a kit without pytest's runner, for ``raftkit plugins check`` and for the tests of the kit itself.
 
 pytest must be installed (the cases use it), but nothing is collected: each case is run, one after the other, in a new
 folder and a new event loop.
@@ -28,7 +28,7 @@ Outcome = Literal["passed", "failed", "skipped"]
 
 
 class CaseResult(msgspec.Struct, frozen=True):
-    """One case. ``clause`` is what it proves, in words; ``text`` why it failed or was skipped."""
+    """The result of one case. ``clause`` is the clause that it checks; ``text`` says why it failed or was skipped."""
 
     name: str
     outcome: Outcome
@@ -53,7 +53,7 @@ def run_kit(
     only: Callable[[str], bool] = lambda name: True,
     told: Callable[[CaseResult], None] = lambda result: None,
 ) -> list[CaseResult]:
-    """Run every case of ``kit``, each on an instance of its own. ``told`` hears of each as it ends."""
+    """Run every case of ``kit``, each on a new instance. ``told`` is called with each result."""
     results = []
     for name in case_names(kit):
         if only(name):
@@ -65,7 +65,7 @@ def run_kit(
 
 
 def summary(results: Sequence[CaseResult]) -> str:
-    """``118 passed, 3 skipped, 1 failed``."""
+    """Count the results, as in ``118 passed, 3 skipped, 1 failed``."""
     counts = [(outcome, sum(result.outcome == outcome for result in results)) for outcome in _OUTCOMES]
     return ", ".join(f"{count} {outcome}" for outcome, count in counts if count or outcome == "passed")
 
@@ -113,7 +113,7 @@ def _is_virtual(kit: type[ConformanceKit]) -> bool:
 
 
 def _explained(error: Exception) -> str:
-    """The line of the case that failed, and the error: asserts are not rewritten here, so the line says what was."""
+    """Format the error with the failing source line, because pytest does not rewrite the asserts here."""
     frames = traceback.extract_tb(error.__traceback__)
     cases = [frame for frame in frames if "raftkit_core/testing/conformance" in frame.filename.replace("\\", "/")]
     frame = (cases or frames)[-1]

@@ -1,4 +1,4 @@
-"""Whether a newer release of a state machine may run beside the one before."""
+"""Checks that a newer release of a state machine can run in one cluster with the previous release."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ def check_upgrade(old: type[R], new: type[Replicated], commands: Callable[[R], o
 @overload
 def check_upgrade(old: Make, new: Make, commands: Iterable[Any]) -> None: ...
 def check_upgrade(old: Any, new: Any, commands: Any) -> None:
-    """Whether nodes that run ``new`` and nodes that run ``old`` keep equal states, and take over from each other.
+    """Check that nodes running ``old`` and ``new`` keep equal states, and can restore each other's snapshots.
 
-    ``commands`` are of ``old``, best of every kind and some that are refused; for replicated classes a function that
-    calls them and takes their results. For a plain test function, without a running event loop. Raises: AssertionError,
-    naming what differs.
+    ``commands`` are commands of ``old``, ideally one of every kind and some that are rejected. For replicated classes,
+    pass a function that calls the methods and takes their results. Call this from a plain test function, without a
+    running event loop. Raises: AssertionError, naming what differs.
     """
     if callable(commands):
         rehearsal = Rehearsal(old)
@@ -73,7 +73,7 @@ async def _opened(make: Make, level: int | None = None) -> RaftStateMachine[Any,
 
 
 async def _result(machine: RaftStateMachine[Any, Any], index: int, body: bytes, reader: RaftStateMachine) -> Any:
-    """What ``machine`` answers, as ``reader`` understands it."""
+    """Apply one command to ``machine``, and return the result as the codec of ``reader`` decodes it."""
     (result,) = await apply(machine, batch_of(index, [machine.codec.decode_command(body)]))
     if isinstance(result, CommandRejected):
         return f"a refusal: {result.message}"

@@ -1,8 +1,8 @@
 """An event loop whose time jumps: when every task waits, the clock moves to the next timer at once.
 
-Nothing real is waited for, so hours of timeouts run in milliseconds and equal programs take equal steps. Sockets,
-pipes and subprocesses are refused, and threads do not exist: ``run_in_executor`` runs the function on the loop, one
-turn later, as a thread would leave the caller one turn to go on.
+No real time is waited for, so hours of timeouts run in milliseconds and runs are deterministic. Sockets, pipes and
+subprocesses are refused, and threads do not exist: ``run_in_executor`` runs the function on the loop in its next
+iteration, so that the caller continues first, as with a thread.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ WALL_START = 1_700_000_000.0
 """Wall time, in seconds since the epoch, at virtual time 0."""
 
 OWNER: ContextVar[str | None] = ContextVar("raftkit_owner", default=None)
-"""Whose callbacks and timers these are: what :meth:`VirtualTimeLoop.freeze` tells apart."""
+"""The simulated process that owns a callback or timer. :meth:`VirtualTimeLoop.freeze` pauses one owner."""
 
 
 ITERATIONS_AT_ONCE_MAX = 200_000
-"""Turns of the loop without any time passing: more is a program that waits busily, which here would last for ever."""
+"""Limit of loop iterations at one instant. More means a busy wait, which would never end in virtual time."""
 
 
 class VirtualDeadlock(RuntimeError):
@@ -39,11 +39,11 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         self._virtual_now = start
         self._iterations_at_once = 0
         self.ends_at: float | None = None
-        """The latest the program may take; later is a :class:`VirtualDeadlock` that says who waits."""
+        """Virtual time by which the program must end. After it, :class:`VirtualDeadlock` lists the waiting tasks."""
         self._frozen: dict[str, list[asyncio.Handle]] = {}
         self._virtual_selector = _TimeSelector(self)
         super().__init__(self._virtual_selector)
-        self._virtual_selector.is_closed_to_files = True  # the loop's own wake-up pipe is in
+        self._virtual_selector.is_closed_to_files = True  # the loop has registered its own wake-up pipe by now
 
     def time(self) -> float:
         return self._virtual_now
@@ -60,7 +60,8 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         for place, handle in enumerate(ready):
             if _context_of(handle).get(OWNER) == owner:
                 kept.append(handle)
-                ready[place] = asyncio.Handle(_nothing, (), self)  # the loop has counted what is ready
+                # keep the length: the loop has already counted the ready handles
+                ready[place] = asyncio.Handle(_nothing, (), self)
         timers = self._scheduled  # type: ignore[attr-defined]
         mine = [timer for timer in timers if _context_of(timer).get(OWNER) == owner]
         if mine:
@@ -71,7 +72,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
                 kept.append(timer)
 
     def thaw(self, owner: str) -> None:
-        """Let it go on: overdue timers fire at once, each one time."""
+        """Resume ``owner`` after :meth:`freeze`. Its overdue timers fire at once."""
         for handle in self._frozen.pop(owner, ()):
             if handle.cancelled():
                 continue
@@ -108,7 +109,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         return timer
 
     def jump(self, timeout: float | None) -> None:
-        """Called by the selector when nothing is ready: ``timeout`` seconds until the next timer, None if none is.
+        """Advance the time by ``timeout`` seconds (None: no timer is set). The selector calls it when nothing is ready.
 
         Raises: VirtualDeadlock.
         """
@@ -118,7 +119,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
             self._virtual_now += timeout
             self._iterations_at_once = 0
             if self.ends_at is not None and self._virtual_now > self.ends_at:
-                ends_at, self.ends_at = self.ends_at, None  # so that what is left can be closed
+                ends_at, self.ends_at = self.ends_at, None  # clear the limit, so that cleanup code can still run
                 raise VirtualDeadlock(f"the program is not over after {ends_at:g} s:\n{self._describe()}")
         else:
             self._iterations_at_once += 1
@@ -147,7 +148,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 
 
 class VirtualClock:
-    """The clock of a node on a :class:`VirtualTimeLoop`; ``loop`` None: the running one, looked up at each reading."""
+    """A node's clock on a :class:`VirtualTimeLoop`. Without ``loop``, it reads the loop that is running."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop | None = None, *, wall_start: float = WALL_START) -> None:
         self._loop = loop
@@ -171,7 +172,7 @@ def run_virtual(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 class _TimeSelector(selectors.BaseSelector):
-    """Selects nothing, ever; asked to wait, it moves the loop's time."""
+    """A selector that never reports an event, and advances the loop's time instead of waiting."""
 
     def __init__(self, loop: VirtualTimeLoop) -> None:
         self._loop = loop
@@ -209,7 +210,7 @@ def _refuse_files() -> NoReturn:
 
 
 def _run_into(future: asyncio.Future[T], func: Callable[..., T], args: tuple[Any, ...]) -> None:
-    """Runs even if the caller was cancelled: a thread would not have noticed either."""
+    """Call ``func`` and set ``future``. Like a thread, it runs even if the caller was cancelled."""
     try:
         result = func(*args)
     except Exception as error:

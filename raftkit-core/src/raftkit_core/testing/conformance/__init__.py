@@ -1,1 +1,1 @@
-"""Suites that prove an adapter keeps its contract: subclass one in a test module and give what it asks for."""
+"""Test suites that check an adapter against its contract. Subclass one in a test module and name your adapter."""

@@ -1,4 +1,4 @@
-"""What every kit of the conformance suite shares: a folder per case, the clauses it quotes, the guard of its cases."""
+"""What all conformance kits share: a folder per case, the contract's clauses, and a check against replaced cases."""
 
 from __future__ import annotations
 
@@ -21,33 +21,35 @@ _CLAUSE_IN_DOC = re.compile(r"^\s*- \*\*([A-Z]\d+)\*\* (.+?)(?=^\s*- \*\*|^\s*$|
 
 
 class PowerSwitch(Protocol):
-    """How a case takes the power away from a store in this process."""
+    """Simulates a power loss for a store in this process."""
 
     def cut(self) -> None:
-        """The power goes: whatever is not durable at this moment is lost."""
+        """Cut the power: whatever is not durable at this moment is lost."""
         ...
 
     def restore(self) -> None:
-        """Called when the old handle is closed: from now on what was durable at the cut is there, and nothing else."""
+        """Reset the store to what was durable at the cut. Called after the old handle is closed."""
         ...
 
 
 class ConformanceKit:
-    """Base of the kits. A kit is a class of pytest cases; a subclass named ``Test…`` says what to try them on.
+    """Base of the kits. A kit is a class of pytest cases; a subclass named ``Test…`` supplies the adapter to test.
 
-    A case must not be replaced: mark the override ``xfail(reason=…)`` and every reader knows what the adapter cannot
-    do. Methods that are no cases are for the subclass to give.
+    Do not replace a case, unless the override is marked ``xfail(reason=…)`` to show what the adapter cannot do. The
+    methods that are not cases are hooks for the subclass.
     """
 
     raftkit_kit = True
-    """Tells raftkit's pytest plugin that the ``async def`` cases of this class are its to run."""
+    """Tells raftkit's pytest plugin to run the ``async def`` cases of this class."""
     interface: ClassVar[Any]
-    """Whose docstring holds the clauses."""
+    """The interface whose docstring lists the clauses of the contract."""
     folder: Path
     """A new, empty folder per case. Adapters made from a ``url`` get it as their ``data_dir``."""
     _places = 0
     python_files: bool = False
-    """Set it if all writing goes to files below ``folder`` through Python's ``os``: then power losses are simulated."""
+    """Set it to True if the adapter writes only to files below ``folder``, through Python's ``os``. Then the kit can
+    simulate power losses.
+    """
 
     @pytest.fixture(autouse=True)
     def _raftkit_folder(self, tmp_path: Path) -> Iterator[None]:
@@ -56,17 +58,19 @@ class ConformanceKit:
 
     @contextmanager
     def in_folder(self, folder: Path) -> Iterator[None]:
-        """Run one case: pytest does it in a fixture, ``raftkit plugins check`` by itself."""
+        """Set ``folder`` for the duration of one case. Used by a pytest fixture and by ``raftkit plugins check``."""
         self.folder = folder
         yield
 
     def context(self, node_id: NodeId = "n1", group: str = DEFAULT_GROUP) -> AdapterContext:
-        """What adapters are made with and opened with."""
+        """Return the context for creating and opening an adapter."""
         return AdapterContext(node_id, clock=SystemClock(), group=group, data_dir=getattr(self, "folder", None))
 
     def new_place(self, url: str) -> tuple[str, AdapterContext]:
-        """``url`` and context of an adapter that must find nothing there: each call gives another ``data_dir``, the
-        first one ``folder``, and another name for ``{case}`` in the URL."""
+        """Return the URL and context of a new, empty store.
+
+        Each call uses another ``data_dir`` (the first one uses ``folder``) and another name for ``{case}`` in the URL.
+        """
         self._places += 1
         context = self.context()
         if self._places > 1:
@@ -75,11 +79,11 @@ class ConformanceKit:
         return self.last_place(url), context
 
     def last_place(self, url: str) -> str:
-        """``url`` as the last call of :meth:`new_place` gave it."""
+        """Return the URL that the last call of :meth:`new_place` returned for ``url``."""
         return url.replace("{case}", f"{self.folder.name}-{self._places}")
 
     def power(self) -> AbstractContextManager[PowerSwitch]:
-        """Watch the disk from now on, so that the power can be cut. Where nobody can, such cases are skipped."""
+        """Track syncs from now on, so that a power loss can be simulated. Skips the case if that is not possible."""
         if not self.python_files:
             pytest.skip("this adapter gives no way to cut the power (python_files, or power())")
         return UnsyncedFiles(self.folder)
@@ -99,7 +103,7 @@ class ConformanceKit:
 
 
 def clause_of(case: str) -> str | None:
-    """``L4`` for ``test_l4_…``; None for a case of the whole contract."""
+    """Return the clause that a case checks: ``L4`` for ``test_l4_…``, or None if its name has no clause."""
     found = _CLAUSE_OF_NAME.match(case)
     return None if found is None else found[1].upper()
 
@@ -111,7 +115,7 @@ def clauses_of(interface: Any) -> dict[str, str]:
 
 
 def quote(kit: Any, case: str) -> str | None:
-    """The clause that ``case`` of ``kit`` proves, in words: ``L4: …``."""
+    """Return number and text of the clause that ``case`` of ``kit`` checks, as in ``L4: …``."""
     clause = clause_of(case)
     text = clauses_of(kit.interface).get(clause) if clause is not None else None
     return None if text is None else f"{clause}: {text}"
@@ -123,7 +127,7 @@ def case_names(kit: type[ConformanceKit]) -> list[str]:
 
 
 def _cases(kit: type[ConformanceKit]) -> Iterator[tuple[str, type[Any]]]:
-    """Cases that belong to the toolkit, with the class that holds each."""
+    """Yield the name of each case that raftkit defines, with the class that defines it."""
     for cls in reversed(kit.__mro__):
         if cls.__module__.startswith("raftkit_core.testing."):
             yield from ((name, cls) for name in cls.__dict__ if name.startswith("test_"))
@@ -135,8 +139,10 @@ def _is_excused(replacement: Any) -> bool:
 
 
 def same_bytes(found: bytes, expected: bytes) -> bool:
-    """Whether two contents are equal. Compared here and not in an ``assert``: on a difference pytest would explain it
-    byte by byte where it runs in CI, which takes minutes for a container."""
+    """Compare two byte strings outside of an ``assert``.
+
+    In CI, pytest would explain a difference byte by byte, which takes minutes for a snapshot.
+    """
     return found == expected
 
 

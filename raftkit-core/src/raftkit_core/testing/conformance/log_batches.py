@@ -1,4 +1,4 @@
-"""Cases of log storage about what one batch does: atomic or in order, without holes, and behind a purge."""
+"""Log storage cases for a single batch: it is atomic or ordered, leaves no holes, and purges correctly."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raftkit_core.testing.conformance.log_case import (
 
 
 class LogBatchCases(LogStorageCase):
-    """Clauses L3, L4 and L5."""
+    """Cases for the clauses L3 (atomic or ordered batches), L4 (no holes) and L5 (purging)."""
 
     # --- L3: one batch is atomic, or in order -----------------------------------------------------------------------
 
@@ -41,7 +41,7 @@ class LogBatchCases(LogStorageCase):
             assert await read_all(storage, 3, 9) == entries(1, 3, 6) + entries(2, 6, 9, b"new")
 
     async def test_l3_truncate_and_purge_in_one_batch_leave_only_what_is_between(self) -> None:
-        """A snapshot that the log does not hold: everything goes, and the log continues after it."""
+        """As after installing a snapshot that is ahead of the log: all entries go, and the log continues after it."""
         opener = self.opener()
         async with opened(opener) as storage:
             await write(storage, LogBatch(entries=entries(1, 0, 10)))
@@ -67,7 +67,7 @@ class LogBatchCases(LogStorageCase):
             assert (await storage.read_state()).last_log_id == log_id(2, 3)
 
     async def test_l3_truncating_beyond_the_last_entry_removes_nothing(self) -> None:
-        """Openraft 29."""
+        """Corresponds to case 29 of openraft's storage suite."""
         async with opened(self.opener()) as storage:
             await write(storage, LogBatch(entries=entries(1, 0, 11)))
             await write(storage, LogBatch(truncate_since=11))
@@ -75,7 +75,7 @@ class LogBatchCases(LogStorageCase):
             assert len(await read_all(storage, 0, 11)) == 11
 
     async def test_l3_truncating_at_zero_empties_the_log_and_purges_nothing(self) -> None:
-        """Openraft 30."""
+        """Corresponds to case 30 of openraft's storage suite."""
         async with opened(self.opener()) as storage:
             await write(storage, LogBatch(vote=vote(1), entries=entries(1, 0, 11)))
             await write(storage, LogBatch(truncate_since=0))
@@ -126,7 +126,7 @@ class LogBatchCases(LogStorageCase):
 
     @pytest.mark.parametrize(("upto", "first", "last"), [(0, 1, 10), (5, 6, 10), (9, 10, 10)])
     async def test_l5_a_purge_removes_up_to_its_index(self, upto: int, first: int, last: int) -> None:
-        """Openraft 26, 27."""
+        """Corresponds to cases 26 and 27 of openraft's storage suite."""
         opener = self.opener()
         async with opened(opener) as storage:
             await write(storage, LogBatch(entries=entries(1, 0, 11)))
@@ -140,7 +140,7 @@ class LogBatchCases(LogStorageCase):
 
     @pytest.mark.parametrize("upto", [10, 20])
     async def test_l5_a_purge_of_all_or_beyond_leaves_an_empty_log_that_ends_there(self, upto: int) -> None:
-        """Openraft 22, 24, 28."""
+        """Corresponds to cases 22, 24 and 28 of openraft's storage suite."""
         opener = self.opener()
         async with opened(opener) as storage:
             await write(storage, LogBatch(entries=entries(1, 0, 11)))
@@ -153,7 +153,7 @@ class LogBatchCases(LogStorageCase):
             assert (await storage.read_state()).last_log_id == log_id(2, upto + 2)
 
     async def test_l5_appending_goes_on_after_a_purge(self) -> None:
-        """Openraft 31."""
+        """Corresponds to case 31 of openraft's storage suite."""
         async with opened(self.opener()) as storage:
             await write(storage, LogBatch(entries=entries(1, 0, 11)))
             await write(storage, LogBatch(purge_upto=log_id(1, 0)))
@@ -161,7 +161,7 @@ class LogBatchCases(LogStorageCase):
             assert await read_all(storage, 1, 12) == entries(1, 1, 11) + entries(2, 11, 12)
 
     async def test_l5_purging_step_by_step_to_the_end(self) -> None:
-        """Openraft 15."""
+        """The last log id stays the same after each purge (case 15 of openraft's storage suite)."""
         async with opened(self.opener()) as storage:
             await write(storage, LogBatch(entries=entries(1, 0, 6)))
             for upto in range(6):

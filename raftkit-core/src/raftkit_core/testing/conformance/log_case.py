@@ -1,4 +1,4 @@
-"""What every case of the log storage kit is made of: entries, votes, opening and writing, and what an author gives."""
+"""Helpers for the log storage cases, and the hooks that an adapter's author overrides."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from raftkit_core.types.log_id import LogId
 from raftkit_core.types.vote import LeaderId, Vote
 
 Opener: TypeAlias = Callable[[], RaftLogStorage]
-"""Makes a new handle on one and the same place: a second call is a second process, or a restart."""
+"""Creates a new handle on the same store at each call. A second call stands for a second process, or a restart."""
 
 NODE = "n1"
 
 _data_dir: ContextVar[Path | None] = ContextVar("raftkit_kit_data_dir", default=None)
-"""The folder of the case that runs: cases call :func:`context` without a ``self`` in many places."""
+"""The folder of the running case. A context variable, because :func:`context` has no access to the case."""
 
 
 def log_id(term: int, index: int, node_id: str = NODE) -> LogId:
@@ -47,7 +47,7 @@ def vote(term: int, node_id: str = NODE, *, committed: bool = False) -> Vote:
 
 
 def context(node_id: str = NODE, group: str = "default") -> AdapterContext:
-    """The context of the case that runs: :meth:`LogStorageCase.context`."""
+    """Return an adapter context whose ``data_dir`` is that of the running case."""
     return AdapterContext(node_id, clock=SystemClock(), group=group, data_dir=_data_dir.get())
 
 
@@ -63,7 +63,7 @@ async def write(storage: RaftLogStorage, batch: LogBatch) -> None:
 
 
 async def read_all(storage: RaftLogStorage, start: int, stop: int, max_bytes: int = 1 << 30) -> list[Entry]:
-    """Read on until ``stop``, however short the prefixes are."""
+    """Read all entries from ``start`` to ``stop`` (exclusive), with as many reads as that takes."""
     found: list[Entry] = []
     while start < stop:
         part = await storage.read(start, stop, max_bytes)
@@ -78,7 +78,7 @@ async def read_all(storage: RaftLogStorage, start: int, stop: int, max_bytes: in
 
 @asynccontextmanager
 async def opened(opener: Opener, at: AdapterContext | None = None) -> AsyncIterator[RaftLogStorage]:
-    """A handle that is opened and always closed. A new store gets its identity, as the runtime does it."""
+    """Open a handle, and always close it. A new store gets an identity, as in the runtime."""
     storage = opener()
     where = context() if at is None else at
     found = await storage.open(where)
@@ -91,7 +91,7 @@ async def opened(opener: Opener, at: AdapterContext | None = None) -> AsyncItera
 
 
 class LogStorageCase(ConformanceKit):
-    """What the author of a log storage gives: ``url`` or :meth:`opener`; the other methods prove more if you can."""
+    """Hooks for the author of a log storage. Set ``url`` or override :meth:`opener`; the others enable more cases."""
 
     interface = RaftLogStorage
     url: str | None = None
@@ -100,29 +100,30 @@ class LogStorageCase(ConformanceKit):
     @contextmanager
     def in_folder(self, folder: Path) -> Iterator[None]:
         with super().in_folder(folder):
-            token = _data_dir.set(None if self.url is None else folder)  # what made the handle opens it
+            # open the handle with the data_dir that it was created with
+            token = _data_dir.set(None if self.url is None else folder)
             try:
                 yield
             finally:
                 _data_dir.reset(token)
 
     def opener(self) -> Opener:
-        """A new, empty place, and how to get a handle on it. What is closed must be there when it is opened again."""
+        """Return a function that creates handles on one new, empty store. Its data must survive closing a handle."""
         if self.url is None:
             raise NotImplementedError("give url = '…' or opener() in the subclass")
         url, at = self.new_place(self.url)
         return lambda: load_plugins().log_storage(url, at)
 
     async def make_next_write_fail(self, storage: RaftLogStorage) -> None:
-        """Let the disk of an open store fail at its next write."""
+        """Make the next write of the open ``storage`` fail, as on a disk error."""
         pytest.skip("this adapter gives no way to make a write fail (make_next_write_fail)")
 
     async def damage_entry(self, opener: Opener, index: int) -> None:
-        """Change some bits of the payload of one entry of a closed store, behind the adapter's back."""
+        """Flip some bits in the payload of one entry of a closed store, bypassing the adapter."""
         pytest.skip("this adapter gives no way to damage an entry (damage_entry)")
 
     async def damage_vote(self, opener: Opener) -> None:
-        """Change some bits of the vote of a closed store, behind the adapter's back."""
+        """Flip some bits in the vote of a closed store, bypassing the adapter."""
         pytest.skip("this adapter gives no way to damage the vote (damage_vote)")
 
 

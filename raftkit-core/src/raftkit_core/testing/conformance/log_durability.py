@@ -1,4 +1,4 @@
-"""Cases of log storage that end badly: lost power, killed processes, cancelled callers, refused openers."""
+"""Log storage cases with faults: power losses, killed processes, cancelled callers and refused openers."""
 
 from __future__ import annotations
 
@@ -31,14 +31,16 @@ KILL_LIMIT_S = 30.0
 
 
 class LogDurabilityCases(LogStorageCase):
-    """Clauses L1, L2, L6, L7 and L11 where something goes wrong."""
+    """Cases for the clauses L1 (exclusive open), L2 (durability), L6 (cancellation), L7 (failed writes), L11
+    (close).
+    """
 
     # --- L1: claims ---------------------------------------------------------------------------------------------------
 
     async def test_l1_every_opener_is_refused_until_the_holder_has_closed(self) -> None:
         opener = self.opener()
         async with opened(opener):
-            for _ in range(3):  # a refused opener must not take the claim along when it is closed
+            for _ in range(3):  # closing a refused handle must not release the holder's lock
                 refused = opener()
                 with pytest.raises(StorageLocked):
                     await refused.open(context())
@@ -69,7 +71,7 @@ class LogDurabilityCases(LogStorageCase):
     # --- L2: power losses ---------------------------------------------------------------------------------------------
 
     async def _after_power_loss(self, opener: Opener, *batches: LogBatch) -> LogState:
-        """Write each batch, lose the power the moment the last one has returned, and look what is there."""
+        """Write each batch, cut the power right after the last one, reopen the store, and return its state."""
         with self.power() as power:
             storage = opener()
             if await storage.open(context()) is None:
@@ -123,12 +125,12 @@ class LogDurabilityCases(LogStorageCase):
 
     @pytest.mark.parametrize("acknowledged", [1, 4, 25])
     async def test_l2_what_was_acknowledged_survives_kill_9(self, acknowledged: int) -> None:
-        """A process of its own writes until it is killed; everything it was told is durable must be there."""
+        """A separate process writes until it is killed. Every write that was acknowledged must survive."""
         if self.url is None:
             pytest.skip("only for adapters that give a url")
         opener = self.opener()
         count = _kill_a_writer_after(acknowledged, self.last_place(self.url), str(self.folder))
-        async with opened(opener) as storage:  # the claim died with its process
+        async with opened(opener) as storage:  # the store's lock ended with the killed process
             state = await storage.read_state()
             last = index_of(state.last_log_id)
             assert last >= count - 1
@@ -237,7 +239,7 @@ async def _cancelled_after(turns: int, task: asyncio.Future[object]) -> None:
 
 
 def _kill_a_writer_after(acknowledged: int, url: str, folder: str) -> int:
-    """Start a writer, kill it once it was told so many batches are durable. Gives how many it was told of."""
+    """Start a writer process and kill it after ``acknowledged`` batches. Returns how many it reported as durable."""
     command = [sys.executable, "-m", WRITER, url, folder]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as writer:
         assert writer.stdout is not None

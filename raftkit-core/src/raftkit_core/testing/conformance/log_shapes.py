@@ -1,4 +1,4 @@
-"""Cases of log storage about what is where after which batches, up to a random model."""
+"""Log storage cases that check the contents after sequences of batches, also against a model with random batches."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ MIB = 1024 * 1024
 
 
 class LogShapeCases(LogStorageCase):
-    """Clauses L2 to L5, L8 and L10, and everything together."""
+    """Cases for the clauses L2 to L5 (durability, batches, holes, purging), L8 (reading) and L10 (commit index)."""
 
     # --- L2 -----------------------------------------------------------------------------------------------------------
 
@@ -73,7 +73,7 @@ class LogShapeCases(LogStorageCase):
             assert await read_all(storage, 0, 5) == entries(2, 0, 5)
 
     async def test_l2_an_entry_of_a_mebibyte_is_read_back_whole(self) -> None:
-        """The largest a default configuration proposes."""
+        """1 MiB is the largest entry that the default configuration allows."""
         opener = self.opener()
         large = entry(1, 1, bytes(range(256)) * (MIB // 256))
         async with opened(opener) as storage:
@@ -170,7 +170,7 @@ class LogShapeCases(LogStorageCase):
     # --- L5 -----------------------------------------------------------------------------------------------------------
 
     async def test_l5_a_purge_of_an_empty_log_is_where_it_begins(self) -> None:
-        """What a snapshot leaves that is the first thing a new node gets."""
+        """This happens when a snapshot is the first thing that a new node receives."""
         opener = self.opener()
         async with opened(opener) as storage:
             await write(storage, LogBatch(purge_upto=log_id(5, 50)))
@@ -225,7 +225,7 @@ class LogShapeCases(LogStorageCase):
         opener = self.opener()
         async with opened(opener) as storage:
             await write(storage, LogBatch(entries=entries(1, 0, 8, b"old")))
-            await read_all(storage, 0, 8)  # whatever is cached now must go
+            await read_all(storage, 0, 8)  # fills any read cache, which the truncation must invalidate
             await write(storage, LogBatch(truncate_since=4, entries=entries(2, 4, 8, b"new")))
             assert await read_all(storage, 4, 8) == entries(2, 4, 8, b"new")
         async with opened(opener) as storage:

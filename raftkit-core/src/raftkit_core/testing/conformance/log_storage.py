@@ -1,4 +1,4 @@
-"""Clauses L1 to L11 of :class:`~raftkit_core.storage.interface.RaftLogStorage`, each as named tests.
+"""The conformance kit for :class:`~raftkit_core.storage.interface.RaftLogStorage`: tests for each of its clauses.
 
 ::
 
@@ -7,9 +7,9 @@
 
         # or, without a plugin: def opener(self): return lambda: MyStorage(self.folder / "n1.log")
 
-The tests are ``async def``; raftkit's pytest plugin runs them. Numbers after "openraft" are those of the storage suite
-of openraft 0.9.22. Further cases are in ``log_batches`` (what one batch does), ``log_durability`` (what survives) and
-``log_shapes`` (what is where).
+The tests are ``async def``; raftkit's pytest plugin runs them. Case numbers of openraft refer to the storage suite of
+openraft 0.9.22. Further cases are in ``log_batches`` (single batches), ``log_durability`` (faults) and ``log_shapes``
+(sequences of batches).
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.vote import LeaderId
 
 AT_ONCE_S = 4.0
-"""What is refused without waiting is refused sooner, also on a busy machine; SQLite itself would wait for five."""
+"""Seconds within which a second opener must be refused, even on a busy machine. SQLite's own lock timeout is 5 s."""
 
 __all__ = [
     "NODE",
@@ -72,7 +72,7 @@ class LogStorageConformance(LogBatchCases, LogDurabilityCases, LogShapeCases, Lo
     # --- L1: the claim, and whose store it is -----------------------------------------------------------------------
 
     async def test_l1_a_new_store_has_no_identity_and_nothing_in_it(self) -> None:
-        """Openraft 10, 21, 22."""
+        """Corresponds to cases 10, 21 and 22 of openraft's storage suite."""
         storage = self.opener()()
         assert await storage.open(context()) is None
         try:
@@ -157,7 +157,7 @@ class LogStorageConformance(LogBatchCases, LogDurabilityCases, LogShapeCases, Lo
             await again.close()
 
     async def test_l2_the_vote_read_back_is_the_one_last_written(self) -> None:
-        """Openraft 17."""
+        """Checked before and after reopening the store (case 17 of openraft's storage suite)."""
         opener = self.opener()
         for number, expected in enumerate((vote(1), vote(2, "n2"), vote(2, "n2", committed=True))):
             async with opened(opener) as storage:
@@ -223,7 +223,8 @@ class LogStorageConformance(LogBatchCases, LogDurabilityCases, LogShapeCases, Lo
             done = LogState(vote=vote(2), last_purged=log_id(1, 5), last_log_id=log_id(2, 119))
             assert state in (untouched, done)
             following = index_of(state.last_log_id) + 1
-            await write(storage, LogBatch(entries=entries(3, following, following + 1)))  # and nothing is stuck
+            # the store still accepts writes
+            await write(storage, LogBatch(entries=entries(3, following, following + 1)))
         async with opened(opener) as storage:
             reopened = await storage.read_state()
             assert (reopened.vote, reopened.last_log_id) == (state.vote, log_id(3, following))
@@ -250,7 +251,7 @@ class LogStorageConformance(LogBatchCases, LogDurabilityCases, LogShapeCases, Lo
     # --- L8: reading ------------------------------------------------------------------------------------------------
 
     async def test_l8_a_read_gives_the_entries_of_its_range_in_order(self) -> None:
-        """Openraft 18."""
+        """Corresponds to case 18 of openraft's storage suite."""
         async with opened(self.opener()) as storage:
             await write(storage, LogBatch(entries=entries(1, 0, 11)))
             assert await read_all(storage, 5, 7) == entries(1, 5, 7)
@@ -258,7 +259,7 @@ class LogStorageConformance(LogBatchCases, LogDurabilityCases, LogShapeCases, Lo
 
     @pytest.mark.parametrize("max_bytes", [0, 1, 150, 250, 10_000])
     async def test_l8_a_limited_read_is_a_prefix_that_is_never_empty(self, max_bytes: int) -> None:
-        """Openraft 19."""
+        """A read returns at least one entry, even above ``max_bytes`` (case 19 of openraft's storage suite)."""
         async with opened(self.opener()) as storage:
             await write(storage, LogBatch(entries=entries(1, 0, 20, b"p" * 100)))
             part = await storage.read(3, 20, max_bytes)
@@ -274,7 +275,7 @@ class LogStorageConformance(LogBatchCases, LogDurabilityCases, LogShapeCases, Lo
 
     @pytest.mark.parametrize("start", [0, 3, 10, 4000])
     async def test_l8_a_read_that_starts_at_a_purged_or_absent_entry_is_an_error(self, start: int) -> None:
-        """Openraft 20, 23: never an empty answer, which would read as "nothing to send"."""
+        """An empty result would be taken as "nothing to send" (cases 20 and 23 of openraft's storage suite)."""
         async with opened(self.opener()) as storage:
             await write(storage, LogBatch(entries=entries(1, 0, 10)))
             await write(storage, LogBatch(purge_upto=log_id(1, 3)))
@@ -331,7 +332,7 @@ class LogStorageConformance(LogBatchCases, LogDurabilityCases, LogShapeCases, Lo
     # --- L10: committed ---------------------------------------------------------------------------------------------
 
     async def test_l10_committed_may_lag_and_is_never_invented(self) -> None:
-        """Openraft 16."""
+        """The stored commit index is never above the one written (case 16 of openraft's storage suite)."""
         opener = self.opener()
         async with opened(opener) as storage:
             await write(storage, LogBatch(entries=entries(1, 0, 5), committed=log_id(1, 3)))
@@ -342,7 +343,7 @@ class LogStorageConformance(LogBatchCases, LogDurabilityCases, LogShapeCases, Lo
         opener = self.opener()
         async with opened(opener) as storage:
             await write(storage, LogBatch(entries=entries(1, 0, 5), committed=log_id(1, 4)))
-            with suppress(StorageError):  # refusing and lagging are both right
+            with suppress(StorageError):  # the store may refuse a commit index beyond its log, or keep the older one
                 await write(storage, LogBatch(committed=log_id(1, 9)))
         async with opened(opener) as storage:
             assert index_of((await storage.read_state()).committed) <= 4
@@ -405,7 +406,7 @@ class LogStorageConformance(LogBatchCases, LogDurabilityCases, LogShapeCases, Lo
 
 
 def _threads() -> set[threading.Thread]:
-    """Those of the loop's own executor end with the loop."""
+    """Return all live threads but those of asyncio's default executor, which end with the event loop."""
     return {thread for thread in threading.enumerate() if not thread.name.startswith("asyncio_")}
 
 

@@ -1,4 +1,4 @@
-"""``python -m raftkit_core.testing.conformance.log_writer URL FOLDER``: write until killed, telling what is durable.
+"""``python -m raftkit_core.testing.conformance.log_writer URL FOLDER``: write until killed, printing the progress.
 
 Each batch holds a vote of term N and entry N-1; ``N`` is printed once the storage said that it is durable. A line that
 was cut short by the kill promises nothing.
@@ -21,7 +21,7 @@ from raftkit_core.types.log_id import LogId
 from raftkit_core.types.vote import LeaderId, Vote
 
 BATCHES_MAX = 20_000
-"""An end, should nobody kill it."""
+"""The writer stops after this many batches if it is not killed."""
 
 
 async def main(url: str, folder: Path) -> None:

@@ -1,4 +1,4 @@
-"""What every case of the state machine kit is made of: batches, opening and applying, and what an author gives."""
+"""Helpers for the state machine cases, and the hooks that an adapter's author overrides."""
 
 from __future__ import annotations
 
@@ -20,13 +20,15 @@ from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.types.vote import LeaderId
 
 Opener: TypeAlias = Callable[[], RaftStateMachine]
-"""Makes a new handle on one and the same place. A durable machine continues there, a volatile one begins anew."""
+"""Creates a new handle on the same store at each call. A durable machine keeps its state, a volatile one starts
+empty.
+"""
 
 Record: TypeAlias = tuple[bytes, bytes | None]
 
 
 class MadeBatch:
-    """An ``ApplyBatch`` made by hand. ``sealed`` holds what :meth:`seal` was called with."""
+    """A stand-in for ``ApplyBatch``. ``sealed`` records the arguments of each call of :meth:`seal`."""
 
     def __init__(
         self,
@@ -52,7 +54,7 @@ def log_id(index: int) -> LogId:
 
 
 def batch_of(start: int, commands: Sequence[Any], **more: Any) -> MadeBatch:
-    """``commands`` as the entries from index ``start`` on; without any it is one blank entry."""
+    """Build a batch of ``commands`` from index ``start`` on. Without commands it stands for one blank entry."""
     entries = [AppliedEntry(log_id(start + offset), start * 10, command) for offset, command in enumerate(commands)]
     return MadeBatch(entries, start + max(len(commands), 1) - 1, **more)
 
@@ -80,12 +82,12 @@ async def apply(machine: RaftStateMachine, batch: MadeBatch) -> Sequence[Any]:
 
 
 async def apply_all(machine: RaftStateMachine, batches: Iterable[MadeBatch]) -> list[Any]:
-    """Results of all of them, in a form that compares."""
+    """Apply all batches, and return their results in a form that can be compared."""
     return [comparable(result) for batch in batches for result in await apply(machine, batch)]
 
 
 def comparable(result: Any) -> Any:
-    """A refusal by its kind and words: two errors never compare equal."""
+    """Replace an exception by its type name and message, because exceptions never compare equal."""
     return (type(result).__name__, str(result)) if isinstance(result, Exception) else result
 
 
@@ -94,14 +96,14 @@ async def chunks_of(machine: RaftStateMachine) -> list[bytes]:
 
 
 async def fingerprint(machine: RaftStateMachine) -> Any:
-    """The digest; of a machine that offers none, the snapshot."""
+    """Return the machine's digest, or the bytes of its snapshot if it has no digest."""
     digest = machine.digest()
     found = await digest if isinstance(digest, Awaitable) else digest
     return b"".join(await chunks_of(machine)) if found is None else found
 
 
 async def stream(chunks: Iterable[bytes], error: Exception | None = None) -> AsyncIterator[bytes]:
-    """``chunks``, then ``error``: a damaged container is often found out at its end."""
+    """Yield ``chunks``, then raise ``error`` if given: damage to a snapshot is often detected only at its end."""
     for chunk in chunks:
         yield chunk
     if error is not None:
@@ -109,22 +111,22 @@ async def stream(chunks: Iterable[bytes], error: Exception | None = None) -> Asy
 
 
 class StateMachineCase(ConformanceKit):
-    """What the author of a state machine gives: ``url`` or :meth:`opener`, and :meth:`commands` unless it is kv/1."""
+    """Hooks for the author of a state machine: ``url`` or :meth:`opener`, and :meth:`commands` unless it is kv/1."""
 
     interface = RaftStateMachine
     url: str | None = None
     """Name or URL of an installed plugin's machine, as in ``--state-machine``; a relative path is below ``folder``."""
 
     def opener(self) -> Opener:
-        """A new, empty place, and how to get a handle on it."""
+        """Return a function that creates handles on one new, empty state machine."""
         if self.url is None:
             raise NotImplementedError("give url = '…' or opener() in the subclass")
         return _Place(*self.new_place(self.url))
 
     def commands(self, count: int) -> list[Any]:
-        """``count`` commands that the machine's codec takes, always the same ones; some of them may be refused.
+        """Return ``count`` valid commands, the same ones at every call. The machine may reject some of them.
 
-        These are of ``kv/1``.
+        The default returns commands of ``kv/1``.
         """
         rng = random.Random(7)
         made: list[Any] = []
@@ -144,20 +146,20 @@ class StateMachineCase(ConformanceKit):
         return made
 
     def refusal(self) -> tuple[Sequence[Any], Any]:
-        """Commands, and one more that is refused after them with a ``CommandRejected``."""
+        """Return some commands, and one more that the machine rejects after them with ``CommandRejected``."""
         return [Put("taken", b"1")], Put("taken", b"2", if_revision=0)
 
     def relatives(self) -> Sequence[Opener]:
-        """Other implementations of the same logical machine: snapshots go from each to each."""
+        """Return openers for other implementations of the same machine. Each must restore the others' snapshots."""
         return ()
 
     async def make_next_write_fail(self, machine: RaftStateMachine) -> None:
-        """Let the disk of an open durable machine fail at its next write."""
+        """Make the next write of the open, durable ``machine`` fail, as on a disk error."""
         pytest.skip("this machine gives no way to make a write fail (make_next_write_fail)")
 
     @asynccontextmanager
     async def opened(self, opener: Opener, at: AdapterContext | None = None) -> AsyncIterator[RaftStateMachine]:
-        """A handle that is opened and always closed."""
+        """Open a handle, and always close it."""
         machine = opener()
         await machine.open(self.context_of(opener) if at is None else at)
         try:
@@ -166,7 +168,7 @@ class StateMachineCase(ConformanceKit):
             await machine.close()
 
     async def open_durable(self) -> tuple[Opener, RaftStateMachine]:
-        """An open durable machine, to be closed by the case; cases of durable machines are skipped for others."""
+        """Open a new machine, which the case must close. Skips the case if the machine is not durable."""
         opener = self.opener()
         machine = opener()
         if not machine.durable:
@@ -175,12 +177,12 @@ class StateMachineCase(ConformanceKit):
         return opener, machine
 
     def context_of(self, opener: Opener) -> AdapterContext:
-        """What a handle of ``opener`` is opened with."""
+        """Return the context for opening the handles of ``opener``."""
         return opener.context if isinstance(opener, _Place) else self.context()
 
 
 class _Place:
-    """Makes handles on one place of a plugin's machine."""
+    """Creates handles on a plugin's state machine, always with the same URL and context."""
 
     def __init__(self, url: str, context: AdapterContext) -> None:
         self._url = url

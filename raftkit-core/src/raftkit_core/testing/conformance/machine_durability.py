@@ -1,4 +1,4 @@
-"""Clause M5 of the state machine kit: what a durable machine holds after a restart, a kill, a failed write."""
+"""Cases for clause M5 (durable state machines): the state after a restart, a kill or a failed write."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ KILL_LIMIT_S = 30.0
 
 
 class MachineDurabilityCases(StateMachineCase):
-    """Skipped for volatile machines."""
+    """Cases for durable state machines. They are skipped for volatile ones."""
 
     async def test_m5_a_new_machine_stands_at_nothing(self) -> None:
         _, machine = await self.open_durable()
@@ -131,7 +131,7 @@ class MachineDurabilityCases(StateMachineCase):
         await apply(machine, batch_of(1, self.commands(10), records=[(b"a", b"1")]))
         before, state = await fingerprint(machine), await machine.applied_state()
         await self.make_next_write_fail(machine)
-        for _ in range(2):  # once failed, always failed: a disk that lost a write is not asked again
+        for _ in range(2):  # after one failed write, the machine must refuse all further ones
             with pytest.raises(StorageError):
                 await apply(machine, batch_of(11, self.commands(2000), records=[(b"a", b"2")]))
         await machine.close()
@@ -171,7 +171,7 @@ class MachineDurabilityCases(StateMachineCase):
             assert await fingerprint(again) == before
 
     async def test_m5_a_restore_of_an_older_state_is_believed(self) -> None:
-        """The toolkit restores what it must; which state is newer is not the machine's to judge."""
+        """The runtime decides which snapshot to restore. The machine must not refuse one for being older."""
         opener, machine = await self.open_durable()
         await apply(machine, batch_of(1, self.commands(10)))
         chunks, older = await chunks_of(machine), await fingerprint(machine)
@@ -239,7 +239,7 @@ class MachineDurabilityCases(StateMachineCase):
 
 
 def _kill_a_writer_after(acknowledged: int, url: str, folder: str) -> int:
-    """Start a writer, kill it once it was told so many batches are durable. Gives the last index it was told of."""
+    """Start a writer process and kill it after ``acknowledged`` batches. Returns the last index that it reported."""
     command = [sys.executable, "-m", WRITER, url, folder]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as writer:
         assert writer.stdout is not None

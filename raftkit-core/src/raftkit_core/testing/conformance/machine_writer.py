@@ -1,4 +1,4 @@
-"""``python -m raftkit_core.testing.conformance.machine_writer URL FOLDER``: apply until killed, telling what is done.
+"""``python -m raftkit_core.testing.conformance.machine_writer URL FOLDER``: apply until killed, printing the progress.
 
 The batch at index N puts key ``count`` to N, sets record ``count`` to N, deletes record ``r(N-1)`` and sets ``r(N)``;
 every third one carries a membership of index N. ``N`` is printed once ``apply`` returned. A line that was cut short by
@@ -20,7 +20,7 @@ from raftkit_core.types.kv import Put
 from raftkit_core.types.log_id import next_index
 
 BATCHES_MAX = 20_000
-"""An end, should nobody kill it."""
+"""The writer stops after this many batches if it is not killed."""
 
 
 def batch_at(index: int) -> MadeBatch:
@@ -30,7 +30,7 @@ def batch_at(index: int) -> MadeBatch:
 
 
 async def main(url: str, folder: Path) -> None:
-    """Apply one batch after the other, from where the machine stands."""
+    """Apply one batch after the other, starting after the machine's last applied index."""
     context = AdapterContext("n1", clock=SystemClock(), data_dir=folder)
     machine = load_plugins().state_machine(url, context)
     await machine.open(context)

@@ -1,12 +1,12 @@
-"""Clauses T1 to T5 of :class:`~raftkit_core.network.interface.RaftNetwork`, each as named tests.
+"""The conformance kit for :class:`~raftkit_core.network.interface.RaftNetwork`: tests for each of its clauses.
 
 ::
 
     class TestMyNetwork(NetworkConformance):
         url = "mynet://127.0.0.1:0"  # of an installed plugin, as in --network; port 0 lets the system choose
 
-The peers are :class:`~raftkit_core.testing.recording_service.RecordingService`, so no Raft runs here: what is proved is
-what the transport does with calls. Deadlines are tenths of a second, so cases run on the real clock in about that time.
+The peers are :class:`~raftkit_core.testing.recording_service.RecordingService`, so no Raft runs here: only the
+transport is tested. Deadlines are tenths of a second, so cases run on the real clock in about that time.
 """
 
 from __future__ import annotations
@@ -56,9 +56,9 @@ LEADER = LeaderId(1, "n1")
 VOTE = Vote(LEADER, True)
 BEAT = HeartbeatRequest(VOTE, None, None, 500)
 LONG = 20.0
-"""Seconds: more than anything here may take."""
+"""Timeout in seconds for calls that are expected to succeed."""
 SHORT = 0.3
-"""Seconds a call waits for an answer that does not come."""
+"""Timeout in seconds for calls that are expected to get no response."""
 MIB = 1024 * 1024
 
 
@@ -87,7 +87,7 @@ def stalling() -> tuple[InstallSnapshotRequest, BytesSource]:
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Let everybody work until ``condition`` holds."""
+    """Wait until ``condition`` holds, for at most ``LONG`` seconds."""
     async with asyncio.timeout(LONG):
         while not condition():  # noqa: ASYNC110 (what is waited for is plain data)
             await asyncio.sleep(0.001)
@@ -98,7 +98,7 @@ def future() -> asyncio.Future[Any]:
 
 
 class Pair:
-    """n1 calls n2."""
+    """Two transports: node n1 is the caller, node n2 the server."""
 
     def __init__(self, kit: NetworkConformance) -> None:
         self.kit = kit
@@ -111,7 +111,7 @@ class Pair:
         return [message for known, message, _ in self.service.calls if known == kind]
 
     async def restart_target(self) -> None:
-        """The same address again, as a restarted process would have it."""
+        """Close the server's transport and open a new one at the same address, as after a restart."""
         await self.target.close()
         self.target = self.kit.factory("n2", self.address.peer)
         await self.target.serve("default", self.service)
@@ -124,7 +124,7 @@ class NetworkConformance(ConformanceKit):
     url: str | None = None
 
     def factory(self, node_id: str, peer: str | None = None) -> RaftNetworkFactory:
-        """A transport for ``node_id`` on an address of its own; with ``peer`` on exactly that advertised address."""
+        """Create a transport for ``node_id`` on a new address, or on the advertised address ``peer`` if given."""
         url = peer or self.url
         if url is None:
             raise NotImplementedError("give url = '…' or factory() in the subclass")
@@ -181,7 +181,7 @@ class NetworkConformance(ConformanceKit):
             assert p.arrived("append_entries") == p.arrived("vote") == []
 
     async def test_t1_who_answers_as_somebody_else_is_told_nothing(self) -> None:
-        """The address was given to another node: its hello is refused here, before anything else is sent."""
+        """Another node now has the address. The caller rejects its handshake and sends it nothing else."""
         async with self.pair() as p:
             p.service.reactions["hello"] = lambda request: _hello_of("n9")
             with pytest.raises(Unreachable):
@@ -486,7 +486,7 @@ def _message(kind: str) -> Any:
 
 
 async def _until_answered(call: Callable[[], Awaitable[Any]]) -> Any:
-    """Call again while the connection is being made anew."""
+    """Retry ``call`` until the transport has reconnected and it succeeds."""
     async with asyncio.timeout(LONG):
         while True:
             try:

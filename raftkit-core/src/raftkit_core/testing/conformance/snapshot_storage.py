@@ -1,4 +1,4 @@
-"""Clauses N1 to N4 of :class:`~raftkit_core.storage.interface.RaftSnapshotStorage`, each as named tests.
+"""The conformance kit for :class:`~raftkit_core.storage.interface.RaftSnapshotStorage`: tests for each of its clauses.
 
 ::
 
@@ -31,7 +31,7 @@ SnapshotOpener: TypeAlias = Callable[[], RaftSnapshotStorage]
 
 
 def snapshot_meta(index: int | None, snapshot_id: str = "aa-01") -> SnapshotMeta:
-    """A meta without size and digest, which promises nothing about the bytes."""
+    """Build snapshot metadata without size and digest, so that any bytes match it."""
     last = None if index is None else LogId(LeaderId(1, "n1"), index)
     return SnapshotMeta(last, StoredMembership(), snapshot_id, time_ms=9)
 
@@ -48,7 +48,7 @@ async def container(meta: SnapshotMeta, state: bytes = b"state") -> bytes:
 
 
 def promised(meta: SnapshotMeta, data: bytes) -> SnapshotMeta:
-    """``meta`` with size and digest, as a sender announces it."""
+    """Return ``meta`` with the size and digest of ``data``, as a sender announces it."""
     return msgspec.structs.replace(meta, size_bytes=len(data), sha256=hashlib.sha256(data).hexdigest())
 
 
@@ -64,20 +64,20 @@ async def contents(source: SnapshotSource, offset: int = 0, chunk_bytes: int = 1
 
 
 class SnapshotStorageConformance(ConformanceKit):
-    """Give ``url`` or :meth:`opener`; the other methods prove more if you can give them."""
+    """Set ``url`` or override :meth:`opener`. Overriding the other hooks enables more cases."""
 
     interface = RaftSnapshotStorage
     url: str | None = None
 
     def opener(self) -> SnapshotOpener:
-        """A new, empty place, and how to get a handle on it. What is published must be there in the next handle."""
+        """Return a function that creates handles on one new, empty store. Published snapshots must survive closing."""
         if self.url is None:
             raise NotImplementedError("give url = '…' or opener() in the subclass")
         url, at = self.new_place(self.url)
         return lambda: load_plugins().snapshot_storage(url, at)
 
     async def damage(self, opener: SnapshotOpener) -> None:
-        """Change some bits of the published snapshot of a closed store, behind the adapter's back."""
+        """Flip some bits in the published snapshot of a closed store, bypassing the adapter."""
         pytest.skip("this adapter gives no way to damage a snapshot (damage)")
 
     @asynccontextmanager
@@ -276,7 +276,7 @@ class SnapshotStorageConformance(ConformanceKit):
             assert await published(storage, snapshot_meta(None, "cc-00")) == second
 
     async def test_n2_the_same_position_may_be_published_again(self) -> None:
-        """After a restart a node may build what it has; the answer says which of the two is current."""
+        """After a restart a node may build the same snapshot again. ``publish`` returns the one that is current."""
         async with self.opened(self.opener()) as storage:
             await published(storage, snapshot_meta(5, "aa-05"))
             answer = await published(storage, snapshot_meta(5, "bb-05"))
@@ -306,7 +306,7 @@ class SnapshotStorageConformance(ConformanceKit):
             assert same_bytes(await self._bytes_of_current(storage), data)
 
     async def test_n3_what_a_restart_leaves_of_a_receive_is_a_beginning_of_it(self) -> None:
-        """A store may forget a broken receive, but never make something else of it."""
+        """A store may discard an interrupted download, but what it keeps must be a prefix of the received bytes."""
         opener, meta = self.opener(), snapshot_meta(9, "bb-09")
         data = await container(meta, b"s" * 5000)
         async with self.opened(opener) as storage:
@@ -373,7 +373,7 @@ class SnapshotStorageConformance(ConformanceKit):
             assert await published(storage, meta, b"s" * 5000) == promised(meta, data)
 
     async def test_n3_bytes_of_another_snapshot_are_refused(self) -> None:
-        """The header names the position; what a sender claims does not make it so."""
+        """The log id in the snapshot's header must match the one that the sender announced."""
         async with self.opened(self.opener()) as storage:
             sink = await storage.sink("bb-09")
             await sink.write(await container(snapshot_meta(4, "bb-09")))

@@ -1,4 +1,4 @@
-"""Clauses M1 to M4 of :class:`~raftkit_core.state_machine.interface.RaftStateMachine`, each as named tests.
+"""The conformance kit for :class:`~raftkit_core.state_machine.interface.RaftStateMachine`: tests for its clauses.
 
 ::
 
@@ -184,7 +184,7 @@ class StateMachineConformance(MachineDurabilityCases):
             view = machine.snapshot()
             found = [await anext(view)]
             for batch in batches_of(then, 500, start=1 + len(first)):
-                await apply(machine, batch)  # and does not wait for the reader
+                await apply(machine, batch)  # applying must not wait for the snapshot's reader
                 found += [chunk for chunk in [await anext(view, b"")] if chunk]
             found += [chunk async for chunk in view]
             assert b"".join(found) == expected
@@ -212,7 +212,7 @@ class StateMachineConformance(MachineDurabilityCases):
     async def test_m3_snapshots_that_nobody_reads_to_the_end_cost_nothing_later(self) -> None:
         async with self.opened(self.opener()) as machine, self.opened(self.opener()) as other:
             for number, batch in enumerate(batches_of(self.commands(400), 10)):
-                view = machine.snapshot()  # never begun, begun, or given back half read
+                view = machine.snapshot()  # it is left unread, left half read, or closed half read
                 if number % 3:
                     await anext(view, None)
                 close = getattr(view, "aclose", None)

@@ -1,7 +1,8 @@
-"""Is what clients saw what one correct register per key would have shown them?
+"""Checks client histories for linearizability, with one register per key as the model.
 
-``history`` records and stores operations with unknown outcomes. ``witness``, ``zones`` and ``search`` are three judges
-that share nothing but ``settling``; ``durability`` compares with the final log; ``judging`` asks all of them.
+``history`` records and stores operations, including those with unknown outcomes. ``witness``, ``zones`` and ``search``
+are three independent checkers that share only the preprocessing in ``settling``. ``durability`` compares a history with
+the final log. ``judging`` runs all of them.
 """
 
 from raftkit_core.testing.linearizability.durability import check_durability, check_sessions

@@ -1,5 +1,8 @@
-"""A history against the final log: nothing acknowledged is lost, nothing refused for certain is there, nothing is there
-twice, and what a session did once it did once."""
+"""Compares a history with the final log.
+
+No acknowledged write is missing, no definitely failed write is present, no write is there twice, and a write under a
+session takes effect once.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ SESSIONS = "sessions"
 
 
 def check_durability(operations: Sequence[Operation], durable: Sequence[DurableWrite]) -> list[Finding]:
-    """``durable`` is the whole committed log, from its beginning (what was purged included)."""
+    """Find lost and unexpected writes. ``durable`` is the whole committed log, including purged entries."""
     return [*_lost(operations, durable), *_missing(operations, durable), *_unwanted(operations, durable)]
 
 
@@ -38,7 +41,7 @@ def _lost(operations: Sequence[Operation], durable: Sequence[DurableWrite]) -> l
 
 
 def _missing(operations: Sequence[Operation], durable: Sequence[DurableWrite]) -> list[Finding]:
-    """Answers that name no place, refusals among them: each must be of some entry, even if nobody knows which."""
+    """Find completed writes without a revision, such as refused ones, for which the log has no matching entry."""
     answered = [o for o in operations if o.kind != "get" and o.outcome in ("ok", "refused")]
     named = {o.revision for o in answered if o.revision is not UNSET and o.changed}
     left = Counter(signature(entry) for entry in durable if entry.index not in named)
@@ -54,12 +57,13 @@ def _missing(operations: Sequence[Operation], durable: Sequence[DurableWrite]) -
 
 
 def _unwanted(operations: Sequence[Operation], durable: Sequence[DurableWrite]) -> list[Finding]:
-    """More entries of one kind than calls that may have made them. What a session repeats counts once."""
+    """Find writes that occur in the log more often than they were called. Retries under a session count once."""
     writers = [operation for operation in operations if operation.kind != "get"]
     allowed = Counter(signature(operation) for operation in writers if operation.outcome != "failed")
     failed = {signature(operation): operation for operation in writers if operation.outcome == "failed"}
     called = set(allowed) | set(failed)
-    found: Counter[Signature] = Counter()  # of this history's calls: what others wrote is not its business
+    # counts only writes that this history called; other clients' writes are ignored
+    found: Counter[Signature] = Counter()
     for entry in each_once(durable):
         if signature(entry) in called:
             found[signature(entry)] += 1
@@ -81,7 +85,7 @@ def _shown(entry: DurableWrite) -> str:
 
 
 def check_sessions(operations: Sequence[Operation], durable: Sequence[DurableWrite] | None = None) -> list[Finding]:
-    """One (session, serial) is one command with one result, however often it was sent."""
+    """Check that each (session, serial) is one command with one result, however often it was sent."""
     findings = []
     first: dict[tuple[int, int], Operation] = {}
     for operation in operations:

@@ -1,4 +1,4 @@
-"""What a checker says: findings, and one verdict for all of them."""
+"""The results of the checkers: single findings, and a report with the overall verdict."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Verdict = Literal["linearizable", "violation", "undecided"]
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
-    """One thing that cannot be: which check saw it, at which key, and the operations that show it."""
+    """One violation: the check that found it, its key, and the operations that show it."""
 
     check: str
     key: str
@@ -26,7 +26,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Report(msgspec.Struct, kw_only=True):
-    """The judgement of a history."""
+    """The result of checking a history."""
 
     verdict: Verdict = "linearizable"
     findings: list[Finding] = []
@@ -38,7 +38,7 @@ class Report(msgspec.Struct, kw_only=True):
     decided_by: dict[str, int] = {}
     """How many keys each check decided."""
     steps: int = 0
-    """What the searches took."""
+    """Total number of search steps."""
 
     @property
     def is_pass(self) -> bool:
@@ -57,7 +57,7 @@ def finding(check: str, key: str, message: str, *operations: Operation) -> Findi
 
 
 def by_key(operations: Sequence[Operation]) -> dict[str, list[Operation]]:
-    """A history of many keys is linearizable if and only if each of its keys is."""
+    """Group operations by key. A history is linearizable if and only if the history of each key is."""
     keys: dict[str, list[Operation]] = {}
     for operation in operations:
         keys.setdefault(operation.key, []).append(operation)

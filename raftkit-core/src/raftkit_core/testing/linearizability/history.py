@@ -1,7 +1,7 @@
-"""What clients of a key-value cluster did and saw: recorded while it happens, kept as JSON lines, judged afterwards.
+"""The history of a key-value cluster's clients: their calls and results, recorded and stored as JSON lines.
 
-Two words that must not be mixed up: ``None`` means *the key was absent*, ``UNSET`` means *not known*. A checker that
-takes one for the other accepts histories that are wrong.
+Two values must not be mixed up: ``None`` means *the key was absent*, ``UNSET`` means *not known*. A checker that takes
+one for the other accepts histories that are wrong.
 """
 
 from __future__ import annotations
@@ -22,12 +22,13 @@ FORMAT = "raftkit-history/1"
 Kind = Literal["put", "get", "cas", "delete"]
 
 Outcome = Literal["ok", "refused", "failed", "unknown"]
-"""``refused``: it took its turn and its condition did not hold. ``failed``: it never happens, now or later.
-``unknown``: it may have happened, or happen later, at most once."""
+"""``refused``: it was applied, but its condition did not hold. ``failed``: it never takes effect. ``unknown``: it may
+have taken effect, or may do so later, at most once.
+"""
 
 
 class Header(msgspec.Struct, frozen=True, kw_only=True, tag_field="line", tag="header"):
-    """The first line of a file: what is needed to make this history again."""
+    """The first line of a history file, with what is needed to reproduce the run."""
 
     format: str = FORMAT
     seed: int | None = None
@@ -41,8 +42,8 @@ class Header(msgspec.Struct, frozen=True, kw_only=True, tag_field="line", tag="h
 class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, tag_field="line", tag="op"):
     """One call of one client. Times are seconds of one clock; ``returned`` means nothing where ``outcome`` is unknown.
 
-    The witness, where the cluster gave it: ``revision`` is the log index of a change, or for a read of the change it
-    saw (0: the key was absent); ``previous_revision`` is what a change found.
+    The witness is the order that the cluster reported, if it did: ``revision`` is the log index of a change, or for a
+    read of the change it saw (0: the key was absent); ``previous_revision`` is the key's revision before a change.
     """
 
     client: str
@@ -64,7 +65,9 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     changed: bool = True
     """False: a delete that found nothing to delete."""
     consistency: str = "linearizable"
-    """get: what was asked for. ``lease`` promises the same; ``stale`` promises only that nothing is invented."""
+    """For a get, the requested consistency. ``lease`` is checked like ``linearizable``; ``stale`` may return any value
+    that was written.
+    """
     session: int = 0
     serial: int = 0
     error: str = ""
@@ -74,7 +77,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
 
 
 class DurableWrite(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag_field="line", tag="durable"):
-    """A key-value command that stands in the final, committed log. It may have been refused when it was applied."""
+    """A key-value command in the final, committed log. It may have been refused when it was applied."""
 
     index: int
     kind: Kind
@@ -97,7 +100,7 @@ class Call:
         self.operation = operation
 
     def ok(self, now: float, result: WriteResult | KeyValue | None = None) -> None:
-        """It was answered. A get gives what it read (None: absent), a change its :class:`WriteResult` if it has one."""
+        """Record a success. ``result`` is what a get read (None: absent), or the :class:`WriteResult` of a change."""
         facts: dict[str, Any] = {}
         if self.operation.kind == "get":
             assert not isinstance(result, WriteResult), "a get gives a KeyValue or None"
@@ -110,19 +113,19 @@ class Call:
         self._end(now, "ok", facts)
 
     def refused(self, now: float) -> None:
-        """It was answered: the condition did not hold, nothing was changed."""
+        """Record that the operation's condition did not hold, so that nothing was changed."""
         self._end(now, "refused", {})
 
     def failed(self, now: float, error: str = "") -> None:
-        """It is certain that it never takes effect."""
+        """Record that the operation failed and will never take effect."""
         self._end(now, "failed", {"error": error})
 
     def unknown(self, now: float, error: str = "") -> None:
-        """Nobody knows whether it takes effect."""
+        """Record that the operation may or may not take effect."""
         self._end(now, "unknown", {"error": error})
 
     def raised(self, now: float, error: RaftError) -> None:
-        """It ended with ``error``, which says what became of it."""
+        """Record the outcome that ``error`` implies: refused, failed or unknown."""
         if isinstance(error, CommandRejected):
             self.refused(now)
         elif error.outcome == "not_applied":
@@ -141,7 +144,7 @@ class History:
     def __init__(self, operations: Iterable[Operation] = (), *, header: Header | None = None) -> None:
         self.header = Header() if header is None else header
         self.durable: list[DurableWrite] | None = None
-        """The final log, where somebody could look at it. None: nobody could, which is not the same as an empty one."""
+        """The final log. None if it was not available, which is not the same as an empty log."""
         self._ended = list(operations)
         self._open: dict[int, Call] = {}
 
@@ -150,7 +153,7 @@ class History:
 
     @property
     def operations(self) -> list[Operation]:
-        """All of them; those still under way have an unknown outcome."""
+        """All operations. Those still in progress have an unknown outcome."""
         return [*self._ended, *(call.operation for call in self._open.values())]
 
     def call(
@@ -167,7 +170,7 @@ class History:
         session: int = 0,
         serial: int = 0,
     ) -> Call:
-        """An operation begins: before anything of it is sent."""
+        """Record the start of an operation. Call this before sending anything."""
         operation = Operation(
             client=client,
             kind=kind,
@@ -204,7 +207,7 @@ class History:
 
     @classmethod
     def load(cls, path: Path) -> History:
-        """Raises: ValueError for what is no history, with the line."""
+        """Read a history file. Raises: ValueError, with the line number, if it is not a valid history."""
         decoder: msgspec.json.Decoder[_Line] = msgspec.json.Decoder(_Line)
         history = cls()
         is_first = True
@@ -238,12 +241,12 @@ def _lines_of(path: Path) -> Iterator[tuple[int, str]]:
 
 
 def text_of(value: bytes | str) -> str:
-    """Bytes as text that is one to one, and readable where they are ASCII."""
+    """Convert bytes to text without loss (Latin-1), so that ASCII stays readable."""
     return value if isinstance(value, str) else value.decode("latin-1")
 
 
 def describe(operation: Operation) -> str:
-    """``put k=v -> ok @17``, for a person."""
+    """Format an operation for people, as in ``put k=v -> ok @17``."""
     if operation.kind == "get":
         what = f"get {operation.key}"
     elif operation.kind == "cas":

@@ -1,4 +1,4 @@
-"""All checks on one history, in the order of their price, and one verdict."""
+"""Runs all checks on a history, the cheapest first, and gives one verdict."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftkit_core.testing.linearizability.witness import check_witness
 from raftkit_core.testing.linearizability.zones import can_decide, check_zones
 
 SECOND_OPINION = 5_000
-"""Steps of the search for a key that the order of the log has explained."""
+"""Budget in steps for cross-checking, by search, a key that the log order has already shown to be linearizable."""
 
 
 def judge(
@@ -26,12 +26,12 @@ def judge(
     search_all: bool = False,
     first_only: bool = False,
 ) -> Report:
-    """Is this history one a single, correct register per key could have produced? All keys begin absent.
+    """Check whether one correct register per key could have produced this history. All keys begin absent.
 
-    ``durable`` is the whole final log where somebody has it (default: the history's own). ``budget`` bounds the search
-    of one key; a search that is not finished makes the verdict ``undecided``. ``search_all`` searches also the keys
-    that the zone check can decide, and reports where the two disagree. ``first_only``: what the cheap checks find is
-    enough, and no key is searched then.
+    ``durable`` is the whole final log if available (default: the history's own). ``budget`` bounds the search of one
+    key; a search that is not finished makes the verdict ``undecided``. ``search_all`` searches also the keys that the
+    zone check can decide, and reports where the two disagree. With ``first_only``, no key is searched if the cheap
+    checks find a violation.
     """
     if isinstance(history, History):
         durable = history.durable if durable is None else durable
@@ -78,7 +78,7 @@ def _judge_key(
         if not search_all:
             return zoned
     if is_explained:
-        # The search says so too, where that is cheap: two judges.
+        # Cross-check with the search, but only on a small budget.
         decided["log order"] += 1
         budget = budget if search_all else min(budget, SECOND_OPINION)
     try:
@@ -91,7 +91,7 @@ def _judge_key(
     report.steps += steps
     if not is_explained:
         decided["search"] += 1
-    # The zones look at values alone, so the search may see more; the other way round one of them is wrong.
+    # The zone check uses only values, so the search may find more. If it finds less, one of them has a bug.
     if zoned and not searched:
         return [*zoned, finding("judge", key, "the zone check and the search disagree: one of them has a bug")]
     if searched and is_explained:

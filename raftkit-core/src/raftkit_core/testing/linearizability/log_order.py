@@ -1,7 +1,9 @@
-"""The order of the final log, tried first: if it explains every result and agrees with real time, it is the proof that
-was looked for, and no search is needed. That it does not explain something proves nothing: then the search decides.
+"""Tries the order of the final log as the linearization.
 
-The log is believed in nothing but the order: what each command did is worked out anew, from an absent key on.
+If that order explains every result and agrees with real time, the history is linearizable and no search is needed. If
+it does not, nothing is proved, and the search decides.
+
+Only the order is taken from the log. The effect of each command is computed again, starting from an absent key.
 """
 
 from __future__ import annotations
@@ -17,19 +19,18 @@ INFINITY = float("inf")
 
 
 class _Version:
-    """What the key held between two changes: the operation that made it (None: nothing yet), and its readers."""
+    """The state of a key between two changes. ``maker`` is the change that created it; None for the initial state."""
 
     def __init__(self, maker: Operation | None, revision: int) -> None:
         self.maker = maker
         self.revision = revision
-        """0: the key was absent."""
+        """The revision of the key; 0 if it was absent."""
         self.seers: list[Operation] = []
-        """Reads, and operations that were refused or found nothing to change."""
+        """Operations that observed this version: reads, refused writes, and writes that changed nothing."""
 
 
 def explains(operations: Sequence[Operation], durable: Sequence[DurableWrite]) -> bool:
-    """Whether the settled ``operations`` of one key are linear in the order in which ``durable``, the committed
-    commands for that key, has them."""
+    """Whether the order of ``durable``, the committed commands of one key, linearizes its settled ``operations``."""
     versions = _replayed(operations, durable)
     if versions is None:
         return False
@@ -51,7 +52,7 @@ def explains(operations: Sequence[Operation], durable: Sequence[DurableWrite]) -
 
 
 def _replayed(operations: Sequence[Operation], durable: Sequence[DurableWrite]) -> list[_Version] | None:
-    """The versions of the key as the log makes them; None if an operation was told anything else."""
+    """Replay the log into the versions of the key. Returns None if an operation's result contradicts the replay."""
     claimed = {
         operation.revision: operation
         for operation in operations
@@ -97,10 +98,13 @@ def _names_place(operation: Operation) -> bool:
 
 
 def _agrees_with_time(versions: list[_Version], of_absence: list[Operation]) -> bool:
-    """Give every change the earliest moment it can have. ``of_absence`` may have read any time the key was absent: they
-    go to the first where they are in nobody's way."""
+    """Whether the order of ``versions`` fits real time, with each change at its earliest possible moment.
+
+    ``of_absence`` are the reads that found the key absent. Each is assigned to the first absent version where it delays
+    no later operation too much.
+    """
     limits = [INFINITY] * (len(versions) + 1)
-    """By when something of this version, or of a later one, had ended."""
+    """For each version, the earliest return time of an operation on it or on a later version."""
     for place in range(len(versions) - 1, -1, -1):
         version = versions[place]
         ends = [_end(each) for each in (*version.seers, *([version.maker] if version.maker is not None else []))]

@@ -1,12 +1,12 @@
-"""The search: an order of all operations that a real register could have produced, or the proof that there is none.
+"""Searches for an order of all operations that a real register could have produced, or proves that there is none.
 
-Wing and Gong's algorithm with Lowe's memory, in the shape that porcupine made known: calls and returns of one key in a
-doubly linked list; an operation whose call comes before the first return may be next; it is lifted out, and put back
-when nothing fits behind it; (operations placed, state) that failed once is not tried again.
+This is Wing and Gong's algorithm with Lowe's memoization, as in porcupine. The calls and returns of one key are in a
+doubly linked list. An operation whose call comes before the first return may be next. It is removed from the list, and
+put back if no order of the rest fits. A pair (operations placed, state) that failed is not tried again.
 
-Two additions. A history is cut where nothing is under way, so that the sets stay small. And a write of unknown outcome
-is never placed for its own sake, only directly before an operation that needs it: wherever else it could stand, the
-history is as good without it.
+There are two additions. The history is split wherever no operation is in progress, so that the sets stay small. And a
+write of unknown outcome is placed only directly before an operation that needs its effect; anywhere else it could as
+well be left out.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from raftkit_core.testing.linearizability.history import Operation
 
 CHECK = "search"
 DEFAULT_BUDGET = 2_000_000
-"""Steps for one key: some ten seconds."""
+"""Search steps for one key. They take about ten seconds."""
 
 KEEP = -1
 ABSENT = 0
@@ -28,7 +28,7 @@ ABSENT = 0
 
 
 class OutOfBudget(Exception):
-    """The search was not finished, so nothing is known."""
+    """The search ran out of steps, so the result is undecided."""
 
 
 class _Budget:
@@ -37,7 +37,7 @@ class _Budget:
 
 
 class Move:
-    """An operation as the search sees it: which versions of the key it fits (None: all), what it makes of them."""
+    """An operation in the search. ``admits``: the versions it can run on (None: all); ``target``: the version after."""
 
     __slots__ = ("admits", "called", "operation", "returned", "target")
 
@@ -50,14 +50,14 @@ class Move:
 
 
 def search(operations: Sequence[Operation], *, budget: int = DEFAULT_BUDGET) -> tuple[list[Finding], int]:
-    """What is wrong with the settled operations of one key, and how many steps it took to know.
+    """Check the settled operations of one key. Returns the findings and the number of steps taken.
 
     Raises: OutOfBudget.
     """
     moves, unknown, versions = _compile(operations)
     left = _Budget(budget)
     segments = _segments(moves)
-    # Depth first over the segments: a frame is the ways out of one segment, found as they are asked for.
+    # Depth-first search over the segments. Each frame lazily yields the possible end states of one segment.
     seen: set[tuple[int, int, int]] = set()
     furthest = 0
     entered = {ABSENT}
@@ -113,7 +113,7 @@ class _Versions:
         return "nothing" if value is None else repr(value) + ("" if revision is UNSET else f" @{revision}")
 
     def matching(self, value: str | UnsetType | None, revision: int | UnsetType) -> frozenset[int]:
-        """Versions that may have been seen as this value (UNSET: any) at this revision (UNSET: any)."""
+        """Return the versions that match an observed value and revision. UNSET matches anything."""
         return frozenset(
             number
             for number, (its_value, its_revision) in enumerate(zip(self.values, self.revisions, strict=True))
@@ -125,7 +125,7 @@ class _Versions:
 
 
 def compile_moves(operations: Sequence[Operation]) -> tuple[list[Move], list[Move]]:
-    """The moves that must be placed, and those of unknown outcome that may be (without those nothing can need)."""
+    """Return the moves that must be placed, and the moves of unknown outcome that another move could depend on."""
     return _compile(operations)[:2]
 
 
@@ -176,7 +176,7 @@ class _Compiler:
 
     def _where_it_may_fail(self, operation: Operation, condition: frozenset[int] | None) -> frozenset[int]:
         if condition is None:
-            return frozenset()  # it had none: nothing could refuse it
+            return frozenset()  # an operation without a condition can never be refused
         vague = frozenset(number for number in condition if self._versions.revisions[number] is UNSET)
         certain = condition if operation.kind == "cas" else condition - vague
         return self._everything - certain
@@ -187,7 +187,7 @@ def _both(one: frozenset[int] | None, other: frozenset[int]) -> frozenset[int]:
 
 
 def _needed(definite: list[Move], unknown: list[Move]) -> list[Move]:
-    """Unknown writes that some other move could need. Leaving one out can make another one needless."""
+    """Keep only the unknown writes that another move could depend on. Repeats, as dropping one can free another."""
     while True:
         kept = [
             move
@@ -207,7 +207,7 @@ def _needed(definite: list[Move], unknown: list[Move]) -> list[Move]:
 
 
 def _segments(moves: list[Move]) -> list[list[Move]]:
-    """Cut where everything that began has ended. (Unknown writes never end; they are carried from cut to cut.)"""
+    """Split the moves wherever none is in progress. Unknown writes never end, so they are not part of any segment."""
     segments: list[list[Move]] = []
     last_return = float("-inf")
     for move in sorted(moves, key=lambda move: move.called):
@@ -221,7 +221,7 @@ def _segments(moves: list[Move]) -> list[list[Move]]:
 def _ways_out(
     moves: list[Move], unknown: list[Move], version: int, used: int, budget: _Budget
 ) -> Iterator[tuple[int, int]]:
-    """Every (version, unknown writes used) in which ``moves`` can leave the key, each once, found lazily."""
+    """Yield each possible state after ``moves`` once, as (version, bit set of the unknown writes used)."""
     followers, is_return, head = _event_list(moves)
     count = len(moves)
     before = [0] * len(followers)
@@ -272,7 +272,7 @@ def _ways_out(
                 continue
             entry, alternatives = followers[entry], None
             continue
-        # A return whose call is not placed, or a way out: take the last placement back and try what comes behind it.
+        # Reached a return whose call is not placed, or the end: undo the last placement and try the next choice.
         if not stack:
             return
         entry, version, used, alternatives, choice = stack.pop()
@@ -283,11 +283,14 @@ def _ways_out(
 
 
 def _event_list(moves: list[Move]) -> tuple[list[int], list[bool], int]:
-    """``followers`` of a ring: entry i is the call of move i, i + count its return, the last one the head."""
+    """Build a circular linked list of calls and returns in time order. Returns (next entries, is-return flags, head).
+
+    Entry i is the call of move i, entry i + count is its return, and the last entry is the head.
+    """
     count = len(moves)
     events = [(move.called, 0, number) for number, move in enumerate(moves)]
     events += [(move.returned, 1, number + count) for number, move in enumerate(moves)]
-    events.sort()  # at one moment calls come first: such operations are concurrent
+    events.sort()  # at equal times calls sort first, so that such operations count as concurrent
     head = 2 * count
     followers = [0] * (head + 1)
     previous = head
@@ -307,7 +310,7 @@ def _first_return(followers: list[int], is_return: list[bool], entry: int, moves
 def _with_help(
     unknown: list[Move], fits: frozenset[int], version: int, used: int, limit: float
 ) -> list[tuple[int, int]]:
-    """Unknown writes, begun by ``limit`` and not used up, that lead from ``version`` to one that ``fits``."""
+    """Find chains of unused unknown writes, called by time ``limit``, that turn ``version`` into one in ``fits``."""
     ways = []
     for number, move in enumerate(unknown):
         bit = 1 << number

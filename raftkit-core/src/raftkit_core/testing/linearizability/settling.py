@@ -1,5 +1,8 @@
-"""What a history says once its uncertain parts are settled: reads without an answer go, so does what certainly never
-happened, and the final log decides what it can about writes whose outcome nobody was told."""
+"""Prepares ("settles") a history for the checkers.
+
+Reads without a response and definitely failed operations are dropped. The final log resolves writes of unknown outcome
+where it can.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ Signature = tuple[str, str, str | UnsetType]
 
 
 def settle(operations: Iterable[Operation], durable: Sequence[DurableWrite] | None = None) -> list[Operation]:
-    """The operations a search has to place. Unknown writes are all that may still be ``unknown`` among them.
+    """Return the operations that a search must place. Only writes can still have an unknown outcome among them.
 
     With the final log, an unknown put that is not in it is dropped, and one that is in it has happened, by the time
     anybody saw a later position: it becomes ``ok`` with the revision the log gives it.
@@ -46,7 +49,7 @@ def settle(operations: Iterable[Operation], durable: Sequence[DurableWrite] | No
 
 
 def without_repeats(operations: Sequence[Operation]) -> Sequence[Operation]:
-    """What a session sent again is one operation: from its first call to its first answer."""
+    """Merge the retries of a session's write into one operation, from the first call to the first response."""
     if not any(operation.session for operation in operations):
         return operations
     whole: dict[tuple[int, int], Operation] = {}
@@ -64,7 +67,7 @@ def without_repeats(operations: Sequence[Operation]) -> Sequence[Operation]:
 
 
 def each_once(durable: Iterable[DurableWrite]) -> Iterator[DurableWrite]:
-    """The log without what a session sent again: only the first of them is carried out."""
+    """Yield the log entries without a session's duplicates, because only the first copy is applied."""
     carried_out: set[tuple[int, int]] = set()
     for entry in durable:
         if entry.session:
@@ -75,17 +78,17 @@ def each_once(durable: Iterable[DurableWrite]) -> Iterator[DurableWrite]:
 
 
 def _rank(operation: Operation) -> tuple[int, float]:
-    """Answers before everything else; a definite failure of one attempt says nothing about the others."""
+    """Sort key that prefers attempts with a response. One attempt's definite failure says nothing about the others."""
     return (["ok", "refused", "unknown", "failed"].index(operation.outcome), operation.returned)
 
 
 def signature(operation: Operation | DurableWrite) -> Signature:
-    """What tells one write from another, in a log that does not know who sent it."""
+    """Return (kind, key, value), which matches a log entry to its operation, as the log does not name the client."""
     return (operation.kind, operation.key, operation.value)
 
 
 def _places(operations: Iterable[Operation], durable: Iterable[DurableWrite]) -> dict[Signature, list[int]]:
-    """Where in the log each kind of write stands that no acknowledged operation claims."""
+    """Map each signature to the indexes of its log entries that no acknowledged write accounts for."""
     claimed = {operation.revision for operation in operations if operation.outcome == "ok" and operation.kind != "get"}
     places: dict[Signature, list[int]] = {}
     for entry in durable:
@@ -103,7 +106,7 @@ def _at(operation: Operation, index: int, bounds: _Bounds) -> Operation:
 
 
 class _Bounds:
-    """By when a position of the log had been passed: the first answer that could only be given behind it."""
+    """Upper bounds on when a log index was applied: the time of the first response that shows it or a later one."""
 
     def __init__(self, operations: Iterable[Operation]) -> None:
         seen = sorted(

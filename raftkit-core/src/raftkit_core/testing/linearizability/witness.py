@@ -1,8 +1,8 @@
-"""The witness check: the cluster says where in the log each change stands, so the order need not be searched for.
+"""The witness check: verifies the order given by the log indexes that the cluster reported, without a search.
 
-The claimed order must agree with real time and explain every result. It is linear but for sorting, finds almost
-everything, and names the two operations that contradict each other. It trusts nothing: a cluster that lies about log
-indexes is caught by the contradictions, or by the zone check and the search, which do not look at them alone.
+The claimed order must agree with real time and explain every result. Apart from sorting it takes linear time. It finds
+almost every violation, and names the two operations that contradict each other. A cluster that reports wrong log
+indexes is caught by the contradictions, or by the zone check and the search, which do not rely on indexes.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ CHECK = "witness"
 
 
 def check_witness(operations: Sequence[Operation]) -> list[Finding]:
-    """What contradicts itself in a whole history (all keys, nothing settled: definite failures are looked at too)."""
+    """Find contradictions in a whole history. It takes all keys and unsettled operations, including failed ones."""
     changes = sorted(
         (o for o in operations if o.outcome == "ok" and o.kind != "get" and o.revision is not UNSET),
         key=_revision,
@@ -45,7 +45,7 @@ def _same_index(changes: list[Operation]) -> list[Finding]:
 
 
 def _against_real_time(operations: Sequence[Operation], changes: list[Operation]) -> list[Finding]:
-    """A change that was called after somebody had been told of index i stands behind i."""
+    """Check that a change called after a response with index i has an index above i."""
     told = sorted(
         (o for o in operations if o.outcome == "ok" and o.revision is not UNSET and o.consistency != "stale"),
         key=lambda o: o.returned,
@@ -65,7 +65,7 @@ def _against_real_time(operations: Sequence[Operation], changes: list[Operation]
 
 
 class _KeyCheck:
-    """The chain of one key's versions, and its readers."""
+    """Checks the sequence of one key's versions, and the reads of them."""
 
     def __init__(self, operations: list[Operation]) -> None:
         self._key = operations[0].key
@@ -188,7 +188,7 @@ class _KeyCheck:
 
 
 def _is_vague(operation: Operation) -> bool:
-    """It may have happened, and nobody knows where: at any revision that no other claims."""
+    """Whether the operation may have taken effect at an unknown revision, that is, any that no other one claims."""
     return operation.outcome == "unknown" or (operation.outcome == "ok" and operation.revision is UNSET)
 
 

@@ -1,7 +1,7 @@
-"""Clients that put a cluster to the question: concurrent reads, writes, comparisons and deletes, every one recorded.
+"""A workload of concurrent clients that read, write, compare-and-set and delete, and record every operation.
 
-Made for the judges: values are unique, few clients meet at one key at a time, and a key is left for a fresh one before
-its history gets too long to search.
+The history is easy to check: values are unique, few clients use a key at a time, and a key is replaced by a fresh one
+before its history gets too long to search.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raftkit_core.testing.linearizability.history import Call, Header, History, 
 from raftkit_core.types.kv import KeyValue, WriteResult
 
 HOPELESS = (AccessDenied, BadCommand, ConfigError, PluginError)
-"""Errors that say the question was wrong; asking again helps nobody."""
+"""Errors that mean the request itself is wrong, so that a retry cannot help."""
 
 
 class KvClient(Protocol):
@@ -47,27 +47,27 @@ MIX: dict[Kind, int] = {"put": 4, "get": 5, "cas": 3, "delete": 1}
 """How often each kind of operation is drawn."""
 
 OpenClient = Callable[[str], KvClient]
-"""A new client, not yet entered, for the client of that name."""
+"""Creates a client for the given client name. The workload enters its ``async with`` block."""
 
 
 class Workload(msgspec.Struct, frozen=True, kw_only=True):
-    """What is asked. It ends after ``seconds`` or ``operations``, whichever comes first (None: that one never)."""
+    """Parameters of a workload. It ends after ``seconds`` or ``operations``, whichever comes first (None: no limit)."""
 
     prefix: str
-    """Where the keys are. Nobody else may write there, and nothing may be there yet."""
+    """Prefix of all keys. No key may exist under it yet, and no other client may write there."""
     seed: int = 0
     clients: int = 6
     keys: int = 4
-    """How many keys are in use at a time; with fewer, more clients meet."""
+    """How many keys are in use at a time. Fewer keys mean more contention."""
     seconds: float | None = 10.0
     operations: int | None = None
     mix: dict[Kind, int] = msgspec.field(default_factory=lambda: dict(MIX))
     consistency: Consistency = "linearizable"
     key_operations_max: int = 240
     think_s_max: float = 0.01
-    """Between two operations of a client: up to this."""
+    """Longest pause between two operations of a client, in seconds."""
     pause_s: float = 0.05
-    """After an error."""
+    """Pause after an error, in seconds."""
     final_s: float = 30.0
     """How long the last reads may take, while a cluster recovers."""
 
@@ -82,8 +82,8 @@ async def record(
 ) -> History:
     """Run the workload, then read every key once more. ``stop`` ends it early; ``history`` can be watched meanwhile.
 
-    Raises: one of :data:`HOPELESS`, whatever of the history there is. A cluster that is down is no error: it is in the
-    history.
+    Raises: one of :data:`HOPELESS`; ``history`` keeps what was recorded so far. An unavailable cluster raises nothing:
+    its errors are recorded in the history.
     """
     history = History(header=header_of(workload)) if history is None else history
     run = _Run(workload, history, clock, asyncio.Event() if stop is None else stop)
@@ -108,7 +108,7 @@ def header_of(workload: Workload) -> Header:
 
 
 class _Slot:
-    """A place whose key changes when its history is long enough."""
+    """Supplies one key at a time, and moves to a fresh key after ``limit`` operations."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -133,7 +133,7 @@ class _Run:
         self._asked = 0
 
     async def stop_in_time(self) -> None:
-        """Nobody is cut off: what is under way then is waited for, as long as the clients themselves wait."""
+        """Signal the clients to stop after the workload's time. Operations in progress are not cancelled."""
         try:
             async with asyncio.timeout(self._workload.seconds):
                 await self._stop.wait()
@@ -169,7 +169,7 @@ class _Run:
         seen: dict[str, KeyValue | None],
         chance: Random,
     ) -> bool:
-        """One operation. Whether it was answered."""
+        """Run and record one operation. Returns whether the cluster responded."""
         before = seen.get(key)
         begin, now = self._history.call, self._clock
         sent: Awaitable[Any]
@@ -211,7 +211,7 @@ class _Run:
         return result
 
     async def read_everything(self, clients: list[tuple[str, KvClient]]) -> None:
-        """Every key once more, by somebody who asks until there is an answer: what was acknowledged must be there."""
+        """Read every key once more, retrying for up to ``final_s``, so that a lost write shows in the history."""
         deadline = self._clock() + self._workload.final_s
         keys = list(self._keys)
 
@@ -227,7 +227,7 @@ class _Run:
 
 
 def call_was_answered(error: RaftError) -> bool:
-    """Whether the cluster works and just said no."""
+    """Whether ``error`` is a normal response (a failed precondition) rather than a fault."""
     return error.code == "PRECONDITION_FAILED"
 
 

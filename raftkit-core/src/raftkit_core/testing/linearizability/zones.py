@@ -1,4 +1,4 @@
-"""The zone check: decides a register with reads and writes of unique values in O(n log n).
+"""The zone check: decides in O(n log n) whether reads and writes of unique values are linearizable.
 
 Gibbons and Korach: a write and the reads of its value form a *cluster*. ``first_end`` is when the first of them had
 ended, ``last_start`` when the last of them began. Cluster A must come before B if something of A had ended before
@@ -24,7 +24,7 @@ INFINITY = float("inf")
 
 
 class Cluster:
-    """The operations of one value, which ``None`` is for a key that was not written yet."""
+    """The write of one value and its reads. ``write`` is None for the initial, absent state."""
 
     __slots__ = ("first_end", "first_ended", "last_start", "last_started", "write", "write_started")
 
@@ -58,7 +58,7 @@ def can_decide(operations: Sequence[Operation]) -> bool:
 
 
 def check_zones(operations: Sequence[Operation]) -> list[Finding]:
-    """What is wrong with the settled operations of one key, which must be ones :func:`can_decide` accepts."""
+    """Check the settled operations of one key. :func:`can_decide` must be true for them."""
     clusters: dict[str | None, Cluster] = {None: Cluster(None)}
     for operation in operations:
         if operation.kind == "put":
@@ -76,7 +76,7 @@ def check_zones(operations: Sequence[Operation]) -> list[Finding]:
                     finding(CHECK, operation.key, "a value was read before it was written", operation, cluster.write)
                 ]
             cluster.add(operation)
-    # An unknown write nobody saw has no end and forces nothing.
+    # An unknown write that no read saw has no end time, so it constrains nothing.
     return _conflicts([cluster for cluster in clusters.values() if cluster.first_end != INFINITY])
 
 

@@ -1,4 +1,4 @@
-"""Runs the commands that an engine emits, and checks its answers against the rules."""
+"""Runs the commands that an engine emits, and checks its responses against the rules."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""What the parts of an engine ring share: virtual time, random streams, nodes, cut connections and the invariants."""
+"""What the parts of an engine harness share: virtual time, random streams, nodes, cut connections and the
+invariants.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ from raftkit_core.testing.simulation.script import EngineActionKind
 from raftkit_core.types.ids import NodeId, RequestId
 
 MAX_STEPS = 100_000
-"""V10: about twenty times the steps of an ordinary run. Finds messages that cause each other without end."""
+"""Limit for V10 (every run ends): about twenty times the steps of an ordinary run. Detects endless message loops."""
 
 
 class HarnessEnvironment(ABC):
@@ -59,7 +61,7 @@ class HarnessEnvironment(ABC):
 
     @abstractmethod
     def spring(self, kind: EngineActionKind, each: HarnessNode) -> None:
-        """Trigger an ambush that waits for ``kind``, which has just happened to ``each``."""
+        """Trigger the ambush (a fault timed to an event) that waits for ``kind``, which just happened to ``each``."""
 
     def stream(self, name: str) -> random.Random:
         """The random stream for one purpose. Draws from it do not affect other streams."""

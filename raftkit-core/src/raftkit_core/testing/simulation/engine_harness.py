@@ -39,15 +39,15 @@ class EngineHarness(HarnessEnvironment):
     def __init__(self, scenario: EngineScenario) -> None:
         super().__init__(scenario)
         self.dead: set[NodeId] = set()
-        """Nodes that never start again."""
+        """Nodes that stay down for the rest of the run."""
         self.armed: list[tuple[EngineAction, float]] = []
-        """Ambushes that still wait, and until when."""
+        """Pending ambushes (faults that wait for an election or a snapshot installation), with their deadlines."""
         self._trace = blake2b(digest_size=16)
         self._disks = HarnessDisks(self)
         self._commands = HarnessCommands(self)
         step_down_s = (self.config.leader_lease_ms + self.config.election_timeout_max_ms) / 1000
         self._patience = step_down_s * (1 + scenario.clock_drift) + 2 * TICK
-        """V14: how long a leader may lead without a quorum."""
+        """Seconds that a leader may go on without a quorum before it violates V14 (it steps down in time)."""
         drift = scenario.clock_drift
         for each in self.nodes.values():
             clock = self.stream(f"clock {each.id}")
@@ -83,9 +83,9 @@ class EngineHarness(HarnessEnvironment):
             self._restart(each)
 
     def settle(self, seconds: float = 20.0, *, dead: frozenset[NodeId] = frozenset()) -> Engine:
-        """End all faults and wait until all nodes but ``dead`` hold the same. Returns the leader.
+        """End all faults and wait until all nodes but ``dead`` have converged. Returns the leader.
 
-        Raises: InvariantBroken (V1) after ``seconds``.
+        Raises: InvariantBroken (V1, no convergence) after ``seconds``.
         """
         self.faults = msgspec.structs.replace(
             NO_FAULTS,
@@ -163,7 +163,7 @@ class EngineHarness(HarnessEnvironment):
         self.invariants.ticked(each, self.now, self._patience)
 
     def spring(self, kind: EngineActionKind, each: HarnessNode) -> None:
-        """Trigger an ambush that waits for ``kind``. The fault happens after this step."""
+        """Trigger the ambush (a fault timed to an event) that waits for ``kind``. The fault happens after this step."""
         for place, (action, until) in enumerate(self.armed):
             if action.kind == kind and until > self.now:
                 del self.armed[place]
@@ -272,8 +272,10 @@ def _part(ring: EngineHarness, draw: random.Random, node_id: str, count: int, un
 
 
 def ambush(ring: EngineHarness, action: EngineAction, node_id: str) -> None:
-    """Cause the fault of an ambush at ``node_id``. If the action names another node, partition these two from the
-    rest."""
+    """Inject the fault of a triggered ambush at ``node_id``.
+
+    If the action names another node, partition these two from the rest.
+    """
     draw = random.Random(action.pick)
     ring.seen[action.kind] += 1
     until = ring.now + draw.uniform(0.6, 2.0)

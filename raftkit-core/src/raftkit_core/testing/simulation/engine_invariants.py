@@ -1,4 +1,4 @@
-"""The rules of the engine ring that need whole messages or engines.
+"""The rules of the engine harness that need whole messages or engines.
 
 :class:`~.invariants.Invariants` checks the disks. This class also remembers what each node sent (acknowledged leases
 and entries, answered reads) and checks the engine against it.
@@ -38,7 +38,7 @@ class HarnessInvariants(Invariants):
         self._single_term = single_term_leader
         self.seen: Counter[str] = Counter()
         self.holds: dict[NodeId, float] = {}
-        """Until when a node has promised not to vote, on its own clock."""
+        """Until when each node has promised not to vote, on its own clock."""
         self.acks: dict[tuple[NodeId, LeaderId], int] = {}
         """The greatest index that a node acknowledged to a leader."""
         self.told = -1
@@ -60,8 +60,9 @@ class HarnessInvariants(Invariants):
         raise InvariantBroken(f"{name} at {node.id}: {detail}")
 
     def begun(self, node: Watched) -> None:
-        """A process starts. S17: entries that it acknowledged are still there, unless a greater leader removed them.
-        S3, S8, S9: vote and log are as they were written."""
+        """Check a starting process. S17: entries that it acknowledged are still there, unless a greater leader removed
+        them. S3, S8, S9: its vote and log are as they were written.
+        """
         disk = node.disk
         for (node_id, leader_id), index in self.acks.items():
             if node_id == node.id and index > index_of(disk.last_log_id) and disk.vote.leader_id <= leader_id:
@@ -157,23 +158,27 @@ class HarnessInvariants(Invariants):
     # --- followers --------------------------------------------------------------------------------------------------
 
     def promised(self, node: Watched, leader_id: LeaderId, matching: LogId | None) -> None:
-        """A node acknowledges entries."""
+        """Record that a node acknowledged the entries up to ``matching`` to a leader."""
         key = (node.id, leader_id)
         self.acks[key] = max(self.acks.get(key, -1), index_of(matching))
 
     def followed(self, node: Watched, leader_id: LeaderId, hold_until: float, at: float) -> None:
-        """A node answers a leader whose message arrived ``at``. It follows no other leader until ``hold_until``."""
+        """Record that a node accepted a leader's message that arrived ``at``. It must not vote before
+        ``hold_until``.
+        """
         self.holds[node.id] = max(self.holds.get(node.id, 0.0), hold_until)
         key = (node.id, leader_id)
         self.followed_at[key] = max(self.followed_at.get(key, -1.0), at)
 
     def handing_over(self, node: Watched) -> None:
-        """A leader asks another node to campaign, with its own vote as proof."""
+        """Record that a leader started a leadership transfer, which lets voters ignore its lease."""
         assert node.engine is not None
         self.handed_over.add(node.engine.vote.leader_id)
 
     def truncating(self, node: Watched, since: int) -> None:
-        """S11. S17: acknowledged entries are removed only under a greater leader."""
+        """Check a truncation. S11: no committed entry is removed. S17: acknowledged ones only under a greater
+        leader.
+        """
         super().truncating(node, since)
         disk = node.disk
         covered = -1 if disk.snapshot is None else index_of(disk.snapshot.last_log_id)
@@ -206,7 +211,8 @@ class HarnessInvariants(Invariants):
 
     def check_membership(self, node: Watched) -> None:
         """S18: the effective membership is the last in the log. A leader has at most one uncommitted membership.
-        Neighbours share a configuration."""
+        Consecutive memberships share a configuration.
+        """
         engine = node.engine
         assert engine is not None
         if engine.is_installing:
@@ -266,7 +272,7 @@ class HarnessInvariants(Invariants):
     # --- reads ------------------------------------------------------------------------------------------------------
 
     def wrote(self, index: int) -> None:
-        """A leader has applied ``index``, so its client may know the result."""
+        """Record that a leader has applied ``index``, so that its client may know the result."""
         self.told = max(self.told, index)
 
     def read(self, node: Watched, at: LogId, asked: AskedRead, clocks: Mapping[NodeId, float]) -> None:

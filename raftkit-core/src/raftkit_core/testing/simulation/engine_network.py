@@ -1,4 +1,4 @@
-"""Requests between the engines of a ring: calls over connections that delay, lose, repeat and reorder messages."""
+"""Requests between the engines of a harness: calls over connections that delay, lose, repeat and reorder messages."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ TIMEOUT = 0.4
 
 
 class HarnessWires:
-    """Connections between nodes. Each request gets one answer or one failure."""
+    """Connections between nodes. Each request gets one response or one failure."""
 
     def __init__(self, ring: HarnessEnvironment) -> None:
         self.ring = ring
@@ -122,7 +122,7 @@ MAX_ENTRIES = 6
 
 
 class HarnessRequests:
-    """Turns commands into requests, and passes the answers to the engine."""
+    """Turns commands into requests, and passes the responses to the engine."""
 
     def __init__(self, ring: HarnessEnvironment) -> None:
         self.ring = ring

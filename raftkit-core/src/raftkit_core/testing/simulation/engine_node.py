@@ -1,4 +1,4 @@
-"""A node of the engine ring: its durable disk, and the state that a crash removes."""
+"""A node of the engine harness: its durable disk, and the state that a crash removes."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class HarnessNode:
 
     @property
     def held(self) -> LogId | None:
-        """The end of the log in memory, or of the published snapshot."""
+        """The last log id of the log in memory or of the published snapshot, whichever is greater."""
         last = self.log[max(self.log)].log_id if self.log else self.disk.purged
         return max_log_id(last, None if self.disk.snapshot is None else self.disk.snapshot.last_log_id)
 

@@ -1,4 +1,4 @@
-"""Runs a scenario on the engine ring, with the recovery after its faults."""
+"""Runs a scenario on the engine harness, with the recovery after its faults."""
 
 from __future__ import annotations
 
@@ -45,8 +45,10 @@ def run(scenario: EngineScenario) -> SeedReport:
 
 
 def play(ring: EngineHarness) -> None:
-    """Play the actions, then check the recovery: V1 and V4 (no writes), V11 (no election), V2 (writes and reads
-    succeed). Unless the ending is "all", only a quorum takes part (V3).
+    """Play the actions, then check the recovery.
+
+    The nodes converge without new writes (V1, V4), no further election happens (V11), and writes and reads succeed
+    (V2). Unless the ending is "all", only a quorum takes part (V3).
 
     Raises: InvariantBroken.
     """

@@ -1,4 +1,4 @@
-"""Scenarios of the engine ring, drawn from a seed."""
+"""Scenarios of the engine harness, drawn from a seed."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from raftkit_core.testing.simulation.script import (
 
 
 class EngineScenario(Scenario, frozen=True, kw_only=True):
-    """A run of the engine ring."""
+    """A run of the engine harness."""
 
     actions: list[EngineAction]
     seconds: float = 15.0
@@ -30,13 +30,13 @@ class EngineScenario(Scenario, frozen=True, kw_only=True):
     clock_drift: float = 0.0
     """The largest share by which a clock runs fast or slow."""
     clock_extremes: bool = False
-    """Every clock has the largest drift, in one direction or the other."""
+    """If true, every clock has the largest drift, either fast or slow."""
     in_step: bool = False
-    """All clocks tick at the same moment."""
+    """If true, all nodes tick at the same moment."""
     logs_to_keep: int = 4
     snapshot_every: int = 25
     purge_at_end: bool = False
-    """The last leader purges its whole log before the recovery. It must still find its followers."""
+    """If true, the last leader purges its whole log before the recovery. It must still catch its followers up."""
 
 
 _RATES: dict[str, dict[str, float]] = {

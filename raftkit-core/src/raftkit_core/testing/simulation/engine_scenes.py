@@ -1,4 +1,4 @@
-"""Difficult scenes for the engine ring.
+"""Hand-picked fault sequences ("scenes") for the engine harness.
 
 Random faults rarely coincide: a bug that needs an unreplicated tail, a lost leader and a purge takes hundreds of seeds.
 A scene combines them, and draws nodes, times and amounts.
@@ -13,7 +13,7 @@ from raftkit_core.testing.simulation.script import FOLLOWER, LEADER, EngineActio
 
 
 class EngineStage(Stage[EngineAction]):
-    """Adds repeated actions, and reads around the end of a lease."""
+    """A stage with helpers for repeated actions, and for reads around the end of a lease."""
 
     def do(self, at: float, kind: EngineActionKind, node: str = "", *, count: int = 0, for_s: float = 0.0) -> None:
         pick = self.draw.randrange(1 << 30)
@@ -72,7 +72,7 @@ def _deposed(stage: EngineStage) -> float:
     lasts = draw.uniform(0.9, 2.4)
     deaf = draw.choice((0.0, 0.0, 0.05, 0.2))
     if deaf:
-        stage.do(0.0, "deafen", LEADER, for_s=deaf + 0.02)  # its messages arrive, the answers do not
+        stage.do(0.0, "deafen", LEADER, for_s=deaf + 0.02)  # its messages arrive, the responses do not
         stage.some(2, 0.0, deaf, "write", most=9)
     elif stage.chance(0.4):
         deaf = 0.6
@@ -94,7 +94,7 @@ def _deposed(stage: EngineStage) -> float:
 
 
 def _moving_sides(stage: EngineStage) -> float:
-    """Several partitions, each with the current leader in the minority."""
+    """Partition the cluster several times, each time with the current leader in the minority."""
     draw = stage.draw
     at = 0.0
     for _ in range(draw.randint(2, 4)):
@@ -235,7 +235,7 @@ def _lease(stage: EngineStage) -> float:
 
 
 def _hand_over(stage: EngineStage) -> float:
-    """Leadership moves from node to node. Answers to a leader arrive when it leads again."""
+    """Leadership moves from node to node. Responses to a leader arrive when it leads again."""
     draw = stage.draw
     at = 0.0
     for _ in range(draw.randint(3, 7)):

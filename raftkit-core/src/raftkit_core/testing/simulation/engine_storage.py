@@ -1,4 +1,4 @@
-"""Disks and state machines of an engine ring: log writes, applied entries, snapshots."""
+"""Disks and state machines of an engine harness: log writes, applied entries, snapshots."""
 
 from __future__ import annotations
 

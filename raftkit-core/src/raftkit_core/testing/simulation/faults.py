@@ -23,11 +23,11 @@ WALL_JUMPS = (-10 * 365 * 86_400.0, -3600.0, 3600.0, 10 * 365 * 86_400.0)
 """Steps by which a wall clock is set, in seconds."""
 _BETWEEN_NODES = frozenset({"partition", "isolate", "cut", "hold", "flap"})
 BESIDES = frozenset({"crash", "power_loss", "elect", "transfer", "snapshot", "purge", "set_wall"})
-"""Faults that other nodes may have while a copy runs."""
+"""Faults that other nodes may have while a second process runs on a copy of one node's disk."""
 ELECTION_SECONDS = 1.5
-"""Both processes run at least this long, so that a leader can be elected."""
+"""Seconds that a node and its copy both run at least, so that a leader can be elected."""
 CALM_SECONDS = 3.0
-"""If there is no leader after this time, no copy is started."""
+"""If there is no leader after this many seconds, the copy of a node is not started."""
 
 
 class FaultPlayer(SimOperator):
@@ -38,7 +38,7 @@ class FaultPlayer(SimOperator):
         self.copies = CopyScenes(self)
         self.missed_rejoin = MissedRejoin(self)
         self._armed: list[tuple[RuntimeAction, float]] = []
-        """Ambushes that still wait, and until when."""
+        """Pending ambushes (faults that wait for an election or a snapshot installation), with their deadlines."""
         self._context = copy_context()
         sim.oracle.on_moment = self._spring
 
@@ -195,7 +195,7 @@ class FaultPlayer(SimOperator):
         return random.randint(0, max(0, (len(self.sim.ids) - 1) // 2 - 1))
 
     def _spring(self, moment: str, node: NodeId) -> None:
-        """Trigger an ambush that waits for ``moment``, which is happening to ``node``."""
+        """Trigger the ambush (a fault timed to an event) that waits for ``moment``, which is happening to ``node``."""
         sim = self.sim
         for place, (action, until) in enumerate(self._armed):
             if action.kind != f"ambush_{moment}" or until < sim.now:
@@ -295,7 +295,7 @@ class CopyScenes:
         self._task = self._player.spawn(self._play(node, lasts, random), f"copy of {node}")
 
     async def finish(self) -> None:
-        """Wait until the current copy has ended."""
+        """Wait until the running *copy* fault has ended."""
         if self._task is not None and not self._task.done():
             await asyncio.wait([self._task])
 
@@ -317,7 +317,7 @@ class CopyScenes:
             player.calm_disks()
 
     async def _two(self, node: NodeId, leader: NodeId, lasts: float, random: Random) -> None:
-        """Run both processes.
+        """Run the node and its copy side by side.
 
         Some voters do not hear the leader. Together with the copy they would be a majority that lacks acknowledged
         writes. Then the leader usually crashes, so that another node must be elected.

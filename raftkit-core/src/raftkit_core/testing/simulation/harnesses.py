@@ -1,4 +1,4 @@
-"""The two rings with the same interface, and the events that must occur in enough seeds."""
+"""The two harnesses with the same interface, and the events that must occur in enough seeds."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ class Plan(Protocol):
 
 
 class Harness:
-    """``seconds`` is the default length of a scenario. The ``important`` events must each occur at least once in
-    ``judged_from`` seeds."""
+    """One simulation harness. ``seconds`` is the default length of a scenario.
+
+    The ``important`` events must each occur at least once in ``judged_from`` seeds.
+    """
 
     def __init__(
         self,

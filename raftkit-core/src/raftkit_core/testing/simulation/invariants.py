@@ -1,4 +1,4 @@
-"""The rules that are checked on the disks after every step of the engine ring.
+"""The rules that are checked on the disks after every step of the engine harness.
 
 Their numbers (S1, S2, …) are explained in :mod:`.rules`. Most are the properties of the Raft paper, figure 3.
 """
@@ -64,7 +64,7 @@ class Watched(Protocol):
 
 
 class Invariants:
-    """Checks each step against the whole run so far."""
+    """Checks each step of the engine harness against everything recorded earlier in the run."""
 
     def __init__(self, nodes: Mapping[NodeId, Watched], *, single_term_leader: bool = False) -> None:
         self._nodes = nodes
@@ -96,7 +96,9 @@ class Invariants:
         return node.engine.effective
 
     def established(self, node: Watched, vote: Vote) -> None:
-        """``node`` becomes the leader of ``vote``. S1, S2, S7."""
+        """``node`` becomes the leader of ``vote``. S1: no other node leads with it. S2: a quorum granted it, and it is
+        durable. S7: the node has all committed entries.
+        """
         members = self.members_of(node)
         leader_id = vote.leader_id
         first = self.leaders.setdefault(leader_id, node.id)
@@ -121,7 +123,9 @@ class Invariants:
     # --- the log ----------------------------------------------------------------------------------------------------
 
     def appended(self, node: Watched, entries: Iterable[Entry]) -> None:
-        """``entries`` become durable. S8: a log id identifies one entry with one predecessor. S9."""
+        """``entries`` become durable. S8: a log id identifies one entry with one predecessor. S9: the log has no gap,
+        and its leader ids never decrease.
+        """
         disk = node.disk
         for entry in entries:
             prev = disk.entries.get(entry.index - 1)
@@ -158,7 +162,7 @@ class Invariants:
         self._require(follows, "S9", node, f"keeps {first} behind {upto}, up to which it purged")
 
     def acknowledged(self, node: Watched, vote: Vote, matching: LogId | None) -> None:
-        """``node`` acknowledges all entries up to ``matching`` under ``vote``. S15."""
+        """``node`` acknowledges all entries up to ``matching`` under ``vote``. S15: entries and vote are durable."""
         disk = node.disk
         self._require(vote_ge(disk.vote, vote, False), "S15", node, f"answers under {vote}, its disk holds {disk.vote}")
         if matching is not None:
@@ -168,7 +172,8 @@ class Invariants:
 
     def committing(self, node: Watched, before: LogId | None, upto: LogId) -> None:
         """``node`` raises its commit index. S5: a leader commits what a quorum holds, other nodes what a leader has
-        committed. S6."""
+        committed. S6: the committed entry at an index never changes.
+        """
         engine = node.engine
         assert engine is not None
         if engine.is_leader:
@@ -199,12 +204,12 @@ class Invariants:
         return self.members_of(node).is_quorum(self._holders(upto))
 
     def applied(self, node: Watched, index: int, digest: int) -> None:
-        """The state machine of ``node`` has applied ``index``, with ``digest``. S12."""
+        """The state machine of ``node`` has applied ``index``. S12: its ``digest`` equals that of the other nodes."""
         first = self.digests.setdefault(index, digest)
         self._require(first == digest, "S12", node, f"its state at {index} differs from that of another node")
 
     def check_pointers(self, node: Watched) -> None:
-        """S13 in memory and on the disk."""
+        """S13: purged ≤ snapshot ≤ committed in memory, and purged ≤ snapshot on the disk."""
         engine, disk = node.engine, node.disk
         if engine is not None:
             engine.state.check()

@@ -1,6 +1,6 @@
-"""Rule S34 on places, derived from the committed log by the simplest code that can say it.
+"""A simple model of locks, built from the committed log, for rule S34 (locks are granted in order, within limits).
 
-It shares nothing with ``state_machine/places`` but the entries.
+It shares no logic with the real lock table, only the command types.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class _Place(msgspec.Struct):
 
 
 class LockRules:
-    """All places as of ``index``, in the order in which they were entered."""
+    """All lock requests as of ``index``, in the order of their log entries."""
 
     def __init__(self, trace: Trace, breach: Callable[[str, NodeId, str], None]) -> None:
         self._trace = trace
@@ -74,7 +74,7 @@ class LockRules:
                 place.slot = min(set(range(len(held))) - {each.slot for each in held if each is not place})
 
     def look_at(self, node: NodeId, applied_index: int, places: LockTable) -> None:
-        """S34: the places of ``node`` are those that follow from the log."""
+        """S34: the lock requests of ``node``, with their tokens and slots, are those that follow from the log."""
         if applied_index != self.index:
             return
         due = {place.id: (place.token, place.slot) for place in self._places}

@@ -20,9 +20,11 @@ ELECTS_WITHIN = 20
 
 
 class MissedRejoin:
-    """Of five voters, one is *late*: it is down while two others are *renewed*, one after the other. Then the last two
-    fail and the late one returns. Before the three must elect a leader, the old stores of the renewed nodes may run
-    again, or a copy of a new one."""
+    """Of five voters, one is *late*: it is down while two others are *renewed* (get new stores), one after the other.
+
+    Then the last two fail and the late one returns. Before the three must elect a leader, the old stores of the renewed
+    nodes may run again, or a copy of a new one.
+    """
 
     def __init__(self, operator: SimOperator) -> None:
         self._operator = operator
@@ -105,7 +107,7 @@ class MissedRejoin:
         return is_kept
 
     async def _require_commit(self, late: NodeId, left: list[NodeId]) -> None:
-        """V17."""
+        """V17: the nodes ``left`` must elect a leader and commit in time, although ``late`` missed the rejoins."""
         sim = self._sim
         limit = ELECTS_WITHIN * (sim.config.leader_lease_ms + sim.config.election_timeout_max_ms) / 1000
 

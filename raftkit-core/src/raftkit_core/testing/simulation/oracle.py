@@ -1,6 +1,6 @@
 """Checks a simulated cluster from outside: what is durable, what a node sends, what it applies. Engines are not asked.
 
-Each check names its rule (S1 to S33, see :mod:`.rules`) and looks only at what one step changed. Promises are
+Each check names its rule (see :mod:`.rules`) and looks only at what one step changed. Votes and acknowledgements are
 remembered for the whole run, across crashes.
 """
 
@@ -69,7 +69,7 @@ class DiskRules(CommitRules, DiskObserver):
                 acks[leader_id] = since - 1
 
     def disk_purge(self, disk: SimDisk, upto: LogId) -> None:
-        """S25, S13: only entries that a durable snapshot or state machine covers."""
+        """S25, S13: a purge removes only entries that a durable snapshot or state machine covers."""
         self._trace.event("disk", disk.node_id, ("purge", str(upto)))
         self._trace.seen("log.purged")
         if disk.last_log_id == upto:
@@ -101,7 +101,7 @@ class DiskRules(CommitRules, DiskObserver):
         self._trace.event("disk", disk.node_id, at, f"{at}{stamp}")
 
     def _membership_appended(self, disk: SimDisk, entry: Entry) -> None:
-        """S18: memberships change one at a time, and neighbours share a configuration."""
+        """S18: memberships change one at a time, and consecutive ones share a configuration."""
         before_id, before = self._last_membership(disk)
         if not before.configs:
             return
@@ -124,7 +124,9 @@ class DiskRules(CommitRules, DiskObserver):
         return members.is_quorum(self._members_that(lambda _, disk: disk.holds(log_id)))
 
     def disk_committed(self, disk: SimDisk, committed: LogId) -> None:
-        """S5, S6, S13, S14."""
+        """Check a saved commit index: it never decreases (S14), is not beyond the log (S13), was committed by a leader
+        (S5), and names the same entry as on other nodes (S6).
+        """
         if log_id_lt(committed, disk.committed):
             self.breach("S14", disk.node_id, f"saves {committed} as committed after {disk.committed}")
         if committed.index > index_of(disk.last_log_id):
@@ -142,7 +144,9 @@ class DiskRules(CommitRules, DiskObserver):
             self._trace.seen("store.retired")
 
     def disk_snapshot(self, disk: SimDisk, meta: SnapshotMeta) -> None:
-        """S14, S6, S24."""
+        """Check a published snapshot: it is not older than the last one (S14), and ends at the committed entry
+        (S24).
+        """
         self._trace.event("disk", disk.node_id, ("snapshot", str(meta.last_log_id)))
         last = meta.last_log_id
         if log_id_lt(last, disk.snapshot_last):
@@ -163,7 +167,7 @@ class DiskRules(CommitRules, DiskObserver):
         self.breach("S16", disk.node_id, "a write begins while another is under way")
 
     def check_pointers(self, node: NodeId) -> None:
-        """S13 on the disk."""
+        """S13: on the disk, the purged index is not beyond the snapshot (or durable state machine), nor the log."""
         disk = self._disks[node]
         covered = index_of(disk.snapshot_last)
         if disk.machine is not None:
@@ -175,7 +179,7 @@ class DiskRules(CommitRules, DiskObserver):
 
 
 class WireRules(CommitRules):
-    """Called by the network with every request and answer before it is delivered."""
+    """Called by the network with every request and response before it is delivered."""
 
     def asks(self, src: NodeId, dst: NodeId, kind: Kind, message: Any) -> None:
         disk = self._disks[src]
@@ -244,13 +248,15 @@ class WireRules(CommitRules):
             self._reports(src, disk, answer.vote)
 
     def _reports(self, src: NodeId, disk: SimDisk, vote: Vote) -> None:
-        """``src`` reports ``vote`` in a refusal or conflict. S15."""
+        """``src`` reports ``vote`` in a refusal or conflict. S15: that vote is durable."""
         if not vote_ge(disk.held_vote, vote, self._single_term_leader):
             self.breach("S15", src, f"reports {vote}, its disk holds {disk.vote}")
         self._check_alive(src, disk, "answers")
 
     def _voted(self, src: NodeId, disk: SimDisk, request: VoteRequest, answer: VoteResponse) -> None:
-        """``src`` answers a vote request. S3, S15."""
+        """``src`` responds to a vote request. If it grants it, the candidate's log is not shorter (S3), and the vote is
+        durable (S15).
+        """
         if not answer.granted:
             greater = answer.vote != request.vote and vote_ge(answer.vote, request.vote, self._single_term_leader)
             reason = "vote" if greater else "log" if log_id_lt(request.last_log_id, answer.last_log_id) else "lease"
@@ -272,7 +278,7 @@ class WireRules(CommitRules):
         self.grants.setdefault(vote.leader_id, {})[member_of(src)] = None
 
     def _acknowledged(self, src: NodeId, disk: SimDisk, vote: Vote, matching: LogId | None) -> None:
-        """``src`` acknowledges all entries up to ``matching``. S15."""
+        """``src`` acknowledges all entries up to ``matching``. S15: they and the vote are durable."""
         durable = disk.held_vote
         if not vote_ge(durable, vote, self._single_term_leader):
             self.breach("S15", src, f"answers under {vote}, its disk holds {durable}")
@@ -288,7 +294,9 @@ class WireRules(CommitRules):
         self.said[said] = max(matching.index, self.said.get(said, -1))
 
     def _established(self, node: NodeId, vote: Vote) -> None:
-        """``node`` sends its first message as leader. S1, S2, S7."""
+        """``node`` sends its first message as leader. S1: no other node leads with ``vote``. S2: a quorum granted it,
+        and it is durable. S7: the node has all committed entries.
+        """
         leader_id = vote.leader_id
         self.leaders[leader_id] = node
         self._led_in[leader_id] = self._disks[node].life
@@ -313,7 +321,7 @@ class WireRules(CommitRules):
             known = self.committed.get(index)
             held = disk.entry_at(index)
             if known is None or self.committed_under[index] >= leader_id:
-                continue  # a lower leader that is late may lack what a greater one committed
+                continue  # an older leader that starts late may lack what a newer one committed
             if held is None or held.log_id != known.log_id:
                 at = None if held is None else held.log_id
                 self.breach("S7", node, f"leads as {leader_id} with {at} where {known.log_id} is committed")
@@ -321,10 +329,10 @@ class WireRules(CommitRules):
 
 
 class Oracle(DiskRules, WireRules):
-    """All checks of the runtime ring."""
+    """All checks of the runtime harness."""
 
     def leases(self, holders: Sequence[NodeId]) -> None:
-        """S22: ``holders`` would now answer reads by lease."""
+        """S22: at most one node holds a read lease. ``holders`` are the nodes that would now serve reads by lease."""
         if len(holders) > 1:
             self.breach("S22", holders[0], f"{holders} hold a read lease at one moment")
 

@@ -1,4 +1,4 @@
-"""What the oracle records of a run, and the rules on committed and applied entries: S5, S6, S12, S15.
+"""What the oracle records of a run, and its checks of committed and applied entries.
 
 Disks, connections and state machines are identified by process. A copy of a node is a second process of the same
 member: its acknowledgements count for that process alone, its votes and entries count once for the member.
@@ -59,7 +59,9 @@ class OracleRecords:
         """Called after every breach."""
         self.leaders: dict[LeaderId, NodeId] = {}
         self._led_in: dict[LeaderId, int] = {}
-        """The life of the leader's disk when it was elected. After a restart the node does not lead any more."""
+        """The ``life`` (crash count) of the leader's disk when it was elected. After a restart the node no longer
+        leads.
+        """
         self.grants: dict[LeaderId, dict[NodeId, None]] = {}
         self.chain: dict[LogId, tuple[LogId | None, int]] = {}
         self.committed: dict[int, Entry] = {}
@@ -132,7 +134,7 @@ class CommitRules(OracleRecords):
     """Learns what is committed from leaders, and from nodes that save or apply it."""
 
     def _commit_told(self, leader: NodeId, vote: Vote, commit: LogId) -> None:
-        """A leader sends its commit index. S5, S6."""
+        """A leader sends its commit index. S5: a quorum holds the entry. S6: no other entry was committed there."""
         if self._commit_told_last == (leader, commit):
             return
         self._commit_told_last = (leader, commit)
@@ -145,7 +147,7 @@ class CommitRules(OracleRecords):
         self._check_quorum(leader, vote.leader_id, commit)
 
     def _check_quorum(self, leader: NodeId, leader_id: LeaderId, commit: LogId) -> None:
-        """S5: an entry of the leader's own term, durable on a quorum."""
+        """S5: a leader commits only an entry of its own term that is durable on a quorum."""
         if commit.leader_id != leader_id:
             if not self._committed_by_its_own(commit, leader):
                 self.breach("S5", leader, f"{leader_id} commits {commit} of another leader")
@@ -196,8 +198,9 @@ class CommitRules(OracleRecords):
         self.breach("S5", node, f"takes {upto} for committed, which no leader told it, nor a quorum if it led itself")
 
     def _ends_of(self, leader_id: LeaderId, since: LogId) -> Iterator[LogId]:
-        """``since`` if it is the leader's own, and the last entries of that leader on each disk. A quorum holds one of
-        these."""
+        """Yield the candidates for an entry by which ``leader_id`` committed ``since``: ``since`` itself if it is that
+        leader's, and the leader's last entry on each disk.
+        """
         if since.leader_id == leader_id:
             yield since
         for disk in self._disks.values():
@@ -225,7 +228,7 @@ class CommitRules(OracleRecords):
         return None if disk.snapshot is None else disk.snapshot[0].membership.membership
 
     def _committed(self, node: NodeId, entry: Entry) -> None:
-        """``node`` treats ``entry`` as committed. S6."""
+        """``node`` treats ``entry`` as committed. S6: no other entry was committed at its index."""
         index = entry.log_id.index
         known = self.committed.get(index)
         if known is None:
@@ -237,7 +240,8 @@ class CommitRules(OracleRecords):
             self.breach("S6", node, f"commits {entry.log_id}, elsewhere {known.log_id} is committed")
 
     def applying(self, node: NodeId, before: int, log: Sequence[Entry], results: Mapping[int, Any]) -> None:
-        """The state machine of ``node`` applied ``log`` after the index ``before``. S6, S12, S15.
+        """The state machine of ``node`` applied ``log`` after the index ``before``. The entries are the committed ones
+        (S6), durable on this node (S15), and applied in order with the same results on every node (S12).
 
         Only blank and membership entries may be missing in between.
         """
@@ -287,7 +291,7 @@ class CommitRules(OracleRecords):
         return self.digests.get(index, 0)
 
     def applied(self, node: NodeId, at: LogId, state: str | None) -> None:
-        """The state machine of ``node`` has applied ``at``. ``state`` is its digest. S12, S24."""
+        """The state machine of ``node`` has applied ``at``. S12: its digest ``state`` equals that of other nodes."""
         if state is None:
             return
         first = self.states.setdefault(at.index, state)
@@ -295,7 +299,7 @@ class CommitRules(OracleRecords):
             self.breach("S12", node, f"its state at {at} differs from that of another node")
 
     def system_applied(self, node: NodeId, at: LogId, state: int) -> None:
-        """The system state machine of ``node`` (sessions, cluster time) has applied ``at``. S12."""
+        """The system state machine (sessions, cluster time) of ``node`` has applied ``at``. S12: all nodes agree."""
         if self.system_states.setdefault(at.index, state) != state:
             self.breach("S12", node, f"its sessions or its cluster time at {at} differ from those of another node")
 

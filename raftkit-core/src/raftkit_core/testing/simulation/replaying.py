@@ -21,7 +21,7 @@ def run_one(ring: str, scenario: Any, mutant: str | None = None) -> SeedReport:
 def replay(ring: str, scenario: str | bytes, *, mutant: str | None = None) -> SeedReport:
     """Run a saved scenario.
 
-    Raises: msgspec.ValidationError for invalid text; KeyError for an unknown ring or mutant.
+    Raises: msgspec.ValidationError for invalid text; KeyError for an unknown harness or mutant.
     """
     return run_one(ring, msgspec.json.decode(scenario, type=HARNESSES[ring].scenario), mutant)
 

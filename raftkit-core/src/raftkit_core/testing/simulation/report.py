@@ -1,4 +1,4 @@
-"""The result of one run, equal for both rings."""
+"""The result of one run, in the same form for both harnesses."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Violation(msgspec.Struct, frozen=True):
 
     @property
     def is_of_safety(self) -> bool:
-        """Whether something wrong happened. Otherwise something expected did not happen."""
+        """Whether a safety rule or an assertion was violated, rather than a liveness rule."""
         return self.check.startswith("S") or self.check == "assert"
 
     @classmethod

@@ -6,8 +6,9 @@ import msgspec
 
 
 class Rule(msgspec.Struct, frozen=True):
-    """``by`` names the checks: ``oracle`` (runtime ring), ``ring`` (engine ring), ``history`` (client histories),
-    ``ending`` (recovery after the faults), or a test file."""
+    """``by`` names the checks: ``oracle`` (runtime harness), ``ring`` (engine harness), ``history`` (client histories),
+    ``ending`` (recovery after the faults), or a test file.
+    """
 
     id: str
     title: str

@@ -1,4 +1,4 @@
-"""Runs a scenario on the runtime ring, with the recovery after its faults."""
+"""Runs a scenario on the runtime harness, with the recovery after its faults."""
 
 from __future__ import annotations
 
@@ -36,15 +36,15 @@ OPERATIONS = frozenset(
 CALM_SECONDS = 2.5
 """How long a scenario without recovery runs after its faults."""
 RAISE_SECONDS = 10.0
-"""V15: how long the level may take to rise after the last upgrade."""
+"""Seconds within which the level (feature version) must rise after the last upgrade (rule V15)."""
 NOTICE_SECONDS = 5.0
-"""V20: how long a state may differ without an alarm."""
+"""Seconds within which a diverged state must raise an alarm (rule V20)."""
 TAIL_SECONDS = 300.0
-"""V10: the latest end of a run after its last fault."""
+"""Seconds after its last fault within which a run must end (rule V10)."""
 SHORT_TTL_MS = 2000
 """Only sessions with at most this time to live are waited for at the end."""
 HEAL_TIMEOUTS = 30
-"""V1: all members hold the same within this many times lease + largest election timeout."""
+"""V1: all members converge within this many times lease + largest election timeout."""
 
 
 class RuntimeRun:
@@ -202,7 +202,7 @@ class RuntimeRun:
             await player.start(node)
 
     async def _recover(self) -> None:
-        """End all faults and check V1 to V4."""
+        """End all faults. Check that the nodes converge and serve again, also with only a quorum (V1 to V4)."""
         sim = self.sim
         player = self.player
         await self._calm_down()
@@ -254,7 +254,10 @@ class RuntimeRun:
             raise AssertionError(f"V15 {error}") from None
 
     async def _divergence_is_noticed(self) -> None:
-        """V20: give one member a key of its own. If a command deletes it, the outcomes differ; else the digests."""
+        """V20: corrupt one member's state with an extra key, and check that every member raises an alarm.
+
+        If a command deletes the key, the results differ; otherwise the digests do.
+        """
         sim, random = self.sim, Random(f"{self.scenario.seed}/divergence")
         leader = await sim.leader()
         peers = sim.raft(leader).metrics().value.replication or {}
@@ -278,7 +281,7 @@ class RuntimeRun:
         sim.trace.seen("divergence.noticed")
 
     async def _locks_are_free(self) -> None:
-        """V16: within the time that the last holders may take, and that of their sessions."""
+        """V16: a client gets every lock, after the last holders have finished or their sessions have expired."""
         sim = self.sim
         limit = self.scenario.session_ttl_ms / 1000 * (1 + sim.config.max_clock_drift) + LOCK_SECONDS
         try:
@@ -287,7 +290,7 @@ class RuntimeRun:
             raise AssertionError(f"V16 {error}; {sim.describe()}") from None
 
     async def _abandoned_sessions_end(self) -> None:
-        """V13: within the time to live, plus clock drift and time for the entry."""
+        """V13: abandoned sessions end within their time to live, plus clock drift and 1 s to commit the expiry."""
         sim = self.sim
         gone = {session.id for session in sim.clients.opened if session.is_closed}
         limit = self.scenario.session_ttl_ms / 1000 * (1 + sim.config.max_clock_drift) + 1.0
@@ -396,7 +399,7 @@ def run_with_history(scenario: RuntimeScenario) -> tuple[SeedReport, History]:
                 runner.run(made.run())
         except VirtualDeadlock as error:
             violation = Violation("V10", str(error), sim.trace.now())
-            sim.oracle.breaches.clear()  # consequences of the cancellation
+            sim.oracle.breaches.clear()  # later breaches are only consequences of the cancellation
         except Exception as error:
             violation = Violation.of(error, sim.trace.now())
     if sim.oracle.breaches:

@@ -1,4 +1,4 @@
-"""Scenarios of the runtime ring, drawn from a seed."""
+"""Scenarios of the runtime harness, drawn from a seed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from raftkit_core.types.session import DEFAULT_TTL_MS
 
 
 class RuntimeScenario(Scenario, frozen=True, kw_only=True, omit_defaults=True):
-    """A run of the runtime ring."""
+    """A run of the runtime harness."""
 
     actions: list[RuntimeAction]
     seconds: float = 10.0
@@ -34,11 +34,11 @@ class RuntimeScenario(Scenario, frozen=True, kw_only=True, omit_defaults=True):
     config: dict[str, Any] = msgspec.field(default_factory=dict)
     """Settings that differ from the defaults."""
     patience_s: float = 1.5
-    """How long a client waits for an answer. After that the outcome is unknown."""
+    """Per-attempt timeout of clients, in seconds. After it the outcome is unknown."""
     session_ttl_ms: int = DEFAULT_TTL_MS
     """Time to live of client sessions. Four clients share a session."""
     quiet: bool = False
-    """No client writes during the recovery until all members hold the same."""
+    """If true, no client writes during the recovery until all members have converged."""
 
     def make_config(self) -> Config:
         settings = {"snapshot_policy": LogsSinceLast(40), "max_in_snapshot_log_to_keep": 5, "purge_batch_size": 1}
@@ -254,7 +254,7 @@ def _operations(draw: Random, seconds: float, rates: dict[str, float], busy: flo
 
 
 def _in_line(action: RuntimeAction) -> RuntimeAction:
-    """Locks are few, so that clients wait for each other. Some are held for longer than a session may be silent."""
+    """Map a lock action to one of two locks, so that clients contend. Some hold it longer than a session's lease."""
     if action.kind != "lock":
         return action
     longest = 3000 if action.pick % 7 == 0 else 200

@@ -1,4 +1,4 @@
-"""Difficult scenes for the runtime ring; see ``engine_scenes``."""
+"""Hand-picked fault sequences ("scenes") for the runtime harness; see ``engine_scenes``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ CLIENTS = 8
 
 
 class RuntimeStage(Stage[RuntimeAction]):
-    """Adds client writes, each with its own value."""
+    """A stage with a helper for client writes, each with a unique value."""
 
     def __init__(self, draw: Random, ids: list[str]) -> None:
         super().__init__(draw, ids)
@@ -56,7 +56,7 @@ def _deposed(stage: RuntimeStage) -> float:
     lasts = draw.uniform(0.9, 1.9)
     deaf = draw.choice((0.0, 0.0, 0.1, 0.25))
     if deaf:
-        stage.do(0.0, "deafen", LEADER, for_s=deaf + 0.02)  # its messages arrive, the answers do not
+        stage.do(0.0, "deafen", LEADER, for_s=deaf + 0.02)  # its messages arrive, the responses do not
         stage.puts(2, 0.0, deaf)
     stage.do(deaf, "depose", LEADER, for_s=lasts)
     stage.puts(draw.randint(2, CLIENTS - 2), deaf + 0.005, deaf + 0.4)

@@ -1,4 +1,4 @@
-"""What a scenario is made of, in both rings: timed actions, and the conditions between them.
+"""What a scenario is made of, in both harnesses: timed actions, and the conditions between them.
 
 Scenes are short hostile schedules. They are written to a :class:`Stage`, one after the other.
 """
@@ -35,7 +35,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
     profile: str = ""
     ending: Ending = "all"
     ends_early: bool = False
-    """End after the last action, without a recovery."""
+    """If true, the run ends after the last action, without a recovery."""
 
     @property
     def node_ids(self) -> list[str]:
@@ -51,7 +51,7 @@ EngineActionKind = Literal[
 
 
 class EngineAction(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One action on the engine ring. ``pick`` seeds all choices that are left open, such as the node.
+    """One action on the engine harness. ``pick`` seeds all choices that are left open, such as the node.
 
     An ambush waits up to ``for_s`` for an election or a snapshot installation, and then causes a fault at that moment.
     A ``part`` with a ``node`` puts it into a group of ``count`` nodes.
@@ -66,18 +66,18 @@ class EngineAction(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Faults(msgspec.Struct, frozen=True):
-    """Faults of connections and disks in the engine ring: probabilities per message, maximum delays in seconds."""
+    """Faults of connections and disks in the engine harness: probabilities per message, maximum delays in seconds."""
 
     loss: float = 0.06
     repeat: float = 0.04
     delay: float = 0.04
     disk_delay: float = 0.05
     late_flush: float = 0.02
-    """An older flush is reported again after a newer one."""
+    """Probability that an older flush is reported again after a newer one."""
     late_answer: float = 0.01
-    """An answer arrives, perhaps again, long after its caller timed out."""
+    """Probability that a response arrives, perhaps again, long after its caller timed out."""
     machine_delay: float = 0.04
-    """Time to publish or restore a snapshot."""
+    """Longest time to publish or restore a snapshot, in seconds."""
 
 
 NO_FAULTS = Faults(loss=0.0, repeat=0.0, late_answer=0.0)
@@ -95,7 +95,7 @@ RuntimeActionKind = Literal[
 
 
 class RuntimeAction(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One action on the runtime ring, undone after ``for_s``. ``pick`` seeds all choices that are left open.
+    """One action on the runtime harness, undone after ``for_s``. ``pick`` seeds all choices that are left open.
 
     An ambush waits up to ``for_s`` for an election or a snapshot installation, and then causes a fault at that moment.
     """
@@ -111,7 +111,7 @@ class RuntimeAction(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Weather(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Normal conditions of the network in the runtime ring: shares of frames, times in seconds."""
+    """Normal conditions of the network in the runtime harness: shares of frames, times in seconds."""
 
     latency: tuple[float, float] = (0.0005, 0.003)
     tail: float = 0.0
@@ -125,7 +125,9 @@ class Weather(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Disks(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Normal conditions of disks in the runtime ring. ``at_once`` is the share of writes that are durable on return."""
+    """Normal conditions of disks in the runtime harness. ``at_once`` is the share of writes that are durable on
+    return.
+    """
 
     at_once: float = 0.5
     latency: tuple[float, float] = (0.0002, 0.01)
@@ -136,7 +138,7 @@ class Disks(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Timed(Protocol):
-    """An action of either ring."""
+    """An action of either harness."""
 
     @property
     def at_s(self) -> float: ...

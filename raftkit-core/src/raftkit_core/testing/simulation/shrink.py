@@ -161,7 +161,7 @@ class _Shrinking:
         return [action for action in self._best.actions if action.node in ids or action.node not in self._best.node_ids]
 
     def _keep_one_key(self) -> None:
-        """Keep the actions of a single key. A wrong history is mostly wrong at one key."""
+        """Keep the actions of a single key. A violation in a history usually involves only one key."""
         keys = sorted({key for action in self._best.actions if (key := getattr(action, "key", ""))})
         if len(keys) > 1:
             self._first(

@@ -100,7 +100,9 @@ JOBS_BESIDES = 16
 
 
 class PeriodicChecks:
-    """Checks S22, S29, S31, S40 and V10 on running nodes at regular intervals."""
+    """Checks running nodes at regular intervals: read leases (S22), queue bounds (S29), session lifetimes (S31),
+    divergence alarms (S40) and overdue calls (V10).
+    """
 
     def __init__(self, sim: SimCluster) -> None:
         self.sim = sim

@@ -1,4 +1,4 @@
-"""Clients of a simulated cluster and their sessions. All requests and answers are recorded in a history."""
+"""Clients of a simulated cluster and their sessions. All requests and responses are recorded in a history."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ from raftkit_core.types.session import SessionSerial
 RETRY_SECONDS = 0.05
 CLOSE_SECONDS = 2.0
 LATE_SECONDS = 4.0
-"""The longest delay of a duplicate request after the answer to the original."""
+"""The longest delay of a duplicate request after the response to the original."""
 
 
 class SimSession(ClientSession):
     """The session of a simulated client. Each attempt goes to a node that ``choose`` returns (None: all are down).
 
-    No request is lost. In bad weather, duplicates arrive at some node seconds later, and answers to keep-alives are
-    late.
+    No request is lost. While the network has faults, duplicates arrive at some node seconds later, and responses to
+    keep-alives are late.
     """
 
     def __init__(
@@ -67,9 +67,9 @@ class SimSession(ClientSession):
         self._sim = sim = clients.sim
         self._choose = choose
         self.patience_s = 1.5
-        """How long to wait for one node before asking another."""
+        """Per-attempt timeout in seconds: how long to wait for one node before asking another."""
         self.on_late_answer: Callable[[], None] | None = None
-        """Called after the next keep-alive, whose answer is then late."""
+        """Called after the next keep-alive, whose response is then late."""
         self._is_given_back = False
         self._chance = sim.stream(f"late/{self.id}")
         sim.oracle.sessions.promised(self.id, lambda: self.is_counted_on)
@@ -146,7 +146,7 @@ class SimSession(ClientSession):
         return await self._node().write(command, session=serial, timeout=timeout)
 
     def _is_bad_weather(self) -> bool:
-        """Whether to misbehave now: as likely as duplicates, lost answers and delays between nodes."""
+        """Whether to misbehave now: as likely as duplicates, lost responses and delays between nodes."""
         weather = self._sim.hub.weather
         return self._chance.random() < max(weather.duplicate, weather.answer_loss, 10 * weather.tail)
 
@@ -188,11 +188,11 @@ class SimSession(ClientSession):
 
 TIMEOUT = 2.0
 NEVER_TOLD = (ResultForgotten, SerialReused, BadCommand)
-"""Errors that only an incorrect client may get."""
+"""Errors that a client which follows the session protocol must never get."""
 
 
 class SimClient:
-    """Sends each request once, to ``node`` or a random node. After a lost answer the outcome is unknown."""
+    """Sends each request once, to ``node`` or a random node. After a lost response the outcome is unknown."""
 
     def __init__(self, clients: SimClients, name: str, random: Random) -> None:
         self._clients = clients
@@ -272,7 +272,8 @@ class SimClient:
 
     async def leave_session(self, *, close: bool, when_late: bool = False) -> None:
         """Use another session from now on. The old one is closed if ``close`` is true, otherwise it must expire. With
-        ``when_late`` this happens right after the next keep-alive, whose answer is late."""
+        ``when_late`` this happens right after the next keep-alive, whose response is late.
+        """
         session = self._clients.sessions.get(self.session_name)
         if session is None:
             return
@@ -369,7 +370,8 @@ class SimClient:
                 call.raised(sim.now, error)
             sim.trace.event("told", self.name, f"{kind} {key} {type(error).__name__}")
             sim.trace.seen(f"client.{error.outcome}")
-            is_in_log = isinstance(error, CommandRejected)  # it is the refusal that was applied
+            # a rejected command is in the log; the rejection is its result
+            is_in_log = isinstance(error, CommandRejected)
             if error.outcome == "not_applied" and not is_in_log and isinstance(told.get("value"), bytes):
                 sim.oracle.failed_for_certain(asked or "", key, told["value"])
             raise
@@ -407,7 +409,7 @@ class SimClients:
         return found
 
     async def drop_late_requests(self) -> None:
-        """Requests that have not arrived yet are lost."""
+        """Drop the duplicates of requests that have not arrived yet."""
         tasks, self.late_requests = [task for task in self.late_requests if not task.done()], []
         for task in tasks:
             task.cancel()

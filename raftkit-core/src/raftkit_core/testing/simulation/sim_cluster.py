@@ -29,7 +29,7 @@ from raftkit_core.types.session import DEFAULT_TTL_MS
 POLL_SECONDS = 0.02
 """Interval in virtual seconds at which :meth:`SimCluster.eventually` checks its condition."""
 STOPS_WITHIN = 10
-"""S32: one of two processes stops within this many times lease + largest election timeout."""
+"""S32: of two processes on one store, one stops within this many times lease + largest election timeout."""
 
 
 class SimCluster(SimEnvironment):
@@ -111,7 +111,7 @@ class SimCluster(SimEnvironment):
         self.hub.cut(src, dst, silent=silent)
 
     def hold(self, src: NodeId, dst: NodeId) -> None:
-        """Hold messages and answers from ``src`` to ``dst``. :meth:`heal` delivers them."""
+        """Hold messages and responses from ``src`` to ``dst``. :meth:`heal` delivers them."""
         self.trace.event("fault", src, ("hold", dst))
         self.hub.hold(src, dst)
 
@@ -204,7 +204,7 @@ class SimCluster(SimEnvironment):
         return None
 
     def agreed(self, among: Iterable[NodeId] | None = None) -> NodeId | None:
-        """The leader, if all members (of ``among``) have applied its whole log. Otherwise None."""
+        """The leader, if all members (or those in ``among``) have applied its whole log. Otherwise None."""
         leader = self.leader_now()
         if leader is None:
             return None

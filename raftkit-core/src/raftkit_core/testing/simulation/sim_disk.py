@@ -79,7 +79,7 @@ class SimDisk(MemoryDisk):
         self, node_id: NodeId = "", random: Random | None = None, observer: DiskObserver | None = None
     ) -> None:
         super().__init__(node_id)
-        self.entries = []  # a plain list, read entry by entry
+        self.entries = []  # a plain list, because the oracle reads single entries
         self.node_id = node_id
         self.random = Random(0) if random is None else random
         self.observer: DiskObserver = DiskObserver() if observer is None else observer
@@ -88,11 +88,11 @@ class SimDisk(MemoryDisk):
         self.latency = (0.0, 0.0)
         """Range of seconds that the other writes take."""
         self.atomic = False
-        """A crash keeps all or nothing of a write, like a store with transactions."""
+        """If true, a crash keeps all or nothing of a write, like a store with transactions."""
         self.hung = False
         """No write finishes while this is true."""
         self.full = False
-        """Every write fails with ``StorageFull``."""
+        """While this is true, every write fails with ``StorageFull``."""
         self.failing = 0.0
         """Share of writes that fail with an I/O error. Any prefix of them may be durable."""
         self.rotten: dict[int | str, None] = {}
@@ -219,7 +219,7 @@ class SimDisk(MemoryDisk):
         """Make ``parts`` durable, one by one."""
         for kind, value in parts:
             if kind != "snapshot":
-                self.rotten.pop(kind, None)  # a new write repairs it
+                self.rotten.pop(kind, None)  # rewriting a record repairs its checksum
             match kind:
                 case "entry":
                     self.observer.disk_append(self, value)
@@ -444,7 +444,7 @@ class SimSink(_MemorySink):
         return published if current is None else current[0]
 
     def crash(self) -> None:
-        """Received bytes are not synced. After a crash a prefix of them may be left, perhaps with a damaged end."""
+        """Simulate a crash: received bytes are not synced, so only a prefix may be left, perhaps with a damaged end."""
         if self._is_done or not self._data:
             return
         self._is_done = True

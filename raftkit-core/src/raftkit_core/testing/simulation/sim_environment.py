@@ -39,7 +39,7 @@ class SimClock:
 
 
 class SimEnvironment(ABC):
-    """Everything is created on first use, with a random stream of its own."""
+    """The surroundings of the simulated nodes. Each part is created on first use, with its own random stream."""
 
     def __init__(self, seed: int, ids: Iterable[NodeId], config: Config) -> None:
         self.seed = seed

@@ -1,4 +1,4 @@
-"""Simulated clients that count under locks, outside the cluster."""
+"""Simulated clients that increment counters outside the cluster while they hold a lock."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Client(Protocol):
 
 
 class SimLockCalls(LockCalls):
-    """Asks any node that runs."""
+    """The lock calls of a simulated client. Each goes to a random running node."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -78,7 +78,7 @@ class Counter:
 
 
 class SimLocks:
-    """All clients with locks, and what they lock."""
+    """The lock clients of a simulation, and the counters that the locks protect."""
 
     def __init__(self, sim: SimCluster) -> None:
         self._sim = sim
@@ -87,7 +87,7 @@ class SimLocks:
         self._tokens: dict[str, int] = {}
         """The last token of each slot."""
         self._inside: dict[str, str] = {}
-        """The client that runs in each slot."""
+        """The client that is now in the critical section of each slot."""
         self._sessions: dict[str, int] = {}
         """The session that held each slot last."""
         self._counters: dict[str, Counter] = {}

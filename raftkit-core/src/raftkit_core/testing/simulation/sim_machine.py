@@ -345,4 +345,4 @@ RELEASES: dict[str, tuple[MakeOn, ...]] = {
     "releases": tuple(lambda disk, make=make: make() for make in (Release1, Release2, Release3)),  # type: ignore[misc]
     "durable-releases": (DurableRelease1, DurableRelease2, DurableRelease3),
 }
-"""All releases from the oldest on, in memory and on disk."""
+"""All releases, oldest first, as in-memory and as durable state machines."""

@@ -1,6 +1,6 @@
 """A network with faults below the real frames and connections of the in-process transport.
 
-Each frame, request or answer, can be lost, delayed, duplicated, reordered, damaged or held. So an answer may be lost
+Each frame, request or response, can be lost, delayed, duplicated, reordered, damaged or held. So a response may be lost
 although its effect is durable. Frames of one connection keep their order unless ``reorder`` is set.
 
 A damaged frame always ends its connection, even if it can still be decoded. On real networks the checksums of TCP and
@@ -37,7 +37,7 @@ from raftkit_core.types.snapshot import SnapshotSource
 
 BURST_SECONDS = 0.002
 NEVER_TWICE = frozenset({Kind.HELLO})
-"""Frames that are never duplicated: a connection has one hello. All others may be, including forwarded writes."""
+"""Frames that are never duplicated: a connection has one handshake. All others may be, including forwarded writes."""
 
 
 class WireObserver(Protocol):

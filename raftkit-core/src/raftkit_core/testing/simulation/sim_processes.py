@@ -1,4 +1,4 @@
-"""The processes of a simulated cluster: how each is started on its disk, killed, and judged by the way it ended.
+"""The processes of a simulated cluster: starts each on its disk, kills it, and checks why it ended.
 
 A process is named after its node, or ``copy_of`` the node if it runs on a copy of the disk.
 """
@@ -77,7 +77,7 @@ class SimPlugin:
 
 
 def plugins_of(plugin: SimPlugin) -> LoadedPlugins:
-    """``plugin`` alone. Installed plugins have no effect on a simulation."""
+    """Load only ``plugin``, so that installed plugins have no effect on a simulation."""
     loaded = LoadedPlugins([])
     loaded.add_plugin(plugin)
     return loaded

@@ -117,7 +117,7 @@ class Simulation(SimCluster):
     # --- looking and waiting ----------------------------------------------------------------------------------------
 
     async def forget_late_copies(self) -> None:
-        """Duplicates of client requests that have not arrived yet are lost."""
+        """Drop the duplicates of client requests that have not arrived yet."""
         await self.clients.drop_late_requests()
 
     async def leader(self, timeout: float = 30.0) -> NodeId:
@@ -127,7 +127,7 @@ class Simulation(SimCluster):
         return found
 
     async def settle(self, timeout: float = 30.0) -> NodeId:
-        """End every fault, start all nodes, and wait until all members hold the same. Returns the leader.
+        """End every fault, start all nodes, and wait until all members have converged. Returns the leader.
 
         Raises: WaitTimeout; LogReversion if a store with a copy was retired; the errors of :meth:`Raft.start`.
         """

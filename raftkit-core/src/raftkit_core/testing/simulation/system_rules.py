@@ -1,6 +1,6 @@
-"""Rules on client sessions (S23, S31, S37) and on state machine levels (S33), derived from the committed log.
+"""Checks client sessions and state machine levels (feature versions) against a model built from the committed log.
 
-The code shares nothing with ``state_machine/sessions`` but the entries.
+The model shares no logic with the real session table, only the command types.
 """
 
 from __future__ import annotations
@@ -155,7 +155,7 @@ class SessionRules:
     # --- what machines did ------------------------------------------------------------------------------------------
 
     def applied(self, node: NodeId, entry: Entry, reached: bool) -> None:
-        """The state machine of ``node`` applied ``entry``, or skipped it. S23."""
+        """The state machine of ``node`` applied or skipped ``entry``. S23: a session's write takes effect once."""
         index = entry.log_id.index
         if index < self._next:
             if index in self.reaches:
@@ -227,8 +227,9 @@ class LevelRules:
         )
 
     def is_behind(self, node: NodeId) -> bool:
-        """Whether the release of ``node`` is too old for the cluster, or for a raise that it may have committed as
-        the leader without telling anybody yet."""
+        """Whether the release of ``node`` is too old for the cluster, or for a level increase that it may have
+        committed as the leader without telling anybody yet.
+        """
         untold = [
             level
             for log_id, level in self._raises.items()

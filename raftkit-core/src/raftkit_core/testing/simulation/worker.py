@@ -1,4 +1,4 @@
-"""A process that runs seeds: it reads one JSON job per line and writes one JSON answer per line.
+"""A process that runs seeds: it reads one JSON job per line and writes one JSON response per line.
 
     python -m raftkit_core.testing.simulation.worker
 
@@ -28,7 +28,7 @@ class Job(msgspec.Struct):
     seed: int
     profile: str = "mixed"
     seconds: float = 0.0
-    """0 for the default of the ring."""
+    """0 for the default of the harness."""
     mutant: str | None = None
     shrink_s: float = 0.0
     shrink_width: int = 1

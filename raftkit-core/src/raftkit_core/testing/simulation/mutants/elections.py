@@ -22,7 +22,7 @@ from raftkit_core.types.vote import LeaderId, Vote
 
 
 def released_at_once(patch: Patch, owner: type, name: str) -> None:
-    """Patch a method so that its answers are sent without waiting for the disk."""
+    """Patch a method so that its responses are sent without waiting for the disk."""
     original = getattr(owner, name)
 
     def method(self: Any, *args: Any, **kwargs: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Planted bugs around the engine: in disks, connections and state machines of the engine ring."""
+"""Planted bugs around the engine: in disks, connections and state machines of the engine harness."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Planted bugs in places: what locks, elections and registries are made of."""
+"""Planted bugs in lock requests, on which locks, elections and registries are built."""
 
 from __future__ import annotations
 

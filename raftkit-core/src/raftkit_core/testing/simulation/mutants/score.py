@@ -1,4 +1,4 @@
-"""The recorded seeds that find each mutant, and what they come to."""
+"""The recorded seeds that find each mutant, and a summary of how many mutants are found."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ class Kill(msgspec.Struct, frozen=True):
 
 
 class Record(msgspec.Struct):
-    """``kills`` are the first seeds, of ``tried``, that find the mutant. Without any, ``test`` is an ordinary test."""
+    """``kills`` are the first of ``tried`` seeds that find the mutant. If none does, ``test`` names a test that
+    does.
+    """
 
     tried: int
     kills: list[Kill]
