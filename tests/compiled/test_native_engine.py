@@ -58,7 +58,7 @@ except ConfigError as error:
 
 
 @pytest.mark.parametrize("name", sorted(NATIVE))
-def test_what_mypyc_does_otherwise_is_not_in_the_source(name: str) -> None:
+def test_the_engine_avoids_constructs_that_mypyc_compiles_differently(name: str) -> None:
     """Under mypyc, an await or yield within ``try`` may re-raise an exception handled outside, and causes are lost."""
     for node in ast.walk(ast.parse((SOURCE / f"{name}.py").read_text(encoding="utf-8"))):
         assert not isinstance(node, ast.AsyncFunctionDef | ast.Yield | ast.YieldFrom), node.lineno
@@ -66,12 +66,12 @@ def test_what_mypyc_does_otherwise_is_not_in_the_source(name: str) -> None:
             assert isinstance(node.cause, ast.Constant), f"line {node.lineno}: set __cause__, then raise"
 
 
-def test_without_the_switch_the_wheel_is_pure(pure_wheel: Wheel) -> None:
+def test_the_default_wheel_is_pure_python(pure_wheel: Wheel) -> None:
     assert pure_wheel.tags == "py3-none-any"
     assert not pure_wheel.native
 
 
-def test_with_it_the_wheel_holds_the_same_and_native_modules(pure_wheel: Wheel, native_wheel: Wheel) -> None:
+def test_the_compiled_wheel_has_the_same_files_plus_native_modules(pure_wheel: Wheel, native_wheel: Wheel) -> None:
     python = f"cp{sys.version_info.major}{sys.version_info.minor}"
     assert native_wheel.tags.startswith(f"{python}-{python}-")
     assert native_wheel.native == NATIVE | {"raftkit_core_engine__mypyc"}
@@ -90,7 +90,7 @@ def test_every_typed_module_of_the_engine_runs_as_native_code(native_python: Pat
     assert not engine.COMPILED, "these tests compare it with the interpreted engine"
 
 
-def test_the_engine_suite_passes_on_it(native_python: Path) -> None:
+def test_the_engine_tests_pass_on_the_compiled_wheel(native_python: Path) -> None:
     words = ("-m", "pytest", "-q", "-n", "0", "-p", "no:cacheprovider")
     listed = run(sys.executable, *words, "--collect-only", "tests/engine")
     said = run(native_python, *words, "tests/engine").strip().splitlines()[-1]
@@ -99,18 +99,18 @@ def test_the_engine_suite_passes_on_it(native_python: Path) -> None:
 
 
 @pytest.mark.parametrize("suite", ["network", "state_machine", "runtime"])
-def test_the_other_suites_pass_on_it(native_python: Path, suite: str) -> None:
+def test_the_other_tests_pass_on_the_compiled_wheel(native_python: Path, suite: str) -> None:
     """Except for tests that patch compiled code, which are marked ``interpreted``."""
     words = ("-m", "pytest", "-q", "-n", "2", "-p", "no:cacheprovider", "-m", f"not interpreted and {DEFAULT}")
     assert " passed" in run(native_python, *words, f"tests/{suite}")
 
 
-def test_one_seed_is_one_trace_on_both(native_python: Path, tmp_path: Path) -> None:
+def test_a_seed_gives_the_same_trace_compiled_and_interpreted(native_python: Path, tmp_path: Path) -> None:
     native = json.loads(run(native_python, "-c", TRACES, cwd=tmp_path))
     interpreted = json.loads(run(sys.executable, "-c", TRACES, cwd=tmp_path))
     assert native == interpreted
     assert all(violation == "None" for _, violation, _ in native.values())
 
 
-def test_planted_bugs_say_that_they_need_the_other(native_python: Path, tmp_path: Path) -> None:
+def test_planted_bugs_refuse_a_compiled_engine(native_python: Path, tmp_path: Path) -> None:
     assert "pure" in run(native_python, "-c", MUTANT, cwd=tmp_path)

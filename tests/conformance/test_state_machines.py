@@ -114,7 +114,7 @@ class _Promised(list[Any], NoneRefused[Any]):
     """A list that says that nothing in it is a refusal."""
 
 
-async def test_a_promise_that_nothing_was_refused_must_be_kept() -> None:
+async def test_the_kit_rejects_a_refusal_in_results_marked_none_refused() -> None:
     class Careless(KvStateMachine):
         def apply(self, batch: ApplyBatch) -> Sequence[Any]:
             return _Promised(super().apply(batch))

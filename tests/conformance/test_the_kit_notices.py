@@ -18,7 +18,7 @@ finally:
     sys.path.pop(0)
 
 
-def test_a_right_log_storage_passes_every_case() -> None:
+def test_a_correct_log_storage_passes_every_case() -> None:
     results = run_kit(WrongLogStorage)
     assert [result for result in results if result.outcome == "failed"] == []
     assert {result.case for result in results if result.outcome == "skipped"} <= {
@@ -36,7 +36,7 @@ def test_a_wrong_log_storage_fails_the_case_that_names_its_fault(adapter: type[R
     assert all(result.clause or not result.number for result in results)
 
 
-def test_right_snapshots_pass_every_case() -> None:
+def test_a_correct_snapshot_storage_passes_every_case() -> None:
     results = run_kit(WrongSnapshots)
     assert [result for result in results if result.outcome != "passed"] == []
 

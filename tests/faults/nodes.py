@@ -35,7 +35,7 @@ SETTINGS = """
 snapshot_policy = "logs:400"
 max_in_snapshot_log_to_keep = 50
 """
-"""Small enough that snapshots are built, sent and installed while a test runs."""
+"""Thresholds small enough that snapshots are built, sent and installed while a test runs."""
 
 
 class NodeDied(AssertionError):

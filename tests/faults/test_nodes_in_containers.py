@@ -34,7 +34,7 @@ except OSError:
 
 
 class Machines:
-    """Containers on one network, and what people and programs outside of them do."""
+    """Containers on one network, and helpers that act on them from outside."""
 
     def __init__(self, network: Namespaces, folder: Path) -> None:
         self.network = network
@@ -93,7 +93,7 @@ def machines(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machine
 
 @pytest.fixture
 def redis(machines: Machines) -> Iterator[str]:
-    """A server beside the containers."""
+    """A Redis server on the containers' network."""
     if not BINARIES:
         pytest.skip(NO_SERVER)
     folder = machines.folder / "redis"
@@ -126,7 +126,7 @@ def _keeps_its_data(machines: Machines, *storage: str) -> None:
 
 
 @pytest.mark.parametrize("machines", [["n1"]], indirect=True, ids=["n1"])
-def test_a_killed_container_goes_on_in_the_next_one(machines: Machines) -> None:
+def test_a_new_container_resumes_on_the_volume_of_a_killed_one(machines: Machines) -> None:
     _keeps_its_data(machines)
 
 
@@ -157,7 +157,7 @@ def test_a_stateful_set_starts_serves_and_is_updated_pod_by_pod(machines: Machin
     running: set[str] = set()
 
     def start(name: str, more: str = "") -> None:
-        """The name of a pod resolves when it runs."""
+        """Start a pod. Its DNS name resolves only while it runs."""
         running.add(name)
         known = [f"{machines.network.address(each)} {names[each]}\n" for each in sorted(running)]
         machines.hosts.write_text("127.0.0.1 localhost\n" + "".join(known))

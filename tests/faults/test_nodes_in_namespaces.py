@@ -83,7 +83,7 @@ def large_ones_vanish(network: Namespaces, chance: random.Random) -> None:
         pytest.param(large_ones_vanish, 65, id="large ones vanish"),
     ],
 )
-def test_vanishing_packets_lose_nothing_and_show_nothing_stale(
+def test_dropped_packets_cause_no_lost_write_and_no_stale_read(
     breaking: Callable[[Namespaces, random.Random], None],
     seed: int,
     network: Namespaces,

@@ -23,7 +23,7 @@ async def test_killed_nodes_lose_nothing(count: int, machine: str, seed: int, tm
 
 
 @pytest.mark.parametrize(("seed", "consistency"), [(21, "linearizable"), (22, "lease")])
-async def test_paused_nodes_answer_nothing_from_the_past(seed: int, consistency: Consistency, tmp_path: Path) -> None:
+async def test_paused_nodes_serve_no_stale_reads(seed: int, consistency: Consistency, tmp_path: Path) -> None:
     """Reads by lease too: a leader that was stopped for longer than its lease must not count on it."""
     with RealCluster(tmp_path) as cluster:
         cluster.start()
@@ -32,7 +32,7 @@ async def test_paused_nodes_answer_nothing_from_the_past(seed: int, consistency:
     assert result.acknowledged > 20
 
 
-async def test_leadership_is_handed_over_and_lost_on_the_way(tmp_path: Path) -> None:
+async def test_kills_during_leadership_transfers_lose_nothing(tmp_path: Path) -> None:
     with RealCluster(tmp_path) as cluster:
         cluster.start()
         result = await trial(cluster, transfers, seed=23, keep=tmp_path)

@@ -52,7 +52,7 @@ def fill(disk: Path) -> Path:
 
 
 @pytest.mark.parametrize("is_leader", [False, True], ids=["a follower", "the leader"])
-async def test_a_node_whose_disk_is_full_stops_with_words_and_comes_back(
+async def test_a_node_with_a_full_disk_stops_with_a_clear_error_and_can_restart(
     is_leader: bool, small_disk: Path, tmp_path: Path
 ) -> None:
     async def nemesis(cluster: RealCluster, chance: random.Random) -> None:
@@ -71,7 +71,7 @@ async def test_a_node_whose_disk_is_full_stops_with_words_and_comes_back(
             await asyncio.sleep(0.1)
         assert node.exit_code == 10, f"the node goes on with a full disk:\n{node.tail()}"
         assert "disk is full" in node.tail() or "database or disk is full" in node.tail() or "No space" in node.tail()
-        await cluster.serving()  # the others do not need it
+        await cluster.serving()  # the other nodes go on without it
         filler.unlink()
 
     with RealCluster(tmp_path, folders={"n1": small_disk / "n1"}) as cluster:
@@ -98,7 +98,7 @@ async def test_power_cuts_of_one_and_of_all_nodes_lose_nothing(machine: str, see
 
 
 @needs_fuse
-async def test_the_same_power_cuts_with_relaxed_durability_are_found_out(tmp_path: Path) -> None:
+async def test_power_cuts_with_relaxed_durability_lose_writes_and_are_detected(tmp_path: Path) -> None:
     """Control for the test above: the disks do lose unsynced data, and a node or the checker reports it."""
     with (
         fuse_disks(tmp_path, 3) as disks,
@@ -115,7 +115,7 @@ async def test_the_same_power_cuts_with_relaxed_durability_are_found_out(tmp_pat
 
 
 @needs_fuse
-async def test_a_disk_that_fails_to_sync_ends_its_node_and_nothing_else(tmp_path: Path) -> None:
+async def test_a_failed_sync_stops_only_its_own_node(tmp_path: Path) -> None:
     async def nemesis(cluster: RealCluster, chance: random.Random) -> None:
         await cluster.serving()
         for turn in range(3):

@@ -27,7 +27,7 @@ pytestmark = [
         pytest.param(garbles, 35, id="garbage"),
     ],
 )
-async def test_bad_links_lose_nothing_and_show_nothing_stale(nemesis: LinkNemesis, seed: int, tmp_path: Path) -> None:
+async def test_bad_links_cause_no_lost_write_and_no_stale_read(nemesis: LinkNemesis, seed: int, tmp_path: Path) -> None:
     async with proxied(tmp_path) as (cluster, links):
         result = await trial(cluster, on(links, nemesis), seed=seed, keep=tmp_path)
     print(said(result))

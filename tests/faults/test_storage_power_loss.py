@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.faults, pytest.mark.timeout(180)]
 
 KIT = "raftkit_core.testing.conformance"
 ROUNDS = (1, 3, 20, 60, 150)
-"""After how many acknowledgements the power is cut."""
+"""The numbers of acknowledged batches after which the power is cut."""
 
 
 def write_until_killed(writer: str, url: str, folder: Path, acknowledged: int) -> int:
@@ -95,7 +95,7 @@ def test_without_syncs_sqlite_does_lose_what_it_acknowledged(disk: FuseDisk) -> 
 
 @pytest.mark.claim("fault-D5")
 @pytest.mark.parametrize("acknowledged", ROUNDS)
-def test_sqlite_kv_stands_at_a_whole_batch_it_acknowledged(disk: FuseDisk, acknowledged: int) -> None:
+def test_sqlite_kv_keeps_whole_acknowledged_batches_after_a_power_loss(disk: FuseDisk, acknowledged: int) -> None:
     last = write_until_cut("machine_writer", "sqlite-kv", disk.mount, acknowledged, disk)
 
     async def check() -> None:
@@ -130,7 +130,7 @@ def test_redis_keeps_what_it_acknowledged_when_the_power_fails(
 
 @pytest.mark.claim("fault-R2")
 @pytest.mark.parametrize("name", sorted(BINARIES) or [None])
-def test_a_redis_that_lost_acknowledged_writes_is_found_out(disk: FuseDisk, tmp_path: Path, name: str | None) -> None:
+def test_a_redis_that_lost_acknowledged_writes_is_detected(disk: FuseDisk, tmp_path: Path, name: str | None) -> None:
     server = redis_on(disk, name, appendfsync="no")
     url = f"redis://127.0.0.1:{server.port}/0?prefix=t&durability=relaxed"
     cut_under_redis(server, url, tmp_path, 60, disk)
@@ -192,7 +192,7 @@ def test_a_snapshot_file_that_was_published_survives(disk: FuseDisk, writes: int
 
 @pytest.mark.claim("fault-D1", "fault-D2")
 @pytest.mark.parametrize("fault", ["fail fsync 1", "fail write 1", "full"])
-def test_a_disk_error_ends_the_handle_and_what_was_acknowledged_stays(disk: FuseDisk, fault: str) -> None:
+def test_a_disk_error_fails_the_handle_and_keeps_acknowledged_writes(disk: FuseDisk, fault: str) -> None:
     """After a failed sync, a failed write or a full disk, SQLite would go on. The store must not (faults D1 to D3)."""
 
     async def run() -> None:
@@ -217,7 +217,7 @@ def test_a_disk_error_ends_the_handle_and_what_was_acknowledged_stays(disk: Fuse
 
 
 @pytest.mark.claim("fault-D3")
-def test_a_checkpoint_that_finds_no_room_loses_nothing(disk: FuseDisk) -> None:
+def test_a_checkpoint_on_a_full_disk_loses_nothing(disk: FuseDisk) -> None:
     """Full disk (fault D3): the write-ahead log is full of confirmed entries, and the file cannot grow to take them."""
 
     async def run() -> None:

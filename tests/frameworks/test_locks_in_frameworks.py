@@ -159,7 +159,7 @@ def test_one_of_three_cron_jobs_works(programs: Programs) -> None:
     assert sum("working" in programs.said(job) for job in jobs) == 1
 
 
-def test_one_fastapi_server_schedules_and_hands_over_when_it_ends(programs: Programs) -> None:
+def test_one_fastapi_server_schedules_and_a_standby_takes_over_when_it_stops(programs: Programs) -> None:
     pytest.importorskip("fastapi")
     lifespan = block("In a web application").split("async def main")[0]
     programs.save("web.py", lifespan + "from fastapi import FastAPI\napp = FastAPI(lifespan=lifespan)\n")

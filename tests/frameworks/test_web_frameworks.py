@@ -127,7 +127,7 @@ def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Shop:
     return Shop(tmp_path)
 
 
-def test_fastapi_is_a_node_that_hands_over_when_uvicorn_ends(shop: Shop) -> None:
+def test_a_node_in_fastapi_transfers_leadership_when_uvicorn_stops(shop: Shop) -> None:
     pytest.importorskip("fastapi")
     with shop.running(typed("fastapi_app")) as server:
         until(shop.serves)
@@ -141,7 +141,7 @@ def test_fastapi_is_a_node_that_hands_over_when_uvicorn_ends(shop: Shop) -> None
 
 
 @pytest.mark.parametrize("program", ["aiohttp_app", "flask_app", "django_app"])
-def test_a_server_asks_the_nodes_and_tells_what_became_of_it(shop: Shop, program: str) -> None:
+def test_a_web_server_forwards_requests_to_the_cluster_and_reports_their_outcome(shop: Shop, program: str) -> None:
     pytest.importorskip(program.partition("_")[0])
 
     def left(number: int) -> Any:
@@ -159,11 +159,11 @@ def test_a_server_asks_the_nodes_and_tells_what_became_of_it(shop: Shop, program
             refusals = iter(lambda: shop.ask(method, "/take/bolt"), None)
             status, refusal = next(answer for answer in refusals if answer[0] != 504)
             assert (status, "no node answers" in refusal["detail"]) == (503, True)
-        with shop.node():  # and it connects again
+        with shop.node():  # the server reconnects when the node is back
             assert shop.ask(method, "/take/bolt") == (200, left(5))
 
 
-def test_celery_workers_ask_the_nodes(shop: Shop, tmp_path: Path, broker_binary: Path) -> None:
+def test_celery_workers_use_the_cluster_as_clients(shop: Shop, tmp_path: Path, broker_binary: Path) -> None:
     pytest.importorskip("celery")
     (tmp_path / "bin").mkdir()
     program = """

@@ -22,9 +22,9 @@ from raftkit_core.network.wire import REQUEST_TYPES
 
 ROOT = Path(__file__).resolve().parents[2]
 SHARE = 400
-"""Inputs of one target in every test run."""
+"""Number of inputs per target in the default test run."""
 MANY = 25_000
-"""Inputs of one target in the long suite: with all targets more than a million."""
+"""Number of inputs per target in the long run; more than a million for all targets together."""
 SLOW_SECONDS = 1.0
 """No input may take longer than that: a small one that does is an attack by itself."""
 
@@ -55,7 +55,7 @@ def test_valid_inputs_are_accepted(name: str) -> None:
 
 @pytest.mark.claim("threat-N9", "threat-T10")
 @pytest.mark.parametrize("name", TARGETS)
-def test_only_the_typed_error_comes_out(name: str) -> None:
+def test_decoders_raise_only_typed_errors(name: str) -> None:
     """Inputs that are made to break a parser, or damaged in transit, cause only the typed error (threats T10, N9)."""
     single = os.environ.get("RAFTKIT_FUZZ", "")
     if single.startswith(f"{name}:"):
@@ -70,7 +70,7 @@ def test_only_the_typed_error_comes_out(name: str) -> None:
 @pytest.mark.fuzz
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("name", TARGETS)
-def test_only_the_typed_error_comes_out_of_many(name: str) -> None:
+def test_decoders_raise_only_typed_errors_in_the_long_run(name: str) -> None:
     run(name, TARGETS[name], range(SHARE, SHARE + MANY))
 
 
@@ -80,7 +80,7 @@ def test_the_long_suite_has_more_than_a_million_inputs() -> None:
 
 @pytest.mark.claim("threat-T10")
 @pytest.mark.parametrize("kind", REQUEST_TYPES)
-def test_what_is_accepted_is_the_same_when_it_is_encoded_again(kind: wire.Kind) -> None:
+def test_accepted_input_survives_a_round_trip(kind: wire.Kind) -> None:
     name = "wire.append" if kind is wire.Kind.APPEND_ENTRIES else f"wire.request.{kind.name.lower()}"
     target = TARGETS[name]
     for number in range(SHARE // 4):

@@ -26,7 +26,7 @@ def recorded() -> History:
     return history
 
 
-def test_a_recorded_history_says_what_became_of_every_call() -> None:
+def test_a_history_records_the_outcome_of_every_call() -> None:
     outcomes = [(operation.kind, operation.outcome) for operation in recorded().operations]
     assert outcomes == [
         ("put", "ok"),
@@ -51,7 +51,7 @@ def test_a_call_ends_once() -> None:
 
 
 @pytest.mark.parametrize("durable", [None, [], [DurableWrite(index=5, kind="put", key="k", value="\x00\xff")]])
-def test_a_file_gives_back_what_was_saved(durable: list[DurableWrite] | None, tmp_path: Path) -> None:
+def test_a_saved_history_loads_unchanged(durable: list[DurableWrite] | None, tmp_path: Path) -> None:
     history = recorded()
     history.durable = durable
     history.save(tmp_path / "history.jsonl")
@@ -61,7 +61,7 @@ def test_a_file_gives_back_what_was_saved(durable: list[DurableWrite] | None, tm
     assert (loaded.header.seed, loaded.header.commit, loaded.header.config) == (7, "abc", {"nodes": 3})
 
 
-def test_absent_and_not_known_stay_two_things_in_a_file(tmp_path: Path) -> None:
+def test_a_history_file_distinguishes_absent_from_unknown(tmp_path: Path) -> None:
     lost = put("a", "1", 0, 1, outcome="unknown")
     History([get("a", None, 2, 3), lost]).save(tmp_path / "h.jsonl")
     absent, unknown = History.load(tmp_path / "h.jsonl").operations
@@ -84,7 +84,7 @@ def test_absent_and_not_known_stay_two_things_in_a_file(tmp_path: Path) -> None:
         ('{"line":"header"}\n{"line":"op","client":"a","kind":"fly"}\n', "line 2"),
     ],
 )
-def test_what_is_no_history_is_refused(text: str, message: str, tmp_path: Path) -> None:
+def test_an_invalid_history_file_is_refused(text: str, message: str, tmp_path: Path) -> None:
     path = tmp_path / "h.jsonl"
     path.write_text(text)
     with pytest.raises(ValueError, match=message):

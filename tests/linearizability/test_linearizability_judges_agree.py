@@ -60,7 +60,7 @@ def test_the_zone_check_agrees_with_the_search_on_thousands_of_histories() -> No
 
 
 @pytest.mark.parametrize("kinds", KINDS)
-def test_no_judge_complains_about_what_a_real_register_did(kinds: str) -> None:
+def test_every_checker_accepts_the_history_of_a_real_register(kinds: str) -> None:
     for seed in range(60):
         history = random_history(Random(seed), 120, clients=4, kinds=KINDS[kinds], witness=True)
         assert check_witness(history) == []
@@ -95,7 +95,7 @@ def test_the_order_of_the_log_explains_what_a_real_register_did(kinds: str) -> N
 
 
 @pytest.mark.parametrize("kinds", KINDS)
-def test_what_the_order_of_the_log_explains_the_search_finds_nothing_wrong_with(kinds: str) -> None:
+def test_the_search_accepts_every_history_that_the_log_order_explains(kinds: str) -> None:
     answers = {True: 0, False: 0}
     for seed in range(400):
         log: list[DurableWrite] = []

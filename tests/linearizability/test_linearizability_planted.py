@@ -26,10 +26,10 @@ from raftkit_core.testing.linearizability.zones import can_decide
 class Planted:
     operations: Sequence[Operation]
     message: str
-    """What the witness check says about it."""
+    """The message that the witness check must report."""
     is_zoned: bool = True
     is_visible: bool = True
-    """Whether it is wrong by values and times alone."""
+    """Whether the history is wrong by values and times alone, without revisions."""
 
 
 PLANTED = {
@@ -167,7 +167,7 @@ PLANTED = {
 
 
 @pytest.mark.parametrize("name", PLANTED)
-def test_the_witness_check_says_no_and_why(name: str) -> None:
+def test_the_witness_check_rejects_a_wrong_history_and_says_why(name: str) -> None:
     planted = PLANTED[name]
     messages = [found.message for found in check_witness(planted.operations)]
     assert any(planted.message in message for message in messages), messages
@@ -184,21 +184,21 @@ def without_revisions(operations: Sequence[Operation]) -> list[Operation]:
 
 
 @pytest.mark.parametrize("name", [name for name, planted in PLANTED.items() if planted.is_visible])
-def test_the_search_says_no_by_values_and_times_alone(name: str) -> None:
+def test_the_search_rejects_a_wrong_history_without_revisions(name: str) -> None:
     findings, _ = search(without_revisions(PLANTED[name].operations))
     assert findings
     assert findings[0].operations
 
 
 @pytest.mark.parametrize("name", [n for n, planted in PLANTED.items() if planted.is_visible and planted.is_zoned])
-def test_the_zone_check_says_no_by_values_and_times_alone(name: str) -> None:
+def test_the_zone_check_rejects_a_wrong_history_without_revisions(name: str) -> None:
     operations = without_revisions(PLANTED[name].operations)
     assert can_decide(operations)
     assert check_zones(operations)
 
 
 @pytest.mark.parametrize("name", [name for name, planted in PLANTED.items() if not planted.is_visible])
-def test_what_only_the_witness_shows_is_legal_without_it(name: str) -> None:
+def test_a_history_that_is_wrong_only_in_its_revisions_passes_without_them(name: str) -> None:
     """Otherwise the case would not show that the witness check is needed."""
     assert search(without_revisions(PLANTED[name].operations))[0] == []
 
@@ -237,7 +237,7 @@ def test_an_acknowledged_write_that_is_not_in_the_final_log_is_lost() -> None:
 
 
 @pytest.mark.parametrize("operation", [put("a", "2", 2, 3), put("a", "2", 2, 3, if_revision=7, outcome="refused")])
-def test_an_answer_that_names_no_place_must_be_of_some_entry_too(operation: Operation) -> None:
+def test_a_response_without_a_revision_needs_a_matching_log_entry(operation: Operation) -> None:
     known = put("b", "2", 0, 1, revision=1)
     assert check_durability([known, operation], log((1, "2"), (2, "2"))) == []
     for durable in (log((1, "2")), log((1, "2"), (2, "other"))):
@@ -245,7 +245,7 @@ def test_an_answer_that_names_no_place_must_be_of_some_entry_too(operation: Oper
         assert "no entry of the final log is left" in found.message
 
 
-def test_a_definite_failure_in_the_final_log_came_back_to_life() -> None:
+def test_a_definitely_failed_write_in_the_final_log_is_a_violation() -> None:
     operations = [put("a", "1", 0, 1, outcome="failed")]
     assert check_durability(operations, []) == []
     assert "failed for certain" in check_durability(operations, log((4, "1")))[0].message
@@ -258,11 +258,11 @@ def test_one_call_that_is_twice_in_the_final_log_had_two_effects(outcome: str) -
     assert "2 of 1 writes" in check_durability(operations, log((4, "1"), (6, "1")))[0].message
 
 
-def test_what_others_wrote_is_nobodys_business() -> None:
+def test_writes_of_clients_outside_the_history_are_ignored() -> None:
     assert check_durability([put("a", "1", 0, 1, revision=1)], log((1, "1"), (2, "theirs"), (3, "theirs"))) == []
 
 
-def test_a_session_may_repeat_itself_in_the_log_but_not_in_its_effects() -> None:
+def test_a_session_retry_may_be_in_the_log_twice_but_takes_effect_once() -> None:
     first = put("a", "1", 0, 1, revision=4, previous_revision=0, session=9, serial=1)
     twice = [DurableWrite(index=index, kind="put", key="k", value="1", session=9, serial=1) for index in (4, 6)]
     assert check_durability([first], twice) == []

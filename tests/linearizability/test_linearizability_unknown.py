@@ -44,7 +44,7 @@ def test_an_unknown_write_explains_a_refusal() -> None:
     assert is_legal(first, delete("b", 0, 1, outcome="unknown"), get("c", None, 2, 3))
 
 
-def test_unknown_writes_help_each_other() -> None:
+def test_a_chain_of_unknown_writes_can_explain_a_read() -> None:
     """b's comparison can only have happened behind a's write, and together they explain what c saw."""
     chain = [put("a", "1", 0, 1, outcome="unknown"), cas("b", "1", "2", 0, 1, outcome="unknown")]
     assert is_legal(*chain, get("c", "2", 5, 6))
@@ -72,7 +72,7 @@ def test_the_final_log_decides_about_unknown_writes() -> None:
     assert settle([lost]) == [lost]
 
 
-def test_a_write_the_log_places_must_have_happened_by_then() -> None:
+def test_an_unknown_write_in_the_log_precedes_responses_with_later_indexes() -> None:
     lost = put("b", "2", 0, 1, outcome="unknown")
     log = [DurableWrite(index=5, kind="put", key="k", value="2"), DurableWrite(index=7, kind="put", key="k", value="3")]
     operations = [
@@ -109,7 +109,7 @@ def test_a_violation_elsewhere_outweighs_an_undecided_key() -> None:
     assert report.undecided == ["k"]
 
 
-def test_a_stale_read_is_judged_only_for_what_it_promised() -> None:
+def test_a_stale_read_may_return_old_values_but_no_invented_ones() -> None:
     history = [
         put("a", "1", 0, 1, revision=1, previous_revision=0),
         put("a", "2", 2, 3, revision=2, previous_revision=1),

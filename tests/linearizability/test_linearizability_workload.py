@@ -111,7 +111,7 @@ async def test_stale_reads_passed_off_as_linearizable_are_found() -> None:
     assert judge(history).verdict == "violation"
 
 
-async def test_a_question_nobody_may_ask_ends_the_recording() -> None:
+async def test_a_request_that_can_never_succeed_ends_the_recording() -> None:
     class Denied(KvOverRaft):
         async def kv_get(self, key: str, *, consistency: str = "linearizable") -> KeyValue | None:
             raise AccessDenied("no")

@@ -135,7 +135,7 @@ class ConfiguredServer(RedisServer):
 
 def break_next_exchange(store: Any) -> None:
     """The connection of a log or a machine breaks when it is used next, once."""
-    link = store._session._link
+    link = store._connection._link
     exchange = link.exchange
 
     async def fail_once(commands: Any, timeout_s: float) -> Any:

@@ -39,14 +39,14 @@ def last(stop: int) -> LogId:
 
 def hurry(log: Any, seconds: float) -> None:
     """Shorten the timeout of ``log`` to ``seconds``. It opened with a long one, in case the machine is busy."""
-    session = log._session
-    session.options = session._link._options = replace(session.options, timeout_s=seconds)
+    connection = log._connection
+    connection.options = connection._link._options = replace(connection.options, timeout_s=seconds)
 
 
 async def becomes_clean(log: Any) -> bool:
     """Let the event loop run until it notices that the connection was closed."""
     for _ in range(1000):
-        if not await log._session._link.is_clean():
+        if not await log._connection._link.is_clean():
             return False
         await asyncio.sleep(0)
     return True
@@ -92,7 +92,7 @@ async def test_a_server_that_stays_away_ends_the_handle_within_the_deadline(star
             await log.write(LogBatch(vote=VOTE))
 
 
-async def test_flushall_under_an_open_handle_is_lost_writes(start_redis: Any, store_at: Any) -> None:
+async def test_flushall_under_an_open_handle_is_reported_as_lost_writes(start_redis: Any, store_at: Any) -> None:
     server = start_redis()
     store = store_at(server)
     async with store.opened() as log:
@@ -104,7 +104,7 @@ async def test_flushall_under_an_open_handle_is_lost_writes(start_redis: Any, st
             await log.write(LogBatch(entries=entries(0, 1)))
 
 
-async def test_flushall_under_a_reader_is_lost_writes_for_the_writer_too(start_redis: Any, store_at: Any) -> None:
+async def test_flushall_detected_by_a_read_fails_later_writes_too(start_redis: Any, store_at: Any) -> None:
     server = start_redis()
     async with store_at(server).opened() as log:
         await log.write(LogBatch(entries=entries(0, 1)))
@@ -115,7 +115,7 @@ async def test_flushall_under_a_reader_is_lost_writes_for_the_writer_too(start_r
             await log.write(LogBatch(entries=entries(1, 2)))
 
 
-async def test_a_store_emptied_while_nobody_looked_is_lost_writes_at_open(start_redis: Any, store_at: Any) -> None:
+async def test_a_store_emptied_while_closed_is_reported_as_lost_writes_at_open(start_redis: Any, store_at: Any) -> None:
     server = start_redis()
     store = store_at(server)
     await fill(store)
@@ -129,7 +129,7 @@ async def test_a_store_emptied_while_nobody_looked_is_lost_writes_at_open(start_
 
 
 @pytest.mark.claim("fault-R2")
-async def test_a_server_restarted_without_its_file_is_lost_writes(start_redis: Any, store_at: Any) -> None:
+async def test_a_server_restarted_without_its_file_is_reported_as_lost_writes(start_redis: Any, store_at: Any) -> None:
     server = start_redis(appendonly="no")
     store = store_at(server)
     async with store.opened("durability=relaxed") as log:
@@ -144,7 +144,7 @@ async def test_a_server_restarted_without_its_file_is_lost_writes(start_redis: A
 
 
 @pytest.mark.claim("fault-R2")
-async def test_an_older_copy_that_lacks_one_write_is_lost_writes(store: Any, redis_server: Any) -> None:
+async def test_an_older_copy_that_lacks_one_write_is_reported_as_lost_writes(store: Any, redis_server: Any) -> None:
     await fill(store)
     keys = [f"{{{store.prefix}}}:meta", f"{{{store.prefix}}}:log"]
     copy = [redis_server.command("DUMP", key) for key in keys]
@@ -158,7 +158,7 @@ async def test_an_older_copy_that_lacks_one_write_is_lost_writes(store: Any, red
 
 
 @pytest.mark.claim("fault-R2")
-async def test_a_vote_taken_back_is_lost_writes_although_nothing_else_changed(store: Any, redis_server: Any) -> None:
+async def test_a_reverted_vote_alone_is_reported_as_lost_writes(store: Any, redis_server: Any) -> None:
     await fill(store)
     redis_server.command("HSET", f"{{{store.prefix}}}:meta", "vote", b"")
     with pytest.raises(StoreLostWrites, match="another vote or log"):
@@ -166,7 +166,7 @@ async def test_a_vote_taken_back_is_lost_writes_although_nothing_else_changed(st
             pass
 
 
-async def test_a_crash_between_redis_and_the_witness_accuses_nobody(store: Any) -> None:
+async def test_a_crash_before_the_high_water_mark_is_written_reports_no_loss(store: Any) -> None:
     await fill(store)
     (witness,) = store.data_dir.glob("*.witness")
     before = witness.read_bytes()
@@ -178,7 +178,7 @@ async def test_a_crash_between_redis_and_the_witness_accuses_nobody(store: Any) 
 
 
 @pytest.mark.claim("fault-D4")
-async def test_a_torn_witness_slot_is_survived_and_two_are_refused(store: Any) -> None:
+async def test_the_high_water_mark_survives_one_torn_slot_but_not_two(store: Any) -> None:
     await fill(store)
     (witness,) = store.data_dir.glob("*.witness")
     data = bytearray(witness.read_bytes())
@@ -193,7 +193,7 @@ async def test_a_torn_witness_slot_is_survived_and_two_are_refused(store: Any) -
             pass
 
 
-async def test_a_witness_of_another_store_is_an_identity_error(store: Any, redis_server: Any) -> None:
+async def test_a_high_water_mark_of_another_store_is_an_identity_error(store: Any, redis_server: Any) -> None:
     await fill(store)
     prefix = store.prefix
     store.prefix = prefix + "-b"
@@ -218,10 +218,10 @@ async def test_a_connection_killed_while_idle_is_replaced(store: Any, redis_serv
 
 
 @pytest.mark.claim("fault-R4")
-async def test_a_write_that_was_made_but_not_answered_is_found_out(store: Any, redis_server: Any) -> None:
+async def test_a_write_whose_response_was_lost_is_confirmed_after_reconnecting(store: Any, redis_server: Any) -> None:
     async with store.opened() as log:
         await log.write(LogBatch(entries=entries(0, 1)))
-        link = log._session._link
+        link = log._connection._link
         exchange, calls = link.exchange, []
 
         async def break_after_sending(commands: Any, timeout_s: float) -> Any:
@@ -241,10 +241,10 @@ async def test_a_write_that_was_made_but_not_answered_is_found_out(store: Any, r
 
 
 @pytest.mark.claim("fault-R4")
-async def test_a_write_that_was_not_made_is_told_and_never_tried_again(store: Any, redis_server: Any) -> None:
+async def test_a_write_that_was_not_made_fails_and_is_not_retried(store: Any, redis_server: Any) -> None:
     async with store.opened() as log:
         await log.write(LogBatch(entries=entries(0, 1)))
-        link = log._session._link
+        link = log._connection._link
         exchange, calls = link.exchange, []
 
         async def break_before_sending(commands: Any, timeout_s: float) -> Any:
@@ -348,7 +348,7 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
-async def test_the_claim_of_a_killed_process_is_taken_and_that_of_a_living_one_is_not(store: Any) -> None:
+async def test_a_store_is_taken_over_from_a_killed_process_but_not_from_a_running_one(store: Any) -> None:
     arguments = [sys.executable, "-c", CHILD, store.url(), str(store.data_dir)]
     child = await asyncio.create_subprocess_exec(
         *arguments, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE
@@ -412,9 +412,7 @@ def is_busy(server: Any) -> bool:
 
 
 @pytest.mark.claim("fault-R10")
-async def test_an_entry_larger_than_the_server_takes_is_told_and_changes_nothing(
-    start_redis: Any, store_at: Any
-) -> None:
+async def test_an_entry_too_large_for_the_server_fails_and_changes_nothing(start_redis: Any, store_at: Any) -> None:
     """The server closes the connection. Its settings are checked again before anything more is sent (fault R10)."""
     server = start_redis()
     store = store_at(server)
@@ -454,7 +452,7 @@ async def test_a_server_without_tls_is_told_apart_from_one_that_is_down(redis_se
         ("ERR something new", "answered"),
     ],
 )
-def test_every_reply_that_refuses_has_words_and_what_to_do(reply: str, words: str) -> None:
+def test_every_error_reply_has_an_explanation_and_a_hint(reply: str, words: str) -> None:
     told = translate(redis.ResponseError(reply), location="redis://h:1/0", subject="log", verb="write")
     assert words in told.message
     assert told.subject == "log"

@@ -105,7 +105,7 @@ async def test_a_followed_hint_keeps_every_key(start_configured: Any, store_at: 
 
 @pytest.mark.claim("fault-R7")
 @pytest.mark.parametrize("has_witness", [True, False])
-async def test_a_log_in_a_file_that_a_restart_left_aside_is_opened_whole(
+async def test_a_log_in_an_append_only_file_that_a_restart_ignored_can_be_recovered(
     start_configured: Any, store_at: Any, tmp_path_factory: Any, has_witness: bool
 ) -> None:
     """``appendonly yes`` was set while the server ran, but never written to its ``redis.conf``."""

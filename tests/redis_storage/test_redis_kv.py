@@ -51,7 +51,7 @@ async def test_a_log_and_a_state_share_a_prefix(store: Any) -> None:
         assert [item.key for item in await machine.query(ListKeys())] == ["k000000", "k000001", "k000002"]
 
 
-async def test_a_list_of_many_pages_is_of_one_moment_and_leaves_nothing_behind(store: Any, redis_server: Any) -> None:
+async def test_a_list_of_many_pages_is_consistent_and_leaves_no_keys_behind(store: Any, redis_server: Any) -> None:
     async with opened(store) as machine:
         for batch in batches_of(puts(6000), 2000):
             await apply(machine, batch)
@@ -127,7 +127,7 @@ async def test_what_a_dead_process_left_is_removed_when_the_state_is_opened_agai
         assert len(await machine.query(ListKeys())) == 50
 
 
-async def test_a_holder_that_was_fenced_off_changes_nothing_and_shows_nothing(store: Any) -> None:
+async def test_a_fenced_holder_can_neither_write_nor_read(store: Any) -> None:
     async with opened(store) as old:
         await apply(old, batch_of(1, puts(3)))
         async with opened(store, "takeover=true") as new:
@@ -139,7 +139,7 @@ async def test_a_holder_that_was_fenced_off_changes_nothing_and_shows_nothing(st
             assert (await new.query(Get("k000000"))).value == b"new"
 
 
-async def test_a_server_that_forgot_stops_the_machine(store: Any, redis_server: Any) -> None:
+async def test_a_server_that_lost_its_data_stops_the_machine(store: Any, redis_server: Any) -> None:
     async with opened(store) as machine:
         await apply(machine, batch_of(1, puts(3)))
         for key in keys_of(redis_server, store):
@@ -180,10 +180,10 @@ async def test_a_broken_connection_between_batches_is_replaced(store: Any, redis
         assert (await machine.query(Get("k000002"))).value == b"new"
 
 
-async def test_a_batch_whose_answer_was_lost_is_made_once(store: Any) -> None:
+async def test_a_batch_whose_response_was_lost_is_applied_once(store: Any) -> None:
     async with opened(store) as machine:
         await apply(machine, batch_of(1, puts(3)))
-        link: Any = machine._session._link  # type: ignore[union-attr]
+        link: Any = machine._connection._link  # type: ignore[union-attr]
         exchange = link.exchange
 
         async def lose_the_answer(commands: Any, timeout_s: float) -> Any:
@@ -198,7 +198,7 @@ async def test_a_batch_whose_answer_was_lost_is_made_once(store: Any) -> None:
         assert (await machine.applied_state()).applied is not None
 
 
-async def test_more_views_than_slots_are_refused_with_words(store: Any) -> None:
+async def test_more_views_than_slots_are_refused_with_a_clear_error(store: Any) -> None:
     async with opened(store) as machine:
         await apply(machine, batch_of(1, puts(3)))
         views = [machine.snapshot() for _ in range(VIEWS_MAX)]
@@ -209,7 +209,9 @@ async def test_more_views_than_slots_are_refused_with_words(store: Any) -> None:
         assert await machine.digest()
 
 
-async def test_at_the_memory_limit_it_opens_and_applies_what_needs_no_room(start_redis: Any, store_at: Any) -> None:
+async def test_at_the_memory_limit_it_opens_and_applies_batches_that_need_no_memory(
+    start_redis: Any, store_at: Any
+) -> None:
     server = start_redis()
     store = store_at(server)
     async with opened(store) as machine:

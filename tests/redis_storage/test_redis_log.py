@@ -34,7 +34,7 @@ def vote(term: int, committed: bool = False) -> Vote:
     return Vote(LeaderId(term, "n1"), committed)
 
 
-async def test_one_batch_of_every_part_is_what_is_read_back(store: Any) -> None:
+async def test_a_batch_with_every_kind_of_change_is_read_back(store: Any) -> None:
     async with store.opened() as log:
         await log.write(LogBatch(entries=entries(0, 10)))
         await log.write(
@@ -135,7 +135,7 @@ async def test_a_cancelled_writer_leaves_a_whole_write(store: Any) -> None:
         assert len(await log.read(0, 101, 1 << 20)) == 101
 
 
-async def test_a_cancelled_reader_spoils_no_later_answer(store: Any) -> None:
+async def test_a_cancelled_read_does_not_affect_later_responses(store: Any) -> None:
     async with store.opened() as log:
         await log.write(LogBatch(entries=entries(0, 100)))
         for turns in range(1, 12):
@@ -197,7 +197,7 @@ async def test_the_store_of_another_node_is_refused_and_left_untouched(store: An
     assert redis_server.command("HGETALL", key) == before
 
 
-async def test_the_identity_is_given_back(store: Any) -> None:
+async def test_the_saved_identity_is_returned_at_open(store: Any) -> None:
     async with store.opened() as log:
         await log.save_identity(IDENTITY)
     log = store.make()
@@ -256,7 +256,7 @@ async def test_close_ends_every_thread_and_connection(store: Any, redis_server: 
 
 
 @pytest.mark.claim("threat-T14")
-async def test_two_prefixes_do_not_meet(store: Any) -> None:
+async def test_two_prefixes_are_independent(store: Any) -> None:
     async with store.opened() as log:
         await log.write(LogBatch(entries=entries(0, 3)))
         store.prefix, store.data_dir = store.prefix + "-b", None

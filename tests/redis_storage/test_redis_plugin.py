@@ -35,7 +35,7 @@ def test_loading_the_plugin_imports_no_driver() -> None:
     assert answer.stdout == "[]\n"
 
 
-def test_a_url_says_where_and_how() -> None:
+def test_a_url_sets_address_and_options() -> None:
     found = options("rediss://u:pw@h:7000/2?prefix=n1&durability=relaxed&takeover&timeout_ms=2s&ca=/c.pem")
     assert (found.host, found.port, found.database, found.tls, found.ca) == ("h", 7000, 2, True, "/c.pem")
     assert (found.durability, found.takeover, found.timeout_s) == ("relaxed", True, 2.0)
@@ -61,12 +61,12 @@ def test_without_a_prefix_cluster_and_node_name_the_keys() -> None:
         ("redis://h/0?timeout_ms=0", "at least 1 ms"),
     ],
 )
-def test_a_bad_url_is_told_before_anything_is_connected(url: str, words: str) -> None:
+def test_a_bad_url_is_refused_before_connecting(url: str, words: str) -> None:
     with pytest.raises(BadAdapterUrl, match=words):
         options(url)
 
 
-def test_an_unknown_option_is_told_with_the_known_ones() -> None:
+def test_an_unknown_option_error_lists_the_known_options() -> None:
     with pytest.raises(UnknownOption, match="did you mean 'durability'") as caught:
         options("redis://h/0?durabilty=strict")
     assert "takeover" in str(caught.value.hint)
@@ -86,7 +86,7 @@ def test_an_entry_at_another_index_is_damage() -> None:
         codec.decode_entry(blob, 6)
 
 
-def test_a_vote_in_the_place_of_another_value_is_damage() -> None:
+def test_a_vote_stored_in_another_field_is_damage() -> None:
     with pytest.raises(StorageCorrupt, match="purged"):
         codec.decode_log_id("purged", codec.encode_vote(Vote(LeaderId(3, "n1"), True)))
 

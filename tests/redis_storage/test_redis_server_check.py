@@ -24,7 +24,7 @@ async def refusal(store: Any, *options: str) -> StorageError:
 async def trusts_everysec(store: Any) -> bool:
     """Whether this server would be accepted with ``appendfsync everysec``."""
     async with store.opened() as log:
-        return bool(replace(log._session.facts, config={"appendfsync": "everysec"}).can_wait_for_fsync)
+        return bool(replace(log._connection.facts, config={"appendfsync": "everysec"}).can_wait_for_fsync)
 
 
 @pytest.mark.claim("fault-R5", "fault-R7")
@@ -195,7 +195,9 @@ async def test_keys_of_another_kind_are_refused_and_kept(store: Any, redis_serve
 
 
 @pytest.mark.claim("fault-R9", "threat-T15")
-async def test_a_wrong_password_is_told_without_it(start_redis: Any, store_at: Any, monkeypatch: Any) -> None:
+async def test_the_error_for_a_wrong_password_does_not_contain_it(
+    start_redis: Any, store_at: Any, monkeypatch: Any
+) -> None:
     server = start_redis(requirepass="right-pw")
     store = store_at(server)
     assert "refuses the user name or password" in (await refusal(store)).message
@@ -218,7 +220,7 @@ async def test_a_wrong_password_is_told_without_it(start_redis: Any, store_at: A
 
 
 @pytest.mark.claim("fault-R9", "threat-T29")
-async def test_a_user_without_a_needed_right_is_told_which(start_redis: Any, store_at: Any) -> None:
+async def test_the_error_for_a_missing_permission_names_it(start_redis: Any, store_at: Any) -> None:
     server = start_redis()
     server.command("ACL", "SETUSER", "default", "-eval", "-evalsha")
     error = await refusal(store_at(server))
@@ -241,7 +243,7 @@ async def test_the_least_rights_the_hint_names_are_enough(start_redis: Any, stor
         assert (await log.info()).size_bytes > 0
 
 
-async def test_nobody_listening_is_told_with_host_and_port(store: Any) -> None:
+async def test_the_error_for_an_unreachable_server_names_host_and_port(store: Any) -> None:
     store.port = 1
     error = await refusal(store)
     assert "no connection to Redis at redis://127.0.0.1:1/0" in error.message

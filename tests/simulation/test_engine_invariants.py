@@ -18,37 +18,37 @@ from raftkit_core.types.vote import LeaderId, Vote
 
 
 @pytest.fixture
-def ring() -> EngineHarness:
-    ring = EngineHarness(EngineScenario(seed=1, voters=3, spares=0, actions=[], seconds=1.0))
-    ring.settle()
-    return ring
+def harness() -> EngineHarness:
+    harness = EngineHarness(EngineScenario(seed=1, voters=3, spares=0, actions=[], seconds=1.0))
+    harness.settle()
+    return harness
 
 
-def leader_of(ring: EngineHarness) -> HarnessNode:
-    leader = ring.leader()
+def leader_of(harness: EngineHarness) -> HarnessNode:
+    leader = harness.leader()
     assert leader is not None
-    return ring.nodes[leader.config.id]
+    return harness.nodes[leader.config.id]
 
 
-def test_a_follower_commits_only_what_a_leader_has_committed(ring: EngineHarness) -> None:
-    leader = leader_of(ring)
-    follower = next(node for node in ring.nodes.values() if node is not leader)
+def test_a_follower_commits_only_what_a_leader_has_committed(harness: EngineHarness) -> None:
+    leader = leader_of(harness)
+    follower = next(node for node in harness.nodes.values() if node is not leader)
     assert leader.engine is not None
     last = max(follower.log)
     extra = Entry(LogId(leader.engine.vote.leader_id, last + 1), 0, 1, b"x")
-    for node in ring.nodes.values():
+    for node in harness.nodes.values():
         node.log[last + 1] = node.disk.entries[last + 1] = extra
     with pytest.raises(InvariantBroken, match=r"S5 .* which no leader has committed"):
-        ring.invariants.committing(follower, follower.committed, extra.log_id)
+        harness.invariants.committing(follower, follower.committed, extra.log_id)
 
 
-def test_a_leader_that_lacks_what_is_committed_is_found_by_its_log(ring: EngineHarness) -> None:
-    leader = leader_of(ring)
+def test_a_leader_that_lacks_what_is_committed_is_found_by_its_log(harness: EngineHarness) -> None:
+    leader = leader_of(harness)
     assert leader.engine is not None
-    ring.invariants.established(leader, leader.engine.vote)
+    harness.invariants.established(leader, leader.engine.vote)
     del leader.log[1]
     with pytest.raises(InvariantBroken, match="S7"):
-        ring.invariants.established(leader, leader.engine.vote)
+        harness.invariants.established(leader, leader.engine.vote)
 
 
 @pytest.mark.parametrize(
@@ -56,21 +56,21 @@ def test_a_leader_that_lacks_what_is_committed_is_found_by_its_log(ring: EngineH
     [("leader", True, None), ("leader", False, "never asked for"), ("another", True, "within a lease")],
 )
 def test_only_a_transfer_by_its_own_leader_overrides_a_lease(
-    ring: EngineHarness, proof_of: str, is_asked: bool, says: str | None
+    harness: EngineHarness, proof_of: str, is_asked: bool, says: str | None
 ) -> None:
-    leader = leader_of(ring)
-    voter, candidate = (node for node in ring.nodes.values() if node is not leader)
+    leader = leader_of(harness)
+    voter, candidate = (node for node in harness.nodes.values() if node is not leader)
     assert leader.engine is not None
     now = leader.engine.vote
     if is_asked:
-        ring.invariants.handing_over(leader)
+        harness.invariants.transferring(leader)
     vote = Vote(LeaderId(now.term + 1, candidate.id))
     voter.disk.vote = vote
     proof = now if proof_of == "leader" else msgspec.structs.replace(now, leader_id=LeaderId(now.term, candidate.id))
     request = VoteRequest(vote, voter.held, proof)
-    asked = Asked(request, lambda answer: None, ring.clock(voter), ring.now, voter.held, now)
+    asked = Asked(request, lambda response: None, harness.clock(voter), harness.now, voter.held, now)
     if says is None:
-        ring.invariants.granting(voter, request, asked)
+        harness.invariants.granting(voter, request, asked)
     else:
         with pytest.raises(InvariantBroken, match=f"S22 .* {says}"):
-            ring.invariants.granting(voter, request, asked)
+            harness.invariants.granting(voter, request, asked)

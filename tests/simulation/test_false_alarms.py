@@ -9,5 +9,5 @@ def test_a_copy_may_be_retired_for_what_its_stopped_original_lacked() -> None:
     assert run_seed(912269, "stores").violation is None
 
 
-def test_older_code_may_refuse_a_raise_that_only_its_own_node_knew_as_committed() -> None:
+def test_an_old_release_may_refuse_a_level_that_only_its_own_node_committed() -> None:
     assert run_seed(912247, "upgrades").violation is None

@@ -176,7 +176,7 @@ async def test_v12_a_quick_restart_causes_at_most_one_election(who: str) -> None
         assert sim.trace.coverage["election.won"] - 1 == (1 if who == "leader" else 0)
 
 
-def test_v3_the_core_serves_while_the_others_are_broken_for_ever() -> None:
+def test_v3_a_quorum_serves_while_the_other_nodes_stay_broken() -> None:
     """Seeds whose ending is ``core_dead``, ``core_mute`` or ``core_deaf``."""
     from raftkit_core.testing.simulation.runtime_run import run
     from raftkit_core.testing.simulation.runtime_scenario import plan

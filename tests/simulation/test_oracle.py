@@ -430,7 +430,7 @@ def test_correct_events_are_accepted() -> None:
     assert world.broken == []
 
 
-def test_what_was_committed_and_not_told_may_be_told_in_a_later_term() -> None:
+def test_a_commit_that_was_never_announced_may_be_announced_in_a_later_term() -> None:
     world = World()
     for node in world.members:
         world.write(node, ("entry", entry(1, 4, kind=NORMAL)))

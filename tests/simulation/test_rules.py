@@ -11,7 +11,7 @@ from raftkit_core.testing.simulation.rules import RULES, explained
 
 HOUSE = Path(rules.__file__).parent
 RAISED = re.compile(r'(?<!")f?"([SV]\d+)\b')
-"""A rule number at the beginning of a string that is no docstring."""
+"""Matches a rule number at the beginning of a string that is not a docstring."""
 IN_THE_RUNTIME_RING = ("oracle*.py", "system_rules.py", "place_rules.py", "sim_*.py")
 IN_THE_ENGINE_RING = ("engine_*.py", "invariants.py")
 UNDER_ANOTHER_NAME = {"V3", "V4"}
@@ -27,7 +27,7 @@ def claimed(who: str) -> set[str]:
     return {rule.id for rule in RULES.values() if who in rule.by}
 
 
-def test_engine_ring_checks_its_rules() -> None:
+def test_engine_harness_checks_its_rules() -> None:
     assert claimed("ring") == raised(IN_THE_ENGINE_RING)
 
 

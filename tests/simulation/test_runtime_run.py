@@ -43,7 +43,7 @@ def test_a_run_of_every_profile_finds_nothing(profile: str) -> None:
     assert report.undecided == 0
 
 
-def test_a_scenario_is_a_value_that_can_be_kept_and_run_again() -> None:
+def test_a_saved_scenario_can_be_run_again() -> None:
     scenario = plan(2, "swarm", seconds=3.0)
     kept = msgspec.json.decode(msgspec.json.encode(scenario), type=RuntimeScenario)
     assert kept == scenario

@@ -105,23 +105,23 @@ def test_early_applied_entries_are_checked_after_their_commit() -> None:
     assert [rule for rule, _ in log.broken] == ["S23"]
 
 
-def test_a_session_that_is_counted_on_must_not_end() -> None:
+def test_a_session_that_a_client_relies_on_must_not_end() -> None:
     log = Log()
     log.rules.promised(SESSION, lambda: True)
-    log.rules.look_at_promises()
+    log.rules.check_promises()
     assert log.broken == []
     log.add(system_payload(ExpireSessions((SESSION,))))
     assert [rule for rule, _ in log.broken] == ["S31"]
 
 
-def test_a_session_that_ended_must_not_be_promised_again() -> None:
+def test_an_ended_session_must_not_be_renewed() -> None:
     log = Log()
     is_counted_on = False
     log.rules.promised(SESSION, lambda: is_counted_on)
     log.add(system_payload(ExpireSessions((SESSION,))))
     assert log.broken == []
     is_counted_on = True  # a keep-alive was answered after the session had ended
-    log.rules.look_at_promises()
+    log.rules.check_promises()
     assert [rule for rule, _ in log.broken] == ["S31"]
 
 

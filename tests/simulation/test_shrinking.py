@@ -108,7 +108,7 @@ def test_parallel_runs_give_the_same_result() -> None:
         ("runtime", "answered-when-appended"),
     ],
 )
-def test_real_failures_become_short_in_few_runs_and_are_the_bugs_own(ring: str, mutant: str) -> None:
+def test_real_failures_shrink_in_few_runs_and_still_need_the_planted_bug(ring: str, mutant: str) -> None:
     record = load()[mutant]
     given = HARNESSES[ring].plan(record.kills[0].seed, record.profile, seconds=HARNESSES[ring].seconds)
     shrunk = shrink(given, lambda shorter: run_one(ring, shorter, mutant).violation is not None, seconds=60, runs=80)

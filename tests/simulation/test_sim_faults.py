@@ -87,7 +87,7 @@ async def test_a_failed_write_ends_the_node_and_nobody_else(fault: str) -> None:
         sim.check()
 
 
-async def test_rot_is_found_when_read_and_never_applied() -> None:
+async def test_a_damaged_entry_is_detected_when_read_and_never_applied() -> None:
     async with Simulation(seed=3, nodes=3) as sim:
         leader = await sim.settle()
         await sim.client().put("a", "1", node=leader)
@@ -157,7 +157,7 @@ async def test_a_stale_disk_is_detected_and_retired() -> None:
         assert sim.disk(victim).identity.retired  # type: ignore[union-attr]
 
 
-async def test_held_answers_arrive_late_and_change_nothing() -> None:
+async def test_held_responses_arrive_late_and_change_nothing() -> None:
     async with Simulation(seed=5, nodes=3) as sim:
         first = await sim.settle()
         for node in sim.ids:
@@ -202,7 +202,7 @@ async def test_a_paused_node_keeps_its_timers_and_its_clock_goes_on() -> None:
         assert sim.hub.counts["vote"] == before["vote"]
 
 
-async def test_a_session_writes_once_though_answers_are_lost_and_requests_doubled() -> None:
+async def test_a_session_writes_once_despite_lost_responses_and_duplicate_requests() -> None:
     async with Simulation(seed=10, nodes=3) as sim:
         await sim.settle()
         sim.hub.weather.answer_loss, sim.hub.weather.duplicate = 0.2, 0.2
@@ -259,7 +259,7 @@ async def test_frames_that_come_together_are_dealt_with_in_order() -> None:
         sim.check()
 
 
-async def test_a_start_that_is_called_off_leaves_the_node_down() -> None:
+async def test_a_cancelled_start_leaves_the_node_down() -> None:
     async with Simulation(seed=9, nodes=3) as sim:
         leader = await sim.settle()
         node = next(node for node in sim.ids if node != leader)

@@ -14,7 +14,7 @@ from raftkit_core.testing.simulation.sim_machine import Release1, Release2, Rele
 
 
 @pytest.mark.virtual_time
-async def test_a_node_goes_back_until_the_level_has_risen_and_the_others_go_on_then() -> None:
+async def test_a_node_can_be_rolled_back_only_until_the_level_has_risen() -> None:
     async with Simulation(seed=1, machine=Release1) as sim:
         leader = await sim.settle()
         one, other = (node for node in sim.ids if node != leader)

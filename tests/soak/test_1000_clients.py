@@ -91,7 +91,7 @@ async def use(nodes: Nodes, seconds: float) -> Counter[str]:
 
 @pytest.mark.soak
 @pytest.mark.timeout(60 * MINUTES + 900)
-async def test_1000_clients_cost_no_leader_no_outcome_and_no_memory(tmp_path: Path) -> None:
+async def test_1000_clients_cause_no_election_no_unknown_outcome_and_no_memory_leak(tmp_path: Path) -> None:
     async with cluster(tmp_path) as nodes, Client(list(nodes.urls.values()), timeout=30) as client:
         for name in nodes.urls:
             await nodes.caught_up(client, name)

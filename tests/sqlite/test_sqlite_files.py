@@ -223,7 +223,7 @@ async def test_a_newer_format_is_refused_untouched(tmp_path: Path) -> None:
     assert path.read_bytes() == before
 
 
-async def test_a_store_that_was_made_but_never_used_fits_another_node(tmp_path: Path) -> None:
+async def test_an_unused_store_can_be_taken_by_another_node(tmp_path: Path) -> None:
     first = SqliteLogStorage(tmp_path / "n1.db")
     assert await first.open(context("n1")) is None
     await first.close()
@@ -232,7 +232,7 @@ async def test_a_store_that_was_made_but_never_used_fits_another_node(tmp_path: 
     assert isinstance(await refusal(tmp_path / "n1.db", context("n1")), IdentityError)
 
 
-async def test_a_store_with_a_vote_but_no_identity_fits_nobody_else(tmp_path: Path) -> None:
+async def test_a_store_with_a_vote_but_no_identity_is_refused_for_another_node(tmp_path: Path) -> None:
     first = SqliteLogStorage(tmp_path / "n1.db")
     assert await first.open(context("n1")) is None
     await first.write(LogBatch(vote=vote(1)))
@@ -247,7 +247,7 @@ async def test_an_identity_of_another_node_is_not_saved(tmp_path: Path) -> None:
 
 
 @pytest.mark.claim("fault-D14")
-async def test_another_sqlite_program_holding_the_file_is_a_lock(tmp_path: Path) -> None:
+async def test_a_file_held_by_another_sqlite_program_is_reported_as_locked(tmp_path: Path) -> None:
     path = tmp_path / "n1.db"
     await fill(path)
     connection = sqlite3.connect(path, isolation_level=None)
@@ -312,7 +312,7 @@ async def test_an_empty_file_is_a_new_store(tmp_path: Path) -> None:
 
 @pytest.mark.claim("fault-D17")
 @pytest.mark.parametrize("path", ["/proc/raftkit/n1.db", "{tmp}/file/n1.db", "{tmp}/folder"])
-async def test_a_place_that_cannot_be_written_says_so(tmp_path: Path, path: str) -> None:
+async def test_an_unwritable_path_is_refused_with_a_clear_error(tmp_path: Path, path: str) -> None:
     (tmp_path / "file").write_text("not a folder")
     (tmp_path / "folder").mkdir()
     error = await refusal(Path(path.format(tmp=tmp_path)))
@@ -391,7 +391,7 @@ async def test_the_settings_that_matter_are_in_force(tmp_path: Path, durability:
         await storage.close()
 
 
-async def test_a_cancelled_opening_leaves_no_claim(tmp_path: Path) -> None:
+async def test_a_cancelled_open_releases_the_lock(tmp_path: Path) -> None:
     path = tmp_path / "n1.db"
     for turns in range(4):
         storage = SqliteLogStorage(path)

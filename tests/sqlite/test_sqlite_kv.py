@@ -76,14 +76,14 @@ async def test_the_file_of_a_log_is_refused_by_name_and_the_other_way_round(tmp_
         await SqliteLogStorage(tmp_path / "kv.db").open(context())
 
 
-async def test_a_file_that_was_made_and_never_used_is_anybodys(tmp_path: Path) -> None:
+async def test_an_unused_state_file_can_be_taken_by_another_node(tmp_path: Path) -> None:
     for node_id in ("n2", "n1"):
         machine = SqliteKvStateMachine(tmp_path / "kv.db")
         await machine.open(AdapterContext(node_id, clock=SystemClock()))
         await machine.close()
 
 
-async def test_a_damaged_row_or_record_is_never_believed(tmp_path: Path) -> None:
+async def test_a_damaged_row_or_record_is_detected(tmp_path: Path) -> None:
     machine = await made(tmp_path / "kv.db")
     await apply(machine, batch_of(9, [], records=[(b"r", b"1")]))
     await machine.close()

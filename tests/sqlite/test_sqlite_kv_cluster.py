@@ -180,9 +180,11 @@ async def test_cluster_time_comes_with_a_snapshot_and_stays_when_the_node_restar
         await raft.add_learner("n2", made.node("n2"), blocking=True)
         await made.stop("n2")
         behind = (await raft.status()).applied_time_ms
-        while (await raft.status()).applied_time_ms <= behind:  # it moves with entries, in milliseconds
+        # cluster time advances only with entries, in milliseconds
+        while (await raft.status()).applied_time_ms <= behind:
             await raft.write(Put("k", b"v"))
-        purged = raft.metrics().value.last_applied  # all of it: the learner may have come by an earlier snapshot
+        # purge the whole log: the learner may have received an earlier snapshot
+        purged = raft.metrics().value.last_applied
         raft.trigger().snapshot()
         await raft.wait(40).metrics(lambda m: m.purged == m.snapshot == purged, "a purge")
         time_ms = (await raft.status()).applied_time_ms

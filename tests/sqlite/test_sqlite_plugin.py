@@ -47,6 +47,6 @@ def test_an_unknown_option_is_refused_and_the_known_ones_are_named() -> None:
         "sqlite://n1.db",
     ],
 )
-def test_a_value_that_cannot_be_is_refused_before_anything_is_touched(url: str) -> None:
+def test_an_invalid_option_value_is_refused_before_any_file_is_touched(url: str) -> None:
     with pytest.raises(BadAdapterUrl):
         made(url)

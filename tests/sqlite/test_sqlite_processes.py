@@ -136,7 +136,7 @@ async def kill_a_writer(tmp_path: Path) -> None:
 
 
 @pytest.mark.claim("fault-D15")
-async def test_a_write_ahead_log_that_was_removed_is_missed(tmp_path: Path) -> None:
+async def test_a_removed_write_ahead_log_is_detected(tmp_path: Path) -> None:
     """SQLite would open the rest without an error. Confirmed writes are gone, so the store must refuse (fault D15)."""
     await kill_a_writer(tmp_path)
     wal = tmp_path / "n1.db-wal"
@@ -153,7 +153,7 @@ async def test_a_write_ahead_log_that_was_removed_is_missed(tmp_path: Path) -> N
         pass  # after a clean close no write-ahead log is expected
 
 
-async def test_a_write_ahead_log_that_another_program_emptied_is_told_apart_by_who_knows_it(tmp_path: Path) -> None:
+async def test_a_write_ahead_log_emptied_by_another_program_is_refused_with_a_remedy(tmp_path: Path) -> None:
     """Opening a crashed store in the sqlite3 shell checkpoints and removes the write-ahead log.
 
     The files do not show that, so the refusal must explain it: an intact store must not look lost.
@@ -171,7 +171,7 @@ async def test_a_write_ahead_log_that_another_program_emptied_is_told_apart_by_w
 
 
 @pytest.mark.claim("fault-D15")
-async def test_the_write_ahead_log_of_another_store_is_not_believed(tmp_path: Path) -> None:
+async def test_the_write_ahead_log_of_another_store_is_refused(tmp_path: Path) -> None:
     """SQLite accepts it, but the checksums of rows and records include their owner (fault D15)."""
     here, there = tmp_path / "here", tmp_path / "there"
     for folder in (here, there):
@@ -197,7 +197,7 @@ async def test_the_write_ahead_log_of_another_store_is_not_believed(tmp_path: Pa
         "asyncio.create_task(write(storage, LogBatch(entries=entries(1, 1, 5000)))); await asyncio.sleep(0); 1 / 0",
     ],
 )
-def test_a_program_that_ends_with_a_store_open_is_gone(tmp_path: Path, end: str) -> None:
+def test_a_program_exits_although_a_store_is_still_open(tmp_path: Path, end: str) -> None:
     body = """
         async def main():
             await storage.open(context())

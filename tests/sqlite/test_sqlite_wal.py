@@ -173,7 +173,7 @@ def test_a_log_may_be_shorter_only_after_sqlite_has_restarted_it() -> None:
 
 
 async def test_without_a_recorded_length_a_cut_log_gives_the_state_after_a_whole_transaction(tmp_path: Path) -> None:
-    """Earlier releases record no length."""
+    """Earlier releases did not record the length of the write-ahead log."""
     crashed, states = await crashed_store(tmp_path)
     crashed.with_name("n1.db.lock").write_text('{"node":"n1","pid":1,"host":"h","wal":true,"synced":true}')
     size = crashed.with_name("n1.db-wal").stat().st_size
@@ -254,7 +254,7 @@ async def test_without_a_sync_of_every_commit_a_wrong_frame_is_a_torn_one(tmp_pa
     assert await state_of(crashed, relaxed) in states
 
 
-async def test_a_relaxed_store_that_was_full_before_is_not_held_to_what_it_does_not_sync(tmp_path: Path) -> None:
+async def test_a_store_switched_to_relaxed_durability_is_not_refused_for_unsynced_frames(tmp_path: Path) -> None:
     crashed, states = await crashed_store(tmp_path)
     relaxed = SqliteOptions(durability="relaxed")
     async with opened(lambda: SqliteLogStorage(crashed, relaxed)) as storage:

@@ -21,7 +21,7 @@ def on_patient_loop(program: Callable[[], Awaitable[None]]) -> None:
     assert PatientLoop.current is None
 
 
-def test_a_stall_counts_as_a_little_also_on_the_clock_of_nodes() -> None:
+def test_a_stall_advances_the_loop_and_node_clocks_only_a_little() -> None:
     async def program() -> None:
         loop, clock = asyncio.get_running_loop(), SystemClock()
         began = loop.time()
@@ -35,7 +35,7 @@ def test_a_stall_counts_as_a_little_also_on_the_clock_of_nodes() -> None:
     on_patient_loop(program)
 
 
-def test_what_is_waited_for_counts_whole_and_time_never_falls() -> None:
+def test_waiting_counts_in_full_and_time_never_goes_back() -> None:
     async def program() -> None:
         loop = asyncio.get_running_loop()
         began, real = loop.time(), time.monotonic()
@@ -49,7 +49,7 @@ def test_what_is_waited_for_counts_whole_and_time_never_falls() -> None:
     on_patient_loop(program)
 
 
-def test_what_came_in_during_a_stall_comes_before_the_timer_that_waits_for_it() -> None:
+def test_data_that_arrives_during_a_stall_is_handled_before_its_timeout() -> None:
     """It takes two loop iterations: one reads the bytes, the next wakes the task that waits for them."""
 
     async def program() -> None:
@@ -68,14 +68,14 @@ def test_what_came_in_during_a_stall_comes_before_the_timer_that_waits_for_it() 
     on_patient_loop(program)
 
 
-def test_clocks_are_the_machine_s_where_no_such_loop_runs() -> None:
+def test_clocks_show_real_time_outside_a_patient_loop() -> None:
     assert PatientLoop.current is None
     first = SystemClock().monotonic()
     time.sleep(2 * TURN_SECONDS_MAX)  # more than the patient loop would count
     assert SystemClock().monotonic() - first >= 2 * TURN_SECONDS_MAX
 
 
-def test_what_the_command_line_runs_has_such_a_loop_and_a_thread_beside_it_has_not(
+def test_the_command_line_runs_on_a_patient_loop_but_other_threads_do_not(
     request: pytest.FixtureRequest,
 ) -> None:
     if request.config.getoption("--loop") != "patient":

@@ -19,14 +19,14 @@ def test_ports_lie_below_those_of_outgoing_connections_and_are_not_given_twice()
     assert free_ports(0) == []
 
 
-def test_processes_side_by_side_have_ports_of_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parallel_processes_get_different_ports(monkeypatch: pytest.MonkeyPatch) -> None:
     here = set(free_ports(50))
     pid = os.getpid()
     monkeypatch.setattr(os, "getpid", lambda: pid + 1)
     assert not here & set(free_ports(50))
 
 
-def test_a_port_that_is_listened_on_is_passed_over(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_port_in_use_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ports, "PORTS_PER_RANGE", 2)
     first, second = sorted(free_ports(2))
     with socket.socket() as taken:

@@ -51,7 +51,7 @@ class RedisKvStateMachine(KvMachineBase):
     def __init__(self, options: RedisOptions) -> None:
         self.codec = KvCodec()
         self._options = options
-        self._session: KvSession | None = None
+        self._connection: KvSession | None = None
         self._reader: FencedReader | None = None
         self._failure: StorageError | None = None
         self._is_closed = False
@@ -74,20 +74,20 @@ class RedisKvStateMachine(KvMachineBase):
 
     async def open(self, context: AdapterContext) -> None:
         """Raises: StorageLocked, IdentityError, StorageCorrupt, StorageError."""
-        if self._session is not None:
+        if self._connection is not None:
             raise StorageError(f"{self!r} was opened before", verb="open", hint="create a new one for each opening")
-        self._session = KvSession(self._options, context)
+        self._connection = KvSession(self._options, context)
         self._reader = FencedReader(self._options, f"raftkit:{context.node_id}:kv:read")
         try:
-            await uncancelled(self._open(self._session, context))
+            await uncancelled(self._open(self._connection, context))
         except BaseException:
-            self._session.given_up = True
+            self._connection.given_up = True
             await self.close()
             raise
 
-    async def _open(self, session: KvSession, context: AdapterContext) -> None:
+    async def _open(self, connection: KvSession, context: AdapterContext) -> None:
         async with self._lock:
-            if await session.open() is None:
+            if await connection.open() is None:
                 identity = StoreIdentity(
                     node_id=context.node_id,
                     store_id=secrets.token_hex(16),
@@ -95,21 +95,21 @@ class RedisKvStateMachine(KvMachineBase):
                     group=context.group,
                     machine=KV_MACHINE,
                 )
-                await session.change_identity(codec.encode_identity(identity))
-            state = await self._ask(kv_scripts.STATE, [session.names.records], [])
+                await connection.change_identity(codec.encode_identity(identity))
+            state = await self._ask(kv_scripts.STATE, [connection.names.records], [])
             self._generation = int(state[4])
             self._generations = {self._generation, *map(int, bytes(state[5]).split(b","))}
-            await self._tidy(session.names.views)  # remove leftovers of an earlier process
+            await self._tidy(connection.names.views)  # remove leftovers of an earlier process
 
     async def close(self) -> None:
         await uncancelled(self._close())
 
     async def _close(self) -> None:
         async with self._lock:
-            if self._session is None or self._is_closed:
+            if self._connection is None or self._is_closed:
                 return
             self._is_closed = True
-            await self._session.close()
+            await self._connection.close()
         if self._reader is not None:
             await self._reader.close()
 
@@ -124,8 +124,8 @@ class RedisKvStateMachine(KvMachineBase):
 
     async def measure_state_bytes(self) -> int:
         """Return the server's estimate of the memory that keys and values take."""
-        answer = await self._ask(kv_scripts.SIZE, self._opened().names.cells(self._generation), [])
-        return int(answer[2])
+        response = await self._ask(kv_scripts.SIZE, self._opened().names.cells(self._generation), [])
+        return int(response[2])
 
     # --- Applying ---------------------------------------------------------------------------------------------------
 
@@ -135,7 +135,7 @@ class RedisKvStateMachine(KvMachineBase):
 
     async def _apply(self, batch: ApplyBatch) -> Sequence[Any]:
         async with self._lock:
-            session = self._alive()
+            connection = self._alive()
             await self._end_abandoned()
             self._loading = None
             results, changed = apply_to_cells(batch.entries, await self._cells(keys_of(batch.entries)))
@@ -145,10 +145,10 @@ class RedisKvStateMachine(KvMachineBase):
             gone = [key for key, value in records if value is None]
             kept = [part for key, value in records if value is not None for part in _record(key, value)]
             views = [slot for slot, generation in self._views.items() if generation == self._generation]
-            keys = [*session.names.cells(self._generation), session.names.records]
+            keys = [*connection.names.cells(self._generation), connection.names.records]
             if changed:
                 self._kept.update(views)
-                keys += [key for slot in views for key in session.names.view(slot)]
+                keys += [key for slot in views for key in connection.names.view(slot)]
             arguments: list[Argument] = [
                 codec.encode_log_id("applied", batch.last_log_id),
                 batch.last_log_id.index,
@@ -180,8 +180,8 @@ class RedisKvStateMachine(KvMachineBase):
         """The stored cells; None if the generation is no longer the current one."""
         generation = self._generation if generation is None else generation
         arguments: list[Argument] = [generation, whole, *keys]
-        answer = await self._ask(kv_scripts.CELLS, [self._opened().names.cells(generation)[0]], arguments)
-        return answer[3:] if len(answer) > 2 else None
+        response = await self._ask(kv_scripts.CELLS, [self._opened().names.cells(generation)[0]], arguments)
+        return response[3:] if len(response) > 2 else None
 
     # --- Reading ----------------------------------------------------------------------------------------------------
 
@@ -203,8 +203,10 @@ class RedisKvStateMachine(KvMachineBase):
         start, is_inclusive, end = key_range(query)
         first = (b"[" if is_inclusive else b"(") + start
         last: str | bytes = "+" if end is None else b"(" + end
-        session, reader, most = self._opened(), self._reading(), min(PAGE_ROWS, query.limit)
-        page = await self._read_now(lambda generation: read_page(reader, session, generation, None, first, last, most))
+        connection, reader, most = self._opened(), self._reading(), min(PAGE_ROWS, query.limit)
+        page = await self._read_now(
+            lambda generation: read_page(reader, connection, generation, None, first, last, most)
+        )
         found = items_of(page)
         if page.next_first is None or is_enough(found, query):
             return cut(found, query)
@@ -230,7 +232,7 @@ class RedisKvStateMachine(KvMachineBase):
 
         Raises: StorageError if too many views are open.
         """
-        session, reader = self._opened(), self._reading()
+        connection, reader = self._opened(), self._reading()
         if not self._free_slots:
             raise StorageError(
                 f"{self!r}: {VIEWS_MAX} snapshots, digests or lists are open already", subject=_SUBJECT, verb="read"
@@ -239,7 +241,7 @@ class RedisKvStateMachine(KvMachineBase):
         self._views[slot] = self._generation
         return View(
             reader,
-            session,
+            connection,
             self._generation,
             slot,
             begun=self._begun,
@@ -356,16 +358,18 @@ class RedisKvStateMachine(KvMachineBase):
             raise self._fail(error) from error.__cause__
 
     async def _ask(self, script: Script, keys: Sequence[str], arguments: Sequence[Argument]) -> list[Any]:
-        session = self._opened()
+        connection = self._opened()
         try:
-            return await self._reading().ask(script, [session.names.meta, *keys], arguments, session, subject=_SUBJECT)
+            return await self._reading().ask(
+                script, [connection.names.meta, *keys], arguments, connection, subject=_SUBJECT
+            )
         except StoreLostWrites as error:
             raise self._fail(error) from None
 
     def _opened(self) -> KvSession:
-        if self._session is None or self._is_closed:
+        if self._connection is None or self._is_closed:
             raise StorageError(f"{self!r} is not open", subject=_SUBJECT)
-        return self._session
+        return self._connection
 
     def _reading(self) -> FencedReader:
         if self._reader is None:

@@ -56,11 +56,11 @@ class KvSession(FencedSession):
         self.names = KvKeys(options.prefix)
         self.keys = (self.names.meta, self.names.records, *self.names.cells(0))
 
-    def _look(self, answer: list[Any], me: Holder) -> Seen:
+    def _parse_peek(self, response: list[Any], me: Holder) -> Seen:
         location, meta = self.options.location, self.names.meta
-        match bytes(answer[0]):
+        match bytes(response[0]):
             case b"OK":
-                _, form, owner, holder, identity_blob, _, _ = answer
+                _, form, owner, holder, identity_blob, _, _ = response
                 seen = self._seen(form, owner, holder, identity_blob, me)
                 found, wanted = seen.identity, self._context.cluster
                 if found is not None and (found.cluster, found.machine) != (wanted, KV_MACHINE):
@@ -74,7 +74,7 @@ class KvSession(FencedSession):
                 return Seen()
             case b"ORPHAN":
                 raise StorageCorrupt(
-                    f"{location} has {answer[1].decode()}, but {meta} is missing",
+                    f"{location} has {response[1].decode()}, but {meta} is missing",
                     subject="state machine",
                     verb="open",
                     hint="nothing was changed; restore it from a backup, or give the state machine another prefix "
@@ -82,7 +82,7 @@ class KvSession(FencedSession):
                 )
             case _:
                 raise StorageError(
-                    f"{location} is used by another program: {meta} is a {answer[1].decode()}, not written by raftkit",
+                    f"{location} is used by another program: {meta} is a {response[1].decode()}, not written by raftkit",
                     subject="state machine",
                     verb="open",
                     hint="choose another prefix: ?prefix=NAME in the state machine's URL",

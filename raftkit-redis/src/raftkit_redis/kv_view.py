@@ -27,7 +27,7 @@ class Page(NamedTuple):
 
 async def read_page(
     reader: FencedReader,
-    session: KvSession,
+    connection: KvSession,
     generation: int,
     slot: int | None,
     first: str | bytes,
@@ -36,14 +36,14 @@ async def read_page(
 ) -> Page | None:
     """Read a page. ``first`` and ``last`` are in the format of ``ZRANGEBYLEX``. Without ``slot`` it reads the current
     state; None if ``generation`` is no longer the current one. Raises: StorageError or a subclass."""
-    keys = [session.names.meta, *session.names.cells(generation)]
+    keys = [connection.names.meta, *connection.names.cells(generation)]
     if slot is not None:
-        keys += session.names.view(slot)
+        keys += connection.names.view(slot)
     asked = [first, last, rows, PAGE_BYTES, generation if slot is None else ""]
-    answer = await reader.ask(kv_scripts.RANGE, keys, asked, session, subject="state machine")
-    if len(answer) == 2:
+    response = await reader.ask(kv_scripts.RANGE, keys, asked, connection, subject="state machine")
+    if len(response) == 2:
         return None
-    _, _, flat, is_whole, kept_flat, is_kept_whole = answer
+    _, _, flat, is_whole, kept_flat, is_kept_whole = response
     cells = dict(zip(flat[::2], flat[1::2], strict=True))
     kept = dict(zip(kept_flat[::2], kept_flat[1::2], strict=True))
     # If a list was cut off, keys after its last one are unknown, so the page ends there.
@@ -72,7 +72,7 @@ class View(AsyncIterator[bytes]):
     def __init__(
         self,
         reader: FencedReader,
-        session: KvSession,
+        connection: KvSession,
         generation: int,
         slot: int,
         *,
@@ -83,7 +83,7 @@ class View(AsyncIterator[bytes]):
         self.generation = generation
         self.slot = slot
         self._reader = reader
-        self._session = session
+        self._connection = connection
         self._abandoned = abandoned
         self._begun: Callable[[], Awaitable[None]] | None = begun
         self._ended = ended
@@ -116,7 +116,7 @@ class View(AsyncIterator[bytes]):
         if self._begun is not None:
             await self._begun()
             self._begun = None
-        page = await read_page(self._reader, self._session, self.generation, self.slot, first, last)
+        page = await read_page(self._reader, self._connection, self.generation, self.slot, first, last)
         if page is None or not self._is_open:
             raise StorageError("the view is closed", subject="state machine", verb="read")
         return page

@@ -92,10 +92,10 @@ class RedisLink:
 
     async def call(self, *command: Argument) -> Any:
         """Send one command and return its response."""
-        answers = await self.exchange([command], self._options.timeout_s)
-        if isinstance(answers[0], Exception):
-            raise answers[0]
-        return answers[0]
+        responses = await self.exchange([command], self._options.timeout_s)
+        if isinstance(responses[0], Exception):
+            raise responses[0]
+        return responses[0]
 
     async def exchange(self, commands: Sequence[Sequence[Argument]], timeout_s: float) -> list[Any]:
         """Send ``commands`` together and return their responses in order; an error reply is an exception *in* the list.
@@ -106,20 +106,20 @@ class RedisLink:
         if connection is None or not connection.is_connected:
             # redis-py would connect by itself here, without any check of the server.
             raise driver.ConnectionError("not connected")
-        answers: list[Any] = []
+        responses: list[Any] = []
         try:
             async with asyncio.timeout(timeout_s):
                 packed = connection.pack_commands(commands)
                 await connection.send_packed_command(packed, check_health=False)
                 for _ in commands:
                     try:
-                        answers.append(await connection.read_response())
+                        responses.append(await connection.read_response())
                     except driver.ResponseError as error:
-                        answers.append(error)
+                        responses.append(error)
         except BaseException:
             await self.disconnect()
             raise
-        return answers
+        return responses
 
     async def run(
         self,
@@ -134,10 +134,10 @@ class RedisLink:
         Raises: the driver's exceptions. After an error reply the script has changed nothing.
         """
         tail: list[Argument] = [len(keys), *keys, *arguments]
-        answers = await self.exchange([["EVALSHA", script.sha, *tail], *then], self._options.timeout_s)
-        if isinstance(answers[0], driver.NoScriptError):
+        responses = await self.exchange([["EVALSHA", script.sha, *tail], *then], self._options.timeout_s)
+        if isinstance(responses[0], driver.NoScriptError):
             # The server does not have the script, so it did not run: send its source, which the server then keeps.
-            answers = await self.exchange([["EVAL", script.source, *tail], *then], self._options.timeout_s)
-        if isinstance(answers[0], Exception):
-            raise answers[0]
-        return answers[0], answers[1:]
+            responses = await self.exchange([["EVAL", script.source, *tail], *then], self._options.timeout_s)
+        if isinstance(responses[0], Exception):
+            raise responses[0]
+        return responses[0], responses[1:]

@@ -33,8 +33,8 @@ class RedisLogStorage(RaftLogStorage):
 
     def __init__(self, options: RedisOptions) -> None:
         self._options = options
-        self._session: FencedSession | None = None
-        self._witness: HighWaterMark | None = None
+        self._connection: FencedSession | None = None
+        self._high_water_mark: HighWaterMark | None = None
         self._failure: StorageError | None = None
         self._closed = False
         self._store_id = ""
@@ -50,36 +50,36 @@ class RedisLogStorage(RaftLogStorage):
     # --- Opening and closing ----------------------------------------------------------------------------------------
 
     async def open(self, context: AdapterContext) -> StoreIdentity | None:
-        if self._session is not None:
+        if self._connection is not None:
             raise StorageError(f"{self!r} was opened before", verb="open", hint="create a new one for each opening")
         if context.data_dir is not None:
-            self._witness = HighWaterMark(
+            self._high_water_mark = HighWaterMark(
                 witness_path(context.data_dir, self._options.group), sync=self._options.witness == "sync"
             )
-        self._session = FencedSession(self._options, context, self._witness)
+        self._connection = FencedSession(self._options, context, self._high_water_mark)
         self._reader = FencedReader(self._options, f"raftkit:{context.node_id}:read")
         try:
             # Limited by the timeouts in the options. A cancelled caller must not leave a claim behind.
-            return await uncancelled(self._open(self._session))
+            return await uncancelled(self._open(self._connection))
         except BaseException:
-            self._session.given_up = True
+            self._connection.given_up = True
             await self.close()
             raise
 
-    async def _open(self, session: FencedSession) -> StoreIdentity | None:
+    async def _open(self, connection: FencedSession) -> StoreIdentity | None:
         async with self._lock:
-            return await self._open_locked(session)
+            return await self._open_locked(connection)
 
-    async def _open_locked(self, session: FencedSession) -> StoreIdentity | None:
-        if self._witness is not None:
-            self._witness.load()
-        identity = await session.open()
+    async def _open_locked(self, connection: FencedSession) -> StoreIdentity | None:
+        if self._high_water_mark is not None:
+            self._high_water_mark.load()
+        identity = await connection.open()
         self._store_id = identity.store_id if identity is not None else ""
         state = await self.read_state()
         self._vote = codec.encode_vote(state.vote) if state.vote is not None else b""
         self._purged = codec.encode_log_id("purged", state.last_purged) if state.last_purged is not None else b""
         self._last = _last_blob(state.last_log_id, state.last_purged)
-        await self._note(sync=True)
+        await self._save_high_water_mark(sync=True)
         return identity
 
     async def close(self) -> None:
@@ -87,12 +87,12 @@ class RedisLogStorage(RaftLogStorage):
 
     async def _close(self) -> None:
         async with self._lock:
-            if self._session is None:
+            if self._connection is None:
                 return
             self._closed = True
-            await self._session.close()
-            if self._witness is not None:
-                await self._witness.close()
+            await self._connection.close()
+            if self._high_water_mark is not None:
+                await self._high_water_mark.close()
         if self._reader is not None:
             await self._reader.close()
 
@@ -105,7 +105,7 @@ class RedisLogStorage(RaftLogStorage):
         async with self._lock:
             await self._commit(scripts.IDENTITY, [codec.encode_identity(identity)], subject="identity")
             self._store_id = identity.store_id
-            await self._note(sync=True)
+            await self._save_high_water_mark(sync=True)
 
     async def write(self, batch: LogBatch) -> None:
         await uncancelled(self._write(batch))
@@ -117,10 +117,10 @@ class RedisLogStorage(RaftLogStorage):
                 return
             subject = "log" if batch.entries or batch.vote is None else "vote"
             arguments = self._encode(batch)
-            answer = await self._commit(scripts.WRITE, arguments, subject=subject)
-            self._remember(batch, arguments, bytes(answer[2]))
+            response = await self._commit(scripts.WRITE, arguments, subject=subject)
+            self._remember(batch, arguments, bytes(response[2]))
             # A lost vote is the worst case, and votes are rare: always sync them.
-            await self._note(sync=batch.vote is not None)
+            await self._save_high_water_mark(sync=batch.vote is not None)
 
     def _encode(self, batch: LogBatch) -> list[Argument]:
         first = batch.entries[0].log_id.index if batch.entries else 0
@@ -158,18 +158,18 @@ class RedisLogStorage(RaftLogStorage):
         self._last = _last_blob(last, purged)
 
     async def _commit(self, script: Script, arguments: list[Argument], *, subject: str) -> list[Any]:
-        session = self._alive()
+        connection = self._alive()
         try:
-            return await session.commit(script, arguments, subject=subject)
+            return await connection.commit(script, arguments, subject=subject)
         except StorageError as error:
             raise self._fail(error) from error.__cause__
 
-    async def _note(self, *, sync: bool) -> None:
-        if self._witness is None or self._session is None:
+    async def _save_high_water_mark(self, *, sync: bool) -> None:
+        if self._high_water_mark is None or self._connection is None:
             return
-        record = Record(self._store_id, self._session.seq, self._vote, self._last, self._purged)
+        record = Record(self._store_id, self._connection.seq, self._vote, self._last, self._purged)
         try:
-            await self._witness.note(record, sync=sync)
+            await self._high_water_mark.note(record, sync=sync)
         except StorageError as error:
             raise self._fail(error) from error.__cause__
 
@@ -184,9 +184,9 @@ class RedisLogStorage(RaftLogStorage):
         return self._opened()
 
     def _opened(self) -> FencedSession:
-        if self._session is None or self._closed:
+        if self._connection is None or self._closed:
             raise StorageError(f"{self!r} is not open")
-        return self._session
+        return self._connection
 
     def _fail(self, error: StorageError) -> StorageError:
         """Keep the first failure; nothing more is written through this handle (clause L7)."""
@@ -197,8 +197,8 @@ class RedisLogStorage(RaftLogStorage):
     # --- Reading ----------------------------------------------------------------------------------------------------
 
     async def read_state(self) -> LogState:
-        answer = await self._ask(scripts.STATE, [], subject="log")
-        _, _, vote_blob, committed_blob, purged_blob, first, stop, last_blob = answer
+        response = await self._ask(scripts.STATE, [], subject="log")
+        _, _, vote_blob, committed_blob, purged_blob, first, stop, last_blob = response
         purged = codec.decode_log_id("purged", purged_blob)
         if next_index(purged) != int(first) or (not last_blob) != (int(first) == int(stop)):
             raise StorageCorrupt(
@@ -218,31 +218,31 @@ class RedisLogStorage(RaftLogStorage):
         if start >= stop:
             raise StorageError(f"refused a read of the empty range [{start}, {stop})", subject="log", verb="read")
         budget = max(0, min(max_bytes, MAX_READ_BYTES))
-        answer = await self._ask(scripts.READ, [start, stop, budget], subject="log")
-        return [codec.decode_entry(blob, start + offset) for offset, blob in enumerate(answer[2:])]
+        response = await self._ask(scripts.READ, [start, stop, budget], subject="log")
+        return [codec.decode_entry(blob, start + offset) for offset, blob in enumerate(response[2:])]
 
     async def payload_bytes(self, start: int, stop: int) -> int:
         """The memory of the whole list: an overestimate, but without reading any entry."""
-        session = self._opened()
+        connection = self._opened()
         if self._reader is None:
             raise StorageError(f"{self!r} is not open", verb="read")
-        question: list[Argument] = ["MEMORY", "USAGE", session.keys[1], "SAMPLES", 0]
+        question: list[Argument] = ["MEMORY", "USAGE", connection.keys[1], "SAMPLES", 0]
         (size_bytes,) = await self._reader.exchange([question], subject="log")
         return size_bytes if isinstance(size_bytes, int) else 0
 
     async def info(self) -> StorageInfo:
-        session = self._opened()
+        connection = self._opened()
         if self._reader is None:
             raise StorageError(f"{self!r} is not open", verb="read")
-        sizes = await self._reader.exchange([["MEMORY", "USAGE", key] for key in session.keys], subject="store")
-        facts = session.facts
+        sizes = await self._reader.exchange([["MEMORY", "USAGE", key] for key in connection.keys], subject="store")
+        facts = connection.facts
         details = {
-            "epoch": str(session.epoch),
-            "changes": str(session.seq),
-            "reconnects": str(session.reconnects),
+            "epoch": str(connection.epoch),
+            "changes": str(connection.seq),
+            "reconnects": str(connection.reconnects),
             "witness": "none: the node has no data_dir"
-            if self._witness is None
-            else f"{self._options.witness}: {self._witness.path}",
+            if self._high_water_mark is None
+            else f"{self._options.witness}: {self._high_water_mark.path}",
         }
         durability = "unknown"
         if facts is not None:
@@ -260,11 +260,11 @@ class RedisLogStorage(RaftLogStorage):
 
     async def _ask(self, script: Script, arguments: list[Argument], *, subject: str) -> list[Any]:
         """Run a read-only script. It also detects that Redis has lost confirmed writes."""
-        session = self._opened()
+        connection = self._opened()
         if self._reader is None:
             raise StorageError(f"{self!r} is not open", verb="read")
         try:
-            return await self._reader.ask(script, session.keys, arguments, session, subject=subject)
+            return await self._reader.ask(script, connection.keys, arguments, connection, subject=subject)
         except StoreLostWrites as error:
             raise self._fail(error) from None
 

@@ -31,8 +31,8 @@ class UrlOptions(msgspec.Struct, frozen=True):
     in
       ``info()``, and still refuses replicas, Sentinel, Cluster and eviction.
     - ``takeover``: take the store from a holder that may still run. That one can no longer write.
-    - ``witness``: ``async`` or ``sync``, see ``witness``.
-    - ``timeout_ms``: maximum time for an answer, and again to find out whether an unanswered write was made.
+    - ``witness``: ``async`` or ``sync``, when the high-water mark is synced; see ``high_water_mark``.
+    - ``timeout_ms``: maximum time for a response, and again to find out whether an unanswered write was made.
     - ``loading_timeout_ms``: maximum time at open for a server that loads its data or writes its first AOF.
     - ``password_env``, ``password_file``: source of the password, so that it is in no URL and no process list.
     - ``ca``, ``cert``, ``key``: files for ``rediss://``. The server's certificate is always checked.

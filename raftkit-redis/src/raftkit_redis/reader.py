@@ -31,28 +31,28 @@ class FencedReader:
         script: Script,
         keys: Sequence[str],
         arguments: Sequence[Argument],
-        session: FencedSession,
+        connection: FencedSession,
         *,
         subject: str,
     ) -> list[Any]:
-        """Run a read-only script as the owner of ``session``. Its response is ``OK, seq, ...``.
+        """Run a read-only script as the owner of ``connection``. Its response is ``OK, seq, ...``.
 
-        Raises: StorageError or a subclass; StoreLostWrites if Redis has lost changes that it confirmed to ``session``.
+        Raises: StorageError or a subclass; StoreLostWrites if Redis has lost changes that it had confirmed.
         """
-        confirmed = session.seq
-        tail: list[Argument] = [len(keys), *keys, session.owner, *arguments]
-        (answer,) = await self.exchange([["EVAL", script.source, *tail]], subject=subject)
+        confirmed = connection.seq
+        tail: list[Argument] = [len(keys), *keys, connection.owner, *arguments]
+        (response,) = await self.exchange([["EVAL", script.source, *tail]], subject=subject)
         try:
-            if isinstance(answer, Exception):
-                raise answer
-            check_status(answer, self._options, subject=subject, verb="read")
+            if isinstance(response, Exception):
+                raise response
+            check_status(response, self._options, subject=subject, verb="read")
         except driver.RedisError as error:
             raise translate(error, location=self._options.location, subject=subject, verb="read") from error
-        if int(answer[1]) < confirmed:
+        if int(response[1]) < confirmed:
             raise lost_writes(
-                f"{self._options.location} is at change {int(answer[1])}, but it had confirmed change {confirmed}"
+                f"{self._options.location} is at change {int(response[1])}, but it had confirmed change {confirmed}"
             )
-        return list(answer)
+        return list(response)
 
     async def exchange(self, commands: list[list[Argument]], *, subject: str) -> list[Any]:
         """Raises: StorageError or a subclass."""

@@ -79,9 +79,9 @@ class ServerFacts:
         """Command that reads the settings for durability; before Redis 7 it accepts only one pattern."""
         return ["CONFIG", "GET", *(_FILE_KEYS if self.has_waitaof else ["*append*"])]
 
-    def with_file_settings(self, answer: Any) -> ServerFacts:
+    def with_file_settings(self, response: Any) -> ServerFacts:
         """These facts, updated from the response to :attr:`read_file_settings`."""
-        config = self.config | _pairs(answer)
+        config = self.config | _pairs(response)
         return replace(self, config=config, aof_enabled=config.get("appendonly") != "no")
 
     @property
@@ -227,10 +227,10 @@ async def _has_waitaof(link: RedisLink) -> bool:
 async def _is_watched_by_sentinel(link: RedisLink) -> bool:
     """Sentinels subscribe to this channel on the masters they watch; other masters do not have it."""
     try:
-        answer = await link.call("PUBSUB", "NUMSUB", "__sentinel__:hello")
+        response = await link.call("PUBSUB", "NUMSUB", "__sentinel__:hello")
     except driver.ResponseError:
         return False
-    counts = list(answer.values()) if isinstance(answer, dict) else list(answer)[1::2]
+    counts = list(response.values()) if isinstance(response, dict) else list(response)[1::2]
     return any(int(count) > 0 for count in counts)
 
 
@@ -246,14 +246,14 @@ async def _read_config(link: RedisLink, info: dict[str, str]) -> dict[str, str]:
     return found
 
 
-def _pairs(answer: Any) -> dict[str, str]:
+def _pairs(response: Any) -> dict[str, str]:
     """The settings in a response to CONFIG GET."""
-    pairs = answer.items() if isinstance(answer, dict) else zip(answer[::2], answer[1::2], strict=True)
+    pairs = response.items() if isinstance(response, dict) else zip(response[::2], response[1::2], strict=True)
     return {_text(key): _text(value) for key, value in pairs}
 
 
-def _parse_info(answer: Any) -> dict[str, str]:
-    lines = (line for line in _text(answer).splitlines() if line and not line.startswith("#"))
+def _parse_info(response: Any) -> dict[str, str]:
+    lines = (line for line in _text(response).splitlines() if line and not line.startswith("#"))
     return {name: value for name, _, value in (line.partition(":") for line in lines)}
 
 

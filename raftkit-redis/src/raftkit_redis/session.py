@@ -60,15 +60,15 @@ class FencedSession:
 
     Not for concurrent use: the caller holds a lock.
 
-    This class is for a log; subclasses for other data override the scripts, the keys and :meth:`_look`.
+    This class is for a log; subclasses for other data override the scripts, the keys and :meth:`_parse_peek`.
     """
 
     peek: ClassVar[Script] = scripts.PEEK
     claim: ClassVar[Script] = scripts.CLAIM
     role: ClassVar[str] = ""
-    """Suffix of the connection's name in Redis."""
+    """Suffix of the connection's client name in Redis."""
 
-    def __init__(self, options: RedisOptions, context: AdapterContext, witness: HighWaterMark | None) -> None:
+    def __init__(self, options: RedisOptions, context: AdapterContext, high_water_mark: HighWaterMark | None) -> None:
         self.options = options
         self.keys: tuple[str, ...] = (options.meta_key, options.log_key)
         self.owner = secrets.token_hex(16)
@@ -80,7 +80,7 @@ class FencedSession:
         self.reconnects = 0
         self.given_up = False
         self._context = context
-        self._witness = witness
+        self._high_water_mark = high_water_mark
         folder, name = context.data_dir, safe_name(f"{options.group}{self.role}")
         self._process_lock = None if folder is None else ProcessLock(folder / f"redis-{name}.lock")
         self._link = RedisLink(options, f"raftkit:{context.node_id}{self.role}")
@@ -95,8 +95,8 @@ class FencedSession:
         try:
             await self._connect_loaded()
             await self._check_server()
-            answer, _ = await self._link.run(self.peek, self.keys, [])
-            return await self._claim(answer)
+            response, _ = await self._link.run(self.peek, self.keys, [])
+            return await self._claim(response)
         except DRIVER_ERRORS as error:
             raise translate(error, location=self.options.location, subject="store", verb="open") from error
 
@@ -134,26 +134,26 @@ class FencedSession:
             check_pauses(facts, self.options, is_new_store=False)
         self.facts = facts
 
-    async def _claim(self, answer: list[Any]) -> StoreIdentity | None:
+    async def _claim(self, response: list[Any]) -> StoreIdentity | None:
         me = this_process(self._context, "" if self._process_lock is None else self._process_lock.take())
-        seen = self._look(answer, me)
-        if self._witness is not None:
-            self._witness.check(seen.record, self.options.location)
+        seen = self._parse_peek(response, me)
+        if self._high_water_mark is not None:
+            self._high_water_mark.check(seen.record, self.options.location)
         assert self.facts is not None, "the server is checked first"
         check_pauses(self.facts, self.options, is_new_store=seen.identity is None)
-        if self._witness is not None:
-            self._witness.open()
+        if self._high_water_mark is not None:
+            self._high_water_mark.open()
         _live_owners.add(self.owner)
         self.claimed = True
-        answer, _ = await self._link.run(
+        response, _ = await self._link.run(
             self.claim, self.keys, [self.owner, encode_holder(me), seen.owner, seen.identity_blob, codec.FORMAT]
         )
-        if answer[0] != b"OK":
+        if response[0] != b"OK":
             self.claimed = False
-            holder = decode_holder(answer[1]) if answer[0] == b"HELD" else None
+            holder = decode_holder(response[1]) if response[0] == b"HELD" else None
             raise self._locked(holder, "another process was faster")
         await self._wait_for_file(self.options.loading_timeout_s)
-        self.epoch, self.seq = int(answer[1]), int(answer[2])
+        self.epoch, self.seq = int(response[1]), int(response[2])
         return seen.identity
 
     async def _wait_for_file(self, seconds: float) -> None:
@@ -174,18 +174,18 @@ class FencedSession:
                 )
             await asyncio.sleep(_RECONNECT_PAUSE_S)
 
-    def _look(self, answer: list[Any], me: Holder) -> Seen:
-        """Evaluate the response of ``peek``. Raises: IdentityError, StorageCorrupt, StorageLocked, StorageError."""
-        if answer[0] == b"OK":
-            _, form, owner, holder_blob, seq, identity_blob, vote, purged, next_index, last = answer
+    def _parse_peek(self, response: list[Any], me: Holder) -> Seen:
+        """Parse the response of ``peek``. Raises: IdentityError, StorageCorrupt, StorageLocked, StorageError."""
+        if response[0] == b"OK":
+            _, form, owner, holder_blob, seq, identity_blob, vote, purged, next_index, last = response
             seen = self._seen(form, owner, holder_blob, identity_blob, me)
             last_id = codec.decode_entry(last, int(next_index) - 1).log_id if last else None
             last_blob = codec.encode_log_id("last", last_id) if last_id else b""
             store_id = seen.identity.store_id if seen.identity else ""
             return seen._replace(record=Record(store_id, int(seq), vote, last_blob, purged))
-        if answer[0] == b"NONE" and answer[1] == b"none":
+        if response[0] == b"NONE" and response[1] == b"none":
             return Seen()
-        if answer[0] == b"NONE" or (answer[0] == b"FOREIGN" and answer[2] == b"list"):
+        if response[0] == b"NONE" or (response[0] == b"FOREIGN" and response[2] == b"list"):
             raise StorageCorrupt(
                 f"{self.options.location} has a log, but {self.options.meta_key} is damaged or missing",
                 verb="open",
@@ -193,7 +193,7 @@ class FencedSession:
             )
         raise StorageError(
             f"{self.options.location} is used by another program: {self.options.meta_key} is a "
-            f"{answer[1].decode()}, {self.options.log_key} is a {answer[2].decode()}, and raftkit wrote neither",
+            f"{response[1].decode()}, {self.options.log_key} is a {response[2].decode()}, and raftkit wrote neither",
             verb="open",
             hint="choose another prefix: ?prefix=NAME in the storage URL",
         )
@@ -236,8 +236,8 @@ class FencedSession:
                     await self._link.connect()
                 await self._link.run(scripts.RELEASE, self.keys, [self.owner], then=self._proof())
         except STORAGE_ERRORS as error:
-            told = translate(error, location=self.options.location, subject="store", verb="close")
-            logger.warning("the claim on %s stays: %s", self.options.location, told)
+            translated = translate(error, location=self.options.location, subject="store", verb="close")
+            logger.warning("the claim on %s stays: %s", self.options.location, translated)
         finally:
             _live_owners.discard(self.owner)
             await self._link.disconnect()
@@ -256,17 +256,17 @@ class FencedSession:
                 # No change is in flight, so reconnecting repeats nothing.
                 await self._reestablish(in_flight=False)
             try:
-                answer, proof = await self._run(script, arguments)
+                response, proof = await self._run(script, arguments)
             except CONNECTION_ERRORS as error:
                 if not await self._reestablish(in_flight=True):
                     raise self._not_made(error, subject) from error
-                answer, proof = await self._run(script, arguments)  # the change was made: this only gets its response
-            check_status(answer, self.options, subject=subject, verb="write")
+                response, proof = await self._run(script, arguments)  # the change was made: this only gets its response
+            check_status(response, self.options, subject=subject, verb="write")
             self._check_proof(proof)
         except DRIVER_ERRORS as error:
             raise translate(error, location=self.options.location, subject=subject, verb="write") from error
-        self.seq = int(answer[1])
-        return answer
+        self.seq = int(response[1])
+        return response
 
     async def _run(self, script: Script, arguments: Sequence[Argument]) -> tuple[list[Any], list[Any]]:
         tail = [self.owner, self.epoch, self.seq, *arguments]
@@ -285,7 +285,7 @@ class FencedSession:
                 if await is_loading(self._link):
                     raise driver.BusyLoadingError("LOADING")
                 await self._check_server()
-                answer, _ = await self._link.run(scripts.RENEW, self.keys, [self.owner])
+                response, _ = await self._link.run(scripts.RENEW, self.keys, [self.owner])
                 break
             except driver.AuthenticationError:
                 raise
@@ -294,11 +294,11 @@ class FencedSession:
                     raise
                 await asyncio.sleep(_RECONNECT_PAUSE_S)
         self.reconnects += 1
-        check_status(answer, self.options, subject="store", verb="write")
+        check_status(response, self.options, subject="store", verb="write")
         if before is not None and self.facts is not None and before.run_id != self.facts.run_id:
             logger.warning("%s was restarted; its content is verified", self.options.location)
             await self._wait_for_file(self.options.timeout_s)
-        self.epoch, found = int(answer[1]), int(answer[2])
+        self.epoch, found = int(response[1]), int(response[2])
         if found == self.seq:
             return False
         if in_flight and found == self.seq + 1:
@@ -306,12 +306,12 @@ class FencedSession:
         raise lost_writes(f"{self.options.location} is at change {found}, but it had confirmed change {self.seq}")
 
     def _not_made(self, error: BaseException, subject: str) -> StorageError:
-        told = translate(error, location=self.options.location, subject=subject, verb="write")
+        translated = translate(error, location=self.options.location, subject=subject, verb="write")
         return StorageError(
-            f"the connection broke during a write, which was not made: {told.message}",
+            f"the connection broke during a write, which was not made: {translated.message}",
             subject=subject,
             verb="write",
-            hint=told.hint,
+            hint=translated.hint,
         )
 
     # --- Proof that a change is on disk -----------------------------------------------------------------------------
@@ -327,12 +327,12 @@ class FencedSession:
         wait: list[Argument] = ["WAITAOF", 1, 0, max(1, int(self.options.timeout_s * 900))]
         return [self.facts.read_file_settings, *([wait] if self.facts.can_wait_for_fsync else [])]
 
-    def _check_proof(self, answers: list[Any]) -> None:
+    def _check_proof(self, responses: list[Any]) -> None:
         """Raises: StorageError unless the change is on disk. WAITAOF also answers after its timeout, so check its
         *count*."""
-        if not answers or self.facts is None:
+        if not responses or self.facts is None:
             return
-        settings, *waited = answers
+        settings, *waited = responses
         if settings != self._settings:
             if isinstance(settings, Exception):
                 raise settings
@@ -353,16 +353,16 @@ class FencedSession:
             )
 
 
-def check_status(answer: list[Any], options: RedisOptions, *, subject: str, verb: str) -> None:
+def check_status(response: list[Any], options: RedisOptions, *, subject: str, verb: str) -> None:
     """Raises: the error for a script's status, unless that is ``OK``."""
-    status = bytes(answer[0]).decode()
+    status = bytes(response[0]).decode()
     match status:
         case "OK":
             return
         case "GONE":
             raise lost_writes(f"{options.location} is empty: the confirmed data was removed")
         case "FENCED":
-            holder = decode_holder(answer[1])
+            holder = decode_holder(response[1])
             raise StorageLocked(
                 f"{options.location} was taken over by {holder or 'another holder'}; nothing was written",
                 subject=subject,
@@ -371,25 +371,25 @@ def check_status(answer: list[Any], options: RedisOptions, *, subject: str, verb
             )
         case "SEQ":
             raise lost_writes(
-                f"{options.location} is at change {bytes(answer[1]).decode()}, which this node did not make"
+                f"{options.location} is at change {bytes(response[1]).decode()}, which this node did not make"
             )
         case "DAMAGED":
             raise StorageCorrupt(
                 f"the log list at {options.location} does not match its bounds "
-                f"(first, next, length: {', '.join(bytes(a).decode() for a in answer[1:])})",
+                f"(first, next, length: {', '.join(bytes(a).decode() for a in response[1:])})",
                 subject="log",
                 verb=verb,
                 hint="nothing was changed; restore the keys from a backup, or rejoin the node",
             )
         case "BROKEN":
             raise StorageCorrupt(
-                f"the state at {options.location} is damaged: {bytes(answer[1]).decode()}",
+                f"the state at {options.location} is damaged: {bytes(response[1]).decode()}",
                 subject=subject,
                 verb=verb,
                 hint="nothing was changed; restore the keys from a backup, or rejoin the node",
             )
         case _:
-            values = ", ".join(bytes(a).decode("utf-8", "replace") for a in answer[1:])
+            values = ", ".join(bytes(a).decode("utf-8", "replace") for a in response[1:])
             raise StorageError(
                 {
                     "GAP": f"refused entries that would leave a hole in the log: the next index is {values}",

@@ -14,10 +14,10 @@ T = TypeVar("T")
 async def uncancelled(work: Coroutine[Any, Any, T]) -> T:
     """Run ``work`` in its own task. If the caller is cancelled, it returns at once, and the work continues."""
     task = asyncio.create_task(work)
-    task.add_done_callback(_look_at_result)
+    task.add_done_callback(_retrieve_error)
     return await asyncio.shield(task)
 
 
-def _look_at_result(task: asyncio.Task[Any]) -> None:
+def _retrieve_error(task: asyncio.Task[Any]) -> None:
     if not task.cancelled() and isinstance(task.exception(), RaftError):
         return  # the caller has received the error, or the handle has stored it as its failure

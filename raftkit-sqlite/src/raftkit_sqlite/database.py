@@ -97,7 +97,7 @@ class Database:
         results: list[Result] = []
         self._jobs.append(lambda connection: results.append(job(connection)))
         await self._connection.commit()
-        return results[0]  # fails if `commit` has returned without running the job
+        return results[0]  # raises IndexError if `commit` returned without running the job
 
     async def close(self) -> None:
         """Run the queued jobs, close the connection and end the thread, even after errors."""

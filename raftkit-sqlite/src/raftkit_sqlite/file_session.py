@@ -47,9 +47,9 @@ class FileSession(ABC):
         self.node_id = context.node_id
         self.group = context.group
         self._context = context
-        self._place = place(context.node_id, context.group)
+        self._crc_start = place(context.node_id, context.group)
         self._written_bytes = 0
-        self._keeps_what_it_confirms = True
+        self._is_durable = True
         self._syncs_every_commit = True
         self._has_own_wal = False
         """Whether the write-ahead log was empty when this connection started to write."""
@@ -178,7 +178,7 @@ class FileSession(ABC):
         """Record that the write-ahead log has confirmed writes, and its length if that is synced and has changed."""
         self.lock.expect_wal(True, synced=self._syncs_every_commit and self._has_own_wal)
         if self._syncs_every_commit:
-            with suppress(OSError):  # the earlier length stays valid
+            with suppress(OSError):  # on an error, the length recorded earlier stays valid
                 if os.stat(self._wal).st_size != self.lock.expected_length.size:
                     self.lock.expect_length(WalLength.of(self._wal))
 
@@ -224,7 +224,7 @@ class FileSession(ABC):
             connection.execute("BEGIN IMMEDIATE")
             body()
             connection.execute("COMMIT")
-            if self._keeps_what_it_confirms:
+            if self._is_durable:
                 self._expect_wal()
         except BaseException as error:
             # SQLite ignores a failed sync and accepts the next write as if nothing had been lost.
@@ -258,7 +258,7 @@ class FileSession(ABC):
                 return False
             # This pragma returns a row per page, and `execute` would stop after the first.
             connection.executescript(f"PRAGMA incremental_vacuum({_VACUUM_STEP_PAGES})")
-            self._written_bytes += _CHECKPOINT_BYTES  # the checkpoint makes the file shorter
+            self._written_bytes += _CHECKPOINT_BYTES  # forces a checkpoint, which makes the file shorter
         except sqlite3.Error as error:
             self._latch(connection, error, subject="store", verb="write")
         return True

@@ -42,10 +42,10 @@ class SqliteKvStateMachine(KvMachineBase):
         self.codec = KvCodec()
         self.options = SqliteKvOptions() if options is None else options
         self._path = Path(path)
-        self._session: KvSession | None = None
+        self._store: KvSession | None = None
         self._database: Database | None = None
         self._readers: Readers | None = None
-        self._asked: sqlite3.Connection | None = None
+        self._key_connection: sqlite3.Connection | None = None
         """Connection for single keys, used in the event loop: a read takes about 10 µs, a thread switch 100 µs."""
         self._opening: asyncio.Task[None] | None = None
         self._closing: asyncio.Task[None] | None = None
@@ -74,12 +74,12 @@ class SqliteKvStateMachine(KvMachineBase):
             raise
 
     async def _open(self, context: AdapterContext) -> None:
-        session = KvSession(self._path, self.options, context)
-        self._database = await Database.open(session.connect, session.lock.release)
-        self._session = session
+        store = KvSession(self._path, self.options, context)
+        self._database = await Database.open(store.connect, store.lock.release)
+        self._store = store
         self._readers = Readers(self._path)
         try:
-            self._asked = self._readers.take()
+            self._key_connection = self._readers.take()
         except sqlite3.Error as error:
             raise translate(error, self._path, subject=_SUBJECT, verb="open") from error
 
@@ -91,15 +91,15 @@ class SqliteKvStateMachine(KvMachineBase):
         await asyncio.shield(self._closing)
 
     async def _close(self) -> None:
-        readers, session, database = self._readers, self._session, self._database
-        self._readers = self._session = self._database = self._asked = None
+        readers, store, database = self._readers, self._store, self._database
+        self._readers = self._store = self._database = self._key_connection = None
         try:
             if readers is not None:
                 await readers.close()  # first, because SQLite removes the write-ahead log with the last connection
             if database is not None:
                 try:
-                    if session is not None:
-                        await database.run(session.finish)
+                    if store is not None:
+                        await database.run(store.finish)
                 except sqlite3.Error:
                     pass  # the next open reads the write-ahead log
                 finally:
@@ -109,9 +109,9 @@ class SqliteKvStateMachine(KvMachineBase):
 
     async def applied_state(self) -> AppliedState:
         """Raises: StorageError."""
-        session, database = self._opened()
+        store, database = self._opened()
         try:
-            return await database.run(session.applied_state)
+            return await database.run(store.applied_state)
         except sqlite3.Error as error:
             raise translate(error, self._path, subject=_SUBJECT, verb="read") from error
 
@@ -119,8 +119,8 @@ class SqliteKvStateMachine(KvMachineBase):
 
     def apply(self, batch: ApplyBatch) -> Awaitable[Sequence[Any]]:
         """Raises: StorageError; after that, every further batch fails too."""
-        session, database = self._opened()
-        return database.run(lambda connection: session.apply(connection, batch))
+        store, database = self._opened()
+        return database.run(lambda connection: store.apply(connection, batch))
 
     # --- Reading ----------------------------------------------------------------------------------------------------
 
@@ -133,16 +133,16 @@ class SqliteKvStateMachine(KvMachineBase):
         return self._get(question.key) if isinstance(question, Get) else self._list(question)
 
     def _get(self, key: str) -> KeyValue | None:
-        session, _ = self._opened()
-        assert self._asked is not None, "opened with the session"
+        store, _ = self._opened()
+        assert self._key_connection is not None, "opened with the store"
         encoded = key.encode("utf-8", "surrogatepass")
-        select = f"SELECT value, revision, crc FROM {table_of(session.position.generation)} WHERE key = ?"
+        select = f"SELECT value, revision, crc FROM {table_of(store.position.generation)} WHERE key = ?"
         try:
-            rows = self._asked.execute(
+            rows = self._key_connection.execute(
                 select, (encoded,)
             ).fetchall()  # fetch all: the transaction ends with the last row
             if not rows:
-                check_neighbours(self._asked, self._path, table_of(session.position.generation), encoded)
+                check_neighbours(self._key_connection, self._path, table_of(store.position.generation), encoded)
                 return None
         except sqlite3.Error as error:
             raise translate(error, self._path, subject=_SUBJECT, verb="read") from error
@@ -159,10 +159,10 @@ class SqliteKvStateMachine(KvMachineBase):
 
     def snapshot(self) -> View:
         """Chunks of at most 256 KiB. The write-ahead log cannot be truncated until the view is closed."""
-        session, _ = self._opened()
-        assert self._readers is not None, "opened with the session"
+        store, _ = self._opened()
+        assert self._readers is not None, "opened with the store"
         # A restore drops the old table only after this loop has seen the new generation, so the table exists.
-        return View(self._readers, session.position.generation)
+        return View(self._readers, store.position.generation)
 
     def digest(self) -> Awaitable[str]:
         return digest_of(self.snapshot())
@@ -174,12 +174,12 @@ class SqliteKvStateMachine(KvMachineBase):
 
     async def measure_state_bytes(self) -> int:
         """Return the size in bytes of the file's pages that are in use."""
-        session, database = self._opened()
-        return await asyncio.shield(database.run(session.used_bytes))
+        store, database = self._opened()
+        return await asyncio.shield(database.run(store.used_bytes))
 
     async def release_disk_space(self) -> None:
-        while self._session is not None and self._database is not None:
-            if not await self._database.run(self._session.shrink):
+        while self._store is not None and self._database is not None:
+            if not await self._database.run(self._store.shrink):
                 return
 
     # --- Restoring --------------------------------------------------------------------------------------------------
@@ -194,21 +194,21 @@ class SqliteKvStateMachine(KvMachineBase):
 
         Raises: StorageCorrupt for a bad stream, with the state unchanged; StorageError.
         """
-        session, database = self._opened()
+        store, database = self._opened()
         decoder = RowDecoder()
         last_index = index_of(meta.last_log_id)
         try:
-            await database.run(session.begin_load)
+            await database.run(store.begin_load)
             async for chunk in chunks:
-                await database.run(partial(session.load, decoder=decoder, chunk=chunk, last_index=last_index))
+                await database.run(partial(store.load, decoder=decoder, chunk=chunk, last_index=last_index))
             decoder.finish()
-            await database.run(lambda connection: session.switch(connection, meta, records))
+            await database.run(lambda connection: store.switch(connection, meta, records))
         except BaseException:
-            await database.run(session.settle)
+            await database.run(store.settle)
             raise
-        await database.run(session.drop_unused)
+        await database.run(store.drop_unused)
 
     def _opened(self) -> tuple[KvSession, Database]:
-        if self._session is None or self._database is None:
+        if self._store is None or self._database is None:
             raise StorageError(f"{self._path} is not open", subject=_SUBJECT, verb="open")
-        return self._session, self._database
+        return self._store, self._database

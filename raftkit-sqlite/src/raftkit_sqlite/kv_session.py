@@ -122,7 +122,7 @@ class KvSession(FileSession):
         store, position = schema.encode(self._store), schema.encode(Position())
         return [
             (schema.STORE, store, meta_checksum(schema.STORE, store, 0)),
-            (_POSITION, position, meta_checksum(_POSITION, position, self._place)),
+            (_POSITION, position, meta_checksum(_POSITION, position, self._crc_start)),
         ]
 
     def _settings(self) -> Mapping[str, str | int]:
@@ -143,7 +143,7 @@ class KvSession(FileSession):
             answer = [str(row[0]) for row in connection.execute("PRAGMA integrity_check(3)")]
             if answer != ["ok"]:
                 raise corrupt(self._path, subject=_SUBJECT, verb="open", what="; ".join(answer))
-        self.position = self._meta(connection, _POSITION, _position_decoder, subject=_SUBJECT, start=self._place)
+        self.position = self._meta(connection, _POSITION, _position_decoder, subject=_SUBJECT, start=self._crc_start)
         connection.execute(f"SELECT 1 FROM {table_of(self.position.generation)} LIMIT 1").fetchall()
         self.drop_unused(connection)
 
@@ -168,7 +168,7 @@ class KvSession(FileSession):
         """Raises: StorageCorrupt, sqlite3.Error."""
         records: dict[bytes, bytes] = {}
         for key, value, crc in connection.execute("SELECT k, v, crc FROM records"):
-            if type(key) is not bytes or type(value) is not bytes or crc32(value, crc32(key, self._place)) != crc:
+            if type(key) is not bytes or type(value) is not bytes or crc32(value, crc32(key, self._crc_start)) != crc:
                 raise corrupt(self._path, subject=_SUBJECT, verb="read", what=f"record {key!r} has another checksum")
             records[key] = value
         return AppliedState(self.position.applied, self.position.membership, records)
@@ -220,7 +220,7 @@ class KvSession(FileSession):
             results.extend(made)
             self._store_cells(connection, changed)
             self._store_records(connection, batch.seal(results))
-            self._save_meta(connection, _POSITION, schema.encode(after), start=self._place)
+            self._save_meta(connection, _POSITION, schema.encode(after), start=self._crc_start)
 
         self._transaction(connection, body, subject=_SUBJECT)
         self.position = after
@@ -244,7 +244,7 @@ class KvSession(FileSession):
             if value is None:
                 connection.execute("DELETE FROM records WHERE k = ?", (key,))
             else:
-                crc = crc32(value, crc32(key, self._place))
+                crc = crc32(value, crc32(key, self._crc_start))
                 connection.execute("REPLACE INTO records VALUES (?, ?, ?)", (key, value, crc))
 
     # --- Restoring --------------------------------------------------------------------------------------------------
@@ -282,7 +282,7 @@ class KvSession(FileSession):
         def body() -> None:
             connection.execute("DELETE FROM records")
             self._store_records(connection, records.items())
-            self._save_meta(connection, _POSITION, schema.encode(after), start=self._place)
+            self._save_meta(connection, _POSITION, schema.encode(after), start=self._crc_start)
 
         self._transaction(connection, body, subject=_SUBJECT)
         self.position, self._loading = after, None
@@ -299,7 +299,7 @@ class KvSession(FileSession):
         connection.execute(f"PRAGMA synchronous={level}").fetchall()
         self._syncs_every_commit = wanted
         if not wanted:
-            self.lock.expect_wal(True)  # from now on a bad frame may be an interrupted write
+            self.lock.expect_wal(True)  # the log is no longer synced, so a bad frame may be an interrupted write
 
     def drop_unused(self, connection: sqlite3.Connection) -> None:
         """Drop all generations except the current one. Open views of an older one stay readable."""

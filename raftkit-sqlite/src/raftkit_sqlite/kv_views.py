@@ -133,7 +133,7 @@ class View(AsyncIterator[bytes]):
             await self._readers.run(self._release)
 
     def __del__(self) -> None:
-        self._release()  # work in the thread keeps a reference, so none is running
+        self._release()  # safe: work in the thread keeps a reference to the view, so none is running
 
     def _release(self) -> None:
         connection, self._connection = self._connection, None
@@ -170,8 +170,8 @@ class View(AsyncIterator[bytes]):
             items = (KeyValue(key=key.decode(), value=value, revision=revision) for key, value, revision in rows)
             found = cut(items, query)
         # Because of a damaged key in the index, the search may have started at the wrong place or ended too early.
-        for place in (start, *(item.key.encode() + b"\0" for item in found[-1:])):
-            check_neighbours(self._connection, self._readers.path, self._table, place)
+        for boundary in (start, *(item.key.encode() + b"\0" for item in found[-1:])):
+            check_neighbours(self._connection, self._readers.path, self._table, boundary)
         return found
 
 

@@ -121,7 +121,7 @@ class FileLock:
         )
         try:
             _overwrite(fd, self._holder)
-        except OSError as error:  # a full disk: locked, but without a name
+        except OSError as error:  # for example a full disk: the lock is taken, but the holder's name cannot be written
             self.release()
             raise StorageError(f"cannot write the lock file {self._path}: {error.strerror}", verb="open") from error
 
@@ -188,7 +188,8 @@ class FileLock:
                 hint=f"stop that process (kill {named})",
             )
         service = _service_of(holder.pid) if holder.pid in living else None
-        is_own = service in (None, _service_of(os.getpid()))  # as under a CI runner: not the node's service
+        # a service shared with this process, such as a CI runner, is not the node's
+        is_own = service in (None, _service_of(os.getpid()))
         command = f"kill {holder.pid} on {holder.host}" if is_own else f"systemctl stop {service}"
         another = "" if holder.node == node_id else ", or give this node a data folder of its own"
         return StorageLocked(

@@ -70,19 +70,19 @@ class SqliteLogStorage(RaftLogStorage):
             raise
 
     async def _open(self, context: AdapterContext) -> StoreIdentity | None:
-        session = Session(self._path, self.options, context)
-        self._database = await Database.open(session.connect, session.lock.release)
-        self._session = session
-        return session.identity
+        store = Session(self._path, self.options, context)
+        self._database = await Database.open(store.connect, store.lock.release)
+        self._session = store
+        return store.identity
 
     async def save_identity(self, identity: StoreIdentity) -> None:
-        session, database = self._opened()
-        if identity.node_id != session.node_id or identity.group != session.group:
+        store, database = self._opened()
+        if identity.node_id != store.node_id or identity.group != store.group:
             raise IdentityError(
-                f"{self._path} was opened for node {session.node_id}, group {session.group}; the identity to save is "
+                f"{self._path} was opened for node {store.node_id}, group {store.group}; the identity to save is "
                 f"of node {identity.node_id}, group {identity.group}"
             )
-        await database.run(lambda connection: session.save_identity(connection, identity))
+        await database.run(lambda connection: store.save_identity(connection, identity))
 
     async def close(self) -> None:
         if self._opening is None:
@@ -92,7 +92,7 @@ class SqliteLogStorage(RaftLogStorage):
         await asyncio.shield(self._closing)
 
     async def _close(self) -> None:
-        session, database = self._session, self._database
+        store, database = self._session, self._database
         self._session = self._database = None
         if self._idle_timer is not None:
             self._idle_timer.cancel()
@@ -101,9 +101,9 @@ class SqliteLogStorage(RaftLogStorage):
             # waits for one small step at most: maintenance stops once the store is closed
             await asyncio.wait([self._tidying])
         try:
-            if session is not None and database is not None:
+            if store is not None and database is not None:
                 try:
-                    await database.run(session.finish)
+                    await database.run(store.finish)
                 except sqlite3.Error as error:
                     _logger.warning("%s: the last checkpoint failed, the next open repeats it: %s", self._path, error)
                 finally:
@@ -127,24 +127,24 @@ class SqliteLogStorage(RaftLogStorage):
         )
 
     async def read_state(self) -> LogState:
-        session, database = self._opened()
-        return await database.run(lambda connection: session.state)  # runs after all earlier writes
+        store, database = self._opened()
+        return await database.run(lambda connection: store.state)  # runs after all earlier writes
 
     async def read(self, start: int, stop: int, max_bytes: int) -> list[Entry]:
-        session, database = self._opened()
-        return await database.run(lambda connection: session.read(connection, start, stop, max_bytes))
+        store, database = self._opened()
+        return await database.run(lambda connection: store.read(connection, start, stop, max_bytes))
 
     async def payload_bytes(self, start: int, stop: int) -> int:
-        session, database = self._opened()
-        return await database.run(lambda connection: session.payload_bytes(connection, start, stop))
+        store, database = self._opened()
+        return await database.run(lambda connection: store.payload_bytes(connection, start, stop))
 
     def write(self, batch: LogBatch) -> asyncio.Future[None]:
-        session, database = self._opened()
+        store, database = self._opened()
         if batch.is_empty:
             nothing: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             nothing.set_result(None)
             return nothing
-        written = database.run(lambda connection: session.write(connection, batch))
+        written = database.run(lambda connection: store.write(connection, batch))
         written.add_done_callback(self._written)
         return written
 

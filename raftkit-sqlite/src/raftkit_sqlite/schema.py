@@ -55,7 +55,7 @@ class FileForm(msgspec.Struct, frozen=True):
 
 
 LOG = FileForm(0x72667431, 1, _LOG_TABLES, "sqlite:n1.db")
-"""Application id "rft1"."""
+"""The form of a log file. Its application id is "rft1" in ASCII."""
 
 _OURS = {0x72667431: "a raftkit log", 0x72666B31: "the state of a raftkit sqlite-kv machine"}
 
@@ -192,7 +192,7 @@ def configure(connection: sqlite3.Connection, path: Path, settings: Mapping[str,
     Raises: StorageError.
     """
     wanted: dict[str, str | int] = {
-        **settings,  # first, because locking_mode must be set before WAL
+        **settings,  # these come first, because locking_mode must be set before journal_mode
         "journal_mode": "wal",
         "fullfsync": 1,  # on macOS fsync alone leaves data in the drive's cache
         "checkpoint_fullfsync": 1,

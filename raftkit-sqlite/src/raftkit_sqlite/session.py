@@ -41,7 +41,7 @@ class Session(FileSession):
         self.state = LogState()
         self.identity: StoreIdentity | None = None
         self._options = options
-        self._keeps_what_it_confirms = options.durability == "full"
+        self._is_durable = options.durability == "full"
 
     def _first_rows(self) -> Sequence[tuple[str, bytes, int]]:
         return schema.meta_rows(self.node_id, self.group)
@@ -58,8 +58,8 @@ class Session(FileSession):
             answer = [str(row[0]) for row in connection.execute("PRAGMA quick_check(3)")]
             if answer != ["ok"]:
                 raise corrupt(self._path, subject="store", verb="open", what="; ".join(answer))
-        vote = self._meta(connection, schema.VOTE, schema.vote_decoder, subject="vote", start=self._place)
-        bounds = self._meta(connection, schema.BOUNDS, schema.bounds_decoder, subject="log", start=self._place)
+        vote = self._meta(connection, schema.VOTE, schema.vote_decoder, subject="vote", start=self._crc_start)
+        bounds = self._meta(connection, schema.BOUNDS, schema.bounds_decoder, subject="log", start=self._crc_start)
         state = LogState(vote=vote, committed=bounds.committed, last_purged=bounds.purged, last_log_id=bounds.last)
         self._check_ends(connection, state)
         self.identity, self.state = store.identity, state
@@ -104,7 +104,7 @@ class Session(FileSession):
         try:
             if row is None:
                 raise Damaged(f"entry {index} is missing")
-            return entry_of(row, self._place, index).log_id
+            return entry_of(row, self._crc_start, index).log_id
         except Damaged as error:
             raise corrupt(self._path, subject="log", verb="read", what=str(error)) from error
 
@@ -126,7 +126,7 @@ class Session(FileSession):
             )
             try:
                 for row in cursor:
-                    entry = entry_of(row, self._place, expected)
+                    entry = entry_of(row, self._crc_start, expected)
                     size += len(entry.payload)
                     if entries and size > max_bytes:
                         return entries
@@ -208,16 +208,16 @@ class Session(FileSession):
     def _write_parts(self, connection: sqlite3.Connection, batch: LogBatch, after: LogState) -> None:
         before = self.state
         if batch.vote is not None:
-            self._save_meta(connection, schema.VOTE, schema.encode(batch.vote), start=self._place)
+            self._save_meta(connection, schema.VOTE, schema.encode(batch.vote), start=self._crc_start)
         if batch.truncate_since is not None and batch.truncate_since <= index_of(before.last_log_id):
             connection.execute("DELETE FROM log WHERE idx >= ?", (batch.truncate_since,))
         if after.last_purged != before.last_purged:
             connection.execute("DELETE FROM log WHERE idx <= ?", (index_of(after.last_purged),))
         if batch.entries:
-            _insert(connection, rows_of(batch.entries, self._place))
+            _insert(connection, rows_of(batch.entries, self._crc_start))
         bounds = schema.Bounds(after.committed, after.last_purged, after.last_log_id)
         if bounds != schema.Bounds(before.committed, before.last_purged, before.last_log_id):
-            self._save_meta(connection, schema.BOUNDS, schema.encode(bounds), start=self._place)
+            self._save_meta(connection, schema.BOUNDS, schema.encode(bounds), start=self._crc_start)
 
 
 def _insert(connection: sqlite3.Connection, rows: Sequence[EntryRow]) -> None:

@@ -26,7 +26,7 @@ from raftkit_core.types.vote import Vote
 
 
 class Disk(MemoryDisk):
-    """``durable`` is what a power loss leaves; a right storage syncs at every write."""
+    """A disk whose ``durable`` state survives a power loss. A correct storage syncs at every write."""
 
     durable: MemoryDisk | None = None
     frozen: MemoryDisk | None = None
@@ -51,7 +51,7 @@ class Disk(MemoryDisk):
 
 
 class Right(MemoryLogStorage):
-    """The reference: nothing is wrong with it."""
+    """A correct log storage, the base of the faulty ones."""
 
     disk: Disk
 

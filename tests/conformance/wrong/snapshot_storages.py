@@ -40,7 +40,7 @@ class RightSink(memory._MemorySink):
 
 
 class RightSnapshots(MemorySnapshotStorage):
-    """The reference: nothing is wrong with it."""
+    """A correct snapshot storage, the base of the faulty ones."""
 
     disk: SnapshotDisk
     sink_type: type[RightSink] = RightSink
@@ -117,7 +117,7 @@ class DamageNotFound(RightSnapshots):
 
 
 class UnfinishedIsCurrent(RightSnapshots):
-    """Writes in place."""
+    """Overwrites the current snapshot before the new one is complete."""
 
     class sink_type(RightSink):  # noqa: N801
         async def write(self, chunk: bytes) -> None:

@@ -71,7 +71,7 @@ def node(node_id: NodeId, *, bound: bool = True) -> Node:
 def membership(
     *configs: str | Iterable[NodeId], learners: str | Iterable[NodeId] = (), bound: bool = True
 ) -> Membership:
-    """``membership("n1 n2 n3")`` is uniform, ``membership("n1 n2", "n2 n3")`` joint."""
+    """Build a membership: ``membership("n1 n2 n3")`` is uniform, ``membership("n1 n2", "n2 n3")`` is joint."""
     sets = [config.split() if isinstance(config, str) else list(config) for config in configs]
     others = learners.split() if isinstance(learners, str) else list(learners)
     ids = {node_id for config in sets for node_id in config} | set(others)
@@ -128,7 +128,7 @@ def engine_with(
     started: bool = True,
     machine_is_durable: bool = False,
 ) -> Engine:
-    """An engine that was started at ``now`` with this state on disk; the commands of its start are dropped.
+    """Build an engine that started at ``now`` with this state on disk. The commands from its start are discarded.
 
     ``members`` is the membership of index 0, committed if anything is; ``applied`` defaults to ``committed``.
     ``entropy`` 0.0 means that every election timeout is the minimum.

@@ -35,7 +35,7 @@ _names = itertools.count(1)
 
 
 class MemoryCluster:
-    """Nodes by id, their disks, and the hub between them.
+    """A set of nodes by id, with their disks and the in-memory network (``hub``) between them.
 
     ``storage``, ``snapshots``, ``machine`` and ``network`` make a node's adapters; the defaults are the memory ones and
     ``kv``.

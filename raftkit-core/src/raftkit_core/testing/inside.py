@@ -23,7 +23,7 @@ class Inside:
 
     @property
     def engine(self) -> Engine:
-        """Role, vote, log ids and membership."""
+        """The node's engine, with its role, vote, log ids and membership."""
         return self._core.engine
 
     @property
@@ -43,7 +43,7 @@ class Inside:
 
     @property
     def alarms(self) -> list[Divergence]:
-        """The alarms about differing states that the node knows."""
+        """The divergence alarms (about nodes whose states differ) that this node knows."""
         return self._raft._member.alarms
 
     @property

@@ -55,7 +55,7 @@ class UnsyncedFiles:
             self._collect(self.folder, _key(os.stat(self.folder)), self._survivors)
 
     def restore(self) -> None:
-        """Put back what survived the cut."""
+        """Reset the folder to the files that survived :meth:`cut`."""
         assert self._survivors is not None, "cut() comes first"
         for path in self.folder.iterdir():
             shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink()
@@ -104,6 +104,6 @@ def _key(found: os.stat_result) -> tuple[int, int]:
 def _read_whole(descriptor: int, size: int) -> bytes:
     try:
         return os.pread(descriptor, size, 0)
-    except OSError:  # opened for writing only
+    except OSError:  # the descriptor is write-only, so reopen the file for reading
         with open(f"/proc/self/fd/{descriptor}", "rb") as handle:
             return handle.read()

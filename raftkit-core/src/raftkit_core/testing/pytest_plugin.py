@@ -75,7 +75,8 @@ def run_in_a_loop(pyfuncitem: pytest.Function, **how: Any) -> Iterator[None]:
     from raftkit_core.testing.async_tests import in_a_loop
 
     hypothesis = getattr(pyfuncitem.obj, "hypothesis", None)
-    owner, name = (pyfuncitem, "obj") if hypothesis is None else (hypothesis, "inner_test")  # one loop per example
+    # hypothesis: one event loop per example
+    owner, name = (pyfuncitem, "obj") if hypothesis is None else (hypothesis, "inner_test")
     given = function = getattr(owner, name)
     if getattr(given, "__globals__", {}).get("__name__", "").startswith("pytest_asyncio."):
         function = given.__wrapped__  # pytest-asyncio has already wrapped the test in a plain function

@@ -99,8 +99,8 @@ class RecordingService:
     async def hello(self, request: HelloRequest) -> HelloResponse:
         self.calls.append(("hello", request, None))
         if "hello" in self.reactions:
-            answer: HelloResponse = await _settled(self.reactions["hello"](request))
-            return answer
+            response: HelloResponse = await _settled(self.reactions["hello"](request))
+            return response
         if request.cluster != self.cluster:
             raise IdentityError(f"this is cluster {self.cluster}, not {request.cluster}")
         if request.target_node_id != self.node_id:
@@ -111,27 +111,27 @@ class RecordingService:
 
     def append_entries(self, request: AppendEntriesRequest, peer: PeerIdentity) -> Awaitable[AppendEntriesResponse]:
         last: LogId | None = request.entries[-1].log_id if request.entries else request.prev_log_id
-        return self._answer("append_entries", request, peer, Success(self.store_id, last))
+        return self._respond("append_entries", request, peer, Success(self.store_id, last))
 
     def heartbeat(self, request: HeartbeatRequest, peer: PeerIdentity) -> Awaitable[AppendEntriesResponse]:
-        return self._answer("heartbeat", request, peer, Success(self.store_id, request.prev_log_id))
+        return self._respond("heartbeat", request, peer, Success(self.store_id, request.prev_log_id))
 
     def vote(self, request: VoteRequest, peer: PeerIdentity) -> Awaitable[VoteResponse]:
-        return self._answer("vote", request, peer, VoteResponse(self.store_id, request.vote, True, None))
+        return self._respond("vote", request, peer, VoteResponse(self.store_id, request.vote, True, None))
 
     def pre_vote(self, request: VoteRequest, peer: PeerIdentity) -> Awaitable[VoteResponse]:
-        return self._answer("pre_vote", request, peer, VoteResponse(self.store_id, request.vote, True, None))
+        return self._respond("pre_vote", request, peer, VoteResponse(self.store_id, request.vote, True, None))
 
     def transfer_leader(self, request: TransferLeaderRequest, peer: PeerIdentity) -> Awaitable[TransferLeaderResponse]:
-        return self._answer("transfer_leader", request, peer, TransferLeaderResponse(self.store_id, True))
+        return self._respond("transfer_leader", request, peer, TransferLeaderResponse(self.store_id, True))
 
     def read_index(self, request: ReadIndexRequest, peer: PeerIdentity) -> Awaitable[ReadIndexResponse]:
-        return self._answer("read_index", request, peer, ReadIndexResponse(None))
+        return self._respond("read_index", request, peer, ReadIndexResponse(None))
 
     def forward(self, request: ForwardRequest, peer: PeerIdentity) -> Awaitable[ForwardResponse]:
-        return self._answer("forward", request, peer, ForwardResponse(request.body))
+        return self._respond("forward", request, peer, ForwardResponse(request.body))
 
-    def _answer(self, kind: str, request: Any, peer: PeerIdentity, default: Any) -> Awaitable[Any]:
+    def _respond(self, kind: str, request: Any, peer: PeerIdentity, default: Any) -> Awaitable[Any]:
         """Record the call before any await, so that ``calls`` is in order of arrival, and return its response."""
         self.calls.append((kind, request, peer))
         if kind in self.reactions:
@@ -164,8 +164,8 @@ class RecordingService:
             self.stream_errors.append(error)
             raise
         if "install_snapshot" in self.reactions:
-            answer: InstallSnapshotResponse = await _settled(self.reactions["install_snapshot"](request))
-            return answer
+            response: InstallSnapshotResponse = await _settled(self.reactions["install_snapshot"](request))
+            return response
         return InstallSnapshotResponse(self.store_id, request.vote)
 
 

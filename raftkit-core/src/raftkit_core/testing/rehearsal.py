@@ -48,7 +48,7 @@ class Rehearsal:
         levels.check(self.machine.cluster_level)
         self.machine.reset()
         self.commands: list[MethodCall] = []
-        """All commands so far."""
+        """All commands that were run so far."""
         self._name = kind.__name__
         self._step_ms = step_ms
         self._other = self._copy()
@@ -105,7 +105,7 @@ class _QueryChanged(Exception):
     """A query changed the state. A node would discard the change, but the method was probably meant as a command."""
 
 
-# --- What nodes would not have alike ----------------------------------------------------------------------------------
+# --- Non-deterministic calls ------------------------------------------------------------------------------------------
 
 _CLOCK = "reads the clock"
 _CHANCE = "depends on chance"
@@ -148,14 +148,14 @@ def _watched(method: Any) -> Iterator[list[str]]:
     """Collect the non-deterministic calls that ``method`` makes, directly or through other functions."""
     seen: list[str] = []
 
-    def look(frame: FrameType, event: str, called: Any) -> None:
+    def on_call(frame: FrameType, event: str, called: Any) -> None:
         if event == "c_call" and (verdict := _verdict(called, frame)) is not None:
             line = _line_of(method, frame)
             if line is not None:
                 seen.append(f"{verdict} ({called.__name__}, line {line})")
 
     before = sys.getprofile()
-    sys.setprofile(look)
+    sys.setprofile(on_call)
     try:
         yield seen
     finally:

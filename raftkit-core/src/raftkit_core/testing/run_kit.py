@@ -38,12 +38,12 @@ class CaseResult(msgspec.Struct, frozen=True):
 
     @property
     def case(self) -> str:
-        """The name without its parameters."""
+        """The case's name without its parameters."""
         return self.name.partition("[")[0]
 
     @property
     def number(self) -> str | None:
-        """The clause's number: ``L4``."""
+        """The number of the clause that the case checks, such as ``L4``."""
         return clause_of(self.name)
 
 

@@ -48,7 +48,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self._virtual_now
 
-    # --- stopping one owner's part of the program --------------------------------------------------------------------
+    # --- pausing one simulated process -------------------------------------------------------------------------------
 
     def freeze(self, owner: str) -> None:
         """Stop everything whose context has :data:`OWNER` ``owner``, as SIGSTOP stops a process: no callback and no
@@ -57,11 +57,11 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
             return
         kept = self._frozen[owner] = []
         ready = self._ready  # type: ignore[attr-defined]
-        for place, handle in enumerate(ready):
+        for position, handle in enumerate(ready):
             if _context_of(handle).get(OWNER) == owner:
                 kept.append(handle)
                 # keep the length: the loop has already counted the ready handles
-                ready[place] = asyncio.Handle(_nothing, (), self)
+                ready[position] = asyncio.Handle(_nothing, (), self)
         timers = self._scheduled  # type: ignore[attr-defined]
         mine = [timer for timer in timers if _context_of(timer).get(OWNER) == owner]
         if mine:

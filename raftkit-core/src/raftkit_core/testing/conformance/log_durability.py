@@ -35,7 +35,7 @@ class LogDurabilityCases(LogStorageCase):
     (close).
     """
 
-    # --- L1: claims ---------------------------------------------------------------------------------------------------
+    # --- L1: exclusive open -------------------------------------------------------------------------------------------
 
     async def test_l1_every_opener_is_refused_until_the_holder_has_closed(self) -> None:
         opener = self.opener()

@@ -30,7 +30,7 @@ MIB = 1024 * 1024
 class LogShapeCases(LogStorageCase):
     """Cases for the clauses L2 to L5 (durability, batches, holes, purging), L8 (reading) and L10 (commit index)."""
 
-    # --- L2 -----------------------------------------------------------------------------------------------------------
+    # --- L2: durability -----------------------------------------------------------------------------------------------
 
     async def test_l2_the_last_of_many_votes_is_the_vote(self) -> None:
         opener = self.opener()
@@ -90,7 +90,7 @@ class LogShapeCases(LogStorageCase):
         async with opened(opener) as storage:
             assert await read_all(storage, 0, 6) == written
 
-    # --- L3 -----------------------------------------------------------------------------------------------------------
+    # --- L3: one batch is atomic, or in order -------------------------------------------------------------------------
 
     async def test_l3_a_batch_of_a_vote_alone_leaves_the_log_alone(self) -> None:
         async with opened(self.opener()) as storage:
@@ -142,7 +142,7 @@ class LogShapeCases(LogStorageCase):
             assert (state.last_purged, state.last_log_id) == (log_id(3, 20), log_id(3, 23))
             assert await read_all(storage, 21, 24) == entries(3, 21, 24)
 
-    # --- L4 -----------------------------------------------------------------------------------------------------------
+    # --- L4: no holes -------------------------------------------------------------------------------------------------
 
     async def test_l4_a_hole_is_refused_after_reopening_too(self) -> None:
         opener = self.opener()
@@ -167,7 +167,7 @@ class LogShapeCases(LogStorageCase):
         async with opened(opener) as storage:
             await write(storage, LogBatch(entries=entries(2, 5, 6)))
 
-    # --- L5 -----------------------------------------------------------------------------------------------------------
+    # --- L5: purge ----------------------------------------------------------------------------------------------------
 
     async def test_l5_a_purge_of_an_empty_log_is_where_it_begins(self) -> None:
         """This happens when a snapshot is the first thing that a new node receives."""
@@ -189,7 +189,7 @@ class LogShapeCases(LogStorageCase):
             state = await storage.read_state()
             assert (state.vote, state.last_purged) == (vote(9, "n3", committed=True), log_id(8, 30, "n2"))
 
-    # --- L8 -----------------------------------------------------------------------------------------------------------
+    # --- L8: reading --------------------------------------------------------------------------------------------------
 
     async def test_l8_every_single_entry_can_be_read_alone(self) -> None:
         async with opened(self.opener()) as storage:
@@ -240,7 +240,7 @@ class LogShapeCases(LogStorageCase):
         async with opened(opener) as storage:
             assert 90_000 <= await storage.payload_bytes(40, 50) <= 180_000
 
-    # --- L10 ----------------------------------------------------------------------------------------------------------
+    # --- L10: the commit index ----------------------------------------------------------------------------------------
 
     async def test_l10_committed_is_a_value_that_was_written(self) -> None:
         opener = self.opener()
@@ -283,7 +283,7 @@ class LogShapeCases(LogStorageCase):
 
 
 async def _random_batch(random: Random, model: MemoryLogStorage, term: int) -> LogBatch:
-    """A legal batch of any shape."""
+    """Draw a random batch that is valid for the current state of ``model``."""
     state = await model.read_state()
     first, last = index_of(state.last_purged) + 1, index_of(state.last_log_id)
     truncate_since = purge_upto = None

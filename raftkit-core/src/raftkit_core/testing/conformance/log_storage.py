@@ -69,7 +69,7 @@ __all__ = [
 class LogStorageConformance(LogBatchCases, LogDurabilityCases, LogShapeCases, LogStorageCase):
     """Give ``url`` or ``opener()``; see :class:`~raftkit_core.testing.conformance.log_case.LogStorageCase`."""
 
-    # --- L1: the claim, and whose store it is -----------------------------------------------------------------------
+    # --- L1: exclusive open, and the identity of the store ----------------------------------------------------------
 
     async def test_l1_a_new_store_has_no_identity_and_nothing_in_it(self) -> None:
         """Corresponds to cases 10, 21 and 22 of openraft's storage suite."""
@@ -355,7 +355,7 @@ class LogStorageConformance(LogBatchCases, LogDurabilityCases, LogShapeCases, Lo
     async def test_l11_close_is_idempotent_and_ends_every_thread(self) -> None:
         before = _threads()
         storage = self.opener()()
-        await storage.close()  # before it was opened
+        await storage.close()  # closing is allowed before opening
         await storage.open(context())
         await write(storage, LogBatch(vote=vote(1), entries=entries(1, 0, 3)))
         await storage.close()

@@ -121,7 +121,7 @@ class StateMachineCase(ConformanceKit):
         """Return a function that creates handles on one new, empty state machine."""
         if self.url is None:
             raise NotImplementedError("give url = '…' or opener() in the subclass")
-        return _Place(*self.new_place(self.url))
+        return _PluginOpener(*self.new_place(self.url))
 
     def commands(self, count: int) -> list[Any]:
         """Return ``count`` valid commands, the same ones at every call. The machine may reject some of them.
@@ -178,10 +178,10 @@ class StateMachineCase(ConformanceKit):
 
     def context_of(self, opener: Opener) -> AdapterContext:
         """Return the context for opening the handles of ``opener``."""
-        return opener.context if isinstance(opener, _Place) else self.context()
+        return opener.context if isinstance(opener, _PluginOpener) else self.context()
 
 
-class _Place:
+class _PluginOpener:
     """Creates handles on a plugin's state machine, always with the same URL and context."""
 
     def __init__(self, url: str, context: AdapterContext) -> None:

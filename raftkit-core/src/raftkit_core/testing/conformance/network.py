@@ -73,7 +73,7 @@ def announced(content: bytes, snapshot_id: str = "aa-01") -> InstallSnapshotRequ
 
 
 def stalling() -> tuple[InstallSnapshotRequest, BytesSource]:
-    """A snapshot of several chunks whose second one never comes."""
+    """Build a snapshot request, and a source that hangs after its first chunk."""
     content = b"s" * 300_000
     request = announced(content)
     source = BytesSource(request.meta, content)
@@ -142,7 +142,7 @@ class NetworkConformance(ConformanceKit):
             await made.source.close()
             await made.target.close()
 
-    # --- T1: hello ----------------------------------------------------------------------------------------------------
+    # --- T1: handshake ------------------------------------------------------------------------------------------------
 
     async def test_t1_every_kind_of_call_is_answered_after_a_hello(self) -> None:
         async with self.pair() as p:
@@ -165,8 +165,8 @@ class NetworkConformance(ConformanceKit):
 
     async def test_t1_hello_says_who_is_there(self) -> None:
         async with self.pair() as p:
-            answer = await p.net.hello(LONG)
-            assert (answer.node_id, answer.store_id, answer.cluster) == ("n2", p.service.store_id, "default")
+            response = await p.net.hello(LONG)
+            assert (response.node_id, response.store_id, response.cluster) == ("n2", p.service.store_id, "default")
             assert p.arrived("hello")[0].store_id == p.caller.store_id
 
     async def test_t1_a_refused_hello_is_unreachable_for_calls_and_typed_for_hello(self) -> None:
@@ -202,7 +202,7 @@ class NetworkConformance(ConformanceKit):
             await p.net.append_entries(append(0), LONG)
             before = p.service.count("hello")
             await p.restart_target()
-            await _until_answered(lambda: p.net.append_entries(append(1), 1.0))
+            await _retry(lambda: p.net.append_entries(append(1), 1.0))
             assert p.service.count("hello") > before
 
     # --- T2: order ----------------------------------------------------------------------------------------------------
@@ -288,12 +288,12 @@ class NetworkConformance(ConformanceKit):
     async def test_t4_a_late_answer_is_dropped_and_belongs_to_nobody_else(self) -> None:
         async with self.pair() as p:
             gate = future()
-            answers = iter([gate, Success("second", None)])
-            p.service.reactions["append_entries"] = lambda request: next(answers)
+            responses = iter([gate, Success("second", None)])
+            p.service.reactions["append_entries"] = lambda request: next(responses)
             with pytest.raises(RPCTimeout):
                 await p.net.append_entries(append(0), SHORT)
             gate.set_result(Success("late", None))
-            assert await _until_answered(lambda: p.net.append_entries(append(1), 5.0)) == Success("second", None)
+            assert await _retry(lambda: p.net.append_entries(append(1), 5.0)) == Success("second", None)
 
     async def test_t4_nobody_at_the_address_is_unreachable_in_time(self) -> None:
         async with self.pair() as p:
@@ -312,7 +312,7 @@ class NetworkConformance(ConformanceKit):
             with pytest.raises(RPCError):
                 await p.net.append_entries(append(1), 2.0)
             await p.restart_target()
-            assert await _until_answered(lambda: p.net.append_entries(append(2), 1.0))
+            assert await _retry(lambda: p.net.append_entries(append(2), 1.0))
 
     # --- T5: broken connections ---------------------------------------------------------------------------------------
 
@@ -325,7 +325,7 @@ class NetworkConformance(ConformanceKit):
             failures = await asyncio.gather(*waiting, return_exceptions=True)
             assert all(isinstance(failure, NetworkError | Unreachable) for failure in failures), failures
             p.service.reactions.clear()
-            await _until_answered(lambda: p.net.append_entries(append(9), 1.0))
+            await _retry(lambda: p.net.append_entries(append(9), 1.0))
             assert sorted(message.entries[0].index for message in p.arrived("append_entries"))[:5] == [0, 1, 2, 3, 9]
 
     async def test_t5_closing_fails_what_is_pending_and_refuses_what_comes_later(self) -> None:
@@ -400,8 +400,8 @@ class NetworkConformance(ConformanceKit):
         async with self.pair() as p:
             content = (bytes(range(251)) * (size // 251 + 1))[:size]
             request = announced(content)
-            answer = await p.net.install_snapshot(request, BytesSource(request.meta, content), LONG)
-            assert answer.store_id == p.service.store_id
+            response = await p.net.install_snapshot(request, BytesSource(request.meta, content), LONG)
+            assert response.store_id == p.service.store_id
             assert same_bytes(bytes(p.service.snapshot_bytes["aa-01"]), content)
 
     async def test_t4_a_snapshot_goes_on_where_the_peer_is(self) -> None:
@@ -485,7 +485,7 @@ def _message(kind: str) -> Any:
     }[kind]
 
 
-async def _until_answered(call: Callable[[], Awaitable[Any]]) -> Any:
+async def _retry(call: Callable[[], Awaitable[Any]]) -> Any:
     """Retry ``call`` until the transport has reconnected and it succeeds."""
     async with asyncio.timeout(LONG):
         while True:

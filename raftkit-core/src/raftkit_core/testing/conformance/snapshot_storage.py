@@ -438,7 +438,7 @@ class SnapshotStorageConformance(ConformanceKit):
     async def test_n1_closing_is_idempotent_and_loses_nothing(self) -> None:
         opener = self.opener()
         storage = opener()
-        await storage.close()  # before it was opened
+        await storage.close()  # closing is allowed before opening
         await storage.open(self.context())
         current = await published(storage, snapshot_meta(5))
         await storage.close()

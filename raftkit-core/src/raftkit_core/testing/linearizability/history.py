@@ -53,17 +53,17 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     returned: float
     outcome: Outcome
     value: str | UnsetType = UNSET
-    """put, cas: what is written."""
+    """For put and cas, the value written."""
     expected: str | UnsetType | None = UNSET
-    """cas: what must be there; None: the key must be absent."""
+    """For cas, the value that the key must have; None if it must be absent."""
     if_revision: int | UnsetType = UNSET
-    """put, delete: the revision that must be there; 0: the key must be absent."""
+    """For put and delete, the revision that the key must have; 0 if it must be absent."""
     found: str | UnsetType | None = UNSET
-    """get: what was read; None: the key was absent."""
+    """For get, the value read; None if the key was absent."""
     revision: int | UnsetType = UNSET
     previous_revision: int | UnsetType = UNSET
     changed: bool = True
-    """False: a delete that found nothing to delete."""
+    """False for a delete of an absent key."""
     consistency: str = "linearizable"
     """For a get, the requested consistency. ``lease`` is checked like ``linearizable``; ``stale`` may return any value
     that was written.

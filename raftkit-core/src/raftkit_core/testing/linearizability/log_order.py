@@ -25,7 +25,7 @@ class _Version:
         self.maker = maker
         self.revision = revision
         """The revision of the key; 0 if it was absent."""
-        self.seers: list[Operation] = []
+        self.observers: list[Operation] = []
         """Operations that observed this version: reads, refused writes, and writes that changed nothing."""
 
 
@@ -47,7 +47,7 @@ def explains(operations: Sequence[Operation], durable: Sequence[DurableWrite]) -
         version = None if operation.revision is UNSET else by_revision.get(operation.revision)
         if version is None or version.maker is None or version.maker.value != operation.found:
             return False
-        version.seers.append(operation)
+        version.observers.append(operation)
     return _agrees_with_time(versions, sorted(of_absence, key=lambda read: read.called))
 
 
@@ -56,11 +56,11 @@ def _replayed(operations: Sequence[Operation], durable: Sequence[DurableWrite]) 
     claimed = {
         operation.revision: operation
         for operation in operations
-        if operation.outcome == "ok" and _names_place(operation)
+        if operation.outcome == "ok" and _has_log_index(operation)
     }
     others: dict[Signature, list[Operation]] = {}
     for operation in sorted(operations, key=lambda each: each.called, reverse=True):
-        if operation.kind != "get" and not (operation.outcome == "ok" and _names_place(operation)):
+        if operation.kind != "get" and not (operation.outcome == "ok" and _has_log_index(operation)):
             others.setdefault(signature(operation), []).append(operation)
     versions = [_Version(None, 0)]
     value: str | None = None
@@ -88,12 +88,12 @@ def _replayed(operations: Sequence[Operation], durable: Sequence[DurableWrite]) 
             value = None if found.kind == "delete" or found.value is UNSET else found.value
             versions.append(_Version(found, 0 if found.kind == "delete" else entry.index))
         else:
-            versions[-1].seers.append(found)
+            versions[-1].observers.append(found)
     unexplained = any(operation.outcome != "unknown" for waiting in others.values() for operation in waiting)
     return None if claimed or unexplained else versions
 
 
-def _names_place(operation: Operation) -> bool:
+def _has_log_index(operation: Operation) -> bool:
     return operation.kind != "get" and operation.revision is not UNSET
 
 
@@ -105,23 +105,23 @@ def _agrees_with_time(versions: list[_Version], of_absence: list[Operation]) -> 
     """
     limits = [INFINITY] * (len(versions) + 1)
     """For each version, the earliest return time of an operation on it or on a later version."""
-    for place in range(len(versions) - 1, -1, -1):
-        version = versions[place]
-        ends = [_end(each) for each in (*version.seers, *([version.maker] if version.maker is not None else []))]
-        limits[place] = min([limits[place + 1], *ends])
+    for position in range(len(versions) - 1, -1, -1):
+        version = versions[position]
+        ends = [_end(each) for each in (*version.observers, *([version.maker] if version.maker is not None else []))]
+        limits[position] = min([limits[position + 1], *ends])
     moment, absent = -INFINITY, 0
-    for place, version in enumerate(versions):
+    for position, version in enumerate(versions):
         if version.maker is not None:
             moment = max(moment, version.maker.called)
             if moment > _end(version.maker):
                 return False
         began = moment
-        for seer in version.seers:
-            if began > _end(seer):
+        for observer in version.observers:
+            if began > _end(observer):
                 return False
-            moment = max(moment, seer.called)
+            moment = max(moment, observer.called)
         if version.revision == 0:
-            while absent < len(of_absence) and of_absence[absent].called <= limits[place + 1]:
+            while absent < len(of_absence) and of_absence[absent].called <= limits[position + 1]:
                 if began > _end(of_absence[absent]):
                     return False
                 moment = max(moment, of_absence[absent].called)

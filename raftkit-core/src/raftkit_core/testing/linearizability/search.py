@@ -62,7 +62,7 @@ def search(operations: Sequence[Operation], *, budget: int = DEFAULT_BUDGET) -> 
     furthest = 0
     entered = {ABSENT}
     """What the key could hold before the furthest segment that was reached."""
-    frames = [_ways_out(segments[0], unknown, ABSENT, 0, left)]
+    frames = [_end_states(segments[0], unknown, ABSENT, 0, left)]
     while frames:
         way = next(frames[-1], None)
         if way is None:
@@ -71,15 +71,15 @@ def search(operations: Sequence[Operation], *, budget: int = DEFAULT_BUDGET) -> 
         version, used = way
         if len(frames) == len(segments):
             return [], budget - left.left
-        place = (len(frames), version, used)
-        if place in seen:
+        state = (len(frames), version, used)
+        if state in seen:
             continue
-        seen.add(place)
+        seen.add(state)
         if len(frames) > furthest:
             furthest, entered = len(frames), set()
         if len(frames) == furthest:
             entered.add(version)
-        frames.append(_ways_out(segments[len(frames)], unknown, version, used, left))
+        frames.append(_end_states(segments[len(frames)], unknown, version, used, left))
     blocked = [move.operation for move in segments[furthest]]
     held = " or ".join(versions.shown(version) for version in sorted(entered))
     message = f"the key held {held} before these operations, and no order of them explains their results"
@@ -218,7 +218,7 @@ def _segments(moves: list[Move]) -> list[list[Move]]:
     return segments or [[]]
 
 
-def _ways_out(
+def _end_states(
     moves: list[Move], unknown: list[Move], version: int, used: int, budget: _Budget
 ) -> Iterator[tuple[int, int]]:
     """Yield each possible state after ``moves`` once, as (version, bit set of the unknown writes used)."""
@@ -248,7 +248,7 @@ def _ways_out(
                     alternatives = [(version, used)]
                 else:
                     limit = _first_return(followers, is_return, entry, moves, count)
-                    alternatives = _with_help(unknown, fits, version, used, limit) if unknown else []
+                    alternatives = _unknown_chains(unknown, fits, version, used, limit) if unknown else []
                 choice = 0
             if choice < len(alternatives):
                 seen_version, now_used = alternatives[choice]
@@ -258,11 +258,11 @@ def _ways_out(
                 if budget.left < 0:
                     raise OutOfBudget
                 now_placed = placed | (1 << entry)
-                place = (now_placed, next_version, now_used)
-                if place in memory:
+                state = (now_placed, next_version, now_used)
+                if state in memory:
                     choice += 1
                     continue
-                memory.add(place)
+                memory.add(state)
                 stack.append((entry, version, used, alternatives, choice))
                 placed, version, used = now_placed, next_version, now_used
                 for lifted in (entry, entry + count):
@@ -307,7 +307,7 @@ def _first_return(followers: list[int], is_return: list[bool], entry: int, moves
     return moves[entry - count].returned
 
 
-def _with_help(
+def _unknown_chains(
     unknown: list[Move], fits: frozenset[int], version: int, used: int, limit: float
 ) -> list[tuple[int, int]]:
     """Find chains of unused unknown writes, called by time ``limit``, that turn ``version`` into one in ``fits``."""
@@ -319,5 +319,7 @@ def _with_help(
         if move.admits is None or version in move.admits:
             ways.append((move.target, used | bit))
         else:
-            ways += [(move.target, more) for _, more in _with_help(unknown, move.admits, version, used | bit, limit)]
+            ways += [
+                (move.target, more) for _, more in _unknown_chains(unknown, move.admits, version, used | bit, limit)
+            ]
     return ways

@@ -33,13 +33,13 @@ def settle(operations: Iterable[Operation], durable: Sequence[DurableWrite] | No
     ]
     if durable is None or all(operation.outcome != "unknown" for operation in kept):
         return kept
-    places = _places(kept, durable)
+    indexes = _unclaimed_indexes(kept, durable)
     writers = Counter(signature(operation) for operation in kept if operation.kind != "get")
     bounds = _Bounds(kept)
     settled = []
     for operation in kept:
         if operation.outcome == "unknown":
-            found = places.get(signature(operation), [])
+            found = indexes.get(signature(operation), [])
             if not found:
                 continue
             if len(found) == 1 and writers[signature(operation)] == 1 and operation.kind != "delete":
@@ -87,22 +87,23 @@ def signature(operation: Operation | DurableWrite) -> Signature:
     return (operation.kind, operation.key, operation.value)
 
 
-def _places(operations: Iterable[Operation], durable: Iterable[DurableWrite]) -> dict[Signature, list[int]]:
+def _unclaimed_indexes(operations: Iterable[Operation], durable: Iterable[DurableWrite]) -> dict[Signature, list[int]]:
     """Map each signature to the indexes of its log entries that no acknowledged write accounts for."""
     claimed = {operation.revision for operation in operations if operation.outcome == "ok" and operation.kind != "get"}
-    places: dict[Signature, list[int]] = {}
+    indexes: dict[Signature, list[int]] = {}
     for entry in durable:
         if entry.index not in claimed:
-            places.setdefault(signature(entry), []).append(entry.index)
-    return places
+            indexes.setdefault(signature(entry), []).append(entry.index)
+    return indexes
 
 
 def _at(operation: Operation, index: int, bounds: _Bounds) -> Operation:
-    returned = bounds.seen_behind(index)
+    returned = bounds.applied_by(index)
     if operation.kind == "put" and operation.if_revision is UNSET and returned is not None:
         returned = max(returned, operation.called)
         return msgspec.structs.replace(operation, outcome="ok", revision=index, returned=returned)
-    return msgspec.structs.replace(operation, revision=index)  # a condition may have failed
+    # its condition may have failed, so the outcome stays unknown
+    return msgspec.structs.replace(operation, revision=index)
 
 
 class _Bounds:
@@ -117,6 +118,6 @@ class _Bounds:
         self._positions = [position for position, _ in seen]
         self._earliest = list(accumulate((returned for _, returned in reversed(seen)), min))[::-1]
 
-    def seen_behind(self, index: int) -> float | None:
-        place = bisect_right(self._positions, 2 * index)
-        return self._earliest[place] if place < len(self._earliest) else None
+    def applied_by(self, index: int) -> float | None:
+        at = bisect_right(self._positions, 2 * index)
+        return self._earliest[at] if at < len(self._earliest) else None

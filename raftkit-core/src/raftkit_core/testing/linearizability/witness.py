@@ -52,12 +52,12 @@ def _against_real_time(operations: Sequence[Operation], changes: list[Operation]
     )
     findings = []
     highest: Operation | None = None
-    place = 0
+    position = 0
     for change in sorted(changes, key=lambda o: o.called):
-        while place < len(told) and told[place].returned < change.called:
-            if highest is None or _revision(told[place]) > _revision(highest):
-                highest = told[place]
-            place += 1
+        while position < len(told) and told[position].returned < change.called:
+            if highest is None or _revision(told[position]) > _revision(highest):
+                highest = told[position]
+            position += 1
         if highest is not None and _revision(change) <= _revision(highest):
             message = f"log index {change.revision} was given after index {highest.revision} had been answered"
             findings.append(finding(CHECK, change.key, message, highest, change))
@@ -92,16 +92,16 @@ class _KeyCheck:
             if operation.kind == "cas" and isinstance(operation.expected, str):
                 yield from self._origin(operation, operation.expected)
 
-    def _origin(self, seer: Operation, value: str) -> Iterable[Finding]:
+    def _origin(self, observer: Operation, value: str) -> Iterable[Finding]:
         writer = self._written.get(value)
         if writer is None:
             if value in self._failed:
                 message = f"{value!r} was seen, and its write is said to have failed for certain"
-                yield finding(CHECK, self._key, message, self._failed[value], seer)
+                yield finding(CHECK, self._key, message, self._failed[value], observer)
             else:
-                yield finding(CHECK, self._key, f"{value!r} was seen, and nobody wrote it", seer)
-        elif seer.returned < min(o.called for o in self._writers(value)):
-            yield finding(CHECK, self._key, f"{value!r} was seen before it was written", seer, writer)
+                yield finding(CHECK, self._key, f"{value!r} was seen, and nobody wrote it", observer)
+        elif observer.returned < min(o.called for o in self._writers(value)):
+            yield finding(CHECK, self._key, f"{value!r} was seen before it was written", observer, writer)
 
     def _writers(self, value: str) -> Iterable[Operation]:
         return [o for o in (*self._changes, *self._vague) if o.value == value] or [self._written[value]]
@@ -147,21 +147,21 @@ class _KeyCheck:
             shown = [change] if replaced is None else [replaced, change]
             yield finding(CHECK, self._key, f"a comparison succeeded that does not hold at {previous}", *shown)
 
-    def _may_have_deleted(self, seer: Operation) -> bool:
-        return any(o.kind == "delete" and o.called <= seer.returned for o in self._vague)
+    def _may_have_deleted(self, observer: Operation) -> bool:
+        return any(o.kind == "delete" and o.called <= observer.returned for o in self._vague)
 
     # --- readers and real time --------------------------------------------------------------------------------------
 
     def _against_time(self) -> Iterable[Finding]:
         told = sorted([*self._changes, *(r for r in self._reads if _is_current(r))], key=lambda o: o.returned)
         highest: Operation | None = None
-        place = 0
+        position = 0
         for read in sorted(self._reads, key=lambda o: o.called):
             yield from self._read(read)
-            while place < len(told) and told[place].returned < read.called:
-                if highest is None or _seen(told[place]) > _seen(highest):
-                    highest = told[place]
-                place += 1
+            while position < len(told) and told[position].returned < read.called:
+                if highest is None or _seen(told[position]) > _seen(highest):
+                    highest = told[position]
+                position += 1
             if highest is not None and _is_current(read):
                 yield from self._floor(highest, read)
 

@@ -44,7 +44,7 @@ class KvClient(Protocol):
 
 
 MIX: dict[Kind, int] = {"put": 4, "get": 5, "cas": 3, "delete": 1}
-"""How often each kind of operation is drawn."""
+"""Relative weights of the kinds of operations."""
 
 OpenClient = Callable[[str], KvClient]
 """Creates a client for the given client name. The workload enters its ``async with`` block."""
@@ -69,7 +69,7 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
     pause_s: float = 0.05
     """Pause after an error, in seconds."""
     final_s: float = 30.0
-    """How long the last reads may take, while a cluster recovers."""
+    """Seconds that the final reads may take while the cluster recovers."""
 
 
 async def record(
@@ -96,7 +96,7 @@ async def record(
             async with asyncio.TaskGroup() as group:
                 group.create_task(run.stop_in_time())
                 for name, client in clients:
-                    group.create_task(run.ask_for_ever(name, client))
+                    group.create_task(run.run_client(name, client))
         except* HOPELESS as errors:
             raise errors.exceptions[0] from None
         await run.read_everything(clients)
@@ -130,7 +130,7 @@ class _Run:
         self._stop = stop
         self._slots = [_Slot(f"{workload.prefix}k{number}") for number in range(workload.keys)]
         self._keys: dict[str, None] = {}
-        self._asked = 0
+        self._started = 0
 
     async def stop_in_time(self) -> None:
         """Signal the clients to stop after the workload's time. Operations in progress are not cancelled."""
@@ -140,26 +140,26 @@ class _Run:
         except TimeoutError:
             self._stop.set()
 
-    async def ask_for_ever(self, name: str, client: KvClient) -> None:
+    async def run_client(self, name: str, client: KvClient) -> None:
         workload = self._workload
         chance = Random(f"{workload.seed}/{name}")
         kinds, weights = list(workload.mix), list(workload.mix.values())
         seen: dict[str, KeyValue | None] = {}
         count = 0
         while not self._stop.is_set():
-            if workload.operations is not None and self._asked >= workload.operations:
+            if workload.operations is not None and self._started >= workload.operations:
                 self._stop.set()
                 return
-            self._asked += 1
+            self._started += 1
             count += 1
             key = chance.choice(self._slots).key(workload.key_operations_max)
             self._keys[key] = None
             kind = chance.choices(kinds, weights)[0]
             value = f"{name}.{count}".encode()
-            is_answered = await self._ask(name, client, kind, key, value, seen, chance)
+            is_answered = await self._operate(name, client, kind, key, value, seen, chance)
             await asyncio.sleep(chance.random() * workload.think_s_max if is_answered else workload.pause_s)
 
-    async def _ask(
+    async def _operate(
         self,
         name: str,
         client: KvClient,
@@ -189,7 +189,7 @@ class _Run:
             else:
                 call = begin(name, kind, key, now=now(), if_revision=condition)
                 sent = client.kv_delete(key, if_revision=condition)
-        result = await self._answer(call, sent)
+        result = await self._record_result(call, sent)
         if isinstance(result, RaftError):
             return call_was_answered(result)
         if kind == "get":
@@ -199,7 +199,7 @@ class _Run:
             seen[key] = None if kind == "delete" else KeyValue(key=key, value=value, revision=result.revision)
         return True
 
-    async def _answer(self, call: Call, sent: Awaitable[Any]) -> Any:
+    async def _record_result(self, call: Call, sent: Awaitable[Any]) -> Any:
         try:
             result = await sent
         except RaftError as error:
@@ -219,7 +219,7 @@ class _Run:
             for key in share:
                 while self._clock() < deadline:
                     call = self._history.call("final", "get", key, now=self._clock())
-                    if not isinstance(await self._answer(call, client.kv_get(key)), RaftError):
+                    if not isinstance(await self._record_result(call, client.kv_get(key)), RaftError):
                         break
                     await asyncio.sleep(self._workload.pause_s)
 

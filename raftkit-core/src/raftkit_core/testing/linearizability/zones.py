@@ -88,9 +88,9 @@ def _conflicts(clusters: list[Cluster]) -> list[Finding]:
     starts = [cluster.first_end for cluster in forward]
     for cluster in clusters:
         if cluster.first_end >= cluster.last_start:
-            place = bisect_left(starts, cluster.last_start) - 1
-            if place >= 0 and cluster.first_end < forward[place].last_start:
-                return [_conflict(forward[place], cluster)]
+            position = bisect_left(starts, cluster.last_start) - 1
+            if position >= 0 and cluster.first_end < forward[position].last_start:
+                return [_conflict(forward[position], cluster)]
     return []
 
 

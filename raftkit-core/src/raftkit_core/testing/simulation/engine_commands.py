@@ -50,67 +50,67 @@ from raftkit_core.types.messages import (
 class HarnessCommands:
     """Runs one command at a time. The caller parks commands that wait for a log write."""
 
-    def __init__(self, ring: HarnessEnvironment) -> None:
-        self.ring = ring
-        self._requests = HarnessRequests(ring)
-        self._machines = HarnessMachines(ring)
+    def __init__(self, harness: HarnessEnvironment) -> None:
+        self.harness = harness
+        self._requests = HarnessRequests(harness)
+        self._machines = HarnessMachines(harness)
 
-    def look_at_committed(self, each: HarnessNode, engine: Engine) -> None:
+    def check_committed(self, each: HarnessNode, engine: Engine) -> None:
         """Check a newly committed position. Entries that are not durable here are not applied yet."""
         committed = engine.state.committed
         if committed is not None and committed.index > index_of(each.committed):
-            self.ring.invariants.committing(each, each.committed, committed)
+            self.harness.invariants.committing(each, each.committed, committed)
             each.committed = committed
 
     def run(self, each: HarnessNode, engine: Engine, command: Command) -> None:
         match command:
             case AppendInputEntries(entries=entries):
-                self.ring.invariants.appending(each, entries)
+                self.harness.invariants.appending(each, entries)
                 each.log.update({entry.index: entry for entry in entries})
-                each.lane.append(command)
+                each.write_queue.append(command)
                 for entry in entries:
                     if entry.kind == MEMBERSHIP:
-                        self.ring.seen["joint entered" if engine.effective.is_joint else "uniform membership"] += 1
+                        self.harness.seen["joint entered" if engine.effective.is_joint else "uniform membership"] += 1
             case DeleteConflictLog(since=since):
-                self.ring.invariants.cutting(each)
-                self.ring.seen["truncation"] += 1
+                self.harness.invariants.cutting(each)
+                self.harness.seen["truncation"] += 1
                 if any(entry.kind == MEMBERSHIP for index, entry in each.log.items() if index >= since):
-                    self.ring.seen["membership reverted"] += 1
+                    self.harness.seen["membership reverted"] += 1
                 each.log = {index: entry for index, entry in each.log.items() if index < since}
-                each.lane.append(command)
+                each.write_queue.append(command)
             case PurgeLog(upto=upto):
-                self.ring.seen["purge"] += 1
+                self.harness.seen["purge"] += 1
                 if not any(index > upto.index for index in each.log):
-                    self.ring.seen["purge of everything"] += 1
+                    self.harness.seen["purge of everything"] += 1
                 each.log = {index: entry for index, entry in each.log.items() if index > upto.index}
-                each.lane.append(command)
+                each.write_queue.append(command)
             case SaveVote() | SaveLease():
-                each.lane.append(command)
+                each.write_queue.append(command)
             case SendVote():
-                self.ring.invariants.campaigning(each, command.request, self.ring.clock(each))
-                self.ring.seen["campaign"] += 1
+                self.harness.invariants.campaigning(each, command.request, self.harness.clock(each))
+                self.harness.seen["campaign"] += 1
                 self._requests.send_vote(each, command)
             case SendPreVote():
                 self._requests.send_vote(each, command)
             case Replicate():
-                self.ring.invariants.leading(each, command.vote)
+                self.harness.invariants.leading(each, command.vote)
                 self._requests.replicate(each, command)
             case ReplicateSnapshot():
-                self.ring.invariants.leading(each, command.vote)
+                self.harness.invariants.leading(each, command.vote)
                 self._requests.replicate_snapshot(each, command)
             case SendHeartbeat() | ConfirmRead():
                 if command.session == engine.session:
-                    self.ring.invariants.leading(each, command.vote)
+                    self.harness.invariants.leading(each, command.vote)
                     self._requests.heartbeat(each, command)
             case SendTransferLeader():
-                self.ring.seen["hand-over asked for"] += 1
-                self.ring.invariants.handing_over(each)
-                self._requests.hand_over(each, command)
+                self.harness.seen["hand-over asked for"] += 1
+                self.harness.invariants.transferring(each)
+                self._requests.transfer_leader(each, command)
             case BecomeLeader():
-                self.ring.seen["election won"] += 1
+                self.harness.seen["election won"] += 1
                 self._lead(each, command)
             case Commit():
-                self.look_at_committed(each, engine)
+                self.check_committed(each, engine)
                 each.to_save = command.upto
                 self._machines.apply(each, command)
             case BuildSnapshot():
@@ -122,7 +122,7 @@ class HarnessCommands:
             case Respond():
                 self._respond(each, engine, command)
             case QuitLeader(reason=reason):
-                self.ring.seen["leader removed" if "removed" in reason else "leader stepped down"] += 1
+                self.harness.seen["leader removed" if "removed" in reason else "leader stepped down"] += 1
             case RebuildReplicationStreams():
                 pass
             case ReplicateCommitted():
@@ -131,32 +131,32 @@ class HarnessCommands:
                 assert_never(command)
 
     def _lead(self, each: HarnessNode, command: BecomeLeader) -> None:
-        others = (other.engine for other in self.ring.nodes.values() if other is not each)
+        others = (other.engine for other in self.harness.nodes.values() if other is not each)
         if any(other is not None and other.is_leader for other in others):
-            self.ring.seen["two leaders at a time"] += 1
-        self.ring.invariants.established(each, command.vote)
-        self.ring.spring("ambush_winner", each)
+            self.harness.seen["two leaders at a time"] += 1
+        self.harness.invariants.established(each, command.vote)
+        self.harness.spring("ambush_winner", each)
 
-    # --- answers ------------------------------------------------------------------------------------------------------
+    # --- responses ----------------------------------------------------------------------------------------------------
 
     def _respond(self, each: HarnessNode, engine: Engine, command: Respond) -> None:
         read = each.reads.pop(command.request_id, None)
         if read is not None:
             if isinstance(command.response, LogId):
-                self.ring.seen["read by lease" if read.by_lease else "read confirmed"] += 1
-                clocks = {node_id: self.ring.clock(node) for node_id, node in self.ring.nodes.items()}
-                self.ring.invariants.read(each, command.response, read, clocks)
+                self.harness.seen["read by lease" if read.by_lease else "read confirmed"] += 1
+                clocks = {node_id: self.harness.clock(node) for node_id, node in self.harness.nodes.items()}
+                self.harness.invariants.read(each, command.response, read, clocks)
             else:
-                self.ring.seen["read refused"] += 1
+                self.harness.seen["read refused"] += 1
             return
         asked = each.requests.pop(command.request_id, None)
         if asked is None or (command.under is not None and command.under != engine.vote):
             return
-        self._check_answer(each, engine, command, asked)
+        self._check_response(each, engine, command, asked)
         asked.reply(command.response)
 
-    def _check_answer(self, each: HarnessNode, engine: Engine, command: Respond, asked: Asked) -> None:
-        invariants, request = self.ring.invariants, asked.request
+    def _check_response(self, each: HarnessNode, engine: Engine, command: Respond, asked: Asked) -> None:
+        invariants, request = self.harness.invariants, asked.request
         match command.response:
             case VoteResponse(granted=granted):
                 if granted and not asked.is_pre_vote:
@@ -172,15 +172,15 @@ class HarnessCommands:
                 invariants.promised(each, request.vote.leader_id, matching)
                 self._promise(each, asked)
             case Busy():
-                self.ring.seen["answered busy"] += 1
+                self.harness.seen["answered busy"] += 1
                 invariants.answering(each, request.vote)
                 self._promise(each, asked)
             case Conflict():
-                self.ring.seen["log conflict"] += 1
+                self.harness.seen["log conflict"] += 1
                 invariants.answering(each, request.vote)
                 self._promise(each, asked)
             case HigherVote(vote=vote):
-                self.ring.seen["higher vote"] += 1
+                self.harness.seen["higher vote"] += 1
                 invariants.answering(each, vote)
             case InstallSnapshotResponse(vote=vote):
                 if vote == request.vote:
@@ -192,14 +192,14 @@ class HarnessCommands:
                 pass
 
     def _promise(self, each: HarnessNode, asked: Asked) -> None:
-        lease_s = max(asked.request.lease_ms, self.ring.config.leader_lease_ms) / 1000
-        self.ring.invariants.followed(each, asked.request.vote.leader_id, asked.arrived_at + lease_s, asked.at)
+        lease_s = max(asked.request.lease_ms, self.harness.config.leader_lease_ms) / 1000
+        self.harness.invariants.followed(each, asked.request.vote.leader_id, asked.arrived_at + lease_s, asked.at)
 
     def _count_refusal(self, engine: Engine, request: VoteRequest, asked: Asked) -> None:
         kind = "pre-vote" if asked.is_pre_vote else "vote"
         if asked.arrived_at < engine.state.hold_until or engine.is_leader:
-            self.ring.seen[f"{kind} refused by lease"] += 1
+            self.harness.seen[f"{kind} refused by lease"] += 1
         elif log_id_lt(request.last_log_id, engine.state.log.last):
-            self.ring.seen[f"{kind} refused by log"] += 1
+            self.harness.seen[f"{kind} refused by log"] += 1
         else:
-            self.ring.seen[f"{kind} refused by vote"] += 1
+            self.harness.seen[f"{kind} refused by vote"] += 1

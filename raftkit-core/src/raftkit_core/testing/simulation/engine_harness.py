@@ -46,7 +46,7 @@ class EngineHarness(HarnessEnvironment):
         self._disks = HarnessDisks(self)
         self._commands = HarnessCommands(self)
         step_down_s = (self.config.leader_lease_ms + self.config.election_timeout_max_ms) / 1000
-        self._patience = step_down_s * (1 + scenario.clock_drift) + 2 * TICK
+        self._step_down_limit_s = step_down_s * (1 + scenario.clock_drift) + 2 * TICK
         """Seconds that a leader may go on without a quorum before it violates V14 (it steps down in time)."""
         drift = scenario.clock_drift
         for each in self.nodes.values():
@@ -119,7 +119,7 @@ class EngineHarness(HarnessEnvironment):
             )
         )
 
-    # --- life of a node ---------------------------------------------------------------------------------------------
+    # --- starts and crashes -----------------------------------------------------------------------------------------
 
     def start(self, each: HarnessNode) -> None:
         """Start a node on its disk, as the runtime does."""
@@ -135,12 +135,12 @@ class EngineHarness(HarnessEnvironment):
         """Kill a node. Any prefix of its queued writes may have reached the disk."""
         if each.engine is None:
             return
-        kept = random.Random(pick).randrange(len(each.lane) + 1) if each.lane else 0
-        if len(each.lane) > kept:
+        kept = random.Random(pick).randrange(len(each.write_queue) + 1) if each.write_queue else 0
+        if len(each.write_queue) > kept:
             self.seen["crash lost unflushed writes"] += 1
         self.seen["crash of the leader" if each.engine.is_leader else "crash of a follower"] += 1
         for _ in range(kept):
-            self._disks.write(each, each.lane.popleft())
+            self._disks.write(each, each.write_queue.popleft())
         each.forget()
         self.after(for_s, lambda: self._restart(each))
 
@@ -160,17 +160,17 @@ class EngineHarness(HarnessEnvironment):
         if candidate is not None and not candidate.is_pre_vote and engine._parts.candidate is not candidate:
             self.seen["election timed out"] += 1
         self.carry_out(each)
-        self.invariants.ticked(each, self.now, self._patience)
+        self.invariants.ticked(each, self.now, self._step_down_limit_s)
 
     def spring(self, kind: EngineActionKind, each: HarnessNode) -> None:
         """Trigger the ambush (a fault timed to an event) that waits for ``kind``. The fault happens after this step."""
-        for place, (action, until) in enumerate(self.armed):
+        for position, (action, until) in enumerate(self.armed):
             if action.kind == kind and until > self.now:
-                del self.armed[place]
+                del self.armed[position]
                 self.after(0.0, partial(ambush, self, action, each.id))
                 return
 
-    # --- orders -----------------------------------------------------------------------------------------------------
+    # --- engine commands --------------------------------------------------------------------------------------------
 
     def carry_out(self, each: HarnessNode) -> None:
         """Run the commands of the node's engine. Commands that wait for a log write are parked."""
@@ -196,7 +196,7 @@ class EngineHarness(HarnessEnvironment):
                 check_membership = check_membership or any(entry.kind == MEMBERSHIP for entry in command.entries)
             elif isinstance(command, DeleteConflictLog | PurgeLog):
                 check_membership = True
-        self._commands.look_at_committed(each, engine)
+        self._commands.check_committed(each, engine)
         if check_membership:
             self.invariants.check_membership(each)
         self.invariants.check_pointers(each)
@@ -208,57 +208,57 @@ class EngineHarness(HarnessEnvironment):
         self._disks.kick(each)
 
 
-def perform(ring: EngineHarness, action: EngineAction) -> None:
+def perform(harness: EngineHarness, action: EngineAction) -> None:
     """Perform ``action``. Actions for the leader go to every node that believes it leads. Impossible actions are
     skipped."""
-    until = ring.now + action.for_s
+    until = harness.now + action.for_s
     node_id = action.node
     if node_id in (LEADER, FOLLOWER):
-        leader = ring.leader()
-        others = [each for each in sorted(ring.nodes) if leader is None or each != leader.config.id]
+        leader = harness.leader()
+        others = [each for each in sorted(harness.nodes) if leader is None or each != leader.config.id]
         if leader is not None and (node_id == LEADER or not others):
             node_id = leader.config.id
         else:
             node_id = random.Random(action.pick).choice(others)
     match action.kind:
         case "write" | "read" | "lease_read" | "change" | "transfer":
-            for each in list(ring.nodes.values()):
-                if each.engine is not None and each.engine.is_leader and each.paused_until <= ring.now:
-                    _ask_leader(ring, each, each.engine, action)
+            for each in list(harness.nodes.values()):
+                if each.engine is not None and each.engine.is_leader and each.paused_until <= harness.now:
+                    _ask_leader(harness, each, each.engine, action)
         case "part":
-            _part(ring, random.Random(action.pick), node_id, action.count, until)
+            _part(harness, random.Random(action.pick), node_id, action.count, until)
         case "ambush_winner" | "ambush_install":
-            ring.armed.append((action, until))
+            harness.armed.append((action, until))
         case "crash":
-            ring.crash(ring.nodes[node_id], action.for_s, action.pick)
+            harness.crash(harness.nodes[node_id], action.for_s, action.pick)
         case "pause":
-            ring.nodes[node_id].paused_until = until
-            ring.seen["pause"] += 1
+            harness.nodes[node_id].paused_until = until
+            harness.seen["pause"] += 1
         case "cut" | "mute" | "deafen":
-            ring.seen["cut off" if action.kind == "cut" else "one-way cut"] += 1
+            harness.seen["cut off" if action.kind == "cut" else "one-way cut"] += 1
             if action.kind != "deafen":
-                ring.mute[node_id] = until
+                harness.mute[node_id] = until
             if action.kind != "mute":
-                ring.deaf[node_id] = until
+                harness.deaf[node_id] = until
         case "elect" | "snapshot" | "purge":
-            each = ring.nodes[node_id]
-            if each.engine is None or each.paused_until > ring.now:
+            each = harness.nodes[node_id]
+            if each.engine is None or each.paused_until > harness.now:
                 return
             if action.kind == "elect":
-                each.engine.handle_elect(ring.clock(each))
+                each.engine.handle_elect(harness.clock(each))
             elif action.kind == "snapshot":
                 each.engine.handle_trigger_snapshot()
             else:
                 state = each.engine.state
                 first, last = state.log.first_index, state.log.last_index
                 index = random.Random(action.pick).randint(first, max(first, last))
-                each.engine.handle_trigger_purge(index, ring.clock(each))
-            ring.carry_out(each)
+                each.engine.handle_trigger_purge(index, harness.clock(each))
+            harness.carry_out(each)
 
 
-def _part(ring: EngineHarness, draw: random.Random, node_id: str, count: int, until: float) -> None:
+def _part(harness: EngineHarness, draw: random.Random, node_id: str, count: int, until: float) -> None:
     """Partition ``node_id`` with ``count`` nodes in its group, or two random groups if it is empty."""
-    ids = sorted(ring.nodes)
+    ids = sorted(harness.nodes)
     if len(ids) < 2:
         return
     if node_id:
@@ -267,72 +267,72 @@ def _part(ring: EngineHarness, draw: random.Random, node_id: str, count: int, un
         side.update(draw.sample(others, min(len(others), max(0, count - len(side)))))
     else:
         side = set(draw.sample(ids, draw.randint(1, len(ids) - 1)))
-    ring.parted.append((frozenset(side), until))
-    ring.seen["partition"] += 1
+    harness.parted.append((frozenset(side), until))
+    harness.seen["partition"] += 1
 
 
-def ambush(ring: EngineHarness, action: EngineAction, node_id: str) -> None:
+def ambush(harness: EngineHarness, action: EngineAction, node_id: str) -> None:
     """Inject the fault of a triggered ambush at ``node_id``.
 
     If the action names another node, partition these two from the rest.
     """
     draw = random.Random(action.pick)
-    ring.seen[action.kind] += 1
-    until = ring.now + draw.uniform(0.6, 2.0)
+    harness.seen[action.kind] += 1
+    until = harness.now + draw.uniform(0.6, 2.0)
     if action.node:
-        _part(ring, draw, f"{node_id}+{action.node}", 2, ring.now + draw.uniform(1.6, 2.4))
+        _part(harness, draw, f"{node_id}+{action.node}", 2, harness.now + draw.uniform(1.6, 2.4))
         return
     match draw.choice(("part", "part", "crash", "mute")):
         case "crash":
-            ring.crash(ring.nodes[node_id], draw.uniform(0.02, 1.0), action.pick)
+            harness.crash(harness.nodes[node_id], draw.uniform(0.02, 1.0), action.pick)
         case "mute":
-            ring.mute[node_id] = until
+            harness.mute[node_id] = until
         case _:
-            _part(ring, draw, node_id, draw.randint(1, max(1, (len(ring.nodes) - 1) // 2)), until)
+            _part(harness, draw, node_id, draw.randint(1, max(1, (len(harness.nodes) - 1) // 2)), until)
 
 
-def _ask_leader(ring: EngineHarness, each: HarnessNode, engine: Engine, action: EngineAction) -> None:
-    now = ring.clock(each)
+def _ask_leader(harness: EngineHarness, each: HarnessNode, engine: Engine, action: EngineAction) -> None:
+    now = harness.clock(each)
     match action.kind:
         case "write":
-            ring.operations += 1
-            first = engine.handle_client_write([b"%d" % ring.operations] * action.count, now)
-            ring.seen["write accepted" if isinstance(first, LogId) else f"write refused: {first.code}"] += 1
+            harness.operations += 1
+            first = engine.handle_client_write([b"%d" % harness.operations] * action.count, now)
+            harness.seen["write accepted" if isinstance(first, LogId) else f"write refused: {first.code}"] += 1
         case "read" | "lease_read":
-            ring.operations += 1
+            harness.operations += 1
             by_lease = action.kind == "lease_read"
-            request_id = ring.next_request_id()
-            each.reads[request_id] = AskedRead(ring.invariants.told, by_lease, ring.now)
+            request_id = harness.next_request_id()
+            each.reads[request_id] = AskedRead(harness.invariants.told, by_lease, harness.now)
             engine.handle_read([request_id], by_lease, now)
         case "change":
-            _change(ring, engine, action, now)
+            _change(harness, engine, action, now)
         case _:
             engine.handle_transfer_leader(None, 0, now)
-    ring.carry_out(each)
+    harness.carry_out(each)
 
 
-def _change(ring: EngineHarness, engine: Engine, action: EngineAction, now: float) -> None:
+def _change(harness: EngineHarness, engine: Engine, action: EngineAction, now: float) -> None:
     """Add a missing node, else choose random voters. A joint membership is left first."""
     draw = random.Random(action.pick)
     members = engine.effective
     change: AddNodes | ReplaceAllVoters
-    missing = [each for each in ring.nodes if each not in members.nodes]
+    missing = [each for each in harness.nodes if each not in members.nodes]
     if members.is_joint:
         change = ReplaceAllVoters(members.configs[-1])
     elif missing:
         change = AddNodes({missing[0]: node(missing[0])})
     else:
-        size = draw.randint(max(1, len(ring.nodes) - 2), len(ring.nodes))
+        size = draw.randint(max(1, len(harness.nodes) - 2), len(harness.nodes))
         change = ReplaceAllVoters(tuple(draw.sample(sorted(members.nodes), size)))
     outcome = engine.handle_change_membership(change, retain=draw.random() < 0.5, force=False, store_ids={}, now=now)
     if not isinstance(outcome, LogId):
-        ring.seen[f"change refused: {outcome.code}"] += 1
+        harness.seen[f"change refused: {outcome.code}"] += 1
 
 
-def join(ring: EngineHarness, leader: Engine) -> None:
+def join(harness: EngineHarness, leader: Engine) -> None:
     """One step towards a membership in which every node votes."""
-    each = ring.nodes[leader.config.id]
-    missing = [other for other in ring.nodes if other not in leader.effective.nodes]
-    change = AddNodes({missing[0]: node(missing[0])}) if missing else ReplaceAllVoters(tuple(sorted(ring.nodes)))
-    leader.handle_change_membership(change, retain=True, force=False, store_ids={}, now=ring.clock(each))
-    ring.carry_out(each)
+    each = harness.nodes[leader.config.id]
+    missing = [other for other in harness.nodes if other not in leader.effective.nodes]
+    change = AddNodes({missing[0]: node(missing[0])}) if missing else ReplaceAllVoters(tuple(sorted(harness.nodes)))
+    leader.handle_change_membership(change, retain=True, force=False, store_ids={}, now=harness.clock(each))
+    harness.carry_out(each)

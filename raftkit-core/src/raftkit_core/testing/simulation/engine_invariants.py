@@ -45,10 +45,10 @@ class HarnessInvariants(Invariants):
         """The greatest index that was applied on a leader, so that its client may know the result."""
         self.followed_at: dict[tuple[NodeId, LeaderId], float] = {}
         """Arrival time of the last message from a leader that a node accepted."""
-        self.handed_over: set[LeaderId] = set()
+        self.transferred: set[LeaderId] = set()
         """Leaders that started a leadership transfer. Their followers may vote at once."""
         self.began: dict[LeaderId, int] = {}
-        """The index of a leader's first entry."""
+        """The index of each leader's first entry."""
         self.durable_votes: dict[NodeId, Vote] = {}
         self.members: dict[int, Membership] = {}
         """Committed memberships by index."""
@@ -118,7 +118,7 @@ class HarnessInvariants(Invariants):
             self.broken("S15", node, f"grants {request.vote} while {held} is not on its disk")
         proof = request.transfer_of
         if proof is not None and proof == asked.vote:
-            if proof.leader_id not in self.handed_over:
+            if proof.leader_id not in self.transferred:
                 self.broken("S22", node, f"grants {request.vote} for a hand-over that {proof} never asked for")
         elif local_now < self.holds.get(node.id, 0.0) - 1e-6:
             self.broken("S22", node, f"grants {request.vote} {self.holds[node.id] - local_now:.3f} s within a lease")
@@ -170,10 +170,10 @@ class HarnessInvariants(Invariants):
         key = (node.id, leader_id)
         self.followed_at[key] = max(self.followed_at.get(key, -1.0), at)
 
-    def handing_over(self, node: Watched) -> None:
+    def transferring(self, node: Watched) -> None:
         """Record that a leader started a leadership transfer, which lets voters ignore its lease."""
         assert node.engine is not None
-        self.handed_over.add(node.engine.vote.leader_id)
+        self.transferred.add(node.engine.vote.leader_id)
 
     def truncating(self, node: Watched, since: int) -> None:
         """Check a truncation. S11: no committed entry is removed. S17: acknowledged ones only under a greater
@@ -247,9 +247,9 @@ class HarnessInvariants(Invariants):
         if earlier and meta.membership.membership != self.members[max(earlier)]:
             self.broken("S18", node, f"publishes {last} with the membership of {meta.membership.log_id}")
 
-    def ticked(self, node: Watched, now: float, patience: float) -> None:
+    def ticked(self, node: Watched, now: float, limit_s: float) -> None:
         """S20: a leader whose removal is committed and applied steps down by the next tick. V14: so does a leader that
-        no quorum has followed for ``patience`` seconds."""
+        no quorum has followed for ``limit_s`` seconds."""
         engine = node.engine
         if engine is None or not engine.is_leader:
             return
@@ -259,12 +259,12 @@ class HarnessInvariants(Invariants):
         needed = self._needed_since.get(node.id)
         if needed is None or needed[:2] != (leader_id, last.log_id):
             needed = self._needed_since[node.id] = (leader_id, last.log_id, now)
-        since = now - patience
+        since = now - limit_s
         followers = {
             voter for voter in members.voter_ids if self.followed_at.get((voter, leader_id), -1.0) >= since
         } | {node.id}
         if needed[2] < since and not members.is_quorum(followers):
-            self.broken("V14", node, f"leads {patience:.2f} s after a quorum followed it; now {sorted(followers)} do")
+            self.broken("V14", node, f"leads {limit_s:.2f} s after a quorum followed it; now {sorted(followers)} do")
         effective = engine.state.membership.effective
         if node.id not in effective.membership.nodes and index_of(engine.state.applied) >= index_of(effective.log_id):
             self.broken("S20", node, f"leads, but {effective.log_id} removed it")
@@ -299,7 +299,7 @@ class HarnessInvariants(Invariants):
             for voter in members.voter_ids
             if (voter, leader_id) in self.followed_at and clocks[voter] < self.holds.get(voter, 0.0)
         } | {node.id}
-        if leader_id in self.handed_over or not members.is_quorum(bound):
+        if leader_id in self.transferred or not members.is_quorum(bound):
             self.broken(name, node, f"reads by lease while only {sorted(bound)} are bound to it")
 
     # --- everything else --------------------------------------------------------------------------------------------

@@ -65,7 +65,7 @@ class HarnessNode:
         """Remove everything but the disk, as a crash does."""
         self.life += 1
         self.engine = None
-        self.lane: deque[LogCommand] = deque()
+        self.write_queue: deque[LogCommand] = deque()
         self.log: dict[int, Entry] = {}
         self.parked: list[tuple[int, Command]] = []
         self.requests: dict[RequestId, Asked] = {}

@@ -24,27 +24,27 @@ def run_seed(seed: int, profile: str = "mixed", *, seconds: float = 15.0) -> See
 def run(scenario: EngineScenario) -> SeedReport:
     """Run ``scenario``. A violation is part of the report."""
     violation = None
-    ring = None
+    harness = None
     try:
-        ring = EngineHarness(scenario)
-        play(ring)
+        harness = EngineHarness(scenario)
+        play(harness)
     except Exception as error:
-        violation = Violation.of(error, 0.0 if ring is None else round(ring.now, 6))
+        violation = Violation.of(error, 0.0 if harness is None else round(harness.now, 6))
     return SeedReport(
         ring="engine",
         seed=scenario.seed,
         profile=scenario.profile,
         violation=violation,
-        trace_hash="" if ring is None else ring.trace_hash,
-        coverage={} if ring is None else dict(sorted(ring.seen.items())),
-        simulated_s=0.0 if ring is None else round(ring.now, 6),
-        steps=0 if ring is None else ring.steps,
+        trace_hash="" if harness is None else harness.trace_hash,
+        coverage={} if harness is None else dict(sorted(harness.seen.items())),
+        simulated_s=0.0 if harness is None else round(harness.now, 6),
+        steps=0 if harness is None else harness.steps,
         actions=len(scenario.actions),
-        operations=0 if ring is None else ring.operations,
+        operations=0 if harness is None else harness.operations,
     )
 
 
-def play(ring: EngineHarness) -> None:
+def play(harness: EngineHarness) -> None:
     """Play the actions, then check the recovery.
 
     The nodes converge without new writes (V1, V4), no further election happens (V11), and writes and reads succeed
@@ -52,129 +52,129 @@ def play(ring: EngineHarness) -> None:
 
     Raises: InvariantBroken.
     """
-    scenario = ring.scenario
-    ring.run(scenario.seconds)
+    scenario = harness.scenario
+    harness.run(scenario.seconds)
     if scenario.ends_early:
         return
     if scenario.purge_at_end:
-        _purge_everything(ring)
-    dead = _end(ring)
-    ring.settle(dead=dead)
-    ring.run(1.0)  # a leadership transfer may still be running
-    leader = ring.settle(dead=dead)
+        _purge_everything(harness)
+    dead = _end(harness)
+    harness.settle(dead=dead)
+    harness.run(1.0)  # a leadership transfer may still be running
+    leader = harness.settle(dead=dead)
     if not leader.effective.is_voter(leader.config.id):
-        raise InvariantBroken(f"S20: {leader.config.id} leads a cluster in which it has no vote: {ring.describe()}")
-    won = ring.seen["election won"]
-    ring.run(CALM_SECONDS)
-    if ring.seen["election won"] != won:
-        raise InvariantBroken(f"V11: an election in calm: {ring.describe()}")
+        raise InvariantBroken(f"S20: {leader.config.id} leads a cluster in which it has no vote: {harness.describe()}")
+    won = harness.seen["election won"]
+    harness.run(CALM_SECONDS)
+    if harness.seen["election won"] != won:
+        raise InvariantBroken(f"V11: an election in calm: {harness.describe()}")
     if not dead:
-        _hand_over_to_the_deaf(ring)
-    written, read = ring.seen["write accepted"], ring.seen["read confirmed"]
+        _transfer_to_a_deaf_node(harness)
+    written, read = harness.seen["write accepted"], harness.seen["read confirmed"]
     for number in range(3):
-        perform(ring, EngineAction(0.0, "write", count=2))
-        perform(ring, EngineAction(0.0, "read"))
-        ring.run(0.2 + 0.1 * number)
-    ring.settle(dead=dead)
-    if ring.seen["write accepted"] == written or ring.seen["read confirmed"] == read:
-        raise InvariantBroken(f"V2: nothing is served in calm: {ring.describe()}")
+        perform(harness, EngineAction(0.0, "write", count=2))
+        perform(harness, EngineAction(0.0, "read"))
+        harness.run(0.2 + 0.1 * number)
+    harness.settle(dead=dead)
+    if harness.seen["write accepted"] == written or harness.seen["read confirmed"] == read:
+        raise InvariantBroken(f"V2: nothing is served in calm: {harness.describe()}")
     if not dead:
-        _lose_the_leader(ring)
-        _let_everybody_vote(ring)
-    ring.seen[f"recovered: {scenario.ending}"] += 1
+        _lose_the_leader(harness)
+        _let_everybody_vote(harness)
+    harness.seen[f"recovered: {scenario.ending}"] += 1
 
 
-def _hand_over_to_the_deaf(ring: EngineHarness) -> None:
+def _transfer_to_a_deaf_node(harness: EngineHarness) -> None:
     """A leadership transfer to a node that does not answer must end."""
-    leader = ring.leader()
+    leader = harness.leader()
     assert leader is not None
     others = [voter for voter in leader.effective.voter_ids if voter != leader.config.id]
     if others:
-        each = ring.nodes[leader.config.id]
-        ring.deaf[others[0]] = ring.now + 1.0
-        leader.handle_transfer_leader(others[0], 0, ring.clock(each))
-        ring.carry_out(each)
-        ring.run(3.0)
-        ring.settle()
+        each = harness.nodes[leader.config.id]
+        harness.deaf[others[0]] = harness.now + 1.0
+        leader.handle_transfer_leader(others[0], 0, harness.clock(each))
+        harness.carry_out(each)
+        harness.run(3.0)
+        harness.settle()
 
 
-def _lose_the_leader(ring: EngineHarness) -> None:
+def _lose_the_leader(harness: EngineHarness) -> None:
     """V5: after a leader crash there is a new leader in time."""
-    leader = ring.leader()
+    leader = harness.leader()
     assert leader is not None
     if len(leader.effective.voter_ids) < 3 or leader.effective.is_joint:
         return
     lost = leader.config.id
-    ring.crash(ring.nodes[lost], FOR_EVER, 0)
-    ring.dead.add(lost)
+    harness.crash(harness.nodes[lost], FOR_EVER, 0)
+    harness.dead.add(lost)
     try:
-        ring.settle(SUCCESSOR_SECONDS, dead=frozenset({lost}))
+        harness.settle(SUCCESSOR_SECONDS, dead=frozenset({lost}))
     except InvariantBroken as error:
         raise InvariantBroken(f"V5: no successor: {error}") from None
-    ring.dead.discard(lost)
+    harness.dead.discard(lost)
 
 
-def _purge_everything(ring: EngineHarness) -> None:
+def _purge_everything(harness: EngineHarness) -> None:
     """The leader builds a snapshot and purges its log while one node receives nothing."""
-    leader = ring.leader()
-    others = [each for each in sorted(ring.nodes) if leader is None or each != leader.config.id]
+    leader = harness.leader()
+    others = [each for each in sorted(harness.nodes) if leader is None or each != leader.config.id]
     if others:
-        ring.deaf[random.Random(f"deaf {ring.scenario.seed}").choice(others)] = ring.now + 1.2
-    perform(ring, EngineAction(0.0, "write", count=9))
-    ring.run(0.4)
-    for each in ring.nodes.values():
+        harness.deaf[random.Random(f"deaf {harness.scenario.seed}").choice(others)] = harness.now + 1.2
+    perform(harness, EngineAction(0.0, "write", count=9))
+    harness.run(0.4)
+    for each in harness.nodes.values():
         if each.engine is not None and each.engine.is_leader:
             each.engine.handle_trigger_snapshot()
-            ring.carry_out(each)
-    ring.run(0.8)
-    for each in ring.nodes.values():
+            harness.carry_out(each)
+    harness.run(0.8)
+    for each in harness.nodes.values():
         if each.engine is not None and each.engine.is_leader:
-            each.engine.handle_trigger_purge(each.engine.state.log.last_index, ring.clock(each))
-            ring.carry_out(each)
+            each.engine.handle_trigger_purge(each.engine.state.log.last_index, harness.clock(each))
+            harness.carry_out(each)
 
 
-def _let_everybody_vote(ring: EngineHarness) -> None:
+def _let_everybody_vote(harness: EngineHarness) -> None:
     """V7: the membership can be changed until every node votes, and is not joint then."""
-    everybody = tuple(sorted(ring.nodes))
+    everybody = tuple(sorted(harness.nodes))
     for _ in range(8):
-        leader = ring.settle()
+        leader = harness.settle()
         if leader.effective.configs == (everybody,):
             return
-        join(ring, leader)
-        ring.run(0.5)
-    raise InvariantBroken(f"V7: the membership does not become {everybody}: {ring.describe()}")
+        join(harness, leader)
+        harness.run(0.5)
+    raise InvariantBroken(f"V7: the membership does not become {everybody}: {harness.describe()}")
 
 
-def _end(ring: EngineHarness) -> frozenset[NodeId]:
+def _end(harness: EngineHarness) -> frozenset[NodeId]:
     """End the temporary faults and begin the permanent ones. Returns the nodes that do not take part in the
     recovery."""
-    ring.mute.clear()
-    ring.deaf.clear()
-    ring.heal()
-    ending = ring.scenario.ending
-    if ending == "all" or not ring.invariants.committed:
+    harness.mute.clear()
+    harness.deaf.clear()
+    harness.heal()
+    ending = harness.scenario.ending
+    if ending == "all" or not harness.invariants.committed:
         return frozenset()  # if nothing is committed, only one node may know the membership
-    outside = frozenset(ring.nodes) - _core(ring)
+    outside = frozenset(harness.nodes) - _core(harness)
     for node_id in sorted(outside):
         if ending == "core_dead":
-            ring.dead.add(node_id)
-            ring.nodes[node_id].forget()
+            harness.dead.add(node_id)
+            harness.nodes[node_id].forget()
         elif ending == "core_mute":
-            ring.mute[node_id] = FOR_EVER
+            harness.mute[node_id] = FOR_EVER
         else:
-            ring.deaf[node_id] = FOR_EVER
+            harness.deaf[node_id] = FOR_EVER
     return outside
 
 
-def _core(ring: EngineHarness) -> frozenset[NodeId]:
+def _core(harness: EngineHarness) -> frozenset[NodeId]:
     """Nodes that are a quorum of every membership that any node may follow."""
     memberships = []
-    for each in ring.nodes.values():
+    for each in harness.nodes.values():
         if each.engine is not None:
             held = each.engine.state.membership
             memberships += [held.effective.membership, held.committed.membership]
-    ids = sorted(ring.nodes)
-    random.Random(f"core {ring.scenario.seed}").shuffle(ids)
+    ids = sorted(harness.nodes)
+    random.Random(f"core {harness.scenario.seed}").shuffle(ids)
     core: set[NodeId] = set()
     for node_id in ids:
         if all(members.is_quorum(core) for members in memberships if members.configs):

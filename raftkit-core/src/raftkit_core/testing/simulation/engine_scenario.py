@@ -79,7 +79,7 @@ PROFILES = ("mild", "harsh", "swarm", "storm", "lag", "members", "quiet", "stage
 """``staged`` plays difficult scenes (engine_scenes.py). The other profiles draw faults at random: ``lag`` has nodes
 that fall behind and slow state machines, ``quiet`` has leases and few writes, ``storm`` has many campaigns. ``swarm``
 omits half of the kinds of faults and draws the rates of the rest. ``mixed`` alternates."""
-_TURNS = (
+_ROTATION = (
     "staged", "harsh", "staged", "lag", "staged", "storm", "staged", "members",
     "staged", "quiet", "staged", "swarm", "staged", "swarm", "staged", "mild",
 )  # fmt: skip
@@ -88,7 +88,7 @@ _TURNS = (
 def plan(seed: int, profile: str = "mixed", *, seconds: float = 15.0) -> EngineScenario:
     """The scenario of ``seed``: one to five voters, sometimes a spare node, sometimes single-term mode."""
     draw = random.Random(f"plan {profile} {seed}")
-    kind = _TURNS[seed % len(_TURNS)] if profile == "mixed" else profile
+    kind = _ROTATION[seed % len(_ROTATION)] if profile == "mixed" else profile
     rates: dict[str, float] = {}
     if kind == "swarm":
         rates, faults = _swarm(draw)

@@ -62,7 +62,7 @@ def faults_of(draw: Random) -> Faults:
     )
 
 
-# --- scenes: each gives how long it lasts -----------------------------------------------------------------------------
+# --- scenes: each returns its duration --------------------------------------------------------------------------------
 
 
 def _deposed(stage: EngineStage) -> float:
@@ -234,7 +234,7 @@ def _lease(stage: EngineStage) -> float:
     return lasts
 
 
-def _hand_over(stage: EngineStage) -> float:
+def _transfers(stage: EngineStage) -> float:
     """Leadership moves from node to node. Responses to a leader arrive when it leads again."""
     draw = stage.draw
     at = 0.0
@@ -259,5 +259,5 @@ SCENES: tuple[Callable[[EngineStage], float], ...] = (
     _changed_and_away,
     _duel,
     _lease,
-    _hand_over,
+    _transfers,
 )

@@ -25,65 +25,65 @@ from raftkit_core.types.snapshot import SnapshotMeta
 class HarnessDisks:
     """Writes some of the queued log commands at a time, and reports them to the engine."""
 
-    def __init__(self, ring: HarnessEnvironment) -> None:
-        self.ring = ring
+    def __init__(self, harness: HarnessEnvironment) -> None:
+        self.harness = harness
 
     def kick(self, each: HarnessNode) -> None:
         """Schedule a write if commands are queued."""
-        if each.lane and not each.flushing:
+        if each.write_queue and not each.flushing:
             each.flushing = True
             life = each.life
-            delay = 0.001 + self.ring.stream(f"disk {each.id}").random() ** 2 * self.ring.faults.disk_delay
-            self.ring.after(delay, lambda: self._flush(each, life))
+            delay = 0.001 + self.harness.stream(f"disk {each.id}").random() ** 2 * self.harness.faults.disk_delay
+            self.harness.after(delay, lambda: self._flush(each, life))
 
     def _flush(self, each: HarnessNode, life: int) -> None:
         """Write some of the queued commands, in order."""
         if each.life != life or each.engine is None:
             return
-        if each.paused_until > self.ring.now:
-            self.ring.after(each.paused_until - self.ring.now, lambda: self._flush(each, life))
+        if each.paused_until > self.harness.now:
+            self.harness.after(each.paused_until - self.harness.now, lambda: self._flush(each, life))
             return
         each.flushing = False
-        disk = self.ring.stream(f"disk {each.id}")
-        for _ in range(disk.randint(1, len(each.lane))):
-            written = each.lane.popleft()
+        disk = self.harness.stream(f"disk {each.id}")
+        for _ in range(disk.randint(1, len(each.write_queue))):
+            written = each.write_queue.popleft()
             self.write(each, written)
             io_id = written.io_id
-        each.engine.on_log_flushed(io_id, self.ring.clock(each))
-        if disk.random() < self.ring.faults.late_flush and each.last_flush:
-            self.ring.seen["flush reported late"] += 1
-            each.engine.on_log_flushed(each.last_flush, self.ring.clock(each))
+        each.engine.on_log_flushed(io_id, self.harness.clock(each))
+        if disk.random() < self.harness.faults.late_flush and each.last_flush:
+            self.harness.seen["flush reported late"] += 1
+            each.engine.on_log_flushed(each.last_flush, self.harness.clock(each))
         each.last_flush = io_id
-        self.ring.carry_out(each)
+        self.harness.carry_out(each)
 
     def write(self, each: HarnessNode, command: LogCommand) -> None:
         disk = each.disk
         match command:
             case SaveVote(vote=vote):
-                self.ring.invariants.saving_vote(each, vote)
+                self.harness.invariants.saving_vote(each, vote)
                 disk.vote = vote
             case SaveLease(lease_ms=lease_ms):
                 disk.lease_ms = max(disk.lease_ms, lease_ms)
             case AppendInputEntries(entries=entries):
-                self.ring.invariants.appended(each, entries)
+                self.harness.invariants.appended(each, entries)
             case DeleteConflictLog(since=since):
-                self.ring.invariants.truncating(each, since)
+                self.harness.invariants.truncating(each, since)
                 disk.entries = {index: entry for index, entry in disk.entries.items() if index < since}
             case PurgeLog(upto=upto):
                 disk.purged = upto
                 disk.entries = {index: entry for index, entry in disk.entries.items() if index > upto.index}
-                self.ring.invariants.purged(each)
+                self.harness.invariants.purged(each)
         saved = each.to_save
-        rides = self.ring.stream(f"disk {each.id}").random() < 0.5
+        rides = self.harness.stream(f"disk {each.id}").random() < 0.5
         if saved is not None and saved.index <= index_of(disk.last_log_id) and rides:
-            disk.committed = saved  # saved only together with another write
+            disk.committed = saved  # the commit index is saved only together with another write
 
 
 class HarnessMachines:
     """Applies entries at once. Snapshots take time."""
 
-    def __init__(self, ring: HarnessEnvironment) -> None:
-        self.ring = ring
+    def __init__(self, harness: HarnessEnvironment) -> None:
+        self.harness = harness
 
     def apply(self, each: HarnessNode, command: Commit) -> None:
         assert each.engine is not None
@@ -93,15 +93,15 @@ class HarnessMachines:
             raise InvariantBroken(f"S12 at {each.id}: applies {since} after {each.applied}")
         for index in range(since, command.upto.index + 1):
             entry = each.log[index]
-            self.ring.invariants.acknowledged(each, each.disk.vote, entry.log_id)  # S15: it must be durable here
+            self.harness.invariants.acknowledged(each, each.disk.vote, entry.log_id)  # S15: it must be durable here
             each.digest = crc32(entry.payload, crc32(str(entry.log_id).encode(), each.digest))
-            self.ring.invariants.applied(each, index, each.digest)
+            self.harness.invariants.applied(each, index, each.digest)
             if entry.kind == MEMBERSHIP and not decode_membership(entry.payload).is_joint:
-                self.ring.seen["uniform membership applied"] += 1
+                self.harness.seen["uniform membership applied"] += 1
         each.applied = max_log_id(each.applied, command.upto)
-        each.engine.on_applied(command.upto, self.ring.clock(each))
+        each.engine.on_applied(command.upto, self.harness.clock(each))
         if each.engine.is_leader and index_of(each.applied) >= index_of(each.engine.noop_log_id):
-            self.ring.invariants.wrote(index_of(each.applied))
+            self.harness.invariants.wrote(index_of(each.applied))
 
     def build(self, each: HarnessNode) -> None:
         """Build a snapshot of the current state, and publish it later."""
@@ -111,24 +111,24 @@ class HarnessMachines:
             members = each.engine.state.membership
             held = members.effective if index_of(members.effective.log_id) <= applied.index else members.committed
             if index_of(held.log_id) <= applied.index:
-                meta = SnapshotMeta(applied, held, f"{self.ring.scheduled:x}", sha256=f"{each.digest:x}")
+                meta = SnapshotMeta(applied, held, f"{self.harness.scheduled:x}", sha256=f"{each.digest:x}")
 
         def publish() -> None:
             if each.life != life or each.engine is None:
                 return
             current = each.disk.snapshot
             if meta is not None and (current is None or index_of(current.last_log_id) < index_of(meta.last_log_id)):
-                self.ring.seen["snapshot built"] += 1
-                self.ring.invariants.publishing(each, meta)
+                self.harness.seen["snapshot built"] += 1
+                self.harness.invariants.publishing(each, meta)
                 each.disk.snapshot = meta
-            each.engine.on_snapshot_built(meta, self.ring.clock(each))
-            self.ring.carry_out(each)
+            each.engine.on_snapshot_built(meta, self.harness.clock(each))
+            self.harness.carry_out(each)
 
-        self.ring.after(self._work_delay(each) * 3, publish)
+        self.harness.after(self._work_delay(each) * 3, publish)
 
     def install(self, each: HarnessNode, command: InstallSnapshot) -> None:
         life = each.life
-        self.ring.after(self._work_delay(each), lambda: self._install(each, life, command))
+        self.harness.after(self._work_delay(each), lambda: self._install(each, life, command))
 
     def _install(self, each: HarnessNode, life: int, command: InstallSnapshot) -> None:
         if each.life != life or each.engine is None:
@@ -137,7 +137,7 @@ class HarnessMachines:
         assert meta.last_log_id is not None
         if meta.last_log_id.index <= index_of(each.applied):
             raise InvariantBroken(f"S24 at {each.id}: installs {meta.last_log_id} over {each.applied}")
-        self.ring.invariants.publishing(each, meta)
+        self.harness.invariants.publishing(each, meta)
         current = each.disk.snapshot
         if current is None or index_of(current.last_log_id) < index_of(meta.last_log_id):
             each.disk.snapshot = meta
@@ -146,21 +146,21 @@ class HarnessMachines:
             is_conflict = held is not None or any(
                 known is not None and known[0] != entry.log_id
                 for index, entry in each.log.items()
-                for known in (self.ring.invariants.committed.get(index),)
+                for known in (self.harness.invariants.committed.get(index),)
             )
-            self.ring.seen["snapshot over a conflicting tail" if is_conflict else "snapshot over a shorter log"] += 1
-        self.ring.seen["snapshot installed"] += 1
-        self.ring.spring("ambush_install", each)
+            self.harness.seen["snapshot over a conflicting tail" if is_conflict else "snapshot over a shorter log"] += 1
+        self.harness.seen["snapshot installed"] += 1
+        self.harness.spring("ambush_install", each)
         each.applied, each.digest = meta.last_log_id, int(meta.sha256, 16)
-        self.ring.invariants.applied(each, index_of(meta.last_log_id), each.digest)
+        self.harness.invariants.applied(each, index_of(meta.last_log_id), each.digest)
         each.committed = max_log_id(each.committed, meta.last_log_id)
 
         def tell() -> None:
             if each.life == life and each.engine is not None:
-                each.engine.on_snapshot_installed(meta, command.request_id, self.ring.clock(each))
-                self.ring.carry_out(each)
+                each.engine.on_snapshot_installed(meta, command.request_id, self.harness.clock(each))
+                self.harness.carry_out(each)
 
-        self.ring.after(self._work_delay(each), tell)
+        self.harness.after(self._work_delay(each), tell)
 
     def _work_delay(self, each: HarnessNode) -> float:
-        return 0.001 + self.ring.stream(f"machine {each.id}").random() ** 3 * self.ring.faults.machine_delay
+        return 0.001 + self.harness.stream(f"machine {each.id}").random() ** 3 * self.harness.faults.machine_delay

@@ -118,8 +118,8 @@ class FaultPlayer(SimOperator):
             case "partition":
                 ids = list(sim.ids)
                 random.shuffle(ids)
-                place = random.randint(1, len(ids) - 1)
-                sim.partition(ids[:place], ids[place:], silent=random.random() < 0.7)
+                position = random.randint(1, len(ids) - 1)
+                sim.partition(ids[:position], ids[position:], silent=random.random() < 0.7)
                 self._later(action, sim.heal)
             case "isolate":
                 sim.isolate(node, silent=random.random() < 0.7)
@@ -197,10 +197,10 @@ class FaultPlayer(SimOperator):
     def _spring(self, moment: str, node: NodeId) -> None:
         """Trigger the ambush (a fault timed to an event) that waits for ``moment``, which is happening to ``node``."""
         sim = self.sim
-        for place, (action, until) in enumerate(self._armed):
+        for position, (action, until) in enumerate(self._armed):
             if action.kind != f"ambush_{moment}" or until < sim.now:
                 continue
-            del self._armed[place]
+            del self._armed[position]
             random = Random(action.pick)
             sim.trace.seen(f"action.{action.kind}.struck")
             lasts = msgspec.structs.replace(action, for_s=random.uniform(0.1, 1.5))

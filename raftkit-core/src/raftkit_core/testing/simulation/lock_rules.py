@@ -20,7 +20,7 @@ from raftkit_core.types.locks import Enter
 LockRequestId = tuple[int, int]
 
 
-class _Place(msgspec.Struct):
+class _Request(msgspec.Struct):
     id: LockRequestId
     name: str
     capacity: int
@@ -34,7 +34,7 @@ class LockRules:
     def __init__(self, trace: Trace, breach: Callable[[str, NodeId, str], None]) -> None:
         self._trace = trace
         self._breach = breach
-        self._places: list[_Place] = []
+        self._requests: list[_Request] = []
         self._cluster = ""
         self._base = 0
         self.index = -1
@@ -44,44 +44,44 @@ class LockRules:
             self._cluster, self._base = command.cluster, max(self._base + TOKENS_APART, command.base)
 
     def entered(self, request_id: LockRequestId, command: Enter, index: int) -> None:
-        place = _Place(request_id, command.name, command.capacity)
-        self._places.append(place)
+        request = _Request(request_id, command.name, command.capacity)
+        self._requests.append(request)
         self._grant(index)
-        if command.now_or_never and not place.token:
-            self._places.remove(place)
-        self._trace.seen("place.granted_at_once" if place.token else "place.waits")
+        if command.now_or_never and not request.token:
+            self._requests.remove(request)
+        self._trace.seen("place.granted_at_once" if request.token else "place.waits")
 
     def left(self, request_ids: Iterable[LockRequestId], index: int) -> None:
         gone = frozenset(request_ids)
-        self._places = [place for place in self._places if place.id not in gone]
+        self._requests = [request for request in self._requests if request.id not in gone]
         self._grant(index)
 
     def ended(self, sessions: Iterable[int], index: int) -> None:
         gone = frozenset(sessions)
-        self.left([place.id for place in self._places if place.id[0] in gone], index)
+        self.left([request.id for request in self._requests if request.id[0] in gone], index)
 
     def _grant(self, index: int) -> None:
-        for name in sorted({place.name for place in self._places if not place.token}):
-            line = [place for place in self._places if place.name == name]
-            held = [place for place in line if place.token]
-            for place in line:
-                if place.token:
+        for name in sorted({request.name for request in self._requests if not request.token}):
+            queue = [request for request in self._requests if request.name == name]
+            held = [request for request in queue if request.token]
+            for request in queue:
+                if request.token:
                     continue
-                held.append(place)
+                held.append(request)
                 if len(held) > min((each.capacity or inf for each in held), default=inf):
                     break
-                place.token = self._base + index
-                place.slot = min(set(range(len(held))) - {each.slot for each in held if each is not place})
+                request.token = self._base + index
+                request.slot = min(set(range(len(held))) - {each.slot for each in held if each is not request})
 
-    def look_at(self, node: NodeId, applied_index: int, places: LockTable) -> None:
+    def check_table(self, node: NodeId, applied_index: int, table: LockTable) -> None:
         """S34: the lock requests of ``node``, with their tokens and slots, are those that follow from the log."""
         if applied_index != self.index:
             return
-        due = {place.id: (place.token, place.slot) for place in self._places}
+        due = {request.id: (request.token, request.slot) for request in self._requests}
         found = {
-            (session, serial): (place.token, place.slot)
-            for session in {place.id[0]: None for place in self._places}
-            for serial, place in places.of_session(session).items()
+            (session, serial): (request.token, request.slot)
+            for session in {request.id[0]: None for request in self._requests}
+            for serial, request in table.of_session(session).items()
         }
-        if found != due or len(places) != len(due):
+        if found != due or len(table) != len(due):
             self._breach("S34", node, f"has the places {found} at {applied_index}; the log gives {due}")

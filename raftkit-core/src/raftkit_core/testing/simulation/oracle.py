@@ -227,25 +227,25 @@ class WireRules(CommitRules):
         if disk.failed is not None and self._trace.now() > disk.failed_at:
             self.breach("S28", node, f"{what} after a write failed: {disk.failed}")
 
-    def answers(self, src: NodeId, dst: NodeId, kind: Kind, request: Any, answer: Any) -> None:
+    def answers(self, src: NodeId, dst: NodeId, kind: Kind, request: Any, response: Any) -> None:
         disk = self._disks[src]
         if kind is Kind.VOTE:
-            self._voted(src, disk, request, answer)
+            self._voted(src, disk, request, response)
         elif kind is Kind.APPEND_ENTRIES or kind is Kind.HEARTBEAT:
-            if type(answer) is Success:
-                self._acknowledged(src, disk, request.vote, answer.matching)
+            if type(response) is Success:
+                self._acknowledged(src, disk, request.vote, response.matching)
             else:
-                self._trace.seen(f"append.{type(answer).__name__.lower()}")
-                if isinstance(answer, HigherVote):
-                    self._reports(src, disk, answer.vote)
-                elif isinstance(answer, Conflict | Busy):
+                self._trace.seen(f"append.{type(response).__name__.lower()}")
+                if isinstance(response, HigherVote):
+                    self._reports(src, disk, response.vote)
+                elif isinstance(response, Conflict | Busy):
                     self._reports(src, disk, request.vote)
-        elif kind is Kind.INSTALL_SNAPSHOT and answer.vote == request.vote:
+        elif kind is Kind.INSTALL_SNAPSHOT and response.vote == request.vote:
             last = request.meta.last_log_id
             self._trace.seen("snapshot.installed")
             self._acknowledged(src, disk, request.vote, last)
         elif kind is Kind.INSTALL_SNAPSHOT:
-            self._reports(src, disk, answer.vote)
+            self._reports(src, disk, response.vote)
 
     def _reports(self, src: NodeId, disk: SimDisk, vote: Vote) -> None:
         """``src`` reports ``vote`` in a refusal or conflict. S15: that vote is durable."""
@@ -253,16 +253,16 @@ class WireRules(CommitRules):
             self.breach("S15", src, f"reports {vote}, its disk holds {disk.vote}")
         self._check_alive(src, disk, "answers")
 
-    def _voted(self, src: NodeId, disk: SimDisk, request: VoteRequest, answer: VoteResponse) -> None:
+    def _voted(self, src: NodeId, disk: SimDisk, request: VoteRequest, response: VoteResponse) -> None:
         """``src`` responds to a vote request. If it grants it, the candidate's log is not shorter (S3), and the vote is
         durable (S15).
         """
-        if not answer.granted:
-            greater = answer.vote != request.vote and vote_ge(answer.vote, request.vote, self._single_term_leader)
-            reason = "vote" if greater else "log" if log_id_lt(request.last_log_id, answer.last_log_id) else "lease"
+        if not response.granted:
+            greater = response.vote != request.vote and vote_ge(response.vote, request.vote, self._single_term_leader)
+            reason = "vote" if greater else "log" if log_id_lt(request.last_log_id, response.last_log_id) else "lease"
             self._trace.seen(f"vote.rejected_by_{reason}")
             return
-        if answer.vote != request.vote:
+        if response.vote != request.vote:
             return
         self._trace.seen("vote.granted")
         vote = request.vote

@@ -151,7 +151,8 @@ class CommitRules(OracleRecords):
         if commit.leader_id != leader_id:
             if not self._committed_by_its_own(commit, leader):
                 self.breach("S5", leader, f"{leader_id} commits {commit} of another leader")
-            # A quorum held it then, but one of its stores may have been lost since.
+            # The entry's own leader needs a quorum of holders. A store that has acknowledged it counts, even if it is
+            # lost since.
         elif not self._is_held(leader, commit, self._holders(leader, commit)):
             holders = self._holders(leader, commit)
             members = self._effective(leader)
@@ -187,7 +188,7 @@ class CommitRules(OracleRecords):
         before a restart, may do so."""
         if upto.index <= self._told_index:
             return
-        me = member_of(node)  # a copy may hold what the original committed
+        me = member_of(node)  # a copy of the node may hold what the original committed
         led = [leader_id for leader_id, leader in self.leaders.items() if member_of(leader) == me]
         if upto.leader_id.node_id == me and upto.leader_id not in self.leaders:
             led.append(upto.leader_id)  # a single voter sends no messages

@@ -69,8 +69,8 @@ disks are copied and damaged. In ``upgrades`` nodes change the release of the st
 clients count under locks, while holders are evicted and leadership is transferred. In ``rejoins`` a voter misses
 that two others get new stores, and then has to elect one of them (missed_rejoin.py)."""
 
-_TURNS = ("swarm", "staged", "network", "staged", "disk", "staged", "swarm", "staged", "members")
-_BURST_TURNS = ("swarm", "network", "staged", "swarm", "members", "disk")
+_ROTATION = ("swarm", "staged", "network", "staged", "disk", "staged", "swarm", "staged", "members")
+_BURST_ROTATION = ("swarm", "network", "staged", "swarm", "members", "disk")
 _OPERATIONS: dict[str, float] = {"put": 8.0, "put_once": 3.0, "get": 8.0, "lease_get": 2.0, "cas": 4.0, "delete": 1.0}
 """Rates per second, for all clients together."""
 ABANDONED = 0.1
@@ -101,8 +101,8 @@ _LOCKS = {"put": 1.0, "lock": 6.0, "evict": 0.3}
 def plan(seed: int, profile: str = "mixed", *, seconds: float = 10.0) -> RuntimeScenario:
     """The scenario of ``seed``."""
     draw = Random(f"runtime plan {profile} {seed}")
-    turns = _BURST_TURNS if profile == "bursts" else _TURNS
-    kind = turns[seed % len(turns)] if profile in ("mixed", "bursts") else profile
+    rotation = _BURST_ROTATION if profile == "bursts" else _ROTATION
+    kind = rotation[seed % len(rotation)] if profile in ("mixed", "bursts") else profile
     voters = draw.choice((3, 3, 4, 5)) if kind not in ("calm", "rejoins") else 5
     spares = draw.randint(0, 2) if kind in ("swarm", "members", "upgrades") else 0
     ids = [f"n{number}" for number in range(1, voters + spares + 1)]
@@ -124,7 +124,7 @@ def plan(seed: int, profile: str = "mixed", *, seconds: float = 10.0) -> Runtime
     session_ttl_ms, abandoned = _sessions(Random(f"runtime sessions {profile} {seed}"), actions, seconds)
     actions += abandoned
     if kind == "locks":
-        actions = [_in_line(action) for action in actions]
+        actions = [_with_contention(action) for action in actions]
     actions += _wall_jumps(Random(f"runtime wall clocks {profile} {seed}"), ids, seconds)
     actions.sort(key=lambda action: action.at_s)
     config: dict[str, Any] = {
@@ -253,7 +253,7 @@ def _operations(draw: Random, seconds: float, rates: dict[str, float], busy: flo
     return found
 
 
-def _in_line(action: RuntimeAction) -> RuntimeAction:
+def _with_contention(action: RuntimeAction) -> RuntimeAction:
     """Map a lock action to one of two locks, so that clients contend. Some hold it longer than a session's lease."""
     if action.kind != "lock":
         return action

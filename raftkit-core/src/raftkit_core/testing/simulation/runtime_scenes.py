@@ -47,7 +47,7 @@ def staged(draw: Random, ids: list[str], seconds: float) -> list[RuntimeAction]:
     return stage.play(kinds, seconds, pauses=(0.3, 0.8, 1.5))
 
 
-# --- scenes: each gives how long it lasts -----------------------------------------------------------------------------
+# --- scenes: each returns its duration --------------------------------------------------------------------------------
 
 
 def _deposed(stage: RuntimeStage) -> float:

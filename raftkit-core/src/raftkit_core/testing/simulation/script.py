@@ -42,7 +42,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
         return [f"n{number}" for number in range(1, self.voters + self.spares + 1)]
 
 
-# --- the engine ring --------------------------------------------------------------------------------------------------
+# --- the engine harness -----------------------------------------------------------------------------------------------
 
 EngineActionKind = Literal[
     "write", "read", "lease_read", "change", "transfer", "elect", "snapshot", "purge",
@@ -82,7 +82,7 @@ class Faults(msgspec.Struct, frozen=True):
 
 NO_FAULTS = Faults(loss=0.0, repeat=0.0, late_answer=0.0)
 
-# --- the runtime ring -------------------------------------------------------------------------------------------------
+# --- the runtime harness ----------------------------------------------------------------------------------------------
 
 RuntimeActionKind = Literal[
     "put", "put_once", "get", "lease_get", "cas", "delete", "abandon",

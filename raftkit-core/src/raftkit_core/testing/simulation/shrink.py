@@ -214,7 +214,7 @@ def _side_by_side(fails: Callable[[Any], bool], scenarios: list[Any]) -> list[bo
         with open(pipe, "rb") as answer:
             said = answer.read()
         os.waitpid(process, 0)
-        assert said, "a process that tried a shorter scenario ended without a word"
+        assert said, "a process that tried a shorter scenario ended without a result"
         found.append(said == b"1")
     return found
 

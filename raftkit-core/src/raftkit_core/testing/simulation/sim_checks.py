@@ -123,10 +123,10 @@ class PeriodicChecks:
             now = self.sim.clock_of(node_id).monotonic()
             if fatal is None and engine.is_leader and now < engine.read_lease_until(now):
                 holders.append(node_id)
-                self.sim.oracle.sessions.look_at_deadlines(node_id, inside.overdue_sessions(now))
-            self.sim.oracle.sessions.look_at(index_of(inside.applied), inside.sessions.__contains__)
+                self.sim.oracle.sessions.check_deadlines(node_id, inside.overdue_sessions(now))
+            self.sim.oracle.sessions.check_applied(index_of(inside.applied), inside.sessions.__contains__)
             if life.machine.is_at(index_of(inside.applied)):  # else the system machine may be ahead
-                self.sim.oracle.sessions.places.look_at(node_id, index_of(inside.applied), inside.places)
+                self.sim.oracle.sessions.locks.check_table(node_id, index_of(inside.applied), inside.places)
             for alarm in inside.alarms:
                 if self.sim.oracle.diverged is None or (alarm.is_minority and alarm.node != self.sim.oracle.diverged):
                     self.sim.oracle.breach("S40", node_id, f"says that {alarm}")

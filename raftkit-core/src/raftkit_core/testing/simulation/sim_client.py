@@ -66,9 +66,9 @@ class SimSession(ClientSession):
         self._clients = clients
         self._sim = sim = clients.sim
         self._choose = choose
-        self.patience_s = 1.5
+        self.attempt_timeout_s = 1.5
         """Per-attempt timeout in seconds: how long to wait for one node before asking another."""
-        self.on_late_answer: Callable[[], None] | None = None
+        self.on_late_response: Callable[[], None] | None = None
         """Called after the next keep-alive, whose response is then late."""
         self._is_given_back = False
         self._chance = sim.stream(f"late/{self.id}")
@@ -102,11 +102,11 @@ class SimSession(ClientSession):
         await self._node().call(KeepSession(self.ref), timeout=timeout)
         if was_evicted:
             self._sim.oracle.breach("S36", "", f"session {self.id} is renewed after its eviction")
-        if self._is_bad_weather() or self.on_late_answer is not None:
+        if self._is_bad_weather() or self.on_late_response is not None:
             self._sim.trace.seen("session.kept_late")
             await asyncio.sleep(self._chance.uniform(0.0, max(0.0, deadline - loop.time())))
-            if self.on_late_answer is not None:
-                loop.call_soon(self.on_late_answer)
+            if self.on_late_response is not None:
+                loop.call_soon(self.on_late_response)
         self._sim.trace.seen("session.kept")
 
     async def _send_write(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> Any:
@@ -117,13 +117,13 @@ class SimSession(ClientSession):
             serial = once()
             try:
                 left = max(deadline - loop.time(), 0.001)
-                done = await self._send(command, serial, min(left, self.patience_s))
-                self._repeat_later(command, serial)
+                done = await self._send(command, serial, min(left, self.attempt_timeout_s))
+                self._duplicate_later(command, serial)
                 self._forge_later(command, serial)
                 return done
             except RaftError as error:
                 if error.outcome == "unknown":
-                    self._repeat_later(command, serial)
+                    self._duplicate_later(command, serial)
                 # Another node may still be up.
                 is_gone = isinstance(error, Fatal) and error.outcome == "not_applied"
                 told = None if is_gone else attempts.failed(error)
@@ -141,7 +141,7 @@ class SimSession(ClientSession):
             try:
                 return await self._node().call(AcquireLock(command, serial), timeout=timeout)
             except asyncio.CancelledError:
-                self._repeat_later(command, serial)  # the request may be on its way
+                self._duplicate_later(command, serial)  # the request may be on its way
                 raise
         return await self._node().write(command, session=serial, timeout=timeout)
 
@@ -150,7 +150,7 @@ class SimSession(ClientSession):
         weather = self._sim.hub.weather
         return self._chance.random() < max(weather.duplicate, weather.answer_loss, 10 * weather.tail)
 
-    def _repeat_later(self, command: Any, serial: SessionSerial) -> None:
+    def _duplicate_later(self, command: Any, serial: SessionSerial) -> None:
         if not self._is_bad_weather():
             return
 
@@ -158,7 +158,7 @@ class SimSession(ClientSession):
             await asyncio.sleep(delay)
             self._sim.trace.event("late", "", (self.id, serial.serial))
             with suppress(RaftError):
-                await self._send(command, serial, self.patience_s)
+                await self._send(command, serial, self.attempt_timeout_s)
 
         self._clients.late_requests.append(
             asyncio.get_running_loop().create_task(copy(self._chance.uniform(0.05, LATE_SECONDS)), name="late copy")
@@ -173,7 +173,7 @@ class SimSession(ClientSession):
         async def ask(delay: float) -> None:
             await asyncio.sleep(delay)
             with suppress(RaftError):
-                done = await self._node().write(forged, session=serial, timeout=self.patience_s)
+                done = await self._node().write(forged, session=serial, timeout=self.attempt_timeout_s)
                 detail = f"two commands under serial {serial.serial} of session {self.id} are answered by {done.data}"
                 self._sim.oracle.breach("S23", "", detail)
             self._sim.trace.seen("session.forged")
@@ -217,7 +217,7 @@ class SimClient:
         call = self._clients.history.call(
             self.name, "put", key, now=sim.now, value=_bytes(value), session=session.id, serial=session.next_serial
         )
-        session.patience_s = timeout
+        session.attempt_timeout_s = timeout
         try:
             done = await session.write(Put(key, _bytes(value)), timeout=timeout * attempts)
         except RaftError as error:
@@ -254,7 +254,7 @@ class SimClient:
         if self._clients.sessions.get(self.session_name) is held:
             self._clients.sessions[self.session_name] = found
         else:
-            await found.abandon()  # another client with this name was faster
+            await found.abandon()  # another client with this session name opened one first
         return await self._open_session(timeout)
 
     async def new_session(self, name: str, timeout: float) -> SimSession:
@@ -278,7 +278,7 @@ class SimClient:
         if session is None:
             return
         if when_late:
-            session.on_late_answer = lambda: self._leave_late(session)
+            session.on_late_response = lambda: self._leave_late(session)
             return
         del self._clients.sessions[self.session_name]
         self._sim.trace.event("told", self.name, f"leaves session {session.id} {close}")

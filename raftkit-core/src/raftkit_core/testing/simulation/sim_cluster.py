@@ -183,7 +183,7 @@ class SimCluster(SimEnvironment):
         self.trace.event("fault", node_id, "resume")
         self.loop.thaw(node_id)
 
-    # --- looking and waiting ------------------------------------------------------------------------------------------
+    # --- inspecting and waiting ---------------------------------------------------------------------------------------
 
     def leader_now(self) -> NodeId | None:
         """The node that leads and can reach a quorum that follows it, or None."""

@@ -139,8 +139,8 @@ class SimDisk(MemoryDisk):
         return None if self.snapshot is None else self.snapshot[0].last_log_id
 
     def entry_at(self, index: int) -> Entry | None:
-        place = index - next_index(self.last_purged)
-        return self.entries[place] if 0 <= place < len(self.entries) else None
+        position = index - next_index(self.last_purged)
+        return self.entries[position] if 0 <= position < len(self.entries) else None
 
     def holds(self, log_id: LogId) -> bool:
         """Whether the entry is durable here, or covered by a published snapshot or a purge."""
@@ -184,7 +184,7 @@ class SimDisk(MemoryDisk):
 
     def _due(self, pending: Pending) -> None:
         if pending not in self.in_flight:
-            return  # the power was lost before
+            return  # a crash has already ended this write
         if self.hung:
             asyncio.get_running_loop().call_later(0.05, self._due, pending)
             return
@@ -276,7 +276,7 @@ class SimDisk(MemoryDisk):
         """Remove damage marks of entries that no longer exist."""
         self.rotten = {each: None for each in self.rotten if isinstance(each, str) or is_left(each)}
 
-    # --- the power --------------------------------------------------------------------------------------------------
+    # --- power loss -------------------------------------------------------------------------------------------------
 
     def crash(self) -> None:
         """Power loss or kill -9. Any prefix of unfinished writes may be durable."""

@@ -85,7 +85,7 @@ class WatchedMachine:
         try:
             return self.machine.codec.encode_result(self._levels.as_read_at(self.machine.cluster_level, result))
         except (TypeError, ValueError):
-            return result  # a result that is never encoded
+            return result  # the result cannot be encoded, so compare it as it is
 
     async def restore_all(
         self, meta: SnapshotMeta, chunks: AsyncIterator[bytes], records: Mapping[bytes, bytes]
@@ -97,7 +97,7 @@ class WatchedMachine:
         if meta.last_log_id is not None:
             system, level = SystemMachine(), self.machine.cluster_level
             system.restore_records(records)
-            self.machine.cluster_level = system.level(self.machine.name)  # the node sets this level next
+            self.machine.cluster_level = system.level(self.machine.name)  # the node will set this level next
             self._observer.applied(self.node, meta.last_log_id, self.digest())
             self.machine.cluster_level = level
 

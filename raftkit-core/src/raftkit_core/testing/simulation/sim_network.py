@@ -194,7 +194,7 @@ class SimLink(_MemoryLink):
         self._lane = lane
         self._asked: dict[int, tuple[Kind, Any]] = {}
         self._up = _Direction(hub, self._src, self._dst, self._request_arrived, answer=False)
-        self._down = _Direction(hub, self._dst, self._src, self._answer_arrived, answer=True)
+        self._down = _Direction(hub, self._dst, self._src, self._response_arrived, answer=True)
 
     def send(self, frame: bytes, request_id: int) -> None:
         if self._aborted or self._client.dead:
@@ -222,9 +222,12 @@ class SimLink(_MemoryLink):
         weather = hub.weather
         if weather.corrupt and hub.random.random() < weather.corrupt:
             hub.trace.seen("net.corrupt")
-            place = hub.random.randrange(len(frame))
+            position = hub.random.randrange(len(frame))
             return (
-                _GARBAGE + frame[:place] + bytes([frame[place] ^ (1 << hub.random.randrange(8))]) + frame[place + 1 :]
+                _GARBAGE
+                + frame[:position]
+                + bytes([frame[position] ^ (1 << hub.random.randrange(8))])
+                + frame[position + 1 :]
             )
         if weather.resets and hub.random.random() < weather.resets:
             hub.trace.seen("net.reset")
@@ -258,7 +261,7 @@ class SimLink(_MemoryLink):
                 self._hub.trace.event("error", self._dst, (self._src, kind.name, bytes(header.body)))
         self._down.push(self._damaged(frame), twice=False)
 
-    def _answer_arrived(self, frames: list[bytes]) -> None:
+    def _response_arrived(self, frames: list[bytes]) -> None:
         if self._client.dead:
             return
         whole, garbage = _up_to_garbage(frames)
@@ -284,9 +287,9 @@ _GARBAGE = b"\x00damaged\x00"
 
 def _up_to_garbage(frames: list[bytes]) -> tuple[list[bytes], bytes | None]:
     """The frames before the first damaged one, and the damaged one."""
-    for place, frame in enumerate(frames):
+    for position, frame in enumerate(frames):
         if frame.startswith(_GARBAGE):
-            return frames[:place], frame
+            return frames[:position], frame
     return frames, None
 
 
@@ -344,8 +347,8 @@ class _Damaging(SnapshotSource):
             corrupt = self._hub.weather.corrupt
             if corrupt and self._hub.random.random() < corrupt:
                 self._hub.trace.seen("net.snapshot_corrupt")
-                place = self._hub.random.randrange(len(chunk))
-                chunk = chunk[:place] + bytes([chunk[place] ^ 1]) + chunk[place + 1 :]
+                position = self._hub.random.randrange(len(chunk))
+                chunk = chunk[:position] + bytes([chunk[position] ^ 1]) + chunk[position + 1 :]
             yield chunk
 
     async def close(self) -> None:

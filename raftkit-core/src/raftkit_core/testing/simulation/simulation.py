@@ -65,7 +65,7 @@ class Simulation(SimCluster):
         self._initialize = initialize
         self._starting: asyncio.Task[None] | None = None
 
-    # --- life -------------------------------------------------------------------------------------------------------
+    # --- start and stop ---------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Simulation:
         await self.start()
@@ -114,7 +114,7 @@ class Simulation(SimCluster):
         await self.clients.close()
         await self.processes.end_all()
 
-    # --- looking and waiting ----------------------------------------------------------------------------------------
+    # --- inspecting and waiting -------------------------------------------------------------------------------------
 
     async def forget_late_copies(self) -> None:
         """Drop the duplicates of client requests that have not arrived yet."""

@@ -58,7 +58,7 @@ class SessionRules:
         self._counted_on: dict[int, Callable[[], bool]] = {}
         self._ended: dict[int, str] = {}
         self.evicted: set[int] = set()
-        self.places = LockRules(trace, breach)
+        self.locks = LockRules(trace, breach)
 
     # --- what the log says ------------------------------------------------------------------------------------------
 
@@ -68,7 +68,7 @@ class SessionRules:
             self._next += 1
             if entry.kind == NORMAL:
                 self._read(entry)
-            self.places.index = entry.log_id.index
+            self.locks.index = entry.log_id.index
 
     def _read(self, entry: Entry) -> None:
         index = entry.log_id.index
@@ -114,7 +114,7 @@ class SessionRules:
         session.carried_out.add(serial)
         return True
 
-    def _command(self, index: int, body: bytes, once: tuple[int, int] = (0, 0)) -> None:
+    def _command(self, index: int, body: bytes, request_id: tuple[int, int] = (0, 0)) -> None:
         try:
             command = decode_system_command(body)
         except (msgspec.MsgspecError, ValueError):
@@ -127,24 +127,24 @@ class SessionRules:
                 if self._open.pop(command.session, None) is not None:
                     self._trace.seen("session.closed")
                     self._ended[command.session] = f"closed at {index}"
-                    self.places.ended([command.session], index)
+                    self.locks.ended([command.session], index)
             case ExpireSessions():
                 for each in command.sessions:
                     if self._open.pop(each, None) is not None:
                         self._trace.seen("session.expired")
                         self._ended[each] = f"expired at {index}"
-                self.places.ended(command.sessions, index)
-                self.look_at_promises()
+                self.locks.ended(command.sessions, index)
+                self.check_promises()
             case EvictSession():
                 if command.session in self._open:
                     self._trace.seen("session.evicted")
                     self.evicted.add(command.session)
             case RaiseTokens():
-                self.places.raised(command)
+                self.locks.raised(command)
             case Enter():
-                self.places.entered(once, command, index)
+                self.locks.entered(request_id, command, index)
             case Leave():
-                self.places.left([(command.session, command.place)], index)
+                self.locks.left([(command.session, command.place)], index)
                 session = self._open.get(command.session)
                 if session is not None:
                     session.floor = max(session.floor, command.floor)
@@ -169,26 +169,26 @@ class SessionRules:
         elif not reached and self.reaches[index]:
             self._breach("S23", node, f"leaves out {index}, the first write with its serial in an open session")
 
-    # --- what clients count on --------------------------------------------------------------------------------------
+    # --- sessions that clients rely on ------------------------------------------------------------------------------
 
     def promised(self, session_id: int, counts_on_it: Callable[[], bool]) -> None:
         """A client has opened the session. It relies on it while ``counts_on_it`` returns true."""
         self._counted_on[session_id] = counts_on_it
 
-    def look_at(self, applied_index: int, has_session: Callable[[int], bool]) -> None:
+    def check_applied(self, applied_index: int, has_session: Callable[[int], bool]) -> None:
         """A node has applied the log up to ``applied_index``. Record the sessions that it no longer has."""
         for session_id in self._counted_on:
             if session_id <= applied_index and not has_session(session_id):
                 self._ended.setdefault(session_id, f"gone from a node that has applied {applied_index}")
-        self.look_at_promises()
+        self.check_promises()
 
-    def look_at_deadlines(self, node: NodeId, overdue: Iterable[int]) -> None:
+    def check_deadlines(self, node: NodeId, overdue: Iterable[int]) -> None:
         """S37: no client relies on a session whose time is over at the leader ``node``."""
         for session_id in overdue:
             if session_id in self._counted_on and self._counted_on[session_id]():
                 self._breach("S37", node, f"finds the time of session {session_id} over, its client counts on it")
 
-    def look_at_promises(self) -> None:
+    def check_promises(self) -> None:
         """S31: no client relies on an ended session."""
         for session_id in [each for each in self._counted_on if each in self._ended]:
             if self._counted_on[session_id]():

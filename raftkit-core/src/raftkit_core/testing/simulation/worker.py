@@ -49,11 +49,11 @@ class Done(msgspec.Struct):
 
 
 def carry_out(job: Job) -> Done:
-    ring = HARNESSES[job.ring]
+    harness = HARNESSES[job.ring]
     if job.scenario is None:
-        scenario = ring.plan(job.seed, job.profile, seconds=job.seconds or ring.seconds)
+        scenario = harness.plan(job.seed, job.profile, seconds=job.seconds or harness.seconds)
     else:
-        scenario = msgspec.convert(job.scenario, ring.scenario)
+        scenario = msgspec.convert(job.scenario, harness.scenario)
     report = run_one(job.ring, scenario, job.mutant)
     if not job.shrink_s or report.violation is None:
         return Done(job.id, report)
@@ -62,7 +62,7 @@ def carry_out(job: Job) -> Done:
 
     def fails(shorter: Any) -> bool:
         found = run_one(job.ring, shorter, job.mutant).violation
-        return found is not None and found.is_of_safety is is_of_safety  # the same kind of failure
+        return found is not None and found.is_of_safety is is_of_safety  # safety or liveness, as before
 
     shrunk = shrink(scenario, fails, seconds=job.shrink_s, width=job.shrink_width)
     last = run_one(job.ring, shrunk.scenario, job.mutant)

@@ -37,7 +37,7 @@ def _(patch: Patch) -> None:
     def carry_out(self: EngineHarness, each: HarnessNode) -> None:
         original(self, each)
         engine = each.engine
-        if engine is not None and each.lane and engine.flushed_io < engine.state.io.last_io:
+        if engine is not None and each.write_queue and engine.flushed_io < engine.state.io.last_io:
             engine.on_log_flushed(engine.state.io.last_io, self.clock(each))
             original(self, each)
 
@@ -48,7 +48,7 @@ def _on_write(patch: Patch, change: Any) -> None:
     original = HarnessDisks.write
 
     def write(self: HarnessDisks, each: HarnessNode, command: Any) -> None:
-        replacement = change(self.ring, each, command)
+        replacement = change(self.harness, each, command)
         if replacement is not None:
             original(self, each, replacement)
 
@@ -62,8 +62,8 @@ def _on_write(patch: Patch, change: Any) -> None:
     "A disk reports a vote as written but drops it.",
 )
 def _(patch: Patch) -> None:
-    def change(ring: EngineHarness, each: HarnessNode, command: Any) -> Any:
-        dropped = isinstance(command, SaveVote) and ring.stream(f"lie {each.id}").random() < 0.2
+    def change(harness: EngineHarness, each: HarnessNode, command: Any) -> Any:
+        dropped = isinstance(command, SaveVote) and harness.stream(f"lie {each.id}").random() < 0.2
         return None if dropped else command
 
     _on_write(patch, change)
@@ -110,8 +110,8 @@ def _(patch: Patch) -> None:
     "A disk drops the entries of one write in twenty but reports them as written.",
 )
 def _(patch: Patch) -> None:
-    def change(ring: EngineHarness, each: HarnessNode, command: Any) -> Any:
-        dropped = isinstance(command, AppendInputEntries) and ring.stream(f"lie {each.id}").random() < 0.05
+    def change(harness: EngineHarness, each: HarnessNode, command: Any) -> Any:
+        dropped = isinstance(command, AppendInputEntries) and harness.stream(f"lie {each.id}").random() < 0.05
         return None if dropped else command
 
     _on_write(patch, change)
@@ -124,7 +124,7 @@ def _(patch: Patch) -> None:
     "Truncated entries are back after a crash.",
 )
 def _(patch: Patch) -> None:
-    _on_write(patch, lambda ring, each, command: None if isinstance(command, DeleteConflictLog) else command)
+    _on_write(patch, lambda harness, each, command: None if isinstance(command, DeleteConflictLog) else command)
 
 
 @mutant(
@@ -170,9 +170,9 @@ def _(patch: Patch) -> None:
     original = EngineHarness.crash
 
     def crash(self: EngineHarness, each: HarnessNode, for_s: float, pick: int) -> None:
-        if len(each.lane) > 1:
-            each.lane.popleft()
-            pick = _all_of(len(each.lane))
+        if len(each.write_queue) > 1:
+            each.write_queue.popleft()
+            pick = _all_of(len(each.write_queue))
         original(self, each, for_s, pick)
 
     patch.set(EngineHarness, "crash", crash)
@@ -217,7 +217,7 @@ def _(patch: Patch) -> None:
     patch.set(HarnessDisks, "write", write)
 
 
-# --- wires ----------------------------------------------------------------------------------------------------------
+# --- connections ----------------------------------------------------------------------------------------------------
 
 
 @mutant(
@@ -244,8 +244,8 @@ def _(patch: Patch) -> None:
         def credited(engine: Any, response: Any) -> None:
             answered(engine, msgspec.structs.replace(response, store_id=claimed))
 
-        wire = self.ring.stream(f"lie {source.id}")
-        others = [each for each in self.ring.nodes if each != source.id]
+        wire = self.harness.stream(f"lie {source.id}")
+        others = [each for each in self.harness.nodes if each != source.id]
         if wire.random() < 0.1 and hasattr(request, "prev_log_id"):
             original(self, source, wire.choice(others), request, handle, credited, *rest, **options)
         else:
@@ -270,12 +270,12 @@ def _(patch: Patch) -> None:
 
             def granted(target: str = target) -> None:
                 if each.life == life and each.engine is not None:
-                    answer = VoteResponse(store_of(target), command.request.vote, True, None)
-                    each.engine.on_vote_response(command.request.vote, target, answer, self.ring.clock(each))
-                    self.ring.carry_out(each)
+                    response = VoteResponse(store_of(target), command.request.vote, True, None)
+                    each.engine.on_vote_response(command.request.vote, target, response, self.harness.clock(each))
+                    self.harness.carry_out(each)
 
-            if self.ring.stream(f"lie {each.id}").random() < 0.3:
-                self.ring.after(0.3, granted)
+            if self.harness.stream(f"lie {each.id}").random() < 0.3:
+                self.harness.after(0.3, granted)
 
     patch.set(HarnessRequests, "send_vote", send_vote)
 
@@ -358,10 +358,10 @@ def _(patch: Patch) -> None:
     original = HarnessMachines.apply
 
     def apply(self: HarnessMachines, each: HarnessNode, command: Any) -> None:
-        if self.ring.stream(f"lie {each.id}").random() < 0.01:
+        if self.harness.stream(f"lie {each.id}").random() < 0.01:
             each.applied = command.upto
             assert each.engine is not None
-            each.engine.on_applied(command.upto, self.ring.clock(each))
+            each.engine.on_applied(command.upto, self.harness.clock(each))
             return
         original(self, each, command)
 
@@ -378,7 +378,7 @@ def _(patch: Patch) -> None:
     original = HarnessMachines.apply
 
     def apply(self: HarnessMachines, each: HarnessNode, command: Any) -> None:
-        if each.applied is not None and self.ring.stream(f"lie {each.id}").random() < 0.01:
+        if each.applied is not None and self.harness.stream(f"lie {each.id}").random() < 0.01:
             each.digest = crc32(b"again", each.digest)
         original(self, each, command)
 

@@ -128,7 +128,7 @@ def _(patch: Patch) -> None:
 )
 def _(patch: Patch) -> None:
     def quorum(configs: Sequence[Sequence[str]], matching: Mapping[str, LogId | None]) -> LogId | None:
-        me = list(matching)[-1]  # its own match index comes last
+        me = list(matching)[-1]  # the leader's own match index comes last
         return quorum_log_id([config if me in config else (*config[1:], me) for config in configs], matching)
 
     patch.set(replication, "quorum_log_id", quorum)

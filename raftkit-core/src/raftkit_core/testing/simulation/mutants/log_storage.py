@@ -14,7 +14,7 @@ from raftkit_core.testing.simulation.mutants.mutant import Patch, mutant
 from raftkit_core.testing.simulation.sim_disk import SimDisk, SimLogStorage
 from raftkit_core.types.log_id import LogId
 
-# --- the log lane ---------------------------------------------------------------------------------------------------
+# --- the log writer -------------------------------------------------------------------------------------------------
 
 
 @mutant(

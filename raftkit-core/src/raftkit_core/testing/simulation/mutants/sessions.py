@@ -167,7 +167,7 @@ def _(patch: Patch) -> None:
     patch.set(Serials, "settle", settle)
 
 
-# --- the table travels with the state ---------------------------------------------------------------------------------
+# --- sessions in snapshots and restarts -------------------------------------------------------------------------------
 
 
 @mutant(
