@@ -51,7 +51,7 @@ _ALL = (
     _rule("S19", "only voters campaign", "oracle", "ring"),
     _rule(
         "S20",
-        "a leader without a vote is not counted (S5), and gives way when its removal or demotion is committed",
+        "a leader that is no voter does not count for commits, and steps down when its removal or demotion is committed",
         "ring",
     ),
     _rule("S21", "client histories are linearizable", "history", "ring"),
@@ -88,10 +88,10 @@ _ALL = (
     _rule("S36", "an evicted session is never renewed", "oracle"),
     _rule("S37", "a leader's deadline for a session, also an inherited one, is not before the client's", "oracle"),
     _rule("S40", "no alarm names a node whose state equals that of the majority", "oracle"),
-    _rule("V1", "after the faults all members hold the same within 30 timeouts", "ending", "ring"),
-    _rule("V2", "then ten writes and ten reads succeed within 10 timeouts", "ending", "ring"),
-    _rule("V3", "V1 and V2 hold for a random quorum while the other nodes are down, mute or deaf", "ending"),
-    _rule("V4", "V1 holds without new writes", "ending"),
+    _rule("V1", "after the faults all members converge within 30 timeouts", "ending", "ring"),
+    _rule("V2", "after the faults ten writes and ten reads succeed within 10 timeouts", "ending", "ring"),
+    _rule("V3", "a random quorum converges and serves while the other nodes are down, mute or deaf", "ending"),
+    _rule("V4", "members converge even without new writes", "ending"),
     _rule(
         "V5",
         "after a leader crash another node serves within 3 timeouts",
