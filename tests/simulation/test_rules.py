@@ -12,8 +12,8 @@ from raftkit_core.testing.simulation.rules import RULES, explained
 HOUSE = Path(rules.__file__).parent
 RAISED = re.compile(r'(?<!")f?"([SV]\d+)\b')
 """Matches a rule number at the beginning of a string that is not a docstring."""
-IN_THE_RUNTIME_RING = ("oracle*.py", "system_rules.py", "place_rules.py", "sim_*.py")
-IN_THE_ENGINE_RING = ("engine_*.py", "invariants.py")
+IN_THE_RUNTIME_HARNESS = ("oracle*.py", "system_rules.py", "lock_rules.py", "sim_*.py")
+IN_THE_ENGINE_HARNESS = ("engine_*.py", "invariants.py")
 UNDER_ANOTHER_NAME = {"V3", "V4"}
 """V3 and V4 are the convergence and service checks (V1, V2) with only a quorum, or without a write."""
 
@@ -28,12 +28,12 @@ def claimed(who: str) -> set[str]:
 
 
 def test_engine_harness_checks_its_rules() -> None:
-    assert claimed("ring") == raised(IN_THE_ENGINE_RING)
+    assert claimed("ring") == raised(IN_THE_ENGINE_HARNESS)
 
 
 def test_oracle_checks_its_rules() -> None:
     of_judges = {"S21"}  # a finding about a history, not a check of the oracle
-    assert claimed("oracle") - of_judges == raised(IN_THE_RUNTIME_RING) - of_judges
+    assert claimed("oracle") - of_judges == raised(IN_THE_RUNTIME_HARNESS) - of_judges
 
 
 def test_recovery_checks_its_rules() -> None:

@@ -82,7 +82,8 @@ class KvSession(FencedSession):
                 )
             case _:
                 raise StorageError(
-                    f"{location} is used by another program: {meta} is a {response[1].decode()}, not written by raftkit",
+                    f"{location} is used by another program: {meta} is a {response[1].decode()}, "
+                    "not written by raftkit",
                     subject="state machine",
                     verb="open",
                     hint="choose another prefix: ?prefix=NAME in the state machine's URL",

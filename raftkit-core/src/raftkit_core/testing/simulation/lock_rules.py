@@ -84,4 +84,4 @@ class LockRules:
             for serial, request in table.of_session(session).items()
         }
         if found != due or len(table) != len(due):
-            self._breach("S34", node, f"has the places {found} at {applied_index}; the log gives {due}")
+            self._breach("S34", node, f"has the lock requests {found} at {applied_index}; the log gives {due}")

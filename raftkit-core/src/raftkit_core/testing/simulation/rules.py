@@ -51,7 +51,7 @@ _ALL = (
     _rule("S19", "only voters campaign", "oracle", "ring"),
     _rule(
         "S20",
-        "a leader that is no voter does not count for commits, and steps down when its removal or demotion is committed",
+        "a leader that is no voter is not counted, and steps down when its removal or demotion is committed",
         "ring",
     ),
     _rule("S21", "client histories are linearizable", "history", "ring"),
