@@ -1,4 +1,4 @@
-"""ARCHITECTURE.md tells the truth: its functions exist, and its layers are those that are checked."""
+"""ARCHITECTURE.md tells the truth: its paths and functions exist, and its layers are those that are checked."""
 
 from __future__ import annotations
 
@@ -8,8 +8,17 @@ import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-PACKAGE = ROOT / "raftkit-core" / "src" / "raftkit_core"
+PACKAGES = {path.name: path for path in ROOT.glob("raftkit-*/src/raftkit_*") if path.name.isidentifier()}
+PATH = re.compile(r"`(\w+/[\w/]*(?:\.py|\.md|/)|\w+/)`")
 FUNCTION = re.compile(r"`([\w/]+\.py):([\w.]+)`")
+
+
+def located(name: str) -> Path:
+    """A path on the page is below the core, unless it begins with another package or a folder of the repository."""
+    first = name.partition("/")[0]
+    if first in ("tests", "docs"):
+        return ROOT / name
+    return PACKAGES[first].parent / name if first in PACKAGES else PACKAGES["raftkit_core"] / name
 
 
 def definitions(path: Path) -> set[str]:
@@ -32,9 +41,15 @@ def test_every_function_named_on_the_page_exists() -> None:
     missing = [
         f"{file} · {name}"
         for file, name in named
-        if not (PACKAGE / file).exists() or name not in definitions(PACKAGE / file)
+        if not located(file).exists() or name not in definitions(located(file))
     ]
     assert not missing
+
+
+def test_every_path_exists_and_the_code_map_has_every_folder() -> None:
+    named = {located(name) for name in PATH.findall((ROOT / "ARCHITECTURE.md").read_text())}
+    assert {path for path in named if not path.exists()} == set()
+    assert {file.parent for package in PACKAGES.values() for file in package.glob("*/__init__.py")} - named == set()
 
 
 def test_the_layers_are_those_that_the_linter_checks() -> None:
