@@ -119,7 +119,7 @@ async def test_the_receive_buffer_grows_with_received_bytes_not_with_the_announc
     end.close()
 
 
-async def test_room_for_a_large_frame_is_given_back() -> None:
+async def test_the_buffer_shrinks_after_a_large_frame() -> None:
     end = End()
     end.feed(framed(bytes(5 * MIB)))
     assert [len(frame) for frame in end.frames] == [5 * MIB]
@@ -141,7 +141,7 @@ async def test_small_frames_need_a_small_buffer() -> None:
     end.close()
 
 
-async def test_a_frame_that_is_refused_in_the_middle_of_many_ends_it_with_room_left() -> None:
+async def test_a_refused_frame_among_many_ends_the_connection_with_buffer_space_left() -> None:
     def refuse(frames: list[memoryview]) -> None:
         raise FrameError("not that")
 
@@ -151,7 +151,7 @@ async def test_a_frame_that_is_refused_in_the_middle_of_many_ends_it_with_room_l
     end.close()
 
 
-async def test_a_frame_is_one_write_behind_its_length() -> None:
+async def test_a_frame_and_its_length_prefix_are_one_write() -> None:
     end = End()
     for size in (0, 1, 4096, MIB):
         end.protocol.send(bytes(size))
@@ -161,7 +161,7 @@ async def test_a_frame_is_one_write_behind_its_length() -> None:
     end.close()
 
 
-async def test_what_is_sent_while_several_frames_are_handed_over_leaves_together_in_order() -> None:
+async def test_responses_to_frames_delivered_together_are_written_together_in_order() -> None:
     def answer(frames: list[memoryview]) -> None:
         for frame in frames:
             end.protocol.send(b"re: ", bytes(frame))
@@ -176,7 +176,7 @@ async def test_what_is_sent_while_several_frames_are_handed_over_leaves_together
     end.close()
 
 
-async def test_the_answer_to_a_frame_that_came_alone_leaves_before_what_else_is_done_about_it() -> None:
+async def test_the_response_to_a_single_frame_is_written_at_once() -> None:
     def answer(frames: list[memoryview]) -> None:
         end.protocol.send(b"yes")
         assert end.transport.written == [framed(b"yes")]
@@ -199,7 +199,7 @@ async def test_the_send_buffer_stays_small() -> None:
     end.close()
 
 
-async def test_a_connection_closed_while_frames_are_handed_over_has_sent_its_answer_before() -> None:
+async def test_closing_during_delivery_flushes_the_responses_first() -> None:
     def refuse(frames: list[memoryview]) -> None:
         end.protocol.send(b"no")
         end.protocol.close()
@@ -211,7 +211,7 @@ async def test_a_connection_closed_while_frames_are_handed_over_has_sent_its_ans
     end.close()
 
 
-async def test_garbage_behind_a_good_frame_does_not_take_its_answer_away() -> None:
+async def test_a_valid_frame_gets_its_response_even_if_garbage_follows() -> None:
     def answer(frames: list[memoryview]) -> None:
         end.protocol.send(b"good")
         raise FrameError("the second is none")

@@ -1,5 +1,17 @@
 """HTTP and WebSocket transport, client API and client library for raftkit.
 
+- ``server/`` accepts and limits connections; ``server/access.py`` checks tokens, roles and host names.
+- ``api/`` is what all client requests share; ``api/middleware.py`` authorises them and applies limits and deadlines.
+- ``routes/`` lists the routes of the client API with the role that each requires, and holds their handlers.
+- ``peer/`` is the transport between nodes.
+- ``client/`` is the client library.
+- ``protocol/`` is what both ends share: frames, request and response bodies, settings and TLS.
+- ``ui/`` holds the page at ``/ui``, and ``plugin.py`` registers ``http://`` and ``https://``.
+
+A kv request is authorised in ``ClientApi.guarded`` of ``api/middleware.py``: ``server/access.py`` identifies the
+caller, who must have the role that ``routes/data_routes.py`` names. Only then does the handler in ``routes/kv.py`` run.
+On a WebSocket, ``routes/websocket.py`` checks each frame as well.
+
 Names are resolved when they are first used (PEP 562), so that listing the plugin loads no aiohttp.
 """
 

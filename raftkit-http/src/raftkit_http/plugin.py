@@ -39,7 +39,8 @@ def _make_network(url: AdapterUrl, context: AdapterContext) -> RaftNetworkFactor
 
 
 def _make_client(endpoints: list[str], options: Mapping[str, Any]) -> ClusterClient:
-    """``locks``: the client can hold locks, with ``lock_ttl``. See ``make_client`` for other options."""
+    """Make a client. With the option ``locks`` it can hold locks, for ``lock_ttl`` seconds without renewal. See
+    ``make_client`` for the other options."""
     from raftkit_http.client.base import make_client
 
     rest = {name: value for name, value in options.items() if name not in ("locks", "lock_ttl")}

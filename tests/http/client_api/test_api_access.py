@@ -98,7 +98,7 @@ def test_every_path_that_is_served_stands_in_the_table() -> None:
     assert served - {(route.method, route.path) for route in routes()} == {("*", "/{tail:.*}")}
 
 
-async def test_unknown_paths_say_nothing_more_to_strangers(api_node: Any, tmp_path: Path) -> None:
+async def test_unknown_paths_reveal_nothing_without_a_token(api_node: Any, tmp_path: Path) -> None:
     async with secured(api_node, tmp_path) as s:
         assert await s.status("GET", "/v1/nothing", {}) == 404
         assert await s.status("PATCH", "/v1/status", {}) == 405
@@ -145,7 +145,7 @@ async def test_a_revoked_token_is_refused_with_the_next_request_of_an_open_socke
 
 
 @pytest.mark.claim("threat-T20")
-async def test_strangers_cannot_fill_the_record_of_admin_actions(
+async def test_unauthenticated_callers_cannot_flood_the_audit_log(
     api_node: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "raftkit.audit")
@@ -248,11 +248,11 @@ async def test_status_and_events_name_no_files_below_admin(api_node: Any, tmp_pa
         ("belongs to default/default, 3/5 voters, and/or both", "belongs to default/default, 3/5 voters, and/or both"),
     ],
 )
-def test_paths_are_told_apart_from_addresses(text: str, told: str) -> None:
+def test_redaction_removes_file_paths_but_not_addresses(text: str, told: str) -> None:
     assert without_paths(text) == told
 
 
-async def test_a_key_that_looks_like_a_path_is_named_to_whoever_used_it(api_node: Any, tmp_path: Path) -> None:
+async def test_a_key_that_looks_like_a_path_is_not_redacted(api_node: Any, tmp_path: Path) -> None:
     async with secured(api_node, tmp_path) as s:
         s.node.raft.failure = PreconditionFailed("/etc/app/key has revision 5")
         async with s.node.http.put(s.node.url + "/v1/kv/a", headers=s.bearer("write"), data=b"v") as response:
@@ -308,7 +308,7 @@ async def test_many_wrong_tokens_are_limited_and_lock_nobody_out(
     assert "raftkit_wrong" not in caplog.text
 
 
-def test_failures_are_forgiven_in_time_and_remembered_for_a_bounded_number_of_addresses() -> None:
+def test_the_failure_limit_recovers_over_time_and_tracks_a_bounded_number_of_addresses() -> None:
     limit = FailureLimit()
     assert [limit.take("a", 0.0) for _ in range(FAILURES_BURST + 1)] == [True] * FAILURES_BURST + [False]
     assert limit.take("b", 0.0)
@@ -348,7 +348,7 @@ async def test_a_request_with_a_foreign_host_header_is_refused(api_node: Any, ho
         assert len(node.raft.written) == (status == 200)
 
 
-async def test_probes_and_scrapers_may_use_any_host_and_others_are_told_how(api_node: Any) -> None:
+async def test_probes_and_scrapers_may_use_any_host_and_others_get_a_hint(api_node: Any) -> None:
     access = Access(Security(allowed_hosts=("raft.example",)), names=frozenset({"n1.example"}))
     async with api_node(access=access) as node:
         for path in ("/livez", "/readyz", "/metrics"):
@@ -392,7 +392,7 @@ async def test_with_a_token_any_host_will_do_but_no_other_origin(api_node: Any, 
 
 
 @pytest.mark.claim("threat-T13")
-async def test_admin_actions_are_written_down_done_or_refused_and_nothing_else(
+async def test_only_admin_requests_are_audited_whether_they_succeed_or_not(
     api_node: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, logger="raftkit.audit")
@@ -414,7 +414,7 @@ async def test_admin_actions_are_written_down_done_or_refused_and_nothing_else(
 # --- The file -------------------------------------------------------------------------------------------------------
 
 
-def test_hosts_are_read_from_headers_without_trust() -> None:
+def test_a_malformed_host_header_yields_no_host() -> None:
     assert host_of("[::1]:80") == "::1"
     assert host_of("[::1") == ""
     assert host_of("A.b:99") == "a.b"

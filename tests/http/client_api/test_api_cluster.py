@@ -70,7 +70,7 @@ async def test_members_are_added_changed_and_removed(api_node: Any) -> None:
     ]
 
 
-async def test_leadership_is_handed_over_and_a_snapshot_triggered(api_node: Any) -> None:
+async def test_leadership_is_transferred_and_a_snapshot_triggered(api_node: Any) -> None:
     json_type = {"Content-Type": "application/json"}
     async with api_node() as node:
         _, given = await node.ask("POST", "/v1/leader/transfer", json={"to": "n1"})
@@ -135,7 +135,7 @@ async def test_metrics_are_served_even_when_the_node_does_not_answer(api_node: A
             assert "raftkit_http_requests_total" in await response.text()
 
 
-async def test_two_nodes_of_one_process_count_for_themselves(api_node: Any, fake_raft: Any) -> None:
+async def test_two_nodes_in_one_process_have_separate_metrics(api_node: Any, fake_raft: Any) -> None:
     async with api_node() as one, api_node(fake_raft("n2")) as two:
         await one.ask("PUT", "/v1/kv/k", data=b"v")
         async with two.http.get(f"{two.url}/metrics") as response:
@@ -161,8 +161,8 @@ async def test_a_node_that_does_not_lead_says_so_in_its_metrics(api_node: Any, r
 
 
 @pytest.mark.parametrize("field", ["peer", "client"])
-async def test_members_are_not_set_to_addresses_that_would_not_be_taken(field: str, api_node: Any) -> None:
-    """The request said where they are, the answer was 200, and they were somewhere else."""
+async def test_setting_members_refuses_a_changed_address(field: str, api_node: Any) -> None:
+    """The request said where they are, the response was 200, and they were somewhere else."""
     there = "http://127.0.0.1:1"
     async with api_node() as node:
         members = {"n1": {"peer": there, field: "http://127.0.0.1:2"}, "n2": {"peer": "http://127.0.0.1:3"}}

@@ -275,7 +275,7 @@ async def test_a_change_that_outlives_its_deadline_is_an_unknown_outcome_and_a_r
         node.raft.hold.set()
 
 
-async def test_a_client_that_goes_away_does_not_stop_its_change_half_way(api_node: Any) -> None:
+async def test_a_change_completes_after_its_client_disconnects(api_node: Any) -> None:
     async with api_node() as node:
         node.raft.hold = asyncio.Event()
         body = b'{"voters":["n1"]}'

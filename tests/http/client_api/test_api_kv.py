@@ -277,7 +277,7 @@ async def test_keys_of_control_characters_count_as_what_they_are_in_json(api_nod
             assert (await response.json())["data"]["more"]
 
 
-async def test_many_lists_at_once_leave_turns_of_the_loop_to_others(api_node: Any) -> None:
+async def test_concurrent_lists_do_not_block_the_event_loop(api_node: Any) -> None:
     """However many are asked for, one turn deals with a part of one list."""
     lists, keys = 40, 500
     async with api_node() as node:

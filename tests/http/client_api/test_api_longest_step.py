@@ -1,4 +1,4 @@
-"""The loop is never held: the longest step of a node's event loop under each route, in CPU time.
+"""No route blocks the event loop: measures the longest step under each route, in CPU time.
 
 The clients run in another thread, with an event loop of their own.
 """
@@ -127,7 +127,7 @@ def measured(monkeypatch: pytest.MonkeyPatch) -> Iterator[Steps]:
 
 
 async def ask_all(url: str, method: str, path: str, request: Request) -> None:
-    """Send a request ``AT_ONCE`` times side by side, and read the answers."""
+    """Send a request ``AT_ONCE`` times side by side, and read the responses."""
     request = {"path": path} | request
     target, events, frames = url + request.pop("path"), request.pop("events", 0), request.pop("frames", [])
 
@@ -168,7 +168,7 @@ def test_every_route_is_measured_or_constant() -> None:
     assert not GROWING.keys() & CONSTANT
 
 
-async def test_no_route_holds_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_route_blocks_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     if not isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop):
         pytest.skip("another event loop does not tell its steps")
     async with memory_cluster(1, clock=SystemClock()) as cluster:

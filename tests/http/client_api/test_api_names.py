@@ -21,7 +21,7 @@ async def test_a_path_that_is_escaped_more_than_it_must_be_names_the_same_key(pa
         assert list(node.raft.data) == ["a b"]
 
 
-async def test_the_word_behind_a_key_may_be_escaped_too(api_node: Any) -> None:
+async def test_the_cas_suffix_of_a_path_may_be_escaped(api_node: Any) -> None:
     async with api_node() as node:
         status, _ = await node.ask("POST", "/v1/%6bv/x/%63as", json={"expected": None, "value": "v"})
         assert (status, list(node.raft.data)) == (200, ["x"])
@@ -64,7 +64,7 @@ async def test_a_header_that_is_given_twice_is_refused(
         assert not node.raft.data
 
 
-async def test_a_place_to_begin_that_is_given_twice_is_refused(api_node: Any) -> None:
+async def test_a_duplicate_last_event_id_is_refused(api_node: Any) -> None:
     async with api_node() as node:
         headers = [("Last-Event-ID", "1"), ("Last-Event-ID", "2")]
         status, answer = await node.ask("GET", "/v1/watch", headers=headers)
@@ -72,9 +72,7 @@ async def test_a_place_to_begin_that_is_given_twice_is_refused(api_node: Any) ->
 
 
 @pytest.mark.parametrize("path", ["/", "/nope", "/v2/kv/a", "/metric", "/v1/nope"])
-async def test_every_path_that_is_not_there_is_answered_as_an_error_that_says_where_to_look(
-    path: str, api_node: Any
-) -> None:
+async def test_an_unknown_path_is_an_error_with_a_hint(path: str, api_node: Any) -> None:
     async with api_node() as node:
         status, answer = await node.ask("GET", path)
     assert (status, answer["schema"], answer["error"]["code"]) == (404, "raftkit.error/1", "NOT_FOUND")
@@ -85,7 +83,7 @@ async def test_every_path_that_is_not_there_is_answered_as_an_error_that_says_wh
     ("method", "path", "offered"),
     [("PATCH", "/v1/kv/k", "DELETE, GET, PUT"), ("POST", "/livez", "GET"), ("PUT", "/v1/members", "GET, POST")],
 )
-async def test_another_method_is_refused_with_those_there_are(
+async def test_a_wrong_method_is_refused_with_the_allowed_methods(
     method: str, path: str, offered: str, api_node: Any
 ) -> None:
     async with api_node() as node, node.http.request(method, node.url + path) as response:

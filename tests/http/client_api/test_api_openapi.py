@@ -146,7 +146,7 @@ def test_every_route_says_its_role_and_every_operation_has_an_id_of_its_own() ->
     assert len(ids) == len(set(ids))
 
 
-def test_every_reference_leads_somewhere_and_nothing_is_left_over() -> None:
+def test_every_schema_reference_resolves_and_no_schema_is_unused() -> None:
     text = msgspec.json.encode(DOCUMENT).decode()
     used = set(re.findall(r'"#/components/schemas/(\w+)"', text))
     assert used == set(DOCUMENT["components"]["schemas"])
@@ -239,7 +239,7 @@ async def test_preconditions_as_headers(
             assert response.status == 200
 
 
-async def test_any_revision_is_still_one_when_another_write_comes_between(api_node: Any, prepared: Any) -> None:
+async def test_if_match_star_succeeds_after_a_concurrent_write(api_node: Any, prepared: Any) -> None:
     raft = await prepared()
     write, others = raft.write, [Put("greeting", b"other"), Put("greeting", b"another"), Delete("greeting")]
 
@@ -274,7 +274,7 @@ async def test_members_are_promoted_and_set_from_any_node(api_node: Any, prepare
         assert voters == ["n1", "n5"]
 
 
-async def test_it_is_served(api_node: Any) -> None:
+async def test_the_openapi_document_is_served(api_node: Any) -> None:
     async with api_node() as node:
         status, found = await node.ask("GET", "/openapi.json")
         assert (status, found) == (200, DOCUMENT)

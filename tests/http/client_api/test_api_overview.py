@@ -11,7 +11,9 @@ from raftkit_core.types.membership import Membership, Node
 from raftkit_http.routes.ui import page
 
 
-async def test_the_cluster_is_every_member_and_a_verdict_with_the_next_step(api_node: Any, fake_raft: Any) -> None:
+async def test_the_cluster_route_returns_every_member_a_verdict_and_the_next_step(
+    api_node: Any, fake_raft: Any
+) -> None:
     raft = fake_raft()
     nodes = {name: Node(f"http://127.0.0.1:{port}") for port, name in enumerate(("n1", "n2", "n3"), 1)}
     raft.membership = Membership.of([list(nodes)], nodes)
@@ -33,7 +35,7 @@ async def test_the_cluster_is_every_member_and_a_verdict_with_the_next_step(api_
         assert data["nodes"][1]["lag_entries"] == 2
 
 
-async def test_only_newer_events_come_and_nonsense_is_refused(api_node: Any) -> None:
+async def test_events_are_filtered_by_number_and_an_invalid_filter_is_refused(api_node: Any) -> None:
     async with api_node() as node:
         _, document = await node.ask("GET", "/v1/cluster?events_after=n1:2")
         assert [event["number"] for event in document["data"]["nodes"][0]["events"]] == [3]

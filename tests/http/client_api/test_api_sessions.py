@@ -67,7 +67,7 @@ async def test_a_session_is_opened_kept_alive_and_closed() -> None:
         assert (status, error["code"], error["outcome"]) == (409, "SESSION_EXPIRED", "not_applied")
 
 
-async def test_every_way_to_write_takes_a_session_and_repeats_nothing() -> None:
+async def test_every_write_route_deduplicates_retries_within_a_session() -> None:
     async with served() as node:
         session = await node.opened()
         encoded = pack(Put("f", b"v"))
@@ -93,7 +93,7 @@ async def test_every_way_to_write_takes_a_session_and_repeats_nothing() -> None:
         assert [item["key"] for item in keys] == ["a", "b", "c", "f"]
 
 
-async def test_refusals_say_what_became_of_the_write() -> None:
+async def test_session_refusals_report_the_outcome_of_the_write() -> None:
     async with served() as node:
         session = await node.opened()
 
@@ -131,7 +131,7 @@ async def test_refusals_say_what_became_of_the_write() -> None:
         {"Raftkit-Session": "S", "Raftkit-Serial": "2", "Raftkit-Acknowledged-Floor": "2"},
     ],
 )
-async def test_headers_that_are_no_session_are_refused_before_the_log(given: dict[str, str]) -> None:
+async def test_invalid_session_headers_are_refused_before_the_log(given: dict[str, str]) -> None:
     async with served() as node:
         session = await node.opened()
         before = node.raft.metrics().value.last_log_index
@@ -155,7 +155,7 @@ async def test_headers_that_are_no_session_are_refused_before_the_log(given: dic
         {"session": None, "serial": 1},
     ],
 )
-async def test_bodies_that_are_no_session_are_refused_before_the_log(fields: dict[str, Any]) -> None:
+async def test_invalid_session_fields_are_refused_before_the_log(fields: dict[str, Any]) -> None:
     async with served() as node:
         session = await node.opened()
         body = {name: session if value == "S" else value for name, value in fields.items()}
@@ -220,7 +220,7 @@ async def test_a_body_that_is_no_list_of_writes_is_refused_and_the_connection_go
 
 
 @pytest.mark.parametrize("consistency", ["linearizable", "lease", "stale"])
-async def test_a_frame_carries_many_reads_for_one_round(consistency: str) -> None:
+async def test_the_reads_of_one_frame_share_one_read_position(consistency: str) -> None:
     async with served() as node, node.http.ws_connect(f"{node.url}/v1/ws") as socket:
         for key in ("a", "b"):
             await node.raft.write(Put(key, key.encode()))
@@ -230,7 +230,7 @@ async def test_a_frame_carries_many_reads_for_one_round(consistency: str) -> Non
         assert [None if item is None else item["value"] for item in items] == ["b", None, "a", "a"]
 
 
-async def test_reads_of_one_frame_have_a_bound_on_their_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_response_to_the_reads_of_one_frame_has_a_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kv_api, "MAX_LIST_BYTES", 100)
     async with served() as node, node.http.ws_connect(f"{node.url}/v1/ws") as socket:
         await node.raft.write(Put("a", b"x" * 60))

@@ -213,7 +213,7 @@ async def test_a_result_that_cannot_be_encoded_is_answered_with_an_error(
     assert "cannot be encoded" in caplog.text
 
 
-async def test_a_client_that_does_not_read_costs_one_answer_and_not_a_window_of_them(api_node: Any) -> None:
+async def test_a_client_that_does_not_read_holds_only_one_response_in_memory(api_node: Any) -> None:
     size, count = 1024 * 1024, 60
     async with api_node() as node, node.http.ws_connect(f"{node.url}/v1/ws", max_msg_size=0) as socket:
         await node.raft.write(Put("big", b"v" * size))
@@ -233,7 +233,7 @@ async def test_a_client_that_does_not_read_costs_one_answer_and_not_a_window_of_
                 await asyncio.sleep(0)
 
 
-async def test_reads_are_refused_while_too_many_answers_wait_for_other_clients(api_node: Any) -> None:
+async def test_reads_are_refused_while_other_clients_leave_too_many_responses_unread(api_node: Any) -> None:
     async with (
         api_node(limits=ApiLimits(max_unsent_bytes=1000)) as node,
         node.http.ws_connect(f"{node.url}/v1/ws") as socket,
@@ -242,6 +242,6 @@ async def test_reads_are_refused_while_too_many_answers_wait_for_other_clients(a
         await socket.send_bytes(pack([1, "reads", ["stale", ["k"]]]))
         number, ok, error = await receive(socket)
         assert (number, ok, error["code"], error["outcome"]) == (1, False, "OVERLOADED", "not_applied")
-        node.api.unsent.leave("127.0.0.1", 1001)
+        node.api.unsent.release("127.0.0.1", 1001)
         await socket.send_bytes(pack([2, "reads", ["stale", ["k"]]]))
         assert await receive(socket) == [2, True, [None]]

@@ -46,7 +46,7 @@ async def no_watches(node: Any) -> None:
     raise AssertionError("a watch is still held")
 
 
-async def test_changes_come_as_events_behind_the_revision_it_begins_with(api_node: Any) -> None:
+async def test_changes_after_the_start_revision_arrive_as_events(api_node: Any) -> None:
     async with api_node() as node:
         await node.raft.write(Put("a/1", b"one"))
         await node.raft.write(Put("b", b"other"))
@@ -64,7 +64,7 @@ async def test_changes_come_as_events_behind_the_revision_it_begins_with(api_nod
             ]
 
 
-async def test_a_browser_that_comes_back_goes_on_behind_its_last_event(api_node: Any) -> None:
+async def test_a_reconnecting_browser_resumes_after_its_last_event(api_node: Any) -> None:
     async with api_node() as node:
         for number in (1, 2, 3):
             await node.raft.write(Put(str(number), b""))
@@ -109,7 +109,7 @@ async def test_a_watch_that_cannot_go_on_says_why(api_node: Any) -> None:
         assert (name, error["code"]) == ("end", "STOPPED")
 
 
-async def test_a_reader_that_does_not_read_is_cut_off_and_holds_no_place(api_node: Any, fake_raft: Any) -> None:
+async def test_a_watcher_that_does_not_read_is_disconnected_and_frees_its_slot(api_node: Any, fake_raft: Any) -> None:
     limits = ApiLimits(watch_write_seconds=0.2, max_watches=1)
     raft = fake_raft()
     raft.changes = ChangeRing(max_bytes=64 * 1024 * 1024)
@@ -138,7 +138,7 @@ async def test_a_reader_that_goes_away_is_noticed_without_a_change(api_node: Any
         assert node.raft.changes._waiters == []
 
 
-async def test_an_event_source_goes_on_behind_what_is_no_longer_kept(api_node: Any) -> None:
+async def test_an_event_source_resumes_after_compacted_revisions(api_node: Any) -> None:
     """Any status but 200 would end it for good. It comes back with the id of the last event."""
     accepts = {"Accept": "text/event-stream"}
     async with api_node() as node:
@@ -158,7 +158,7 @@ async def test_an_event_source_goes_on_behind_what_is_no_longer_kept(api_node: A
             assert [name for name, _ in await some(response, 2)] == ["progress", "put"]
 
 
-async def test_an_event_source_comes_back_to_a_node_that_restarts_but_not_after_a_mistake(api_node: Any) -> None:
+async def test_an_event_source_reconnects_after_a_restart_but_not_after_a_bad_request(api_node: Any) -> None:
     accepts = {"Accept": "text/event-stream"}
     async with api_node() as node:
         async with node.http.get(f"{node.url}/v1/watch?from_revision=x", headers=accepts) as response:
@@ -189,7 +189,7 @@ async def next_of(stream: AsyncIterator[KvEvent]) -> KvEvent:
         return await anext(stream)
 
 
-async def test_the_client_goes_on_at_another_node_behind_what_it_has_seen(api_node: Any, fake_raft: Any) -> None:
+async def test_the_client_resumes_at_another_node_after_its_last_revision(api_node: Any, fake_raft: Any) -> None:
     one, two = fake_raft("n1"), fake_raft("n2")
     for number in range(6):
         await one.write(Put(str(number), b"v"))
@@ -210,7 +210,7 @@ async def test_the_client_goes_on_at_another_node_behind_what_it_has_seen(api_no
         assert last == KvEvent(key="0", value=None, revision=7, previous_revision=1)
 
 
-async def test_the_client_leaves_a_node_that_no_longer_keeps_it_for_one_that_does(
+async def test_the_client_switches_from_a_compacted_node_to_one_with_the_revision(
     api_node: Any, fake_raft: Any
 ) -> None:
     one, two = fake_raft("n1"), fake_raft("n2")

@@ -53,7 +53,7 @@ async def test_half_a_header_does_not_hold_a_connection(monkeypatch: pytest.Monk
         writer.close()
 
 
-async def test_half_a_header_in_the_turn_of_the_connection_has_the_deadline_too(
+async def test_a_partial_header_sent_right_at_the_accept_has_the_deadline_too(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """TLS, and loops other than asyncio's, hand over the first bytes before aiohttp waits for a request."""
@@ -181,8 +181,8 @@ async def test_a_client_that_does_not_read_its_answer_is_dropped(
 
 @pytest.mark.claim("threat-N13")
 @pytest.mark.parametrize("rate", [0, 200_000, 4_000_000])
-async def test_an_answer_is_taken_at_a_minimum_rate(monkeypatch: pytest.MonkeyPatch, rate: int) -> None:
-    """Some bytes now and then are progress, and hold a large answer in memory for a day."""
+async def test_a_response_must_be_read_at_a_minimum_rate(monkeypatch: pytest.MonkeyPatch, rate: int) -> None:
+    """Some bytes now and then are progress, and hold a large response in memory for a day."""
     monkeypatch.setattr(listener_module, "SWEEP_INTERVAL", 0.02)
     monkeypatch.setattr(listener_module, "STALL_DEADLINE", 0.6)
     monkeypatch.setattr(listener_module, "ANSWER_RATE_MIN", 1_000_000)

@@ -48,7 +48,9 @@ async def test_a_snapshot_arrives_whole_and_resumes_after_a_broken_stream() -> N
         assert bytes(p.service.snapshot_bytes["ab-1"]) == source.content
 
 
-async def test_a_long_installation_is_progress_and_a_stuck_stream_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_slow_installation_counts_as_progress_but_a_stalled_stream_does_not(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(snapshots, "KEEPALIVE_INTERVAL", 0.02)
     async with pair() as p:
         request, source = snapshot(MIB)
@@ -87,7 +89,7 @@ async def test_heartbeats_pass_while_a_snapshot_streams() -> None:
         assert beats >= 5
 
 
-def test_snapshots_share_one_pace() -> None:
+def test_snapshots_share_one_rate_limit() -> None:
     pace = snapshots.Pace(10)
     assert [pace.delay(20, 100.0), pace.delay(20, 100.0), pace.delay(10, 103.0), pace.delay(10, 200.0)] == [0, 2, 1, 0]
     assert snapshots.Pace(None).delay(2**40, 0.0) == 0

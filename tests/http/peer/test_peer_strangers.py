@@ -145,7 +145,7 @@ async def test_an_invalid_frame_length_closes_the_connection() -> None:
 
 
 @pytest.mark.claim("threat-T6")
-async def test_a_stranger_cannot_make_a_node_hold_a_large_frame() -> None:
+async def test_an_unauthenticated_caller_cannot_make_a_node_buffer_a_large_frame() -> None:
     """Until it has said hello, a data connection takes no more than a control connection does."""
     async with pair() as p, raw_peer(p, "data") as raw:
         raw.writer.write((peers.CONTROL_FRAME_BYTES + 1).to_bytes(4, "big"))
@@ -159,7 +159,7 @@ async def test_a_stranger_cannot_make_a_node_hold_a_large_frame() -> None:
 
 
 @pytest.mark.claim("threat-T9")
-async def test_a_stranger_that_is_called_cannot_make_the_caller_hold_a_large_frame() -> None:
+async def test_an_unauthenticated_server_cannot_make_the_caller_buffer_a_large_frame() -> None:
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(frames.SWITCHING)
@@ -200,7 +200,7 @@ async def test_a_frame_that_never_becomes_whole_ends_its_connection(monkeypatch:
         assert p.endpoint.refused_frames == 1
 
 
-async def test_whole_frames_in_pieces_outlive_the_deadline_of_one(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_frame_deadline_applies_to_each_frame_separately(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(frames, "FRAME_DEADLINE", 0.4)
     async with pair() as p, raw_peer(p, "control") as raw:
         await greet(raw, p)
@@ -216,7 +216,7 @@ async def test_whole_frames_in_pieces_outlive_the_deadline_of_one(monkeypatch: p
 
 
 @pytest.mark.claim("threat-T7")
-async def test_connections_that_said_no_hello_make_room_for_one_that_does(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connections_without_a_hello_are_evicted_for_one_with_a_hello(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "CONNECTIONS_MAX", 3)
     async with pair() as p, raw_peer(p, "control") as known:
         await greet(known, p)
@@ -228,7 +228,7 @@ async def test_connections_that_said_no_hello_make_room_for_one_that_does(monkey
 
 @pytest.mark.claim("threat-T7")
 @pytest.mark.parametrize("lane", ["control", "data"])
-async def test_the_oldest_connections_of_one_peer_make_room_for_its_newest(lane: str) -> None:
+async def test_the_oldest_connections_of_one_peer_are_evicted_for_its_newest(lane: str) -> None:
     """A node uses one connection of each kind: who opens many under its name holds no more than a few."""
     async with pair() as p, AsyncExitStack() as stack:
         await p.net.heartbeat(BEAT, AMPLE)

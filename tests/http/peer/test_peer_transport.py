@@ -1,4 +1,4 @@
-"""Peers over HTTP keep the clauses T1 to T5 on real sockets."""
+"""The HTTP transport keeps the contract of ``RaftNetwork`` (its clauses T1 to T5) on real sockets."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ async def test_pipelined_appends_arrive_in_order_also_those_made_before_the_conn
         assert arrived == list(range(500))
 
 
-async def test_answers_come_as_they_complete_not_in_the_order_of_requests() -> None:
+async def test_responses_are_sent_in_order_of_completion() -> None:
     async with pair() as p:
         gates = [asyncio.get_running_loop().create_future() for _ in range(3)]
         p.service.reactions["append_entries"] = lambda request: gates[request.entries[0].index]
@@ -109,7 +109,7 @@ async def test_a_refused_hello_is_unreachable_for_calls_and_typed_for_hello() ->
         assert p.service.count("append_entries") == 0
 
 
-async def test_a_group_that_is_not_served_here_is_refused_with_words() -> None:
+async def test_a_group_that_is_not_served_here_is_refused_with_a_message() -> None:
     async with pair() as p:
         stranger = RecordingService("n1", group="g2")
         net = p.source.connect("n2", p.target.advertised(), stranger)
@@ -143,7 +143,7 @@ async def test_a_peer_that_never_answers_times_out_and_the_silent_connection_is_
 
 @pytest.mark.parametrize("kind", ["forward", "read_index"])
 async def test_a_call_that_times_out_does_not_affect_others(kind: str) -> None:
-    """Its leader may have no quorum, and answers nobody for a while: the connection is well."""
+    """Its leader may have no quorum, and responses nobody for a while: the connection is well."""
     async with pair() as p:
         gates: list[asyncio.Future[Any]] = []
 

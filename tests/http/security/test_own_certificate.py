@@ -169,13 +169,13 @@ def test_of_two_cas_with_one_name_the_issuer_counts(tmp_path: Path) -> None:
         assert read_expiry(tmp_path / "n1.pem", tmp_path / "ca.pem") == expected
 
 
-def test_an_expired_certificate_gives_way_to_any_other(issue: Issue) -> None:
+def test_an_expired_certificate_is_replaced_by_any_new_one(issue: Issue) -> None:
     tls = TlsContexts(issue(ends_in_days=-1), "127.0.0.1")
     issue(usages=(Usage.SERVER_AUTH,))
     assert tls.refresh()
 
 
-def test_a_certificate_that_only_clients_see_needs_no_second_role(
+def test_a_certificate_for_clients_only_needs_no_client_auth_usage(
     issue: Issue, caplog: pytest.LogCaptureFixture
 ) -> None:
     security = issue(usages=(Usage.SERVER_AUTH,), host="10.9.8.7")

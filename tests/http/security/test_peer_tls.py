@@ -151,7 +151,7 @@ async def test_a_caller_without_a_certificate_is_refused_on_a_shared_listener_an
 
 
 @pytest.mark.claim("threat-T2")
-async def test_who_is_no_member_is_refused_and_who_was_removed_gets_no_votes(authority: Any) -> None:
+async def test_non_members_are_refused_and_removed_nodes_get_no_votes(authority: Any) -> None:
     async with pair(authority.node("n1"), authority.node("n2")) as p:
         await p.net.heartbeat(BEAT, 5)
         p.service.shut_out.add("n1")
@@ -164,7 +164,7 @@ async def test_who_is_no_member_is_refused_and_who_was_removed_gets_no_votes(aut
 
 
 @pytest.mark.claim("threat-T2")
-async def test_who_was_removed_neither_writes_nor_reads_over_a_connection_it_still_has(authority: Any) -> None:
+async def test_a_removed_node_cannot_write_or_read_over_an_open_connection(authority: Any) -> None:
     async with pair(authority.node("n1"), authority.node("n2")) as p:
         await p.net.heartbeat(BEAT, 5)
         assert (await p.net.forward(ForwardRequest("write", b"1", 5000), 5)).body == b"1"
@@ -179,7 +179,7 @@ async def test_who_was_removed_neither_writes_nor_reads_over_a_connection_it_sti
 
 
 @pytest.mark.claim("threat-T2")
-async def test_who_was_removed_cannot_depose_over_a_connection_it_still_has(authority: Any) -> None:
+async def test_a_removed_node_cannot_depose_the_leader_over_an_open_connection(authority: Any) -> None:
     """What it began as leader it may end, a new leadership it may not claim."""
     entry = Entry(LogId(LEADER, 0), 0, NORMAL, b"x")
     async with pair(authority.node("n1"), authority.node("n2")) as p:
@@ -202,7 +202,7 @@ async def test_who_was_removed_cannot_depose_over_a_connection_it_still_has(auth
 
 
 @pytest.mark.claim("threat-T2")
-def test_a_certificate_that_names_its_node_speaks_for_no_host_of_that_name() -> None:
+def test_a_node_uri_in_a_certificate_overrides_its_dns_names() -> None:
     """Hosts are often named like nodes, and ``raftkit certs dev --host`` gives every certificate all of them."""
     names = (("URI", "raftkit:node:n1"), ("DNS", "n1"), ("DNS", "n2"), ("DNS", "localhost"))
     assert certified_ids({"subjectAltName": names}) == {"n1"}
@@ -210,7 +210,7 @@ def test_a_certificate_that_names_its_node_speaks_for_no_host_of_that_name() -> 
 
 
 @pytest.mark.claim("threat-T2")
-async def test_a_resumed_session_of_tls_1_2_is_no_proof(authority: Any) -> None:
+async def test_a_resumed_tls_1_2_session_does_not_authenticate_a_peer(authority: Any) -> None:
     """Its certificate is not looked at again, and may have been taken out of trust since."""
     n1 = authority.node("n1")
     context = ssl.create_default_context(cafile=authority.ca_file)

@@ -17,7 +17,7 @@ from echo_server import AMPLE, HEAD, exchange, listening, opened
 from peer_pairs import until
 
 from raftkit_core.util.checkpoint import checkpoint
-from raftkit_http.server import connection_limits as places
+from raftkit_http.server import connection_limits as slots
 from raftkit_http.server import descriptors
 from raftkit_http.server import listener as listener_module
 from raftkit_http.server.descriptors import connections_allowed
@@ -29,12 +29,12 @@ async def test_a_connection_beyond_the_limit_closes_an_idle_one_but_never_a_peer
     monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
     monkeypatch.setattr(listener_module, limit, 3)
-    monkeypatch.setattr(places, "IDLE_SECONDS", 0.0)
+    monkeypatch.setattr(slots, "IDLE_SECONDS", 0.0)
     async with listening() as server, AsyncExitStack() as stack:
         assert server.listener is not None
         first = await opened(server, stack)
         await until(lambda: server.listener and server.listener.connections == 1)
-        for accepted in server.listener._places.connections():
+        for accepted in server.listener._slots.connections():
             accepted.handler.is_peer = True
         second = await opened(server, stack)
         await opened(server, stack)
@@ -122,7 +122,7 @@ async def test_a_connection_dropped_before_its_task_begins_is_closed() -> None:
         assert listener is not None
         here, there = socket.socketpair()
         listener._arrived(there, "10.0.0.9")
-        (accepted,) = listener._places.connections()
+        (accepted,) = listener._slots.connections()
         accepted.drop()
         await asyncio.sleep(0.01)
         assert there.fileno() == -1
@@ -130,7 +130,7 @@ async def test_a_connection_dropped_before_its_task_begins_is_closed() -> None:
         here.close()
 
 
-async def test_a_loop_without_readers_accepts_in_its_own_way(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connections_are_accepted_on_a_loop_without_add_reader(monkeypatch: pytest.MonkeyPatch) -> None:
     loop = asyncio.get_running_loop()
 
     class WithoutReaders:
@@ -175,7 +175,7 @@ async def test_without_file_descriptors_a_client_connection_is_closed_and_never_
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(listener_module, "ACCEPT_PAUSE", 0.01)
-    monkeypatch.setattr(places, "IDLE_SECONDS", 0.0)
+    monkeypatch.setattr(slots, "IDLE_SECONDS", 0.0)
     accept = listener_module.next_connection
     refusals: list[int] = []
 
@@ -190,12 +190,12 @@ async def test_without_file_descriptors_a_client_connection_is_closed_and_never_
         for _ in range(3):
             await opened(server, stack)
         await until(lambda: server.listener and server.listener.connections == 3)
-        peer, *_ = server.listener._places.connections()
+        peer, *_ = server.listener._slots.connections()
         peer.handler.is_peer = True
         refusals.append(errno.EMFILE)
         await opened(server, stack)  # what was waiting for a connection gets this one, the next is refused
         await until(lambda: server.listener and server.listener.dropped == 1)
-        assert peer in server.listener._places.connections()
+        assert peer in server.listener._slots.connections()
 
 
 async def test_new_connections_do_not_wait_behind_long_work() -> None:

@@ -1,11 +1,16 @@
-"""The client API of a node: JSON under ``/v1``, MessagePack over ``/v1/ws``, ``/livez``, ``/readyz`` and ``/metrics``.
+"""What all requests of the client API share. The routes and their handlers are in :mod:`raftkit_http.routes`.
 
-- ``routes`` is the table of routes, and adds them to a node's server; ``openapi`` describes them
-- ``guard`` deadlines, limits and error translation around every handler
-- ``schema`` bodies and answers · ``decode`` reads and checks requests · ``envelope`` writes answers and errors
-- ``kv``, ``write``, ``cluster``, ``health``, ``socket`` … the handlers · ``metrics`` the Prometheus collector
+A request passes through these modules in order:
 
-Nothing here decides anything about consensus: every handler calls a method of ``Raft``.
+- ``groups`` selects the API of the request's Raft group.
+- ``middleware`` authorises the request with :mod:`raftkit_http.server.access`, applies the limits (``byte_budget``)
+  and the deadline (``timeouts``), and calls the handler.
+- ``decode`` reads and checks the path, the query and the body for the handler.
+- ``envelope`` encodes the result or the error, ``redact`` hides details from callers that are not admins, and
+  ``sending`` sends large responses.
+
+Besides, ``metrics`` collects ``/metrics``, ``openapi`` builds ``/openapi.json``, and ``starting`` serves probes while a
+node starts. Nothing here decides anything about consensus: every handler calls a method of ``Raft``.
 """
 
 from __future__ import annotations
@@ -21,7 +26,7 @@ __all__ = ["ClientApi", "attach"]
 
 
 def __getattr__(name: str) -> object:
-    # Imported on first use: clients need only `schema`, and must not pay for the server.
+    # Imported on first use: clients must not pay for loading the server.
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module("raftkit_http.routes.table"), name)

@@ -1,4 +1,4 @@
-"""Bounds what clients occupy in a node's memory, in bytes: all together, and those of one address."""
+"""Limits the bytes that client requests occupy in a node's memory, in total and for each client address."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from raftkit_core.errors import Overloaded
 from raftkit_core.util.checkpoint import checkpoint
 
 REFUSAL_SHARE = 1 / 16
-"""What a refused request takes of a turn of the event loop."""
+"""The share of an event loop iteration that one refused request counts for."""
 
 
 class _Waiting(NamedTuple):
     size: int
-    turn: asyncio.Future[None]
+    admitted: asyncio.Future[None]
 
 
 class ByteBudget:
-    """Bytes that may be occupied at once; one address gets at most three quarters.
+    """A limit on the bytes in use at one time. One address gets at most three quarters of it.
 
-    Requests that do not fit wait for a moment, in order; addresses take turns. An empty room takes a request of any
-    size.
+    Requests that do not fit wait briefly: in order within an address, and round-robin between addresses. While nothing
+    is in use, a request of any size fits.
     """
 
     def __init__(self, total_bytes: int, purpose: str) -> None:
@@ -35,14 +35,14 @@ class ByteBudget:
         self._waiting: OrderedDict[str, deque[_Waiting]] = OrderedDict()
 
     def take(self, host: str, size: int) -> bool:
-        """Occupy ``size`` bytes if they fit now, also before those that wait; return whether they did."""
+        """Occupy ``size`` bytes if they fit now, even ahead of waiting requests. Returns whether they fitted."""
         if not self._fits(host, size):
             return False
         self.occupy(host, size)
         return True
 
     def take_next(self, host: str, size: int) -> bool:
-        """As :meth:`take`, but not before those that wait. If it returns False, :meth:`wait`."""
+        """Like :meth:`take`, but never ahead of waiting requests. If it returns False, call :meth:`wait`."""
         return not self._waiting and self.take(host, size)
 
     def occupy(self, host: str, size: int) -> None:
@@ -50,68 +50,69 @@ class ByteBudget:
         self.used_bytes += size
         self._used_by[host] = self._used_by.get(host, 0) + size
 
-    def leave(self, host: str, size: int) -> None:
-        """Give back what was occupied by any of these methods."""
+    def release(self, host: str, size: int) -> None:
+        """Release bytes that any method of this class has occupied, and admit waiting requests."""
         self.used_bytes -= size
         left = self._used_by.pop(host, size) - size
         if left:
             self._used_by[host] = left
         if self._waiting:
-            self._let_in()
+            self._admit_waiting()
 
     @property
     def is_crowded(self) -> bool:
-        """Whether more than half of it is occupied."""
+        """Whether more than half of the budget is in use."""
         return self.used_bytes > self._total_bytes // 2
 
     def is_full_for(self, host: str) -> bool:
-        """Whether more than the limit is occupied, by all or by ``host``."""
+        """Whether the total is above the limit, or ``host`` is above its share."""
         return self.used_bytes > self._total_bytes or self._used_by.get(host, 0) > self._share_bytes
 
-    async def wait(self, host: str, size: int, patience: float) -> None:
-        """Wait for ``size`` bytes and occupy them. Raises: Overloaded if they are not free in ``patience`` seconds."""
-        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting.setdefault(host, deque()).append(_Waiting(size, turn))
-        self._let_in()
+    async def wait(self, host: str, size: int, timeout: float) -> None:
+        """Wait for ``size`` bytes and occupy them. Raises: Overloaded if they are not free after ``timeout``
+        seconds."""
+        admitted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting.setdefault(host, deque()).append(_Waiting(size, admitted))
+        self._admit_waiting()
         try:
-            await asyncio.wait([turn], timeout=patience)
+            await asyncio.wait([admitted], timeout=timeout)
         except asyncio.CancelledError:
-            if turn.done():
-                self.leave(host, size)
+            if admitted.done():
+                self.release(host, size)
             raise
         finally:
-            if not turn.done():
-                turn.cancel()
-                self._let_in()  # the next one may fit
-        if turn.cancelled():
-            await checkpoint(REFUSAL_SHARE)  # those that came together give up together
+            if not admitted.done():
+                admitted.cancel()
+                self._admit_waiting()  # the next one may fit
+        if admitted.cancelled():
+            await checkpoint(REFUSAL_SHARE)  # many requests may time out in the same iteration
             raise Overloaded(
                 f"{self.used_bytes} bytes are {self._purpose}; the limit is {self._total_bytes}, and three quarters of"
                 " it for one address",
                 hint="wait for earlier requests before sending more",
             )
 
-    def _let_in(self) -> None:
-        """Give places to those that wait, one address after the other."""
-        passed_over = 0
-        while passed_over < len(self._waiting):
+    def _admit_waiting(self) -> None:
+        """Admit waiting requests that fit, round-robin between addresses."""
+        skipped = 0
+        while skipped < len(self._waiting):
             host, queue = next(iter(self._waiting.items()))
-            while queue and queue[0].turn.done():
-                queue.popleft()  # has given up
+            while queue and queue[0].admitted.done():
+                queue.popleft()  # it timed out or was cancelled
             if not queue:
                 del self._waiting[host]
                 continue
-            size, turn = queue[0]
+            size, admitted = queue[0]
             if self.used_bytes and self.used_bytes + size > self._total_bytes:
-                return  # nobody overtakes it, else a large request would wait for ever
+                return  # no request may overtake it, or a large one would starve
             self._waiting.move_to_end(host)
             if self._fits(host, size):
                 queue.popleft()
                 self.occupy(host, size)
-                turn.set_result(None)
-                passed_over = 0
+                admitted.set_result(None)
+                skipped = 0
             else:
-                passed_over += 1
+                skipped += 1
 
     def _fits(self, host: str, size: int) -> bool:
         if not self.used_bytes:

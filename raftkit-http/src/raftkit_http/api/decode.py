@@ -34,10 +34,10 @@ BODY_SECONDS = 20.0
 
 
 DISCARD_SECONDS = 60.0
-"""Deadline for the rest of a refused body, which is read when there is time."""
+"""Seconds for reading and discarding the rest of a refused body."""
 CHUNK_BYTES = 64 * 1024
 CHUNK_SHARE = 1 / 4
-"""What a discarded chunk takes of a turn of the event loop."""
+"""The share of an event loop iteration that one discarded chunk counts for."""
 
 
 class UnsupportedBody(BadRequest):
@@ -77,8 +77,8 @@ async def read_body(request: web.Request, limit_bytes: int) -> bytes:
 
 
 async def discard_body(request: web.Request, limit_bytes: int) -> None:
-    """Read what is left of a refused body, up to ``limit_bytes``: many clients read the answer only after they have
-    sent everything, and a connection that is closed before would lose it."""
+    """Read and discard the rest of a refused body, up to ``limit_bytes``. Many clients read the response only after
+    they have sent everything, and would lose it if the connection were closed earlier."""
     size = 0
     with suppress(TimeoutError, ConnectionError):
         async with asyncio.timeout(DISCARD_SECONDS):
@@ -247,7 +247,7 @@ def precondition(request: web.Request, query: Query) -> int | AnyRevision | None
 
 
 def _revision_of_etag(text: str) -> int:
-    """``"17"``, also without quotes, or ``W/"17"``, as a proxy that compresses answers writes it."""
+    """``"17"``, also without quotes, or ``W/"17"``, as a proxy that compresses responses writes it."""
     digits = text.strip().removeprefix("W/")
     digits = digits[1:-1] if len(digits) > 2 and digits[0] == digits[-1] == '"' else digits
     if not (digits.isascii() and digits.isdecimal() and len(digits) <= 16 and int(digits) < MAX_SAFE_INT):

@@ -1,4 +1,4 @@
-"""The envelope of every answer, and the HTTP status of every error.
+"""The envelope of every response, and the HTTP status of every error.
 
 ``{"schema": "raftkit.status/1", "ok": true, "data": …}`` or ``{"schema": "raftkit.error/1", "ok": false, "error": …}``.
 A client that sends ``Accept: application/msgpack`` gets the same document in MessagePack.
@@ -83,9 +83,9 @@ class ErrorBody(msgspec.Struct, frozen=True, kw_only=True):
     leader: str | None = None
     leader_node: Node | None = None
     oldest: int | msgspec.UnsetType = msgspec.UNSET
-    """Of ``COMPACTED``: the lowest revision a watch can begin with here."""
+    """Only for ``COMPACTED``: the lowest revision at which a watch can begin on this node."""
     raised: str | msgspec.UnsetType = msgspec.UNSET
-    """Of ``COMMAND_REJECTED``: the exception that a method of a replicated class raised."""
+    """Only for ``COMMAND_REJECTED``: the exception that a method of a replicated class raised."""
 
     @classmethod
     def of(cls, info: ErrorInfo) -> ErrorBody:
@@ -130,14 +130,14 @@ def status_of(error: BaseException) -> int:
 
 
 def success(request: web.Request, kind: str, data: Any, *, status: int = 200) -> web.Response:
-    """An answer of schema ``raftkit.<kind>/1``."""
+    """A response of schema ``raftkit.<kind>/1``."""
     return _response(request, Success(f"raftkit.{kind}/1", True, data), status, {})
 
 
 def failure(
     request: web.Request, error: BaseException, *, caller: Caller = NOBODY, status: int | None = None
 ) -> web.Response:
-    """The answer to a failed request, with the details that ``caller`` may see. Of an exception that is no RaftError
+    """The response to a failed request, with the details that ``caller`` may see. Of an exception that is no RaftError
     only the type is shown, because its text may contain private data."""
     status = status_of(error) if status is None else status
     body = Failure(ERROR_SCHEMA, False, ErrorBody.of(info_for(caller, error)))
@@ -146,7 +146,7 @@ def failure(
 
 
 def encoder_for(request: web.Request) -> Callable[[Any], bytes]:
-    """Encodes parts of the answer to ``request``; see :class:`msgspec.Raw`."""
+    """Return the encoder, JSON or MessagePack, for parts of the response to ``request``; see :class:`msgspec.Raw`."""
     return _msgpack.encode if request.headers.get("Accept") == MSGPACK_TYPE else _json.encode
 
 

@@ -25,10 +25,10 @@ class GroupApis:
         self._routes = list(routes)
         self._apis: dict[str, ClientApi] = {}
         self._handlers: dict[tuple[str, str], dict[str, Handler]] = {}
-        """By method and path, then by group."""
+        """The handlers by method and path, then by group."""
 
     def add(self, group: str, api: ClientApi) -> None:
-        """``api`` replaces that of a node of the same group that was shut down before."""
+        """Serve ``api`` for ``group``. It replaces the API of an earlier node of that group."""
         for other in self._apis.values():
             api.share_budget(other)
         self._apis[group] = api
@@ -36,7 +36,7 @@ class GroupApis:
             self._handlers.setdefault((route.method, route.path), {})[group] = api.guarded(route)
 
     async def close(self, group: str | None = None) -> None:
-        """Close the API of ``group``, or all. It goes on saying that the node is shutting down."""
+        """Close the API of ``group``, or all APIs. A closed API refuses requests with "shutting down"."""
         await asyncio.gather(*(api.close() for name, api in self._apis.items() if group in (name, None)))
 
     def route_defs(self) -> list[web.RouteDef]:
@@ -58,7 +58,7 @@ class GroupApis:
         return handle
 
     def _refusing(self, route: Route, request: web.Request) -> Awaitable[web.StreamResponse]:
-        """Refuse a request without a group that is served here, after the usual checks of who asks."""
+        """Refuse a request that names no group served here. The usual access checks run first."""
         given = request.headers.get(GROUP_HEADER)
         if given is None:
             known = ", ".join(sorted(self._apis))

@@ -1,4 +1,7 @@
-"""Runs the handlers of the client API: access checks, limits, deadlines and error answers.
+"""The middleware around every handler of the client API: authorisation, limits, deadlines and error responses.
+
+:meth:`ClientApi.guarded` authorises each request, kv requests included: it identifies the caller with
+:mod:`raftkit_http.server.access`, and requires the role of the :class:`Route`.
 
 A handler gets a :class:`Call` and returns a response. It need not catch errors or watch the time. A change runs in a
 task of :class:`ClientApi`, so it is not interrupted if the client disconnects.
@@ -57,13 +60,13 @@ Role = RouteRole
 SMALL_BODY_BYTES = 256 * 1024
 """Limit for bodies without a command."""
 LARGE_ANSWER_BYTES = 64 * 1024
-"""Answers above this size count towards ``max_unsent_bytes``."""
+"""Responses above this size count towards ``max_unsent_bytes``."""
 UNCOUNTED_BODY_BYTES = 16 * 1024
-"""Bodies up to this size need no place: their number is bounded by ``max_requests``."""
+"""Bodies up to this size do not count towards ``max_received_bytes``: ``max_requests`` bounds their number."""
 WAIT_SHARE = 0.8
-"""The part of a short timeout in which a request may wait for other clients."""
+"""The share of a short request timeout that may be spent waiting for a lock."""
 GRACE_SECONDS = 1.0
-"""How long after the deadline to wait for the answer of ``Raft``, before the outcome is reported as unknown."""
+"""Seconds to wait for ``Raft`` after the deadline, before the outcome is reported as unknown."""
 
 
 class ApiLimits(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,20 +78,20 @@ class ApiLimits(msgspec.Struct, frozen=True, kw_only=True):
     max_timeout: float = 300.0
     max_requests: int = 4096
     max_waiting: int = 4096
-    """Requests that wait for a lock, or for a change of its line. They do not count as running."""
+    """Requests that wait for a lock, or for a change of its wait queue. They do not count towards ``max_requests``."""
     max_socket_window: int = 256
     max_socket_waiting: int = 1024
     max_sockets: int = 2048
     max_watches: int = 2048
     max_received_bytes: int = 64 * 1024 * 1024
-    """Bodies and frames that are being received or worked on."""
+    """Total size of the bodies and frames that are being received or processed."""
     max_writing_bytes: int = 8 * 1024 * 1024
-    """Writes that have been proposed and not answered. More at once would only make each wait longer."""
+    """Total size of the proposed writes that have no result yet. More at once would only make each wait longer."""
     max_unsent_bytes: int = 256 * 1024 * 1024
-    """Large answers that clients have not read. Above it reads are refused."""
+    """Total size of the large responses that clients have not read yet. Above it, reads are refused."""
     patience: float = 1.0
-    """How long a request waits for places among these bytes before it is refused, or half of its timeout if that is
-    shorter."""
+    """Seconds that a request waits for one of the byte budgets above before it is refused; at most half of its
+    timeout."""
     watch_progress_seconds: float = 10.0
     """Interval of progress events on an idle watch: shorter than the idle timeout of proxies."""
     watch_write_seconds: float = 10.0
@@ -106,15 +109,15 @@ class Route(msgspec.Struct, frozen=True):
     handler: Callable[[Call], Awaitable[web.StreamResponse]]
     query: tuple[str, ...] = ()
     light: bool = False
-    """Reads what is in memory and never waits: not refused under load."""
+    """The handler only reads from memory, so the request does not count towards ``max_requests``."""
     any_host: bool = False
     """For probes and scrapers, which use any name or address of the node: skips the check of ``Host``, and is served
     also if there are too many connections."""
     long_lived: bool = False
-    """Has no deadline and does not count as a request: what is asked over it has and does. Its handler must call
-    :meth:`Call.require_slot`."""
+    """The route is a stream: it has no deadline and does not count as a request, unlike the requests sent over it. Its
+    handler must call :meth:`Call.require_slot`."""
     answers: dict[str, Any] = {}
-    """The type of ``data`` by the name of the answer's schema."""
+    """The type of ``data`` by the name of the response's schema."""
     body: Any = None
     """The type of the JSON body."""
     example: Any = None
@@ -123,7 +126,7 @@ class Route(msgspec.Struct, frozen=True):
     raw_body: str | None = None
     """Another media type the body may have."""
     media: str | None = None
-    """The media type of an answer without an envelope."""
+    """The media type of a response without an envelope."""
     status: int = 200
     headers: tuple[str, ...] = ()
     about: str = ""
@@ -151,10 +154,10 @@ class Call:
         self.changing = False
         """Whether a change has been passed to ``Raft``. After that a timeout means an unknown outcome."""
         self.begun: web.StreamResponse | None = None
-        """The response, once its header has been sent. After that no error can be answered."""
+        """The response, once its header has been sent. After that no error response is possible."""
         self.host = request.remote or ""
         self.encode = encoder_for(request)
-        """Encodes parts of the answer."""
+        """Encodes parts of the response."""
         self.body_bytes = 0
         """Size of the body, once it has been read."""
         self.now = asyncio.get_running_loop().time
@@ -162,7 +165,7 @@ class Call:
         self._is_deadline_given = is_deadline_given
         self._timeout: Timeout | None = None
         self._half_time = self.remaining / 2
-        self._patience = min(api.limits.patience, self._half_time)
+        self._budget_wait_seconds = min(api.limits.patience, self._half_time)
         self._owned = owned  # runs in a task of the API
 
     @property
@@ -171,13 +174,13 @@ class Call:
         return max(self._deadline - self.now(), 0.001)
 
     def timeout(self) -> AbstractContextManager[None]:
-        """Ends a block that runs beyond the deadline and its grace. Raises: TimeoutError."""
+        """A context manager that cancels its block ``GRACE_SECONDS`` after the deadline. Raises: TimeoutError."""
         self._timeout = self.api.timeouts.at(self._deadline + GRACE_SECONDS)
         return self._timeout
 
     def allow_wait(self, seconds: float) -> float:
-        """Extend the default deadline by a wait for other clients. Returns the seconds that it may take: fewer than
-        asked if the request has set its own deadline."""
+        """Extend the default deadline by ``seconds`` of waiting for a lock. Returns the seconds that the handler may
+        wait, which can be fewer if the request has set its own deadline."""
         if self._is_deadline_given:
             return min(seconds, max(WAIT_SHARE * self.remaining, self.remaining - GRACE_SECONDS))
         self._deadline += seconds
@@ -193,7 +196,7 @@ class Call:
             )
 
     def require_response_budget(self) -> None:
-        """Must be called right before values are looked up. Raises: Overloaded."""
+        """Call this right before reading values. Raises: Overloaded if clients leave too many responses unread."""
         if self.api.unsent.is_full_for(self.host):
             raise errors.Overloaded(
                 f"too many answers of {self.raft.id} wait for clients that do not read them", hint="ask another node"
@@ -206,37 +209,37 @@ class Call:
             return await operation
         return await asyncio.shield(self.api.own(operation))
 
-    async def enter(self, room: ByteBudget, size: int) -> None:
-        """Occupy ``size`` bytes of ``room``. Raises: Overloaded."""
-        if room.take_next(self.host, size):
+    async def occupy(self, budget: ByteBudget, size: int) -> None:
+        """Occupy ``size`` bytes of ``budget``, waiting briefly if they do not fit. Raises: Overloaded."""
+        if budget.take_next(self.host, size):
             return
         began = self.now()
-        await room.wait(self.host, size, self._patience)
-        self._patience = max(self._patience - (self.now() - began), 0)
+        await budget.wait(self.host, size, self._budget_wait_seconds)
+        self._budget_wait_seconds = max(self._budget_wait_seconds - (self.now() - began), 0)
 
     async def write(self, operation: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """As :meth:`change`, for writes of commands: first waits for a place among the writes under way.
+        """Like :meth:`change`, for writing commands: first waits until the write fits into ``max_writing_bytes``.
 
-        Those of a WebSocket count, but do not wait: they must keep their order, and its window bounds them.
+        Writes from a WebSocket count, but do not wait: they must keep their order, and its window bounds them.
 
-        Raises: Overloaded if there is no place; nothing was proposed then.
+        Raises: Overloaded if it does not fit in time; nothing was proposed then.
         """
-        room, size = self.api.writing, max(self.body_bytes, 1)
+        budget, size = self.api.writing, max(self.body_bytes, 1)
         if self._owned:
-            room.occupy(self.host, size)
+            budget.occupy(self.host, size)
         else:
-            if room.is_crowded and self.remaining < self._half_time:
+            if budget.is_crowded and self.remaining < self._half_time:
                 raise errors.Overloaded(
                     "half of the time was over before the write could begin, and others are under way",
                     hint="try again in a second",
                 )
-            await self.enter(room, size)
+            await self.occupy(budget, size)
 
         async def run() -> T:
             try:
                 return await operation()
             finally:
-                room.leave(self.host, size)
+                budget.release(self.host, size)
 
         return await self.change(run())
 
@@ -252,7 +255,7 @@ class Call:
         return body
 
     def to_receive(self) -> int:
-        """The most that the body takes."""
+        """An upper bound on the size of the body, in bytes."""
         if not self.request.can_read_body:
             return 0
         length = self.request.content_length
@@ -281,7 +284,7 @@ class ClientApi:
         self.sockets: set[web.WebSocketResponse] = set()
         self.watches: set[asyncio.Task[None]] = set()
         self.listing = asyncio.Lock()
-        """Held while a list is made, so that only one at a time takes memory."""
+        """Held while a list of keys is built, so that only one list at a time takes memory."""
         self.received = ByteBudget(self.limits.max_received_bytes, "being received")
         self.writing = ByteBudget(self.limits.max_writing_bytes, "being written")
         self.unsent = ByteBudget(self.limits.max_unsent_bytes, "waiting to be read")
@@ -290,7 +293,7 @@ class ClientApi:
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def share_budget(self, other: ClientApi) -> None:
-        """Count what clients occupy together with ``other``, which serves another group in the same process."""
+        """Use the byte budgets of ``other``, which serves another group in the same process."""
         self.listing, self.received = other.listing, other.received
         self.writing, self.unsent = other.writing, other.unsent
 
@@ -320,7 +323,8 @@ class ClientApi:
             await asyncio.wait(remaining, timeout=self.limits.close_timeout)
 
     def guarded(self, route: Route) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
-        """The aiohttp handler of ``route``. It answers every error."""
+        """Wrap the handler of ``route`` for aiohttp: authorise the request, apply the limits, and turn every error into
+        a response."""
 
         async def handle(request: web.Request) -> web.StreamResponse:
             caller = NOBODY
@@ -331,7 +335,7 @@ class ClientApi:
             except errors.AccessDenied as error:
                 response = _refused(request, error)
             if response is None:
-                response = await self._answer(route, request, caller)
+                response = await self._respond(route, request, caller)
             if self.closing or self.raft.is_stopping or is_surplus(request):
                 response.force_close()  # so that a proxy sends no further request on this connection
             self.metrics.request(route.path, response.status)
@@ -351,18 +355,18 @@ class ClientApi:
 
     @contextmanager
     def sending(self, host: str, size: int) -> Iterator[None]:
-        """Count an answer while it is sent."""
+        """Count a response towards ``max_unsent_bytes`` while it is sent."""
         self.unsent.occupy(host, size)
         try:
             yield
         finally:
-            self.unsent.leave(host, size)
+            self.unsent.release(host, size)
 
     @staticmethod
     def _now() -> float:
         return asyncio.get_running_loop().time()
 
-    async def _answer(self, route: Route, request: web.Request, caller: Caller) -> web.StreamResponse:
+    async def _respond(self, route: Route, request: web.Request, caller: Caller) -> web.StreamResponse:
         call: Call | None = None
         try:
             call = self._call(route, request, caller)
@@ -374,11 +378,11 @@ class ClientApi:
                 size = call.to_receive()
                 if size <= UNCOUNTED_BODY_BYTES:
                     return await route.handler(call)
-                await call.enter(self.received, size)
+                await call.occupy(self.received, size)
                 try:
                     return await route.handler(call)
                 finally:
-                    self.received.leave(call.host, size)
+                    self.received.release(call.host, size)
         except BodyTooSlow as error:
             return failure(request, error, caller=caller, status=408)
         except UnsupportedBody as error:
@@ -392,7 +396,7 @@ class ClientApi:
                 response.force_close()  # a load balancer may give the next connection to another node
             return response
         except TimeoutError:
-            return failure(request, self._late(call), caller=caller)
+            return failure(request, self._timeout_error(call), caller=caller)
         except Exception as error:
             log.exception("%s %s failed", route.method, route.path)
             return failure(request, error, caller=caller, status=status_of(error))
@@ -454,7 +458,7 @@ class ClientApi:
 
     @contextmanager
     def waiting(self, *, was_running: bool = False) -> Iterator[None]:
-        """Count a request that waits for other clients; meanwhile it does not count as running.
+        """Count a request that waits for a lock; meanwhile it does not count as running.
 
         Raises: Stopped, Overloaded.
         """
@@ -472,7 +476,7 @@ class ClientApi:
             self._waiting -= 1
             self._running += was_running
 
-    def _late(self, call: Call | None) -> errors.RaftError:
+    def _timeout_error(self, call: Call | None) -> errors.RaftError:
         if call is not None and call.changing:
             return errors.OutcomeUnknown(
                 "no answer within the deadline: the change may have happened, or happen later",
@@ -484,7 +488,7 @@ class ClientApi:
 
 
 def is_surplus(request: web.Request) -> bool:
-    """Whether the listener has no regular place for the connection of ``request``."""
+    """Whether the connection of ``request`` is beyond the listener's limits, and so has only a surplus slot."""
     connection = request.get(CONNECTION)
     return connection is not None and connection.is_surplus
 

@@ -1,6 +1,6 @@
 """Describes routes as an OpenAPI 3.1 document, for people who generate clients and for tests that compare.
 
-The types are those the handlers decode into and answer with.
+The types are those the handlers decode and return.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ QUERY: dict[str, Json] = {
         "schema": {"type": "integer", "minimum": 1, "maximum": SOCKET_VERSION},
         "description": "The version of the frames that the client needs. An older node refuses it.",
     },
-    "after": {"schema": {"type": "string"}, "description": "Only keys behind this one."},
+    "after": {"schema": {"type": "string"}, "description": "Only keys after this one."},
     "consistency": {
         "schema": {"type": "string", "enum": [policy.value for policy in ReadPolicy]},
         "description": "linearizable (the default), lease (trusts clocks), stale (this node, no promise).",
@@ -60,11 +60,11 @@ QUERY: dict[str, Json] = {
     },
     "wait_ms": {
         "schema": {"type": "integer", "minimum": 0, "maximum": MAX_WAIT_MS},
-        "description": "Wait so long for a change after `after`.",
+        "description": "Wait up to this many milliseconds for a change after `after`.",
     },
     "timeout_ms": {
         "schema": {"type": "integer", "minimum": 1, "maximum": 2**31},
-        "description": "How long the answer may take.",
+        "description": "Milliseconds that the response may take.",
     },
 }
 """Query parameters by name; those that mean something else on one route are in :data:`OWN_QUERY`."""
@@ -80,7 +80,7 @@ OWN_QUERY: dict[tuple[Key, str], Json] = {
     },
     (("GET", "/v1/places/{name}"), "after"): {
         "schema": {"type": "integer", "minimum": 0, "maximum": MAX_SAFE_INT - 1},
-        "description": "The revision of the last answer.",
+        "description": "The revision of the last response.",
     },
     (("GET", "/v1/events"), "limit"): {
         "schema": {"type": "integer", "minimum": 1, "maximum": MAX_EVENTS},
@@ -95,7 +95,7 @@ HEADERS: dict[str, str] = {
     "Raftkit-Acknowledged-Floor": "Every serial up to this one has been answered.",
     "If-Match": "The key's revision must be this one (quoted or not), or with * any: the key must exist; else 412.",
     "If-None-Match": "Only *: the key must not exist; else 412.",
-    "Last-Event-ID": "Begin behind this revision: what a browser sends when it comes back.",
+    "Last-Event-ID": "Begin after this revision. A browser sends it when it reconnects.",
 }
 
 _REF = "#/components/schemas/{name}"
@@ -171,9 +171,9 @@ def _operation(route: Route, by_type: Mapping[Any, Json]) -> Json:
         "description": f"{route.about} Role: {route.role}.".strip(),
         "parameters": parameters,
         "responses": {
-            str(route.status): _answer(route, by_type),
+            str(route.status): _response(route, by_type),
             "default": {
-                "description": "What happened, what became of it, and what to do next.",
+                "description": "An error, its outcome, and what to do next.",
                 "content": {JSON_TYPE: {"schema": {"$ref": _REF.format(name="ErrorAnswer")}}},
             },
         },
@@ -189,7 +189,7 @@ def _operation(route: Route, by_type: Mapping[Any, Json]) -> Json:
     return described
 
 
-def _answer(route: Route, by_type: Mapping[Any, Json]) -> Json:
+def _response(route: Route, by_type: Mapping[Any, Json]) -> Json:
     if route.media is not None:
         return {"description": "As it is, without an envelope.", "content": {route.media: {}}}
     envelopes = [_envelope(f"raftkit.{kind}/1", True, "data", by_type[of]) for kind, of in route.answers.items()]

@@ -15,7 +15,7 @@ from raftkit_core.errors import ErrorInfo
 from raftkit_core.types.metrics import NodeEvent
 from raftkit_http.server.access import Caller
 
-ASK_AN_ADMIN = "the node's log says more, and so does the node to a token of the role admin"
+ASK_AN_ADMIN = "see the node's log, or repeat the request with a token of the role admin"
 STOPPED = "stopped for good"
 
 _ABOUT_THE_MACHINE: dict[type[errors.RaftError], str] = {

@@ -1,4 +1,4 @@
-"""Sends answers that are large, and refusals to requests whose body has not been read."""
+"""Sends large responses, and refusals of requests whose body has not been read."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.api.decode import discard_body
 
 PIECE_BYTES = 1024 * 1024
-"""What is sent of a large answer in one step."""
+"""Bytes of a large response that are sent in one step."""
 
 
 async def send_in_pieces(request: web.Request, response: web.StreamResponse, body: bytes) -> web.StreamResponse:

@@ -13,7 +13,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_http.server.app import HttpServer
 
 SILENT_SECONDS = 0.5
-"""A start that is shorter than this needs no temporary server."""
+"""Seconds after which a starting node opens the temporary server. A faster start needs none."""
 
 
 class StartingServer:
@@ -56,11 +56,11 @@ class StartingServer:
         if ended.is_set():
             return
 
-        async def answer(request: web.Request) -> web.Response:
-            return _answer(request, node_id)
+        async def handle(request: web.Request) -> web.Response:
+            return _response(request, node_id)
 
         server = self._make_server()
-        server.add_routes([web.route("*", "/{tail:.*}", answer)])
+        server.add_routes([web.route("*", "/{tail:.*}", handle)])
         try:
             with suppress(AddressInUse, ConfigError):  # the node's own server reports these
                 await server.start()
@@ -69,7 +69,7 @@ class StartingServer:
             await server.close()
 
 
-def _answer(request: web.Request, node_id: NodeId) -> web.Response:
+def _response(request: web.Request, node_id: NodeId) -> web.Response:
     from raftkit_http.api.envelope import failure, success
     from raftkit_http.protocol.schema import HealthAnswer
 

@@ -1,4 +1,4 @@
-"""Timeouts of requests, with one timer for all: a timer for each slows small requests down."""
+"""Request timeouts that share one timer, because a timer for each request slows small requests down."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ class Timeouts:
         return Timeout(self._blocks, due)
 
     def _expired(self, key: int) -> None:
-        self._blocks.pop(key).interruption.request()
+        self._blocks.pop(key).cancel_scope.request()
 
 
 class Timeout:
     def __init__(self, running: dict[int, Timeout], due: float) -> None:
         self._running = running
         self.due = due
-        self.interruption = CancelScope()
+        self.cancel_scope = CancelScope()
 
     def __enter__(self) -> None:
         self._running[id(self)] = self
@@ -38,5 +38,5 @@ class Timeout:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._running.pop(id(self), None)
-        if self.interruption.withdraw() and kind is asyncio.CancelledError:
+        if self.cancel_scope.withdraw() and kind is asyncio.CancelledError:
             raise TimeoutError from error

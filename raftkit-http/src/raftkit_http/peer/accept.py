@@ -23,24 +23,24 @@ from raftkit_http.server.connection import CONNECTION
 logger = logging.getLogger("raftkit_http.peers")
 
 CONTROL_FRAME_BYTES = 4096
-"""Frames on the control lane are small, so that a heartbeat never waits behind a large frame."""
+"""Maximum frame size on the control channel: small, so that a heartbeat never waits behind a large frame."""
 CONNECTIONS_MAX = 512
 """Maximum number of peer connections, many more than a cluster needs."""
 CONNECTIONS_PER_PEER_MAX = 4
-"""For one node, lane and group. A node uses one; others are stale, or were opened for a single hello."""
+"""Maximum connections for one node, channel and group. A node uses one; others are stale, or were opened for a single
+hello."""
 HELLO_DEADLINE = 5.0
 """Seconds until a new connection must have sent its hello."""
 UNSENT_BYTES_MAX = 2 * MAX_FRAME_BYTES
-"""Stop reading requests of a peer that has this many bytes of answers unread."""
+"""Stop reading requests of a peer that has this many bytes of responses unread."""
 STOP_TIMEOUT = 2.0
 
 LANES = {"control": (CONTROL_KINDS, CONTROL_FRAME_BYTES), "data": (DATA_KINDS, MAX_FRAME_BYTES)}
 
 
 class PeerAdmission:
-    """Decides whether the peer on one connection is the node it claims to be. With ``certified`` its certificate must
-    name that node. Without, the claim is accepted: such a cluster listens on loopback only, unless configured
-    otherwise."""
+    """Checks that the peer on one connection is the node it claims to be. With ``certified``, its certificate must name
+    that node. Otherwise the claim is accepted: such a cluster listens on loopback only, unless configured otherwise."""
 
     def __init__(self, request: web.Request, *, certified: bool) -> None:
         self._request = request
@@ -57,7 +57,7 @@ class PeerAdmission:
             if not service.admits(node_id):
                 raise AccessDenied(f"{node_id} is no member", hint="add it: raftkit member add")
         if CONNECTION in self._request:
-            self._request[CONNECTION].is_peer = True  # not closed to make room
+            self._request[CONNECTION].is_peer = True  # never closed in favour of a new connection
 
 
 class PeerEndpoint:
@@ -96,7 +96,7 @@ class PeerEndpoint:
             return web.Response(status=403, text="peers must show a certificate\n")
         if request.headers.get("Raftkit-Frames") != UPGRADE_HEADERS["Raftkit-Frames"]:
             return web.Response(status=426, headers=UPGRADE_HEADERS, text="this is for the nodes of the cluster\n")
-        if len(self._accepted) >= CONNECTIONS_MAX and not self._make_room():
+        if len(self._accepted) >= CONNECTIONS_MAX and not self._close_oldest_silent():
             return web.Response(status=503, text="too many peer connections\n")
         accepted = _Accepted(request, self)
         self._accepted[accepted] = None
@@ -107,8 +107,9 @@ class PeerEndpoint:
             if not accepted.ended.done():
                 accepted.ended.set_result(None)
 
-    def _make_room(self) -> bool:
-        """Close the oldest connection without a hello: a node sends it at once."""
+    def _close_oldest_silent(self) -> bool:
+        """Close the oldest connection that has sent no hello; a real node sends it at once. Returns whether there was
+        one."""
         for accepted in self._accepted:
             if not accepted.is_greeted:
                 accepted.abort()
@@ -123,7 +124,7 @@ class PeerEndpoint:
             accepted.abort()
 
     def _admit(self, request: web.Request, peer: PeerIdentity, service: RaftService) -> None:
-        """Check that a request outside the connection comes from the same peer. Raises: AccessDenied."""
+        """Check that a snapshot request comes from the peer that announced the snapshot. Raises: AccessDenied."""
         PeerAdmission(request, certified=self.certified).check(peer.node_id, service)
 
 
@@ -133,15 +134,15 @@ class _Accepted:
     def __init__(self, request: web.Request, endpoint: PeerEndpoint) -> None:
         self.group = request.match_info["group"]
         self.serves: tuple[str, str, NodeId] | None = None
-        """Group, lane and peer, once the hello was accepted."""
+        """Group, channel and peer, once the hello was accepted."""
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._request = request
         self._endpoint = endpoint
         self._greeted_as: PeerIdentity | None = None
         self._lost: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting: asyncio.Task[None] | None = None
-        self._lane = request.match_info["lane"]
-        kinds, self._max_frame_bytes = LANES[self._lane]
+        self._channel = request.match_info["lane"]
+        kinds, self._max_frame_bytes = LANES[self._channel]
         transport = request.transport
         assert transport is not None, "a request that is being handled has a connection"
         find: Callable[[], RaftService | None] = lambda: endpoint.services.get(self.group)  # noqa: E731
@@ -171,7 +172,7 @@ class _Accepted:
     def _was_greeted(self, peer: PeerIdentity) -> None:
         self._greeted_as = peer
         self._frames.max_frame_bytes = self._max_frame_bytes
-        self.serves = (self.group, self._lane, peer.node_id)
+        self.serves = (self.group, self._channel, peer.node_id)
         self._endpoint.greeted(self)
 
     def abort(self) -> None:
@@ -196,7 +197,7 @@ class _Accepted:
     def _send(self, frame: bytes) -> None:
         peer = self._served.peer
         if peer is not self._greeted_as and peer is not None:
-            self._was_greeted(peer)  # this is the answer to its hello
+            self._was_greeted(peer)  # this is the response to its hello
         self._frames.send(frame)
 
     def _end(self) -> None:
@@ -205,17 +206,17 @@ class _Accepted:
     def _received(self, frames: list[memoryview]) -> None:
         """Raises: FrameError."""
         self._served.received_many(frames)
-        if self._waiting is None and (self._frames.is_full or not self._served.has_room) and not self._has_room:
+        if self._waiting is None and (self._frames.is_full or not self._served.has_room) and not self._can_read:
             self._frames.transport.pause_reading()
-            self._waiting = asyncio.get_running_loop().create_task(self._wait_for_room(), name="peer waits")
+            self._waiting = asyncio.get_running_loop().create_task(self._wait_until_can_read(), name="peer waits")
 
     @property
-    def _has_room(self) -> bool:
+    def _can_read(self) -> bool:
         return self._served.has_room and self._frames.unsent_bytes <= UNSENT_BYTES_MAX
 
-    async def _wait_for_room(self) -> None:
-        """Continue to read once requests are answered and the peer has read the answers."""
-        while not self._has_room and not self._frames.is_over:
+    async def _wait_until_can_read(self) -> None:
+        """Resume reading once enough requests are finished and the peer has read the responses."""
+        while not self._can_read and not self._frames.is_over:
             await self._served.wait_for_room()
             if self._frames.unsent_bytes > UNSENT_BYTES_MAX:
                 await self._frames.writable()

@@ -16,11 +16,11 @@ from raftkit_http.protocol.certificates import HINTS, NOT_TRUSTED, certified_ids
 from raftkit_http.protocol.frames import UPGRADE_HEADERS, FrameProtocol
 
 HELLO_ANSWER_BYTES_MAX = 64 * 1024
-"""Limit for the answer to the hello: before it the peer is not trusted."""
+"""Maximum size of the response to the hello. Until it has arrived, the peer is not trusted."""
 
 
 class FrameLink(Link):
-    """The connection of a lane. Received frames are handed over as soon as they are read."""
+    """The connection of one channel to a peer. Received frames are delivered as soon as they are read."""
 
     def __init__(
         self, response: aiohttp.ClientResponse, connection: Connection, name: str, max_frame_bytes: int

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftkit_http.network")
 
 DIAL_TIMEOUT = 1.0
-"""Seconds to connect and get an answer to the hello: less than the shortest election timeout."""
+"""Seconds to connect and get the response to the hello."""
 
 
 RELOAD_INTERVAL = 2.0
@@ -55,7 +55,7 @@ class HttpNetwork(LaneNetwork):
         self._factory = factory
         self._base = f"{address.url}/raft/v1/{quote(service.group, safe='')}"
 
-        def lane(name: str) -> CallLane:
+        def channel(name: str) -> CallLane:
             max_frame_bytes = LANES[name][1]
 
             async def dial(connection: Connection) -> Link:
@@ -77,7 +77,7 @@ class HttpNetwork(LaneNetwork):
                 max_frame_bytes=max_frame_bytes,
             )
 
-        super().__init__(lane("control"), lane("data"), factory.encoder)
+        super().__init__(channel("control"), channel("data"), factory.encoder)
 
     async def stream_snapshot(
         self,
@@ -143,7 +143,7 @@ class HttpNetworkFactory(RaftNetworkFactory):
 
     @property
     def calling_tls(self) -> ssl.SSLContext | None:
-        """For the next connection to a peer; None: without TLS."""
+        """The TLS context for the next connection to a peer; None without TLS."""
         return self._tls.client if self._tls is not None and self.settings.listen.scheme == "https" else None
 
     @property
@@ -214,7 +214,8 @@ class HttpNetworkFactory(RaftNetworkFactory):
             self._read_changed_files()
 
     async def serve(self, group: str, service: RaftService) -> None:
-        """Raises: AddressInUse, also if the group is served already; ConfigError if the host is not of this machine."""
+        """Start listening and serve ``group``. Raises: AddressInUse, also if the group is served already; ConfigError
+        if the host is not an address of this machine."""
         async with self._starting:
             if group in self._endpoint.services:
                 raise AddressInUse(
@@ -283,9 +284,9 @@ def _served(tls: TlsContexts | None, verify: ssl.VerifyMode) -> ssl.SSLContext:
     return tls.server(verify)
 
 
-def _advertised(said: Address | None, server: HttpServer) -> str:
-    if said is not None:
-        return said.url
+def _advertised(configured: Address | None, server: HttpServer) -> str:
+    if configured is not None:
+        return configured.url
     if server.port == 0:
         raise ConfigError("the port is not known before the node listens", hint="name a port instead of 0")
     return server.url

@@ -1,9 +1,9 @@
 """Sends and receives snapshots as streamed requests: ``PUT /raft/v1/{group}/snapshot/{id}?offset=``.
 
-The sender first announces the snapshot on the data connection. The answer contains the offset to start at and a ticket.
-The ticket proves that the PUT belongs to that announcement, and that both sides are the same as there.
+The sender first announces the snapshot on the data connection. The response contains the offset to start at and a
+ticket. The ticket proves that the PUT belongs to that announcement, and that both sides are the same as there.
 
-The answer to the PUT begins when all bytes have been read. While the snapshot is being installed it contains a
+The response to the PUT begins when all bytes have been read. While the snapshot is being installed it contains a
 MessagePack nil every second, then one frame with the result. So the sender sees progress and needs no overall deadline.
 """
 
@@ -176,11 +176,11 @@ class _Body:
         """Raises: NetworkError if the stream breaks off, stalls or is too long."""
         position = self.offset
         loop = asyncio.get_running_loop()
-        patience = CHUNK_TIMEOUT  # only waiting counts, not the time in which this node stores the bytes
+        seconds_left = CHUNK_TIMEOUT  # only waiting counts, not the time in which this node stores the bytes
         while True:
             asked_at = loop.time()
             try:
-                async with asyncio.timeout(min(patience, CHUNK_TIMEOUT)):
+                async with asyncio.timeout(min(seconds_left, CHUNK_TIMEOUT)):
                     chunk = await self._content.read(CHUNK_BYTES)
             except TimeoutError:
                 raise NetworkError("the snapshot stream stalled") from None
@@ -190,7 +190,7 @@ class _Body:
                 self.is_read = True
                 return
             position += len(chunk)
-            patience += len(chunk) / RATE_MIN - (loop.time() - asked_at)
+            seconds_left += len(chunk) / RATE_MIN - (loop.time() - asked_at)
             if position > self._size:
                 raise NetworkError(f"more than the {self._size} bytes of the snapshot were sent")
             yield chunk
@@ -225,7 +225,7 @@ async def send_snapshot(
     tls: ssl.SSLContext | None = None,
     pace: Pace | None = None,
 ) -> InstallSnapshotResponse:
-    """Send the bytes from ``offer.offset`` on and return the answer.
+    """Send the bytes from ``offer.offset`` on and return the response.
 
     Raises: NetworkError, RemoteError, and whatever ``source`` raises. The caller cancels it at its deadline.
     """
@@ -255,7 +255,7 @@ async def send_snapshot(
             allow_redirects=False,
             ssl=True if tls is None else tls,
         ) as response:
-            answer = await _read_answer(response, name, progressed)
+            answer = await _read_response(response, name, progressed)
             if response.status != 200:
                 text = answer[:200].decode("utf-8", "replace").strip()
                 raise NetworkError(f"{name} refused the snapshot with HTTP status {response.status}: {text}")
@@ -268,7 +268,7 @@ async def send_snapshot(
     return _decoded(answer, name)
 
 
-async def _read_answer(response: aiohttp.ClientResponse, name: str, progressed: Callable[[], None]) -> bytes:
+async def _read_response(response: aiohttp.ClientResponse, name: str, progressed: Callable[[], None]) -> bytes:
     answer = bytearray()
     async for data in response.content.iter_any():
         progressed()

@@ -27,9 +27,9 @@ HINTS = {
     WRONG_PURPOSE: "make one with extendedKeyUsage = serverAuth, clientAuth",
 }
 _REASONS = {9: NOT_YET_VALID, 10: EXPIRED, 26: WRONG_PURPOSE, 62: WRONG_NAME, 64: WRONG_NAME}
-"""By OpenSSL's ``X509_V_ERR_…``. Every other code means that no trusted CA has signed it."""
+"""Reasons by OpenSSL's ``X509_V_ERR_…`` code. Every other code means that no trusted CA has signed the certificate."""
 EXPIRY_IS_NEAR = 30 * 24 * 3600.0
-"""Seconds before the expiry from which on a node warns. For lifetimes below 300 days: a tenth of the lifetime."""
+"""A node warns this many seconds before its certificate expires, or a tenth of the lifetime if that is shorter."""
 HANDSHAKE_ROUNDS_MAX = 16
 """Round trips of a handshake; TLS 1.3 needs three."""
 

@@ -53,7 +53,7 @@ def read_expiry(cert: Path | None, ca: Path | None) -> Expiry:
 
 
 def date_of(unix_time: float) -> str:
-    """A time for people."""
+    """Format a Unix time for messages, in UTC."""
     return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(unix_time))
 
 

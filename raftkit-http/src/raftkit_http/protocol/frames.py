@@ -1,7 +1,7 @@
 """Length-prefixed frames on a connection that began as HTTP.
 
 A peer connection begins with an HTTP request that is answered by ``101``. After that both sides send frames, each after
-its length as four bytes, big-endian. Frames are handed over as soon as they are read and written as soon as they are
+its length as four bytes, big-endian. Frames are delivered as soon as they are read and written as soon as they are
 sent, without a task, queue or timer for each. A WebSocket would be slower: it masks every byte that a client sends, and
 aiohttp needs a task on each side.
 """
@@ -18,21 +18,21 @@ from typing import cast
 from raftkit_core.network.wire import FrameError
 
 UPGRADE_HEADERS = {"Connection": "Upgrade", "Upgrade": "tcp", "Raftkit-Frames": "1"}
-"""Headers of the request and of its answer. (``tcp`` has no meaning; aiohttp needs a token that it knows.)"""
+"""Headers of the request and of its response. (``tcp`` has no meaning; aiohttp needs a token that it knows.)"""
 SWITCHING = b"HTTP/1.1 101 Switching Protocols\r\n%b\r\n" % b"".join(
     f"{name}: {value}\r\n".encode() for name, value in UPGRADE_HEADERS.items()
 )
 LENGTH_BYTES = 4
 _length = Struct(">I").unpack_from
 FRAME_DEADLINE = 120.0
-"""Seconds from the first byte of a frame to the last: longer than any request waits for its answer."""
+"""Seconds from the first byte of a frame to the last: longer than any request waits for its response."""
 READ_BYTES_MIN = 16 * 1024
 READ_BYTES_MAX = 256 * 1024
 """Bounds of the read buffer, which grows if a peer fills it. For a larger frame it grows as the bytes arrive, not
 because of the announced length."""
 
 GATHERED_BYTES_MAX = 64 * 1024
-"""Write gathered frames once they have this size."""
+"""Bytes at which the gathered outgoing frames are written without waiting for more."""
 
 
 class FrameProtocol(asyncio.BufferedProtocol):
@@ -84,7 +84,7 @@ class FrameProtocol(asyncio.BufferedProtocol):
     def send(self, frame: bytes, rest: bytes = b"") -> None:
         """Write a frame, or its two parts. The caller must limit what a peer does not read.
 
-        Frames that are sent while several received ones are handed over are written together afterwards.
+        Frames that are sent while several received ones are delivered are written together afterwards.
         """
         if self.is_over:
             return
@@ -104,10 +104,10 @@ class FrameProtocol(asyncio.BufferedProtocol):
             parts, self._gathered, self._gathered_bytes = self._gathered, [], 0
             self._write(b"".join(parts))
 
-    def _hand_over(self, frames: list[memoryview]) -> None:
-        """Raises: FrameError."""
+    def _deliver(self, frames: list[memoryview]) -> None:
+        """Pass received frames to the callback, and write its responses together. Raises: FrameError."""
         if len(frames) == 1:
-            self._received(frames)  # write its answer at once
+            self._received(frames)  # write its response at once
             return
         self._gathered = []
         try:
@@ -163,12 +163,12 @@ class FrameProtocol(asyncio.BufferedProtocol):
             if self._start != end and self._partial is None:
                 self._watch_partial()
             if frames:
-                self._hand_over(frames)
+                self._deliver(frames)
         except FrameError as error:
             self._start = self._end = 0
             self._broken(error)
             return
-        self._make_room(filled)
+        self._prepare_buffer(filled)
 
     def _whole_frames(self) -> list[memoryview]:
         """Take the complete frames from the buffer. Raises: FrameError."""
@@ -186,24 +186,24 @@ class FrameProtocol(asyncio.BufferedProtocol):
         self._start = start
         return frames
 
-    def _make_room(self, filled: bool) -> None:
-        """Make room in the buffer for the next read. ``filled``: the last read filled it."""
+    def _prepare_buffer(self, filled: bool) -> None:
+        """Resize or compact the buffer for the next read. ``filled``: the last read filled it."""
         store, rest = self._store, self._end - self._start
-        room = len(store)
-        if rest == room or (filled and room < READ_BYTES_MAX):
-            room = min(2 * room, max(READ_BYTES_MAX, LENGTH_BYTES + self.max_frame_bytes))
-        elif room > READ_BYTES_MAX and rest <= READ_BYTES_MAX // 2:
-            room = READ_BYTES_MAX
+        capacity = len(store)
+        if rest == capacity or (filled and capacity < READ_BYTES_MAX):
+            capacity = min(2 * capacity, max(READ_BYTES_MAX, LENGTH_BYTES + self.max_frame_bytes))
+        elif capacity > READ_BYTES_MAX and rest <= READ_BYTES_MAX // 2:
+            capacity = READ_BYTES_MAX
         elif rest and not filled:
             return
-        if room != len(store):
-            self._store = memoryview(bytearray(room))
+        if capacity != len(store):
+            self._store = memoryview(bytearray(capacity))
         if rest:
             self._store[:rest] = store[self._start : self._end]
         self._start, self._end = 0, rest
 
     def _watch_partial(self) -> None:
-        """Start the timer that checks whether this frame has arrived."""
+        """Start the timer that closes the connection if the incomplete frame has not arrived in time."""
         self._partial = asyncio.get_running_loop().call_later(FRAME_DEADLINE, self._partial_due, self._frames_begun)
 
     def _partial_due(self, begun: int) -> None:
@@ -225,18 +225,18 @@ class FrameProtocol(asyncio.BufferedProtocol):
     def resume_writing(self) -> None:
         self.is_full = False
         cast(asyncio.Protocol, self._former).resume_writing()
-        self._tell_writable()
+        self._wake_writer()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.is_over = True
         if self._partial is not None:
             self._partial.cancel()
             self._partial = None
-        self._tell_writable()
+        self._wake_writer()
         self._former.connection_lost(exc)
         self._lost(exc)
 
-    def _tell_writable(self) -> None:
+    def _wake_writer(self) -> None:
         waiter, self._writable = self._writable, None
         if waiter is not None and not waiter.done():
             waiter.set_result(None)
@@ -265,8 +265,8 @@ def _probe_idle_connections(sock: socket.socket) -> None:
 
 
 def _send_unpaced_within_one_machine(sock: socket.socket) -> None:
-    """Use no paced congestion control (BBR) on one machine. It sets a timer for nearly every append of 64 KiB, which
-    can cost more than sending it."""
+    """Switch off paced congestion control (BBR) if both ends are on one machine. It sets a timer for nearly every
+    append of 64 KiB, which can cost more than sending it."""
     if hasattr(socket, "TCP_CONGESTION"):
         with suppress(OSError):  # the connection has ended, or the system does not allow it
             if sock.getsockname()[0] == sock.getpeername()[0]:

@@ -1,4 +1,4 @@
-"""Types of the requests and answers about places: locks, elections and registries."""
+"""Request and response bodies of ``/v1/places``: locks, elections and registries. A "place" is a lock request."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from raftkit_http.protocol.schema import MAX_SAFE_INT, Request, Serial, SessionT
 MAX_WAIT_MS = 60_000
 
 WaitMs = Annotated[int, Meta(ge=0, le=MAX_WAIT_MS)]
-CutShort = Annotated[str, Meta(description="Why the answer comes before wait_ms is over. Ask again.")] | UnsetType
+CutShort = Annotated[str, Meta(description="Why the response comes before wait_ms is over. Ask again.")] | UnsetType
 
 
 class EnterRequest(Request, kw_only=True):
-    """Body of ``POST /v1/places``. ``serial`` is a new one of the session, and names the place from then on.
-    ``capacity``: so many holders at most, 0 for any number. ``wait_ms``: answer when the place is granted, or after so
-    long; the same request asks again."""
+    """Body of ``POST /v1/places``. ``serial`` is a new sequence number of the session, and identifies the lock request
+    from then on. ``capacity`` is the maximum number of holders, or 0 for no limit. The response comes when the lock is
+    granted, or after ``wait_ms``; send the same request again to keep waiting."""
 
     session: SessionText
     serial: Serial
@@ -42,7 +42,8 @@ class EnterRequest(Request, kw_only=True):
 
 
 class EnteredAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """``token`` is 0 while the place waits in line, and null if it did not enter because of ``now_or_never``."""
+    """``token`` is the fencing token. It is 0 while the request is in the wait queue, and null if the request was not
+    queued because of ``now_or_never``."""
 
     token: int | None
     slot: int
@@ -58,7 +59,7 @@ class GrantedRequest(Request):
 
 
 class GrantedBody(msgspec.Struct, frozen=True, kw_only=True):
-    """``place`` is the serial it was entered with."""
+    """A granted lock request. ``place`` is the ``serial`` with which it was made."""
 
     place: int
     token: int
@@ -66,14 +67,14 @@ class GrantedBody(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GrantedAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """Places of the session with a token above ``after``; none if there was none in time."""
+    """The session's granted lock requests with a token above ``after``; empty if none was granted in time."""
 
     granted: list[GrantedBody]
     wait_cut_short: CutShort = UNSET
 
 
 class LeaveRequest(Request):
-    """Body of ``POST /v1/places/leave``. ``place`` is the serial it was entered with."""
+    """Body of ``POST /v1/places/leave``. ``place`` is the ``serial`` of the lock request to release."""
 
     session: SessionText
     place: Serial
@@ -104,7 +105,7 @@ class HolderBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class LineAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """Who holds a name, in the order in which they were granted, and how many wait. Of two answers the one with the
+    """The holders of a lock in the order of their grants, and the number of waiters. Of two responses, the one with the
     greater ``revision`` is newer."""
 
     name: str

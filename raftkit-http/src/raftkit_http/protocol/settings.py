@@ -18,7 +18,8 @@ from raftkit_core.types.units import parse_size_bytes
 
 OPTIONS = ("advertise", "advertise_clients", "clients", "insecure", "snapshot_rate")
 SNAPSHOT_RATE_MIN = 1024 * 1024
-"""Bytes per second, so that each chunk arrives within ``install_snapshot_timeout_ms``."""
+"""The lowest ``snapshot_rate`` in bytes per second, so that each chunk arrives within
+``install_snapshot_timeout_ms``."""
 _TRUTH = {"true": True, "1": True, "yes": True, "false": False, "0": False, "no": False}
 
 Scheme = Literal["http", "https"]

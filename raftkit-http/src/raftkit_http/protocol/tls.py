@@ -37,17 +37,17 @@ class TlsContexts:
         self._peer_host = peer_host
         self._own = OwnCertificate()
         self._refused: tuple[Stamp, ConfigError] | None = None
-        self._told_expiry: str | None = None
+        self._logged_expiry: str | None = None
         self._stamp: Stamp = ()
         self._served: dict[ssl.VerifyMode, ssl.SSLContext] = {}
         self._client: ssl.SSLContext
         self.expiry = Expiry()
-        """Of the certificate in use, and of its CA."""
+        """When the certificate in use and its CA expire."""
         self._read()
 
     @property
     def client(self) -> ssl.SSLContext:
-        """For calls to peers. Sends our certificate, and checks the CA and the host name of the other one."""
+        """The context for calls to peers. It sends our certificate, and checks the peer's CA and host name."""
         return self._client
 
     def server(self, verify: ssl.VerifyMode) -> ssl.SSLContext:
@@ -58,12 +58,12 @@ class TlsContexts:
         """
         served = _server_context(self._security, verify)
 
-        def hand_over(connection: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
+        def switch_context(connection: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
             connection.context = self._served[verify]
 
         self._served[verify] = served
         listening = _server_context(self._security, verify)
-        listening.sni_callback = hand_over  # also called without a host name
+        listening.sni_callback = switch_context  # also called without a host name
         return listening
 
     def describe(self) -> str:
@@ -91,9 +91,9 @@ class TlsContexts:
     def _warn_of_expiry(self) -> None:
         """Log a warning when the expiry is near, and one when the certificate has expired."""
         expiry = self._own.expiry
-        if expiry is not None and expiry != self._told_expiry:
+        if expiry is not None and expiry != self._logged_expiry:
             logger.warning("the certificate %s %s: renew it", self._security.cert, expiry)
-        self._told_expiry = expiry
+        self._logged_expiry = expiry
 
     def refresh(self) -> bool:
         """Read changed files; returns whether there were any. Raises: ConfigError; the old contexts stay in use."""

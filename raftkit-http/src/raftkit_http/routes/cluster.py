@@ -100,7 +100,7 @@ async def post_promote(call: Call) -> web.Response:
 
 
 async def post_set(call: Call) -> web.Response:
-    """Several steps at the leader. If one fails, the earlier ones are not undone."""
+    """Add the missing members, then set the voters. If a step fails, the earlier ones are not undone."""
     body = await call.json(SetMembersRequest)
     known = call.raft.metrics().value.membership.membership.nodes
     members = {node_id: node.to_node() for node_id, node in sorted(body.members.items())}
@@ -118,7 +118,7 @@ async def post_set(call: Call) -> web.Response:
 
 
 def _check_address(node_id: str, given: Node, known: Node) -> None:
-    """Raises: BadRequest if the address is not that of the member: it would be ignored silently."""
+    """Raises: BadRequest if ``given`` has another address than the member, because it would be ignored silently."""
     for named, held in ((given.peer, known.peer), (given.client, known.client_address)):
         if named is not None and named != with_port(held):
             raise BadRequest(

@@ -1,4 +1,4 @@
-"""The routes for applications: writes, reads, sessions, places, keys and watches."""
+"""The routes for applications, each with its required role: writes, reads, sessions, locks, keys and watches."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def data_routes() -> list[Route]:
             headers=ONCE_HEADERS,
             answers={"write": schema.WriteAnswer},
             about="Exactly one of put, delete, cas, command and command_b64; in MessagePack the command as the"
-            " machine's codec encodes it. What becomes of it is in `outcome` of an error.",
+            " machine's codec encodes it. After an error, `outcome` says whether it took effect.",
         ),
         Route(
             "POST",
@@ -114,32 +114,33 @@ def data_routes() -> list[Route]:
             "POST",
             "/v1/places",
             "write",
-            "Enter the line of a name",
+            "Request a lock",
             places.post_lock_request,
             body=lock_schema.EnterRequest,
             example={"session": SESSION_EXAMPLE, "serial": 1, "name": "lock/report"},
             answers={"place-entered": lock_schema.EnteredAnswer},
-            about="Locks, elections and registries are made of places. A session holds a place until it leaves it or"
-            " ends. Clients call the lines lock/NAME, semaphore/NAME, elect/NAME and register/NAME.",
+            about="Locks, elections and registries are made of lock requests (places). One lasts until it is"
+            " released or its session ends. Clients use the names lock/NAME, semaphore/NAME, elect/NAME and"
+            " register/NAME.",
         ),
         Route(
             "POST",
             "/v1/places/granted",
             "write",
-            "Wait for places to be granted",
+            "Wait for lock requests to be granted",
             places.post_granted,
             light=True,
             body=lock_schema.GrantedRequest,
             example={"session": SESSION_EXAMPLE, "wait_ms": 3000},
             answers={"places-granted": lock_schema.GrantedAnswer},
-            about="Answers when the session has a place with a token above `after`, or after `wait_ms`. Let other"
-            " systems refuse requests with a smaller token than they have seen.",
+            about="Answers when the session has a lock request with a token above `after`, or after `wait_ms`. Let"
+            " other systems refuse requests with a smaller token than they have seen.",
         ),
         Route(
             "POST",
             "/v1/places/leave",
             "write",
-            "Leave a place",
+            "Release a lock, or stop waiting for it",
             places.post_leave,
             body=lock_schema.LeaveRequest,
             example={"session": SESSION_EXAMPLE, "place": 1},
@@ -149,13 +150,13 @@ def data_routes() -> list[Route]:
             "GET",
             "/v1/places/{name:.+}",
             "read",
-            "Who holds a name, and how many wait",
+            "Holders of a lock, and the number of waiters",
             places.get_line,
             light=True,
             query=("after", "wait_ms"),
             path_example="/v1/places/lock/report",
             answers={"line": lock_schema.LineAnswer},
-            about="With `after`, a revision, and `wait_ms` it answers when the line has changed since.",
+            about="With `after`, a revision, and `wait_ms` it answers when the wait queue has changed since.",
         ),
         Route(
             "GET",
@@ -190,7 +191,7 @@ def data_routes() -> list[Route]:
             query=("consistency",),
             path_example="/v1/kv/greeting",
             answers={"kv": schema.KeyValueBody},
-            about="The answer's ETag is the key's revision.",
+            about="The response's ETag is the key's revision.",
         ),
         Route(
             "PUT",

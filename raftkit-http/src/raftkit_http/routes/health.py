@@ -13,11 +13,11 @@ from raftkit_http.api.middleware import Call
 from raftkit_http.protocol.schema import HealthAnswer
 
 STATUS_SECONDS = 1.0
-"""How long ``/metrics`` waits for the status of the node. After that it answers without it."""
+"""Seconds that ``/metrics`` waits for the node's status. After that it responds without the status gauges."""
 
 
 async def get_livez(call: Call) -> web.Response:
-    """Alive unless the node has stopped for good, so that a restart may help."""
+    """Respond with 200 unless the node has stopped after a fatal error, in which case a restart may help."""
     problem = fatal_problem(call)
     if problem is not None:
         return failure(call.request, problem, caller=call.caller)

@@ -1,4 +1,4 @@
-"""``/v1/places``: enter the line of a name, wait there, leave it, see who holds it."""
+"""``/v1/places``: request a lock, wait for its grant, release it, and see who holds it."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def enter(call: Call, body: EnterRequest) -> EnteredAnswer:
 
 
 async def _wait_for_grant(call: Call, place: SessionSerial, wait_ms: int) -> EnteredAnswer:
-    """Wait for the grant of one place. Raises: SessionExpired."""
+    """Wait until one lock request is granted, for at most ``wait_ms``. Raises: SessionExpired."""
     now = asyncio.get_running_loop().time
     seconds, cut_short = _wait(call, wait_ms)
     until, after = now() + seconds, 0

@@ -20,19 +20,19 @@ from raftkit_http.protocol.schema import MAX_SAFE_INT, ClusterAnswer, ClusterNod
 
 MAX_EVENTS = 512
 SURVEY_SHARE = 0.5
-"""The part of the deadline that members have for their answers."""
+"""The share of the request's timeout in which the other members must respond."""
 
 
 async def get_cluster(call: Call) -> web.Response:
     reports = await call.raft.survey(_events_after(call), timeout=min(1.5, call.remaining * SURVEY_SHARE))
-    told = [report_for(call.caller, report) for report in reports]
-    return success(call.request, "cluster", cluster_answer(call.raft.id, told, await call.raft.list_places()))
+    redacted = [report_for(call.caller, report) for report in reports]
+    return success(call.request, "cluster", cluster_answer(call.raft.id, redacted, await call.raft.list_places()))
 
 
 async def get_locks(call: Call) -> web.Response:
     call.require_response_budget()
     places = await call.raft.list_places(call.query.text("prefix") or "", limit=call.query.limit())
-    call.require_response_budget()  # other answers were made meanwhile
+    call.require_response_budget()  # other responses were made meanwhile
     return success(call.request, "places", places)
 
 

@@ -59,7 +59,7 @@ async def get_sessions(call: Call) -> web.Response:
     after = call.query.integer("after", minimum=0, maximum=MAX_SAFE_INT - 1) or 0
     call.require_response_budget()
     sessions = await call.raft.list_sessions(after=after, limit=call.query.limit())
-    call.require_response_budget()  # other answers were made meanwhile
+    call.require_response_budget()  # other responses were made meanwhile
     return success(call.request, "sessions", sessions)
 
 

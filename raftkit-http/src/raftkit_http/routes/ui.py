@@ -1,4 +1,4 @@
-"""``/ui``: a page that shows the answer of ``/v1/cluster``.
+"""``/ui``: a page that shows the response of ``/v1/cluster``.
 
 The page contains its style and its script. Its Content-Security-Policy allows only these, by their hashes, and requests
 to this node only. If the node requires a token, the page asks for one and keeps it in ``sessionStorage``.

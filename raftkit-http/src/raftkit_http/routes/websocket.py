@@ -10,15 +10,16 @@ Request ``[id, op, body]`` or ``[id, op, body, timeout_ms]`` with ``id`` an inte
   the POST. Nodes up to 0.1.9 would close the connection, so a client that sends these opens ``/v1/ws?version=2``, which
   they refuse.
 
-The answer is ``[id, true, data]`` or ``[id, false, error]``. Answers are sent as soon as they are ready. The data of
+The response is ``[id, true, data]`` or ``[id, false, error]``. Each one is sent as soon as it is ready. The data of
 ``writes`` has ``[true, data]`` or ``[false, error]`` for each write, that of ``reads`` an item or null for each key.
 
 At most ``max_socket_window`` writes and reads of :data:`WINDOW_BYTES` are in flight, or one frame. Further frames wait:
 at most ``max_socket_waiting`` writes and reads, and as many bytes. Others are refused as ``OVERLOADED`` and have no
 effect. Pings are always answered. Writes of one socket are proposed in the order of their frames.
 
-An answer is in flight until the client has read it, but for :data:`UNSENT_BYTES`. Values are looked up for one frame at
-a time, and only when earlier answers have been read. So a client that does not read costs one answer, not a window.
+A response is in flight until the client has read it, except for :data:`UNSENT_BYTES`. Values are looked up for one
+frame at a time, and only when earlier responses have been read. So a client that does not read costs one response, not
+a window.
 """
 
 from __future__ import annotations
@@ -55,10 +56,11 @@ PING_SECONDS = 20.0
 MAX_IN_FRAME = 1024
 """Maximum number of writes or reads in one frame."""
 STEP_BYTES = 1024 * 1024
-"""Frames of this size, or with :data:`MAX_IN_FRAME` writes or reads, fill a turn of the event loop."""
+"""A frame of this size, or with :data:`MAX_IN_FRAME` writes or reads, uses up one event loop iteration."""
 CLOSE_SECONDS = 2.0
 WINDOW_BYTES = 2 * 1024 * 1024
-"""Maximum size of the frames in flight, and of those that wait, unless it is a single one."""
+"""Maximum total size of a socket's frames in flight, and separately of its waiting frames. A single frame may be
+larger."""
 
 UNSENT_BYTES = 256 * 1024
 """A client has stopped reading if more than this waits to be sent to it."""
@@ -148,7 +150,7 @@ class Taken(NamedTuple):
 
 
 class SocketConnection:
-    """Serves one connection: reads all frames, and runs them while the window has room."""
+    """Serves one WebSocket: reads all frames, and runs as many at once as fit into the window."""
 
     def __init__(self, call: Call, socket: web.WebSocketResponse) -> None:
         self._call = call
@@ -170,7 +172,7 @@ class SocketConnection:
             await self._read()
         finally:
             for taken in self._waiting:  # the client has gone, and none of them has begun
-                self._api.received.leave(self._call.host, taken.size)
+                self._api.received.release(self._call.host, taken.size)
             self._waiting.clear()
 
     async def _read(self) -> None:
@@ -204,14 +206,14 @@ class SocketConnection:
         )
         if is_full or not self._api.received.take(self._call.host, size):
             await self._refuse(frame)  # waits, and so stops reading, while the client does not read
-        elif not self._waiting and self._has_room_for(taken):
+        elif not self._waiting and self._fits_window(taken):
             self._begin(taken)
         else:
             self._waiting.append(taken)
             self._waiting_weight += taken.weight
             self._waiting_bytes += size
 
-    def _has_room_for(self, taken: Taken) -> bool:
+    def _fits_window(self, taken: Taken) -> bool:
         return not self._running or (
             self._running + taken.weight <= self._api.limits.max_socket_window
             and self._running_bytes + taken.size <= WINDOW_BYTES
@@ -220,15 +222,15 @@ class SocketConnection:
     def _begin(self, taken: Taken) -> None:
         self._running += taken.weight
         self._running_bytes += taken.size
-        # Keeps the order of writes: tasks start in the order of their creation, take turns in that order, and propose
-        # before they wait again.
+        # Keeps the order of writes: tasks start in the order of their creation, pass the checkpoint in that order, and
+        # propose before they wait again.
         self._api.own(self._serve(taken))
 
     def _ended(self, ended: Taken) -> None:
         self._running -= ended.weight
         self._running_bytes -= ended.size
-        self._api.received.leave(self._call.host, ended.size)
-        while self._waiting and self._has_room_for(self._waiting[0]):
+        self._api.received.release(self._call.host, ended.size)
+        while self._waiting and self._fits_window(self._waiting[0]):
             taken = self._waiting.popleft()
             self._waiting_weight -= taken.weight
             self._waiting_bytes -= taken.size
@@ -237,11 +239,11 @@ class SocketConnection:
     async def _serve(self, taken: Taken) -> None:
         try:
             await checkpoint(taken.weight / MAX_IN_FRAME + taken.size / STEP_BYTES)
-            await self._send(await self._answer(taken))
+            await self._send(await self._respond(taken))
         finally:
             self._ended(taken)
 
-    def _told(self, error: BaseException) -> ErrorBody:
+    def _error_body(self, error: BaseException) -> ErrorBody:
         return ErrorBody.of(info_for(self._call.caller, error))
 
     async def _refuse(self, frame: Frame) -> None:
@@ -249,14 +251,16 @@ class SocketConnection:
             f"{self._api.limits.max_socket_window} requests of this connection are in flight, and more wait",
             hint="await answers before you send more",
         )
-        await self._send((frame.id, False, self._told(error)))
+        await self._send((frame.id, False, self._error_body(error)))
 
     async def _send(self, answer: tuple[int, bool, Any]) -> None:
         try:
             data = _encoder.encode(answer)
         except Exception as error:
-            log.exception("an answer cannot be encoded")  # a result of the state machine; the client must get an answer
-            data = _encoder.encode((answer[0], False, self._told(error)))
+            log.exception(
+                "an answer cannot be encoded"
+            )  # a result of the state machine; the client must get a response
+            data = _encoder.encode((answer[0], False, self._error_body(error)))
         # If the client has gone, its request was still carried out.
         if not self._socket.closed:
             with self._api.sending(self._call.host, len(data)), suppress(ConnectionError):
@@ -271,7 +275,7 @@ class SocketConnection:
         with suppress(ConnectionError):  # the next receive() reports it
             await self._socket.pong(data)
 
-    async def _answer(self, taken: Taken) -> tuple[int, bool, Any]:
+    async def _respond(self, taken: Taken) -> tuple[int, bool, Any]:
         frame, deadline = taken.frame, taken.deadline
         call = Call(
             self._api,
@@ -286,20 +290,20 @@ class SocketConnection:
         try:
             self._api.access.require_current(call.caller)
             if deadline <= call.now():
-                raise RPCTimeout("its turn did not come within the deadline", outcome="not_applied")
+                raise RPCTimeout("the request timed out in the queue", outcome="not_applied")
             with self._api.admitted(count=frame.op != "/v1/places/granted"), call.timeout():
-                return frame.id, True, await self._carry_out(call, frame)
+                return frame.id, True, await self._execute(call, frame)
         except RaftError as error:
-            return frame.id, False, self._told(error)
+            return frame.id, False, self._error_body(error)
         except TimeoutError:
             late = OutcomeUnknown if call.changing else RPCTimeout
             outcome: Literal["unknown", "not_applied"] = "unknown" if call.changing else "not_applied"
-            return frame.id, False, self._told(late("no answer within the deadline", outcome=outcome))
+            return frame.id, False, self._error_body(late("no answer within the deadline", outcome=outcome))
         except Exception as error:
             log.exception("a %s frame failed", frame.op)
-            return frame.id, False, self._told(error)
+            return frame.id, False, self._error_body(error)
 
-    async def _carry_out(self, call: Call, frame: Frame) -> Any:
+    async def _execute(self, call: Call, frame: Frame) -> Any:
         if frame.op in _POSTS:
             return await _post(call, frame)
         if frame.op in ("write", "writes"):
@@ -336,7 +340,7 @@ def _body_of(frame: Frame, into: type[T]) -> T:
 
 
 async def _post(call: Call, frame: Frame) -> Any:
-    """Run a frame that stands for a POST; the metrics count it as one."""
+    """Run a frame that is equivalent to a POST request. The metrics count it as that request."""
     into, handler = _POSTS[frame.op]
     try:
         call.caller.require("write")
@@ -369,8 +373,8 @@ async def _many(call: Call, body: Any) -> list[tuple[bool, Any]]:
         if session is not None:
             serials.append(SessionSerial(session, write.serial, write.acknowledged_floor))
     answers = iter(await propose_many(call, commands, None if session is None else serials) if commands else ())
-    told = [refused[number] if number in refused else next(answers) for number in range(len(many.writes))]
+    outcomes = [refused[number] if number in refused else next(answers) for number in range(len(many.writes))]
     return [
         (False, ErrorBody.of(info_for(call.caller, answer))) if isinstance(answer, RaftError) else (True, answer)
-        for answer in told
+        for answer in outcomes
     ]

@@ -1,1 +1,1 @@
-"""The listener of a node: it accepts connections, limits them, and decides who may do what (``access``)."""
+"""A node's HTTP server: accepts connections and limits them. ``access`` checks tokens, roles and host names."""

@@ -74,7 +74,7 @@ NOBODY = Caller("nobody", "read")
 
 
 class Access:
-    """The rules of one node. ``names`` are its host names."""
+    """The access rules of one node. ``names`` are its host names."""
 
     def __init__(self, security: Security | None = None, *, names: frozenset[str] = frozenset()) -> None:
         """Raises: ConfigError if the tokens file cannot be used."""

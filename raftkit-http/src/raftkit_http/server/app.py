@@ -46,7 +46,7 @@ class HttpServer:
         """``listeners``: how many listeners the node has."""
         self.listen = listen
         self.app = web.Application(
-            client_max_size=CLIENT_BODY_BYTES_MAX, middlewares=[_tell_connection, _body_guard], logger=logger
+            client_max_size=CLIENT_BODY_BYTES_MAX, middlewares=[_track_request, _read_body_first], logger=logger
         )
         self.listener: Listener | None = None
         self._tls = tls
@@ -167,7 +167,7 @@ def _listen_error(listen: Address, error: OSError) -> Exception:
 
 
 @web.middleware
-async def _tell_connection(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def _track_request(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Tell the connection when a request begins and ends."""
     transport = request.transport
     connection = None if transport is None or transport.is_closing() else transport.get_protocol()
@@ -181,7 +181,7 @@ async def _tell_connection(request: web.Request, handler: Handler) -> web.Stream
 
 
 @web.middleware
-async def _body_guard(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def _read_body_first(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Read the whole body before the handler runs, with one deadline.
 
     A compressed body is refused, because its real size is unknown.

@@ -1,6 +1,6 @@
 """One accepted connection: stands between its transport and aiohttp, and knows whether a request is being handled.
 
-aiohttp has no deadline for headers and does not tell which connections are idle. Both follow from the bytes that pass
+aiohttp has no deadline for headers and does not report which connections are idle. Both follow from the bytes that pass
 here and from the server's middleware.
 """
 
@@ -19,7 +19,7 @@ HEADER_DEADLINE = 5.0
 HEADER_BYTES_MAX = 64 * 1024
 """After this many bytes, nothing more is read until they have turned out to contain a whole header."""
 READ_BYTES = 64 * 1024
-"""Maximum size of one read. Hundreds of clients may begin to send large bodies in the same turn of the event loop."""
+"""Maximum size of one read. Hundreds of clients may begin to send large bodies in the same event loop iteration."""
 KEEPALIVE_TIMEOUT = 3660.0
 """Seconds a connection may idle between requests: longer than any proxy keeps one.
 
@@ -34,13 +34,14 @@ class GuardedConnection(asyncio.Protocol):
 
     def __init__(self, http: asyncio.Protocol, lost: Callable[[], None]) -> None:
         self.is_peer = False
-        """An authenticated node of this cluster: its connection is never closed to make room."""
+        """The client is an authenticated node of this cluster, so the connection is never closed in favour of a new
+        one."""
         self.is_surplus = False
         """There are too many connections: serve only peers and health probes on this one, and close it after that."""
         self.messages: int | None = None
         """Complete messages received; None before this is a WebSocket. See :meth:`message_arrived`."""
         self.is_amid_message = False
-        """Whether part of another WebSocket message has arrived."""
+        """Whether an incomplete WebSocket message has arrived."""
         self._http = http
         self._lost = lost
         self._loop = asyncio.get_running_loop()
@@ -51,10 +52,11 @@ class GuardedConnection(asyncio.Protocol):
         """Body of the last request. If that was refused, it may still arrive after the handler has returned."""
         self._header_bytes = 0
         self._held_back = b""
-        """Received beyond ``HEADER_BYTES_MAX``. Reading is paused while there is any."""
+        """Data received beyond ``HEADER_BYTES_MAX``. Reading is paused while there is any."""
         self._first_timer: asyncio.TimerHandle | None = None
         self._header_timer: asyncio.TimerHandle | None = None
-        """Not cancelled when a header ends: one timer serves all requests within ``HEADER_DEADLINE``."""
+        """Enforces ``HEADER_DEADLINE``. It is not cancelled when a header ends, so that consecutive requests share one
+        timer."""
         self._writable = asyncio.Event()
         self._writable.set()
 
@@ -124,7 +126,8 @@ class GuardedConnection(asyncio.Protocol):
 
     @property
     def idle_since(self) -> float | None:
-        """Since when it waits for a request; None while one is handled or its answer sent."""
+        """The loop time since which the connection waits for a request; None while one is handled or its response
+        sent."""
         return self._waiting_since if self._waits_for_header and not self.unread_bytes else None
 
     @property
@@ -158,7 +161,7 @@ class GuardedConnection(asyncio.Protocol):
         self._header_timer = None
         if not self._header_bytes:
             return
-        since = self.idle_since  # None: the request waits behind the answer to an earlier one
+        since = self.idle_since  # None: the request waits behind the response to an earlier one
         left = HEADER_DEADLINE if since is None else since + HEADER_DEADLINE - self._loop.time()
         if left > 0:
             self._header_timer = self._loop.call_later(left, self._check_header)

@@ -1,7 +1,7 @@
 """Decides which connections a listener keeps when there are too many.
 
-There is a limit for all connections and one for each address. A connection beyond them takes the place of an idle one.
-If there is none, it gets a *surplus* place, where only peers and health probes are served; other requests are answered
+There is a limit for all connections and one for each address. A connection beyond them replaces an idle one.
+If there is none, it gets a *surplus* slot, where only peers and health probes are served; other requests are answered
 with 503. Neither a working connection nor that of a peer is ever closed for another one.
 """
 
@@ -24,7 +24,7 @@ class Connection(Protocol):
 
     @property
     def idle_since(self) -> float | None:
-        """None while a request is being handled or its answer is being sent."""
+        """None while a request is being handled or its response is being sent."""
 
     def drop(self) -> None:
         """Close at once."""
@@ -44,7 +44,7 @@ class ConnectionSlots(Generic[C]):
         self._regular: dict[C, None] = {}
         self._surplus: OrderedDict[C, None] = OrderedDict()
         self.dropped = 0
-        """Connections closed to make room for others."""
+        """Number of connections that were closed in favour of new ones."""
 
     def __len__(self) -> int:
         return len(self._regular) + len(self._surplus)
@@ -52,27 +52,28 @@ class ConnectionSlots(Generic[C]):
     def connections(self) -> list[C]:
         return [*self._regular, *self._surplus]
 
-    def has_room(self, host: str, now: float) -> bool:
-        """Whether a connection of ``host`` gets a regular place. Closes an idle connection if that is needed."""
+    def has_free_slot(self, host: str, now: float) -> bool:
+        """Whether a connection from ``host`` can get a regular slot. Closes an idle connection if that is needed."""
         same = self._by_host.get(host)
         if same is not None and len(same) >= self._per_address_max:
             return self._close_idle(same, now - IDLE_SECONDS)
         return len(self._regular) < self._total_max or self.close_idle(now)
 
     def add(self, connection: C) -> None:
-        """Give a regular place. ``has_room`` must have been true."""
+        """Give the connection a regular slot. ``has_free_slot`` must have returned True."""
         self._regular[connection] = None
         self._by_host.setdefault(connection.host, OrderedDict())[connection] = None
 
     def add_surplus(self, connection: C, now: float) -> bool:
-        """Give a surplus place, if need be that of one that has sent no request yet. Return False if none is free."""
+        """Give the connection a surplus slot, if necessary by closing a surplus connection that has sent no request
+        yet. Returns False if no slot is free."""
         if len(self._surplus) >= self._surplus_max and not self._close_idle(self._surplus, now):
             return False
         self._surplus[connection] = None
         return True
 
     def remove(self, connection: C) -> None:
-        """Idempotent."""
+        """Free the slot of the connection. Idempotent."""
         self._surplus.pop(connection, None)
         if connection in self._regular:
             del self._regular[connection]
@@ -82,13 +83,14 @@ class ConnectionSlots(Generic[C]):
                 del self._by_host[connection.host]
 
     def close_idle(self, now: float) -> bool:
-        """Close an idle connection, if there is one: of the address with the most connections that has one."""
+        """Close one idle connection, preferring the addresses with the most connections. Returns whether there was
+        one."""
         held = sorted(self._by_host.values(), key=len, reverse=True)
         return any(self._close_idle(same, now - IDLE_SECONDS) for same in held)
 
     def _close_idle(self, held: OrderedDict[C, None], idle_since_max: float) -> bool:
-        """Close the first connection that has been idle since then. Others go to the end, so that the next search is
-        short."""
+        """Close the first connection that has been idle since ``idle_since_max`` or longer. Skipped ones move to the
+        end, so that the next search is short."""
         for _ in range(len(held)):
             connection = next(iter(held))
             since = connection.idle_since

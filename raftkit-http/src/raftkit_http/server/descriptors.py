@@ -15,7 +15,7 @@ FEW = 256
 
 
 def connections_allowed(wanted: int, listeners: int = 1) -> int:
-    """``wanted``, or less if the process may not open as many files. ``listeners`` share what there is."""
+    """Return ``wanted``, or less if the process may not open as many files. The ``listeners`` share the descriptors."""
     try:
         import resource
     except ImportError:  # not a POSIX system

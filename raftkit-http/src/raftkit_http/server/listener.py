@@ -42,24 +42,24 @@ logger = logging.getLogger("raftkit_http.listener")
 
 HANDSHAKE_DEADLINE = 5.0
 STALL_DEADLINE = 30.0
-"""Close a connection if its client has read too little of an answer for this many seconds."""
+"""Close a connection if its client has read too little of a response for this many seconds."""
 ANSWER_RATE_MIN = 8 * 1024
-"""Minimum average rate, in bytes per second, at which a client must read a large answer."""
+"""Minimum average rate, in bytes per second, at which a client must read a large response."""
 UNSENT_BYTES_MAX = 128 * 1024
 """Limit of the system's send buffer. With a buffer of megabytes a slow reader would look like one that does not read,
 because the system reports progress only after a third of it has been sent."""
 MESSAGE_DEADLINE = 20.0
-"""Seconds from the first byte of a WebSocket message to its last, plus or minus a sweep."""
+"""Seconds from the first byte of a WebSocket message to its last, checked every ``SWEEP_INTERVAL``."""
 SWEEP_INTERVAL = 5.0
 CONNECTIONS_MAX = 6144
 """Open connections. Lower if the process may not open enough file descriptors."""
 CONNECTIONS_PER_ADDRESS_MAX = 4096
 """Enough for 1,000 programs behind one address, each with a WebSocket, a watch and two other requests."""
 SURPLUS_MAX = 256
-"""Connections beyond these limits, on which a request is refused with 503."""
+"""Maximum number of connections beyond the two limits above. Client requests on them are refused with 503."""
 BACKLOG = 512
 ACCEPTS_PER_ITERATION = 16
-"""New connections in one turn of the event loop. With a turn for each, a busy node accepts fewer than arrive."""
+"""Connections accepted in one event loop iteration. With only one, a busy node accepts fewer than arrive."""
 ACCEPT_PAUSE = 0.2
 """Seconds to wait before accepting again after the system has run out of file descriptors."""
 ACCEPT_FAILURES_AT_ONCE = 16
@@ -79,7 +79,7 @@ class _Accepted:
         self.opening: asyncio.Task[None] | None = None
         self._accepted_at = asyncio.get_running_loop().time()
         self._unread = 0
-        self._patience = 0.0
+        self._seconds_left = 0.0
         self._messages: int | None = None
         self._message_since = 0.0
 
@@ -99,16 +99,16 @@ class _Accepted:
         """
         former, self._unread = self._unread, self.handler.unread_bytes
         if not former or not self._unread:
-            self._patience = STALL_DEADLINE
+            self._seconds_left = STALL_DEADLINE
             return False
         taken = max(former - self._unread, 0)
-        if taken and self.handler.is_peer:  # a slow line between members is no attack, and their calls have deadlines
-            self._patience = STALL_DEADLINE
+        if taken and self.handler.is_peer:  # links to peers may be slow, and their calls have deadlines
+            self._seconds_left = STALL_DEADLINE
         else:
-            self._patience = min(self._patience - elapsed + taken / ANSWER_RATE_MIN, STALL_DEADLINE)
-        return self._patience <= 0
+            self._seconds_left = min(self._seconds_left - elapsed + taken / ANSWER_RATE_MIN, STALL_DEADLINE)
+        return self._seconds_left <= 0
 
-    def is_dripping(self, now: float) -> bool:
+    def is_message_overdue(self, now: float) -> bool:
         """Whether a message takes too long to arrive."""
         if not self.handler.is_amid_message or self.handler.messages != self._messages:
             self._messages = self.handler.messages
@@ -187,7 +187,7 @@ class Listener:
         total_max = min(CONNECTIONS_MAX, allowed - surplus_max)
         # One address cannot take all connections.
         per_address_max = min(CONNECTIONS_PER_ADDRESS_MAX, total_max - total_max // 4)
-        self._places: ConnectionSlots[_Accepted] = ConnectionSlots(
+        self._slots: ConnectionSlots[_Accepted] = ConnectionSlots(
             total_max=total_max, per_address_max=per_address_max, surplus_max=surplus_max
         )
         self._sockets: list[socket.socket] = []
@@ -204,12 +204,12 @@ class Listener:
 
     @property
     def connections(self) -> int:
-        return len(self._places)
+        return len(self._slots)
 
     @property
     def dropped(self) -> int:
-        """Connections closed to make room for others."""
-        return self._places.dropped
+        """Number of connections that were closed in favour of new ones."""
+        return self._slots.dropped
 
     async def start(self, host: str, port: int) -> None:
         """Listen on the addresses of ``host`` that this machine has. Raises: OSError if it has none, or one is in
@@ -262,7 +262,7 @@ class Listener:
     async def close(self) -> None:
         """Close all connections at once. Idempotent."""
         await self.stop_accepting()
-        connections = self._places.connections()
+        connections = self._slots.connections()
         opening = [accepted.opening for accepted in connections if accepted.opening is not None]
         for accepted in connections:
             accepted.drop()
@@ -273,7 +273,7 @@ class Listener:
         """Close sockets that a forked child has inherited. Else the port stays in use after the parent has died, and
         its clients wait."""
         self._close_sockets()
-        for accepted in self._places.connections():
+        for accepted in self._slots.connections():
             accepted.socket.close()
 
     def _close_sockets(self) -> None:
@@ -297,7 +297,7 @@ class Listener:
                 if not complained:
                     logger.error("cannot accept connections: %s", error.strerror)
                     complained = True
-                self._places.close_idle(asyncio.get_running_loop().time())
+                self._slots.close_idle(asyncio.get_running_loop().time())
                 await asyncio.sleep(ACCEPT_PAUSE)
                 continue
             complained, failures = False, 0
@@ -305,11 +305,11 @@ class Listener:
 
     def _arrived(self, connection: socket.socket, host: str) -> None:
         loop = asyncio.get_running_loop()
-        handler = GuardedConnection(self._make_handler(), lambda: self._places.remove(accepted))
+        handler = GuardedConnection(self._make_handler(), lambda: self._slots.remove(accepted))
         accepted: _Accepted = _Accepted(host, handler, connection)
-        if self._places.has_room(host, loop.time()):
-            self._places.add(accepted)
-        elif self._places.add_surplus(accepted, loop.time()):
+        if self._slots.has_free_slot(host, loop.time()):
+            self._slots.add(accepted)
+        elif self._slots.add_surplus(accepted, loop.time()):
             accepted.handler.is_surplus = True
         else:
             connection.close()
@@ -335,16 +335,16 @@ class Listener:
             else:
                 logger.debug("a connection from %s was not opened: %s", accepted.host, error)
         accepted.socket.close()
-        self._places.remove(accepted)
+        self._slots.remove(accepted)
 
     async def _sweep(self) -> None:
-        """Close connections of clients that do not read their answers, or do not finish a message."""
+        """Close connections of clients that do not read their responses, or do not finish a message."""
         loop = asyncio.get_running_loop()
         swept_at = loop.time()
         while True:
             await asyncio.sleep(SWEEP_INTERVAL)
             now = loop.time()
-            for accepted in self._places.connections():
-                if accepted.is_stalled(now - swept_at) or accepted.is_dripping(now):
+            for accepted in self._slots.connections():
+                if accepted.is_stalled(now - swept_at) or accepted.is_message_overdue(now):
                     accepted.drop()
             swept_at = now

@@ -48,7 +48,7 @@ function bytes(size) {
   return `${size < 10 && at ? size.toFixed(1) : Math.round(size)} ${units[at]}`;
 }
 
-// --- what is known --------------------------------------------------------------------------------------------------
+// --- state ----------------------------------------------------------------------------------------------------------
 
 const known = {colours: new Map(), cards: new Map(), lastEvent: new Map(), reached: new Map(), events: [], samples: [],
   cluster: null, heardAt: 0, paused: false, wanted: "", lines: ""};
@@ -58,7 +58,7 @@ function colourOf(id) {
   return known.colours.get(id);
 }
 
-// --- asking ---------------------------------------------------------------------------------------------------------
+// --- polling --------------------------------------------------------------------------------------------------------
 
 async function ask() {
   const after = [...known.lastEvent].map(([id, last]) => `${id}:${last}`).join(",");
@@ -91,7 +91,7 @@ async function turn() {
 let next = 0;
 function again(pause) { clearTimeout(next); next = setTimeout(turn, pause); }
 
-// --- what became of it ----------------------------------------------------------------------------------------------
+// --- connection status ----------------------------------------------------------------------------------------------
 
 function heard(cluster) {
   const before = known.cluster;
@@ -134,8 +134,8 @@ function unable(error) {
   outdated(id, "cannot answer");
 }
 
-// Nothing below is true any more by itself: it is dimmed, the node is not shown as one that answers, and the way to the
-// others is named, those first that did answer.
+// The node has stopped responding, so the data shown may be outdated: dim it, and link to the other nodes,
+// starting with those that responded last time.
 function outdated(id, words) {
   $("main").dataset.stale = "";
   pulse("bad", known.heardAt ? `${words} for ${age(performance.now() - known.heardAt)}` : words);
@@ -176,7 +176,7 @@ function pageOf(node) {
   } catch (error) { return null; }
 }
 
-// --- figures --------------------------------------------------------------------------------------------------------
+// --- statistics -----------------------------------------------------------------------------------------------------
 
 function sample(cluster, before) {
   const at = performance.now();
@@ -450,7 +450,7 @@ function foot(cluster) {
   say($("foot"), `${id} · what other nodes say comes over the peer connections of ${cluster.asked}`);
 }
 
-// --- the reader -----------------------------------------------------------------------------------------------------
+// --- user input -----------------------------------------------------------------------------------------------------
 
 function openToken() {
   $("token").value = "";

@@ -1,4 +1,4 @@
-"""What clients occupy in a node has a bound, is refused beyond it, and comes back when they leave."""
+"""The bytes that clients occupy in a node are limited, and are released when a request ends."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from raftkit_http.api.middleware import ApiLimits, Call, ClientApi
 BODY = b"v" * 90_000
 
 
-async def is_empty(room: ByteBudget) -> None:
+async def is_empty(budget: ByteBudget) -> None:
     async with asyncio.timeout(60):
-        while room.used_bytes:  # noqa: ASYNC110 (what is waited for is plain data)
+        while budget.used_bytes:  # noqa: ASYNC110 (what is waited for is plain data)
             await asyncio.sleep(0.001)
 
 
@@ -29,7 +29,7 @@ async def half_a_body(port: int) -> asyncio.StreamWriter:
     return writer
 
 
-async def test_a_body_that_finds_no_room_is_refused_until_the_one_before_has_left(api_node: Any) -> None:
+async def test_a_body_over_the_byte_budget_is_refused_until_the_budget_is_released(api_node: Any) -> None:
     limits = ApiLimits(max_received_bytes=100_000, patience=0.01)
     async with api_node(limits=limits) as node:
         leaving = await half_a_body(node.server.port)
@@ -46,7 +46,7 @@ async def test_a_body_that_finds_no_room_is_refused_until_the_one_before_has_lef
         assert list(node.raft.data) == ["k", "small"]
 
 
-async def test_a_client_that_leaves_amid_its_body_is_no_error_of_the_node(
+async def test_a_disconnect_during_the_body_is_not_a_server_error(
     api_node: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with api_node() as node:
@@ -75,7 +75,7 @@ async def test_a_refusal_reaches_a_client_that_reads_only_after_it_has_sent_ever
         leaving.close()
 
 
-async def test_a_write_that_finds_no_room_is_not_proposed(api_node: Any) -> None:
+async def test_a_write_over_the_byte_budget_is_not_proposed(api_node: Any) -> None:
     async with api_node(limits=ApiLimits(max_writing_bytes=100_000, patience=0.01)) as node:
         node.raft.hold = asyncio.Event()
         first = asyncio.create_task(node.ask("PUT", "/v1/kv/first", data=BODY))
@@ -88,7 +88,7 @@ async def test_a_write_that_finds_no_room_is_not_proposed(api_node: Any) -> None
         await is_empty(node.api.writing)
 
 
-async def test_a_write_that_comes_late_to_a_crowded_node_is_refused(
+async def test_a_write_is_refused_on_a_busy_node_after_half_of_its_timeout(
     api_node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read = Call.body
@@ -106,55 +106,60 @@ async def test_a_write_that_comes_late_to_a_crowded_node_is_refused(
         assert len(node.raft.written) == 1
 
 
-async def test_an_address_gets_three_quarters_and_any_size_fits_into_an_empty_room() -> None:
-    room = ByteBudget(100, "held")
-    assert room.take("a", 500)
-    assert not room.take("b", 1)
-    room.leave("a", 500)
-    assert [room.take("a", 50), room.take("a", 30), room.take("a", 25), room.take("b", 25)] == [True, False, True, True]
-    assert room.used_bytes == 100
+async def test_an_address_gets_three_quarters_and_any_size_fits_an_unused_budget() -> None:
+    budget = ByteBudget(100, "held")
+    assert budget.take("a", 500)
+    assert not budget.take("b", 1)
+    budget.release("a", 500)
+    assert [budget.take("a", 50), budget.take("a", 30), budget.take("a", 25), budget.take("b", 25)] == [
+        True,
+        False,
+        True,
+        True,
+    ]
+    assert budget.used_bytes == 100
 
 
-async def test_those_that_wait_are_let_in_in_order_and_addresses_take_turns() -> None:
-    room, order = ByteBudget(10, "held"), list[str]()
+async def test_waiters_are_admitted_in_order_and_round_robin_by_address() -> None:
+    budget, order = ByteBudget(10, "held"), list[str]()
 
     async def hold(host: str, name: str) -> None:
-        await room.wait(host, 10, 60)
+        await budget.wait(host, 10, 60)
         order.append(name)
         await asyncio.sleep(0)
-        room.leave(host, 10)
+        budget.release(host, 10)
 
-    assert room.take("c", 10)
+    assert budget.take("c", 10)
     waiting = [asyncio.create_task(hold(name[0], name)) for name in ("a1", "a2", "a3", "b1")]
     await asyncio.sleep(0)
-    assert not room.take_next("b", 1)
-    room.leave("c", 10)
+    assert not budget.take_next("b", 1)
+    budget.release("c", 10)
     await asyncio.gather(*waiting)
     assert order == ["a1", "b1", "a2", "a3"]
-    assert room.used_bytes == 0
+    assert budget.used_bytes == 0
 
 
-async def test_who_gives_up_leaves_its_turn_to_the_next() -> None:
-    room = ByteBudget(10, "held")
-    assert room.take("a", 6)
-    large = asyncio.create_task(room.wait("b", 8, 0.001))
-    small = asyncio.create_task(room.wait("c", 4, 60))
+async def test_a_waiter_that_gives_up_unblocks_the_next() -> None:
+    budget = ByteBudget(10, "held")
+    assert budget.take("a", 6)
+    large = asyncio.create_task(budget.wait("b", 8, 0.001))
+    small = asyncio.create_task(budget.wait("c", 4, 60))
     with pytest.raises(Overloaded, match="10 bytes are held; the limit is 10"):
         await large
     await small
-    assert room.used_bytes == 10
+    assert budget.used_bytes == 10
 
 
-async def test_who_is_cancelled_at_its_turn_gives_it_back() -> None:
-    room = ByteBudget(10, "held")
-    assert room.take("a", 10)
-    waiting = asyncio.create_task(room.wait("b", 10, 60))
+async def test_a_waiter_cancelled_at_admission_releases_its_bytes() -> None:
+    budget = ByteBudget(10, "held")
+    assert budget.take("a", 10)
+    waiting = asyncio.create_task(budget.wait("b", 10, 60))
     await asyncio.sleep(0)
-    room.leave("a", 10)
+    budget.release("a", 10)
     waiting.cancel()
     await asyncio.wait([waiting])
     assert waiting.cancelled()
-    assert room.used_bytes == 0
+    assert budget.used_bytes == 0
 
 
 async def test_no_list_is_made_for_a_client_that_has_left(api_node: Any) -> None:
@@ -174,10 +179,10 @@ async def test_no_list_is_made_for_a_client_that_has_left(api_node: Any) -> None
         assert node.raft.reads == []
 
 
-async def test_groups_of_one_process_share_the_room(fake_raft: Any) -> None:
+async def test_groups_of_one_process_share_the_byte_budget(fake_raft: Any) -> None:
     apis, one, other = GroupApis([]), ClientApi(fake_raft()), ClientApi(fake_raft())
     apis.add("a", one)
     apis.add("b", other)
-    for room, shared in ((one.received, other.received), (one.writing, other.writing), (one.unsent, other.unsent)):
-        assert room.take("here", 5)
+    for budget, shared in ((one.received, other.received), (one.writing, other.writing), (one.unsent, other.unsent)):
+        assert budget.take("here", 5)
         assert shared.used_bytes == 5
