@@ -49,7 +49,7 @@ class FakeCluster:
         """Nodes that know another token."""
         self.quorum_ack_ms: int | None = None
         self.unheard: set[str] = set()
-        """Members the leader has never had an answer from."""
+        """Members the leader has never had a response from."""
         self.failure: errors.RaftError | None = None
         self.refusals: dict[str, errors.RaftError] = {}
         """What a call by its name raises."""
@@ -259,7 +259,7 @@ class FakeClient(ClusterClient):
         raise AssertionError("no verb uses it")
 
     async def kv_get(self, key: str, *, consistency: Consistency = "linearizable") -> KeyValue | None:
-        await asyncio.sleep(0)  # as a client waits for its answer: who asks without end lets others have their turn
+        await asyncio.sleep(0)  # as a client waits for its response: who asks without end lets others have their turn
         return self._called("kv_get", (key, consistency)).keys.get(key)
 
     async def kv_put(self, key: str, value: bytes, *, if_revision: int | None = None) -> WriteResult:
@@ -375,7 +375,7 @@ def _own_folders(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 @pytest.fixture(autouse=True)
 def _own_verbs() -> Iterator[None]:
-    """A verb that a plugin of one test brought is not there in the next, nor in the generated pages."""
+    """A subcommand that a plugin of one test brought is not there in the next, nor in the generated pages."""
     before = set(cli.commands)
     yield
     for name in set(cli.commands) - before - set(type(cli).lazy):  # type: ignore[attr-defined]

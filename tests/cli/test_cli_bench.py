@@ -1,4 +1,4 @@
-"""``raftkit bench`` and ``raftkit check perf``: measure a cluster behind the client hook, and say what was found."""
+"""``raftkit bench`` and ``raftkit check perf``, against a fake cluster."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_a_bench_that_is_interrupted_shows_what_it_measured_and_removes_its_keys
 
 
 @pytest.mark.parametrize("words", [("status", "--watch"), ("kv", "watch"), ("cluster", "events", "--follow")])
-def test_a_verb_that_only_looks_ends_without_words(raftkit: Any, words: tuple[str, ...]) -> None:
+def test_a_read_only_subcommand_is_interrupted_silently(raftkit: Any, words: tuple[str, ...]) -> None:
     raftkit.cluster.failure = KeyboardInterrupt()
     result = raftkit(*words)
     assert (result.exit_code, result.stderr.strip()) == (130, "")
@@ -60,7 +60,7 @@ def test_a_rate_is_kept(raftkit: Any) -> None:
     assert 4 <= data["operations"] <= 40
 
 
-def test_perf_says_pass_and_what_was_looked_at(raftkit: Any) -> None:
+def test_perf_reports_pass_and_each_check(raftkit: Any) -> None:
     data = raftkit.json("check", "perf", "--duration", "300ms")["data"]
     assert [check["ok"] for check in data["checks"]] == [True, True, True]
     assert data["rate"] == 150

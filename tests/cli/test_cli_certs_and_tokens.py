@@ -136,7 +136,9 @@ def test_no_secret_is_taken_from_the_command_line(raftkit: Any, option: str) -> 
     ],
     ids=" ".join,
 )
-def test_a_password_in_a_url_on_the_command_line_is_refused_unseen(raftkit: Any, arguments: tuple[str, ...]) -> None:
+def test_a_password_in_a_url_argument_is_refused_without_being_printed(
+    raftkit: Any, arguments: tuple[str, ...]
+) -> None:
     for extra in ((), ("--json",)):
         refused = raftkit(*arguments, *extra)
         assert refused.exit_code == 2
@@ -145,7 +147,7 @@ def test_a_password_in_a_url_on_the_command_line_is_refused_unseen(raftkit: Any,
         assert "password_env" in told or "raftkit.toml" in told
 
 
-def test_where_a_password_is_may_be_said_and_data_may_look_like_one(raftkit: Any) -> None:
+def test_password_references_and_values_that_look_like_passwords_are_accepted(raftkit: Any) -> None:
     assert holds_secret("redis://u:p@h/0")
     assert holds_secret("redis://h/0?a=b&Password=p")
     for text in ("redis://u@h/0?password_env=PW", "redis://h/0?password_file=/run/pw&password=", "sqlite:a=b@c.db"):

@@ -1,4 +1,4 @@
-"""``raftkit check``: records against a cluster behind the client hook, judges, keeps what is wrong, and says it."""
+"""``raftkit check`` records a history against a fake cluster, checks it, and keeps it if it fails."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_a_correct_cluster_passes_and_its_keys_are_removed(raftkit: Any) -> None
     assert not list(Path.cwd().iterdir())
 
 
-def test_the_document_says_what_was_done(raftkit: Any) -> None:
+def test_the_json_document_describes_the_run(raftkit: Any) -> None:
     data = raftkit.json(*CHECK)["data"]
     assert data["verdict"] == "linearizable"
     assert data["operations"] >= 60
@@ -36,7 +36,7 @@ def test_the_document_says_what_was_done(raftkit: Any) -> None:
     assert data["operations_per_second"] > 0
 
 
-def test_clients_enter_by_every_member(raftkit: Any) -> None:
+def test_clients_connect_through_every_member(raftkit: Any) -> None:
     raftkit.json(*CHECK, "--clients", "3")
     firsts = {endpoints[0] for endpoints in raftkit.cluster.endpoints}
     assert {"fake://n1", "fake://n2", "fake://n3"} <= firsts
@@ -67,7 +67,7 @@ def forgetful(raftkit: Any, fake_client: Any, monkeypatch: pytest.MonkeyPatch) -
     return raftkit
 
 
-def test_a_cluster_that_forgets_is_exit_5_and_the_proof_is_kept(forgetful: Any) -> None:
+def test_a_cluster_that_loses_writes_exits_5_and_the_history_is_kept(forgetful: Any) -> None:
     document = forgetful.json(*CHECK, code=5)
     assert document["error"]["code"] == "NOT_LINEARIZABLE"
     assert document["data"]["verdict"] == "violation"
@@ -95,7 +95,7 @@ def test_a_write_that_comes_back_to_life_is_found(raftkit: Any) -> None:
     assert any("failed for certain" in found["message"] for found in document["data"]["findings"])
 
 
-def test_a_search_out_of_budget_is_exit_5_and_says_nobody_knows(raftkit: Any) -> None:
+def test_a_search_out_of_budget_exits_5_as_undecided(raftkit: Any) -> None:
     def operation(client: str, kind: Any, called: float, returned: float, **more: Any) -> Operation:
         return Operation(client=client, kind=kind, key="k", called=called, returned=returned, outcome="ok", **more)
 
@@ -122,21 +122,21 @@ def test_a_check_in_which_nothing_was_answered_is_no_pass(
     assert "nothing was checked" in document["error"]["message"]
 
 
-def test_an_unreachable_cluster_and_a_refused_token_are_what_they_are_elsewhere(raftkit: Any) -> None:
+def test_an_unreachable_cluster_and_a_refused_token_have_their_usual_errors(raftkit: Any) -> None:
     raftkit.cluster.failure = errors.Unreachable("connection refused")
     assert raftkit.json(*CHECK, code=4)["error"]["code"] == "UNREACHABLE"
     raftkit.cluster.failure = errors.AccessDenied("who are you")
     assert raftkit.json(*CHECK, code=7)["error"]["code"] == "ACCESS_DENIED"
 
 
-def test_what_is_no_history_is_a_usage_error_that_names_the_line(raftkit: Any) -> None:
+def test_an_invalid_history_is_a_usage_error_that_names_the_line(raftkit: Any) -> None:
     Path("h.jsonl").write_text("nonsense\n")
     document = raftkit.json("check", "history", "h.jsonl", code=2)
     assert "line 1" in document["error"]["message"]
     assert "--save" in document["error"]["hint"]
 
 
-def test_progress_is_told_on_stderr(raftkit: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_progress_goes_to_stderr(raftkit: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkit_cli.subcommands.check.PROGRESS_S", 0.02)
     result = raftkit("check", "linearizable", "--duration", "100ms", "--json")
     assert "operations (" in result.stderr

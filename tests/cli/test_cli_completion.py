@@ -1,4 +1,4 @@
-"""What a shell completes: verbs, options, and names that there are now."""
+"""Shell completion of subcommands, options, nodes, contexts and keys."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def completed(raftkit: Any, *words: str) -> list[str]:
     return [item.value for item in shell.get_completions(list(words[:-1]), words[-1])]
 
 
-def test_verbs_and_options_are_completed(raftkit: Any) -> None:
+def test_subcommands_and_options_are_completed(raftkit: Any) -> None:
     assert completed(raftkit, "lo") == ["local", "lock"]
     assert completed(raftkit, "kv", "c") == ["cas"]
     assert completed(raftkit, "kv", "get", "--cons") == ["--consistency"]
@@ -73,7 +73,7 @@ def test_a_url_that_bash_took_apart_is_one_word_again() -> None:
     assert typed == {"COMP_WORDS": "raftkit\n-e\nhttp://127.0.0.1:7402\nmember\nrem", "COMP_CWORD": "4"}
 
 
-def test_a_line_that_is_wrong_is_completed_with_nothing_and_without_words(raftkit: Any, monkeypatch: Any) -> None:
+def test_an_invalid_command_line_completes_nothing_silently(raftkit: Any, monkeypatch: Any) -> None:
     typed = {"_RAFTKIT_COMPLETE": "bash_complete", "COMP_WORDS": "raftkit\nnonsense\n-", "COMP_CWORD": "2"}
     for name, value in typed.items():
         monkeypatch.setenv(name, value)

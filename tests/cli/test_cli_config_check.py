@@ -1,4 +1,4 @@
-"""``raftkit config check``: what a file amounts to, without a node being started."""
+"""``raftkit config check`` shows the effective settings without starting a node."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_a_file_that_no_node_can_start_with_is_exit_9(raftkit: Any, file: Path, 
     assert told in raftkit.json("config", "check", "some.toml", code=9)["error"]["message"]
 
 
-def test_what_a_node_would_warn_of_is_told_and_valid(raftkit: Any, file: Path) -> None:
+def test_a_file_with_warnings_is_valid_and_they_are_shown(raftkit: Any, file: Path) -> None:
     more = "[bootstrap]\ninitial_cluster = { n1 = 'http://127.0.0.1:26202' }\n[client]\nca = 'absent.pem'"
     file.write_text(NODE + more)
     listed, ca = raftkit.json("config", "check", "some.toml")["data"]["warnings"]

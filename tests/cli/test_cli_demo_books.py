@@ -1,4 +1,4 @@
-"""The demo's books are honest: what was not answered is not acknowledged, what is missing is lost."""
+"""The demo counts a write as acknowledged only after its response, and a missing key as lost."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def _write(fake_client: Any, report: Report, count: int = 1) -> Writer:
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(("is_written", "found"), [(True, 1), (False, 0)])
-async def test_an_unknown_write_is_read_back_and_only_an_answer_counts(
+async def test_an_unknown_write_is_read_back_and_counts_only_once_acknowledged(
     is_written: bool, found: int, cluster: Any, fake_client: Any
 ) -> None:
     cluster.put_failures = [(errors.OutcomeUnknown("the leader went away"), is_written)]
@@ -47,7 +47,7 @@ async def test_a_refused_write_is_repeated_and_never_counted_as_unknown(cluster:
 
 
 @pytest.mark.virtual_time
-async def test_a_refusal_that_no_repetition_helps_ends_the_demo(cluster: Any, fake_client: Any) -> None:
+async def test_a_refusal_that_is_not_retryable_ends_the_demo(cluster: Any, fake_client: Any) -> None:
     cluster.put_failures = [(errors.BadCommand("the key is too long"), False)]
     with pytest.raises(CliError, match="the key is too long"):
         await _write(fake_client, _new_report())

@@ -1,4 +1,4 @@
-"""A node's process takes the descriptors it may have."""
+"""A node raises its limit of open files."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_the_soft_limit_is_raised_but_never_lowered(
     assert [str(raised) in record.getMessage() for record in caplog.records] == ([] if raised is None else [True])
 
 
-def test_a_limit_that_cannot_be_raised_is_told_and_stops_nothing(
+def test_a_limit_that_cannot_be_raised_is_only_a_warning(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def refuse(what: int, limits: tuple[int, int]) -> None:

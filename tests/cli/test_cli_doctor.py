@@ -1,4 +1,4 @@
-"""``raftkit doctor``: what is wrong is an error with a hint, what a plugin checks is looked at too."""
+"""``raftkit doctor`` reports each problem with a hint, and runs the checks of plugins."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ def findings(document: Any, check: str) -> list[tuple[str, str]]:
     return [(item["level"], item["message"]) for item in document["data"]["findings"] if item["check"] == check]
 
 
-def test_a_sound_installation_is_told_in_words(raftkit: Any) -> None:
+def test_a_healthy_installation_is_reported_as_ok(raftkit: Any) -> None:
     result = raftkit("doctor", "--data-dir", "here")
     assert result.exit_code == 0, result.stdout
-    for expected in ("ok       packages: raftkit-core", "ok       plugins: active: ", " ms (the middle of 21)"):
+    for expected in ("ok       packages: raftkit-core", "ok       plugins: active: ", " ms (median of 21)"):
         assert expected in result.stdout
     assert not Path("here").exists(), "nothing is made"
     assert list(Path().iterdir()) == []
@@ -45,7 +45,9 @@ def test_a_folder_that_cannot_be_written_is_an_error(raftkit: Any, monkeypatch: 
     assert "--data-dir" in document["error"]["hint"]
 
 
-def test_a_slow_disk_little_room_and_open_rights_are_warnings(raftkit: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_disk_low_space_and_loose_permissions_are_warnings(
+    raftkit: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     Path("n1").mkdir(mode=0o755)
     monkeypatch.setattr(health, "_sync_ms", lambda place: 55.0)
     monkeypatch.setattr(health, "FREE_BYTES_MIN", 1 << 62)

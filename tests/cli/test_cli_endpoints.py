@@ -127,7 +127,7 @@ def test_an_empty_endpoint_never_means_another_cluster(prod: dict[str, Path], ra
 
 
 def test_a_context_learns_its_members(raftkit: Any) -> None:
-    """Once, by a command that would not have asked for them; then whenever an answer names others."""
+    """Once, by a command that would not have asked for them; then whenever a response names others."""
     save_context("demo", endpoints=["fake://n1"])
     assert raftkit("kv", "put", "k", "v", endpoint=None).exit_code == 0
     assert members_of("demo", ["fake://n1"]) == ["fake://n1", "fake://n2", "fake://n3"]
@@ -154,7 +154,7 @@ def test_a_damaged_context_file_is_a_clear_error(raftkit: Any, tmp_path: Path) -
     assert raftkit("status").exit_code == 0  # -e does not need it
 
 
-def test_several_endpoints_and_both_places_of_the_option(raftkit: Any) -> None:
+def test_several_endpoints_may_be_given_before_or_after_the_subcommand(raftkit: Any) -> None:
     raftkit("kv", "get", "k", "-e", "fake://n1,fake://n2", "-e", "fake://n3", endpoint="fake://ignored")
     assert raftkit.cluster.endpoints == [["fake://n1", "fake://n2", "fake://n3"]]
 

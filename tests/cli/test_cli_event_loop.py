@@ -71,7 +71,7 @@ def test_other_platforms_never_try(monkeypatch: pytest.MonkeyPatch, name: str, v
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="uvloop is for Unix")
-def test_a_broken_uvloop_stops_only_who_named_it(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_broken_uvloop_is_an_error_only_if_it_was_requested(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "uvloop.py").write_text("raise ImportError('made for another Python')\n")
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.delitem(sys.modules, "uvloop", raising=False)

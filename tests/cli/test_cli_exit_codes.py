@@ -1,4 +1,4 @@
-"""Exit status and words of every error."""
+"""The exit status and message of every error."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_an_unreachable_endpoint_says_which_and_that_nothing_happened(raftkit: A
     assert document["error"]["outcome"] == "not_applied"
 
 
-def test_a_human_is_told_what_happened_what_to_type_and_the_code(raftkit: Any) -> None:
+def test_a_text_error_shows_message_hint_and_code(raftkit: Any) -> None:
     raftkit.cluster.failure = errors.QuorumNotEnough("1 of 3 voters reachable, 2 needed", hint="raftkit local up")
     result = raftkit("kv", "put", "k", "v")
     assert result.stdout == ""

@@ -71,7 +71,7 @@ def test_a_wiped_majority_is_led_to_recovery_and_never_to_a_second_cluster(site:
     site.eventually(lambda: has_the_data(site, "n1"), "the others to serve the data")
 
 
-def test_a_parked_node_and_a_damaged_one_rejoin_as_they_are_told(site: Site) -> None:
+def test_a_parked_node_and_a_damaged_one_rejoin_by_following_their_hints(site: Site) -> None:
     begin(site)
     site.kill("n1")
     site.wipe("n1")
@@ -96,7 +96,7 @@ def test_a_parked_node_and_a_damaged_one_rejoin_as_they_are_told(site: Site) -> 
     site.eventually(lambda: has_the_data(site, "n3"), "n3 to count as a voter")
 
 
-def test_nodes_that_have_all_moved_find_each_other_as_they_are_told(site: Site) -> None:
+def test_nodes_that_have_all_moved_find_each_other_by_following_their_hints(site: Site) -> None:
     begin(site)
     site.kill(*NODES)
     site.urls = Site(site.folder).urls
@@ -122,7 +122,7 @@ def test_nodes_that_have_all_moved_find_each_other_by_their_initial_cluster(site
     assert has_the_data(site, "n2")
 
 
-def test_the_only_voter_that_moved_is_listed_there_as_its_log_says(site: Site) -> None:
+def test_a_moved_single_voter_gets_its_new_address_by_following_its_log(site: Site) -> None:
     site.urls = {"n1": site.urls["n1"]}
     site.start("n1")
     site.leader("n1")

@@ -13,7 +13,7 @@ from raftkit_core.testing.ports import free_urls
 from raftkit_http import SyncClient
 
 
-def test_status_shows_the_longest_lines_first_within_80_columns(raftkit: Any) -> None:
+def test_status_shows_the_longest_wait_queues_first_within_80_columns(raftkit: Any) -> None:
     (url,) = free_urls(1)
     with open_raft("n1", storage="memory:", network=url, initial_cluster={"n1": Node(url)}) as raft:
         assert "HELD BY" not in raftkit("status", endpoint=url).stdout

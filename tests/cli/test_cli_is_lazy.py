@@ -30,16 +30,16 @@ def _imported(*arguments: str) -> set[str]:
 
 
 @pytest.mark.parametrize("arguments", [("--help",), ("-h",), ("--version",), ("nosuchoption", "--help")])
-def test_the_front_page_imports_nothing_of_weight(arguments: tuple[str, ...]) -> None:
+def test_the_top_level_help_imports_no_heavy_module(arguments: tuple[str, ...]) -> None:
     unwanted = HEAVY if arguments[0] != "nosuchoption" else {"aiohttp", "redis", "aiosqlite", "rich"}
     assert not _imported(*arguments) & unwanted
 
 
-def test_help_of_a_verb_imports_no_driver() -> None:
+def test_the_help_of_a_subcommand_imports_no_driver() -> None:
     assert not _imported("kv", "put", "--help") & {"aiohttp", "redis", "aiosqlite", "rich"}
 
 
-def test_the_line_on_the_front_page_belongs_to_the_verb() -> None:
+def test_the_top_level_help_matches_the_help_of_each_subcommand() -> None:
     import importlib
 
     for target, line in Root.lazy.values():

@@ -1,4 +1,4 @@
-"""``--json`` on every verb, on success and on failure: one document on stdout, and the right exit status."""
+"""``--json`` on every subcommand, on success and on failure: one document on stdout, and the right exit status."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ SUCCESS = {
     "local down": [],
     "local logs": [],
 }
-"""Arguments that succeed against the fake cluster. The verbs of NEED_PROCESSES succeed in test_cli_processes."""
+"""Arguments that succeed against the fake cluster. The subcommands of NEED_PROCESSES succeed in test_cli_processes."""
 
 ASK_A_CLUSTER = ("status", "health", "ui", "cluster", "member", "leader", "kv", "bench")
 
@@ -106,7 +106,7 @@ BEFORE = {
     "context": ["context", "set", "known"],
     "kv": ["kv", "put", "known", "value"],
 }
-"""What must be there for the verbs of a noun to succeed."""
+"""What must be there for the subcommands of a noun to succeed."""
 
 NEED_PROCESSES = {
     "demo": ["--storage", "nope:"],
@@ -121,7 +121,7 @@ NEED_PROCESSES = {
 """Arguments that fail without a process being started."""
 
 
-def test_every_verb_has_a_case() -> None:
+def test_every_subcommand_has_a_case() -> None:
     assert sorted(verbs()) == sorted([*SUCCESS, *NEED_PROCESSES])
 
 
@@ -192,7 +192,7 @@ def test_every_exit_status_is_documented() -> None:
 
 
 @pytest.mark.parametrize("verb", [verb for verb in SUCCESS if verb.split()[0] in ASK_A_CLUSTER])
-def test_every_verb_exits_as_documented(verb: str, raftkit: Any) -> None:
+def test_every_subcommand_exits_as_documented(verb: str, raftkit: Any) -> None:
     """Whatever the cluster answers: one error for each exit status."""
     _, codes = _documented()
     by_status = {codes[error.code]: error for error in errors.ERRORS_BY_CODE.values()}
@@ -224,18 +224,18 @@ def test_a_usage_error_is_one_document_and_exit_2(verb: str, raftkit: Any) -> No
 
 
 @pytest.mark.parametrize("words", [["nosuchverb"], ["kv", "nosuchverb"], ["kv"], []])
-def test_an_incomplete_or_unknown_verb_is_one_document_and_exit_2(words: list[str], raftkit: Any) -> None:
+def test_an_incomplete_or_unknown_subcommand_is_one_document_and_exit_2(words: list[str], raftkit: Any) -> None:
     document = raftkit.json(*words, code=2)
     assert document["error"]["code"] == "USAGE"
 
 
-def test_a_mistyped_verb_names_the_nearest(raftkit: Any) -> None:
+def test_a_mistyped_subcommand_names_the_nearest(raftkit: Any) -> None:
     assert "Did you mean 'status'?" in raftkit("statsu").stderr
     assert "Did you mean 'transfer'?" in raftkit("leader", "tranfser").stderr
 
 
 @pytest.mark.parametrize("verb", [*SUCCESS, *NEED_PROCESSES])
-def test_every_verb_accepts_every_shared_option(verb: str, raftkit: Any) -> None:
+def test_every_subcommand_accepts_every_shared_option(verb: str, raftkit: Any) -> None:
     shared = ["-e", "fake://x", "--context", "c", "-c", "f.toml", "--token-file", "t", "--timeout", "3s", "-q", "-v"]
     shared += ["--color", "never", "--no-input", "--yes", "-h"]
     result = raftkit(*verb.split(), *shared)

@@ -1,4 +1,4 @@
-"""The folder of a local cluster: its shape is kept, and a recycled pid is nobody's node."""
+"""The folder of a local cluster keeps its settings, and a reused pid is not taken for a node."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def make_folder(path: Path, ports: list[int] | None = None) -> ClusterFolder:
     return ClusterFolder(path, plan)
 
 
-def test_what_is_saved_is_loaded_again(tmp_path: Path) -> None:
+def test_the_state_file_round_trips(tmp_path: Path) -> None:
     folder = make_folder(tmp_path)
     folder.cluster.nodes[1].pid, folder.cluster.nodes[1].token = 4711, "token"
     folder.save()
@@ -72,7 +72,7 @@ def test_killing_what_does_not_run_says_how_to_start_it(raftkit: Any, tmp_path: 
 @pytest.mark.parametrize(
     "flags", [["--nodes", "5"], ["--base-port", "9000"], ["--storage", "memory:"], ["--cluster", "x"]]
 )
-def test_up_with_another_shape_is_refused(flags: list[str], raftkit: Any, tmp_path: Path) -> None:
+def test_up_with_different_flags_is_refused(flags: list[str], raftkit: Any, tmp_path: Path) -> None:
     make_folder(tmp_path / "local").save()
     document = raftkit.json("local", "up", *flags, code=9, endpoint=None)
     assert flags[0] in document["error"]["message"]

@@ -31,7 +31,7 @@ def test_the_status_is_that_of_the_command_which_knows_its_token(raftkit: Any, s
     assert raftkit.cluster.calls[-1] == ("lock", ("report", 0.0))
 
 
-def test_a_command_that_does_not_exist_and_a_lock_that_is_held_are_said(raftkit: Any) -> None:
+def test_a_missing_command_and_a_held_lock_are_reported(raftkit: Any) -> None:
     missing = raftkit("lock", "report", "--", "./no-such-program")
     assert missing.exit_code == 2
     assert "./no-such-program cannot be started" in missing.stderr

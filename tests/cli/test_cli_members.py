@@ -18,7 +18,7 @@ def reports(cluster: Any, node_id: str, **fields: Any) -> None:
     cluster.status = lambda asked: replace(usual(asked), **fields) if asked == node_id else usual(asked)
 
 
-def test_a_member_that_joins_during_the_question_is_kept_also_by_an_older_cluster(
+def test_a_member_added_during_the_confirmation_is_kept_even_by_an_older_cluster(
     raftkit: Any, cluster: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def join(*_: object) -> None:

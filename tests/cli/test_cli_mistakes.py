@@ -1,4 +1,4 @@
-"""Mistakes that are made at a terminal: what is said names what is wrong, and what to type instead."""
+"""Errors for common user mistakes say what is wrong and what to type instead."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from raftkit_core.plugins.install_hints import install_hint
 @pytest.mark.parametrize(
     "words", ["certs dev n1 --out a-file/certs", "node run --id n1 --data-dir a-file/n1 --network memory:mistakes"]
 )
-def test_a_place_that_cannot_be_written_is_no_unexpected_error(raftkit: Any, words: str) -> None:
+def test_an_unwritable_path_is_not_an_unexpected_error(raftkit: Any, words: str) -> None:
     Path("a-file").touch()
     error = raftkit.json(*words.split(), code=9)["error"]
     assert "a-file" in error["message"]
@@ -37,7 +37,7 @@ def test_a_place_that_cannot_be_written_is_no_unexpected_error(raftkit: Any, wor
     assert "check that its folder exists and that this user may write there" in error["hint"]
 
 
-def test_a_certificate_that_is_none_is_not_answered_with_the_flags_of_a_node(raftkit: Any) -> None:
+def test_the_hint_for_an_invalid_certificate_names_no_node_flags(raftkit: Any) -> None:
     Path("n1.pem").write_text("nothing")
     for name in ("n1.pem", "n2.pem"):
         assert "raftkit certs dev" in raftkit.json("certs", "show", name, code=9)["error"]["hint"]
@@ -70,13 +70,13 @@ def test_recover_says_how_its_folders_are_named(raftkit: Any) -> None:
     assert "ID=FOLDER" in error["hint"]
 
 
-def test_a_key_that_is_no_text_is_a_mistake_of_the_command_line(raftkit: Any) -> None:
+def test_a_key_that_is_not_utf8_is_a_usage_error(raftkit: Any) -> None:
     error = raftkit.json("kv", "get", "a\udcff", code=2)["error"]
     assert "a key is text" in error["message"]
     assert not raftkit.cluster.calls
 
 
-def test_whoever_named_a_token_is_told_that_it_is_not_known(raftkit: Any) -> None:
+def test_an_unknown_token_is_reported_with_its_file(raftkit: Any) -> None:
     raftkit.cluster.failure = AccessDenied("a valid token is needed", hint="name its file: --token-file FILE")
     assert raftkit.json("status", code=7)["error"]["hint"] == "name its file: --token-file FILE"
     Path("ops.token").write_text("raftkit_x\n")
@@ -100,7 +100,7 @@ def test_without_a_context_the_list_says_how_to_make_one(raftkit: Any) -> None:
 
 
 @pytest.mark.parametrize("error", [StorageFull("no space is left"), LevelMismatch("command[sell].times is new")])
-def test_an_expected_stop_is_told_in_words_and_with_v_where_it_was_found(
+def test_an_expected_stop_shows_a_traceback_only_with_verbose(
     error: RaftError, capsys: pytest.CaptureFixture[str]
 ) -> None:
     root = logging.getLogger()
@@ -141,7 +141,7 @@ def test_everything_that_is_missing_is_installed_by_one_command(raftkit: Any, mo
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_node_that_has_ended_gives_the_signals_back(raftkit: Any, number: signal.Signals) -> None:
+def test_a_stopped_node_restores_the_signal_handlers(raftkit: Any, number: signal.Signals) -> None:
     def own(*_: object) -> None: ...
 
     Path("a-file").touch()

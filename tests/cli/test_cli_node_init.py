@@ -55,6 +55,6 @@ def test_nothing_is_overwritten_and_no_second_cluster_begins_beside_the_first(ra
 
 
 @pytest.mark.parametrize("address", ["http://10.0.0.1", "10.0.0.1:port", "10.0.0.1/x", "u@10.0.0.1", "a b"])
-def test_what_is_no_address_leaves_nothing_behind(raftkit: Any, address: str) -> None:
+def test_an_invalid_address_creates_no_files(raftkit: Any, address: str) -> None:
     assert raftkit.json("node", "init", f"n1={address}", code=9)["error"]["hint"]
     assert not list(Path().iterdir())

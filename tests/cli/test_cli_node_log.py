@@ -1,4 +1,4 @@
-"""What a node tells: one line per change, nothing twice."""
+"""A node logs each change of state once, in one line."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_every_change_is_one_line_and_repetition_none(capsys: pytest.CaptureFixt
     ]
 
 
-def test_a_node_that_is_no_member_is_told_so_and_a_parked_one_what_to_type(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_non_member_and_a_parked_node_log_what_to_do(capsys: pytest.CaptureFixture[str]) -> None:
     log = NodeLog("n9", Output())
     log.changed(RaftMetrics(id="n9", state=ServerState.LEARNER, membership=MEMBERS, needs_rejoin="another store"))
     told = capsys.readouterr().err
@@ -69,7 +69,7 @@ def test_a_node_that_moved_says_once_how_the_members_learn_of_it(capsys: pytest.
         assert text.count(f"n1 {moved}; {command}\n") == told
 
 
-def test_entries_that_are_written_say_nothing(capsys: pytest.CaptureFixture[str]) -> None:
+def test_writes_are_not_logged(capsys: pytest.CaptureFixture[str]) -> None:
     log = NodeLog("n1", Output())
     log.changed(STORY[-1])
     capsys.readouterr()
@@ -110,7 +110,7 @@ def test_a_log_that_cannot_be_written_is_no_reason_to_stop(as_json: bool, monkey
 
 
 @pytest.mark.claim("threat-T15")
-def test_no_password_of_a_url_is_told(capsys: pytest.CaptureFixture[str]) -> None:
+def test_passwords_in_urls_are_not_logged(capsys: pytest.CaptureFixture[str]) -> None:
     log = NodeLog("n1", Output())
     log.starting(Path("d"), "redis://me:c4nary@db:6379/0?password=c4nary", "http://127.0.0.1:7401?secret=c4nary")
     log.ready("http://127.0.0.1:7401?secret=c4nary", "default")

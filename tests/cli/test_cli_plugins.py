@@ -1,4 +1,4 @@
-"""``raftkit plugins show, trace, check`` and the traces of other verbs."""
+"""``raftkit plugins show, trace, check`` and the traces of other subcommands."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_show_tells_everything_about_one_plugin(raftkit: Any) -> None:
     assert "raftkit_register_storage" in raftkit("plugins", "show", "sqlite").stdout
 
 
-def test_show_of_a_stranger_lists_what_is_known(raftkit: Any) -> None:
+def test_show_of_an_unknown_plugin_lists_the_known_ones(raftkit: Any) -> None:
     document = raftkit.json("plugins", "show", "nonsense", code=3)
     assert "core" in document["error"]["message"]
 
@@ -54,14 +54,14 @@ def test_trace_tells_each_import_and_each_hook_call(raftkit: Any) -> None:
     assert any("storage:memory" in result for result in registered)
 
 
-def test_the_environment_traces_any_verb_on_standard_error(raftkit: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_environment_traces_any_subcommand_on_standard_error(raftkit: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTKIT_TRACE_PLUGINS", "1")
     result = raftkit("status", "--json")
     assert "raftkit_register_clients -> clients:fake" in result.stderr
     assert "raftkit_register_clients" not in result.stdout
 
 
-def test_check_of_a_right_adapter_is_a_line_that_can_be_quoted(raftkit: Any) -> None:
+def test_check_of_a_correct_adapter_prints_a_one_line_verdict(raftkit: Any) -> None:
     result = raftkit("plugins", "check", "sqlite:n1.db", "-k", "test_l5")
     assert result.exit_code == 0
     assert "raftkit-conformance 1: storage sqlite:n1.db: " in result.stdout
@@ -84,7 +84,7 @@ def test_check_of_a_wrong_adapter_exits_5_and_quotes_the_clause(
     assert {case["clause"] for case in failed} == {"L4"}
 
 
-def test_check_names_what_it_did_not_try_and_tries_power_losses_when_told_that_it_can(
+def test_check_lists_skipped_cases_and_simulates_power_losses_on_request(
     raftkit: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A storage that never syncs passes every case that only kills the process."""
@@ -108,23 +108,23 @@ def test_check_names_what_it_did_not_try_and_tries_power_losses_when_told_that_i
         ("https", "test_t1_hello_says_who_is_there"),  # two nodes, each with a certificate
     ],
 )
-def test_check_gives_every_adapter_a_place_of_its_own(raftkit: Any, target: str, case: str) -> None:
+def test_check_gives_every_adapter_its_own_location(raftkit: Any, target: str, case: str) -> None:
     assert [check["summary"] for check in raftkit.json("plugins", "check", target, "-k", case)["data"]["checks"]] == [
         "1 passed"
     ]
 
 
-def test_a_process_that_is_killed_writes_where_the_case_looks(raftkit: Any) -> None:
+def test_a_killed_process_writes_to_the_location_that_the_case_reads(raftkit: Any) -> None:
     (check,) = raftkit.json("plugins", "check", "sqlite:{case}.db", "-k", "survives_kill_9")["data"]["checks"]
     assert check["summary"] == "3 passed"
 
 
-def test_check_of_no_case_is_no_pass(raftkit: Any) -> None:
+def test_check_fails_if_no_case_matches(raftkit: Any) -> None:
     error = raftkit.json("plugins", "check", "sqlite", "-k", "nonsense", code=2)["error"]
     assert error["message"] == "no case has 'nonsense' in its name"
 
 
-def test_check_never_writes_to_a_place_that_may_hold_something(raftkit: Any, tmp_path: Path) -> None:
+def test_check_never_writes_to_a_location_that_may_hold_data(raftkit: Any, tmp_path: Path) -> None:
     document = raftkit.json("plugins", "check", f"sqlite://{tmp_path}/n1.db", code=9)
     assert "{case}" in document["error"]["hint"]
     assert not (tmp_path / "n1.db").exists()
@@ -149,12 +149,12 @@ def test_check_finds_out_what_an_import_names(raftkit: Any, tmp_path: Path, monk
     assert "which is no RaftStateMachine" in refused.stderr
 
 
-def test_check_of_nothing_says_what_to_do(raftkit: Any) -> None:
+def test_check_of_an_unknown_target_gives_a_hint(raftkit: Any) -> None:
     document = raftkit.json("plugins", "check", "nonsense:", code=3)
     assert "pip install --no-deps -e ." in document["error"]["hint"]
 
 
-def test_a_plugin_of_a_later_api_is_broken_with_words_and_stops_nothing(raftkit: Any) -> None:
+def test_a_plugin_for_a_newer_api_is_reported_as_broken_and_blocks_nothing(raftkit: Any) -> None:
     from raftkit_core.errors import BrokenPlugin
     from raftkit_core.plugins import load_plugins
 
@@ -168,7 +168,7 @@ def state_of(raftkit: Any, name: str, *words: str) -> str:
 
 
 @pytest.mark.parametrize("table", ['disable = ["sqlite"]', 'allow = ["http"]'])
-def test_a_configuration_chooses_plugins_for_every_verb(raftkit: Any, table: str) -> None:
+def test_a_configuration_chooses_plugins_for_every_subcommand(raftkit: Any, table: str) -> None:
     text = f"[plugins]\n{table}\n"
     Path("chosen.toml").write_text(text)
     assert state_of(raftkit, "sqlite") != "disabled"

@@ -134,7 +134,7 @@ def test_demo_passes_and_ends_with_one_document(shell: Shell) -> None:
     assert time.monotonic() - began < 15
 
 
-def test_demo_tells_its_story_and_says_pass(shell: Shell) -> None:
+def test_demo_prints_its_steps_and_pass(shell: Shell) -> None:
     done = shell("demo")
     assert done.returncode == 0, done.stderr
     assert done.stdout.startswith("PASS  200 writes acknowledged, 0 lost")

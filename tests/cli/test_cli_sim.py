@@ -1,4 +1,4 @@
-"""``raftkit sim``: one seed is one trace; a planted bug is found, made short and saved as a test; options are told."""
+"""``raftkit sim``: deterministic traces, finding and shrinking a planted bug, and invalid options."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_one_seed_has_one_trace_in_any_process(raftkit: Any) -> None:
     assert first["coverage"]["engine"]["election won"] > 0
 
 
-def test_both_rings_run_the_same_seed(raftkit: Any) -> None:
+def test_both_harnesses_run_the_same_seed(raftkit: Any) -> None:
     data = raftkit.json("sim", "--seed", "3", "--seconds", "2")["data"]
     assert set(data["rings"]) == {"engine", "runtime"}
     assert data["rings"]["runtime"]["operations"] > 0
@@ -45,14 +45,14 @@ def test_many_seeds_have_no_single_trace(raftkit: Any) -> None:
     assert (data["seeds"], data["trace_hash"], data["coverage_judged"]) == (3, None, False)
 
 
-def test_a_person_is_told_what_was_done(raftkit: Any) -> None:
+def test_the_text_output_summarises_the_run(raftkit: Any) -> None:
     result = raftkit("sim", "--ring", "engine", "--seeds", "2", "--seconds", "2", "-v")
     assert result.exit_code == 0, result.stderr
     assert "2 seeds, no violation (too few seeds to judge what was covered)" in result.stdout
     assert "election won" in result.stdout
 
 
-def test_a_planted_bug_is_found_made_short_and_saved_as_a_test_that_fails(raftkit: Any, tmp_path: Path) -> None:
+def test_a_planted_bug_is_found_shrunk_and_saved_as_a_failing_test(raftkit: Any, tmp_path: Path) -> None:
     scripts = tmp_path / "found"
     result = raftkit.json("sim", "--mutant", "purge-beyond-snapshot", "--seed", "0", "--scripts", str(scripts), code=5)
     assert result["error"]["code"] == "SIM_VIOLATION"
@@ -93,7 +93,7 @@ def test_the_mutants_are_listed(raftkit: Any) -> None:
         (("--minutes", "0"), "0"),
     ],
 )
-def test_options_that_make_no_sense_are_told(raftkit: Any, arguments: tuple[str, ...], told: str) -> None:
+def test_contradictory_options_are_usage_errors(raftkit: Any, arguments: tuple[str, ...], told: str) -> None:
     result = raftkit("sim", *arguments)
     assert result.exit_code == 2
     assert told in result.stderr
@@ -107,7 +107,7 @@ def _tally(seeds: int, coverage: dict[str, int]) -> Tally:
     return tally
 
 
-def test_what_never_happened_is_no_pass_once_there_are_enough_seeds() -> None:
+def test_missing_coverage_fails_the_run_once_there_are_enough_seeds() -> None:
     everything = dict.fromkeys(HARNESSES["engine"].important, 1)
     little = {name: count for name, count in everything.items() if name != "truncation"}
     enough = HARNESSES["engine"].judged_from
@@ -116,12 +116,12 @@ def test_what_never_happened_is_no_pass_once_there_are_enough_seeds() -> None:
     tally = _tally(enough, little)
     assert tally.verdict() == NOT_COVERED
     assert tally.missing() == {"engine": ["truncation"]}
-    with pytest.raises(CliError, match="what matters never happened: engine ring: truncation") as caught:
+    with pytest.raises(CliError, match="too little to pass; never seen: engine ring: truncation") as caught:
         conclude(Invocation(), tally)
     assert caught.value.code == "SIM_NOT_COVERED"
 
 
-def test_seeds_of_locks_are_judged_by_what_happens_to_locks() -> None:
+def test_lock_seeds_are_judged_by_lock_coverage() -> None:
     ring, tally = HARNESSES["runtime"], Tally()
     for seed in range(ring.judged_from):
         tally.add(Done(seed, SeedReport("runtime", seed, "locks", None, "0" * 32, {"lock.counted": 1}, 1.0, 1, 1)))
@@ -141,7 +141,7 @@ def test_every_day_has_seeds_of_its_own() -> None:
     assert [base_of(day) for day in days] == [0, 1000, 365_000]
 
 
-def test_a_ci_run_says_everything_that_is_no_pass() -> None:
+def test_a_ci_run_reports_every_problem() -> None:
     run = CiRun(Invocation(), jobs=1, seed_base=0, scripts=Path())
     run.tally = _tally(1, {})
     run.tally.rings["engine"].undecided = 2
@@ -150,7 +150,7 @@ def test_a_ci_run_says_everything_that_is_no_pass() -> None:
     assert run.as_data()["seed_base"] == 0
 
 
-def test_on_a_slow_machine_a_ci_run_takes_the_least_fresh_seeds_and_the_time_they_need() -> None:
+def test_a_ci_run_on_a_slow_machine_still_runs_the_minimum_of_fresh_seeds() -> None:
     run = CiRun(Invocation(), jobs=1, seed_base=0, scripts=Path())
     fresh = SeedRun(Invocation(), rings=tuple(WANTED), seconds={})
     run.began -= LIMIT_SECONDS
@@ -161,7 +161,7 @@ def test_on_a_slow_machine_a_ci_run_takes_the_least_fresh_seeds_and_the_time_the
     assert [problem.split(" ")[:2] for problem in run.problems] == [["only", "0"]] * 2
 
 
-def test_a_fixed_seed_that_nobody_could_decide_is_no_pass() -> None:
+def test_an_undecided_fixed_seed_fails_the_run() -> None:
     run = CiRun(Invocation(), jobs=1, seed_base=0, scripts=Path())
     report = SeedReport("runtime", 68, "mixed", None, "", {}, 1.0, 1, 1, operations=9, undecided=3)
     run._judge_fixed([Done(1, report)], "regression seed")

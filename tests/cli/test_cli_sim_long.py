@@ -1,4 +1,4 @@
-"""``raftkit sim --long`` goes on where it ended, and says what came of it."""
+"""``raftkit sim --long`` resumes where it stopped, and reports its results."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def run(state: Path, seed_base: int = 0) -> LongRun:
 
 
 @pytest.mark.usefixtures("small")
-def test_what_is_done_is_not_done_again(tmp_path: Path) -> None:
+def test_a_resumed_run_skips_finished_seeds(tmp_path: Path) -> None:
     state = tmp_path / "state.jsonl"
     first = run(state)
     assert len(list(first.left())) == 6

@@ -148,7 +148,7 @@ def test_a_store_of_a_replicated_class_is_checked_copied_and_recovered(
     assert add("there") == 10
 
 
-def test_what_is_not_there_is_not_made(raftkit: Any) -> None:
+def test_a_missing_store_is_not_created(raftkit: Any) -> None:
     document = raftkit.json("storage", "verify", "--id", "n9", code=10)
     assert "there is no folder" in document["error"]["message"]
     assert not Path("raftkit-data").exists()
@@ -173,7 +173,7 @@ def test_a_backup_is_restored_elsewhere_as_another_store(raftkit: Any, keeper: A
     assert "nothing is overwritten" in again["error"]["message"]
 
 
-def test_a_folder_that_cannot_be_made_is_told_as_that(raftkit: Any, keeper: Any) -> None:
+def test_a_folder_that_cannot_be_created_is_reported(raftkit: Any, keeper: Any) -> None:
     keeper.make("n1")
     raftkit.json("storage", "backup", "n1.backup", "--id", "n1")
     for folder in ("n1.backup/there", "/proc/there"):
@@ -183,7 +183,7 @@ def test_a_folder_that_cannot_be_made_is_told_as_that(raftkit: Any, keeper: Any)
         assert "permissions" in error["hint"]
 
 
-def test_whoever_interrupts_a_copy_is_told_to_run_it_again(raftkit: Any, keeper: Any, monkeypatch: Any) -> None:
+def test_an_interrupted_copy_hints_to_run_it_again(raftkit: Any, keeper: Any, monkeypatch: Any) -> None:
     """Nothing was sent to any cluster, so there is nothing to look for in one."""
     keeper.make("n1")
     from raftkit_core.offline import move
@@ -288,7 +288,7 @@ def test_a_snapshot_is_saved_looked_into_and_restored(raftkit: Any, keeper: Any)
     assert identity(raftkit, "--id", "n7", "--cluster", "copy")["cluster_id"] == done["cluster_id"]
 
 
-def test_what_does_not_arrive_whole_is_not_saved(raftkit: Any, keeper: Any) -> None:
+def test_an_incomplete_download_is_not_saved(raftkit: Any, keeper: Any) -> None:
     keeper.make("n1", snapshot=Path("state.snapshot"))
     raftkit.cluster.serve_snapshot(Path("state.snapshot"))
     raftkit.cluster.snapshot_bytes = raftkit.cluster.snapshot_bytes[:-3]
@@ -375,7 +375,7 @@ def test_a_source_without_a_store_is_refused(raftkit: Any, verb: str) -> None:
 
 
 @pytest.mark.parametrize("verb", ["info", "verify"])
-def test_without_an_id_the_hint_names_the_verb_that_was_typed(raftkit: Any, verb: str) -> None:
+def test_without_an_id_the_hint_names_the_subcommand_that_was_typed(raftkit: Any, verb: str) -> None:
     hint = raftkit.json("storage", verb, code=9)["error"]["hint"]
     assert hint.startswith(f"name it: raftkit storage {verb} --id n1")
 

@@ -1,4 +1,4 @@
-"""What the verbs ask of a cluster and what they print, against the fake one."""
+"""What the subcommands ask of a cluster and what they print, against the fake one."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ def test_status_keeps_an_unreachable_node_in_the_list(raftkit: Any) -> None:
     assert "n1    ?         NO  -" in raftkit("status").stdout
 
 
-def test_how_far_behind_a_node_is_that_its_leader_never_heard_is_not_known(raftkit: Any) -> None:
+def test_the_lag_of_a_node_that_the_leader_never_reached_is_unknown(raftkit: Any) -> None:
     raftkit.cluster.down = raftkit.cluster.unheard = {"n1"}
     assert raftkit.json("status")["data"]["nodes"][0]["lag_entries"] is None
     assert "n1    ?         NO  -     -     -       -        -          -" in raftkit("status").stdout
 
 
-def test_status_names_fixed_for_scripts(raftkit: Any) -> None:
+def test_the_json_field_names_of_status_are_stable(raftkit: Any) -> None:
     data = raftkit.json("status")["data"]
     assert data["leader"] == "n2"
     assert data["term"] == 7
@@ -252,7 +252,7 @@ def test_member_add_that_does_not_catch_up_is_a_timeout_that_says_what_next(raft
     assert "raftkit member promote n4" in document["error"]["hint"]
 
 
-def test_what_fails_before_a_change_is_certain(raftkit: Any) -> None:
+def test_a_failure_before_a_change_has_a_definite_outcome(raftkit: Any) -> None:
     raftkit.cluster.refusals["status"] = errors.NetworkError("the connection broke")
     for words in (["add", "n4", "fake://n4"], ["promote", "n3"], ["remove", "n3", "--yes"]):
         assert raftkit.json("member", *words, code=4)["error"]["message"] == "the connection broke"
@@ -306,7 +306,7 @@ def test_promote_keeps_learners_and_prints_the_quorum(raftkit: Any) -> None:
     assert ("change_membership", (["n1", "n2", "n3", "n4"], True, False)) in raftkit.cluster.calls
 
 
-def test_promote_of_a_stranger_says_to_add_it_first(raftkit: Any) -> None:
+def test_promote_of_a_non_member_says_to_add_it_first(raftkit: Any) -> None:
     document = raftkit.json("member", "promote", "n9", code=3)
     assert "raftkit member add n9" in document["error"]["hint"]
 
@@ -318,7 +318,7 @@ def test_dry_run_changes_nothing(raftkit: Any) -> None:
     assert not changes.intersection(name for name, _ in raftkit.cluster.calls)
 
 
-def test_remove_needs_a_yes_where_nobody_can_be_asked(raftkit: Any) -> None:
+def test_remove_needs_yes_without_a_terminal(raftkit: Any) -> None:
     document = raftkit.json("member", "remove", "n3", code=2)
     assert document["error"]["code"] == "CONFIRMATION_REQUIRED"
     assert "--yes" in document["error"]["hint"]
@@ -384,7 +384,7 @@ class CommandPlugin:
         cli.add_command(click.Command("kv"))
 
 
-def test_a_plugin_brings_a_verb_with_the_shared_options_and_cannot_take_a_builtin(raftkit: Any) -> None:
+def test_a_plugin_brings_a_subcommand_with_the_shared_options_and_cannot_take_a_builtin(raftkit: Any) -> None:
     raftkit.plugins = (*raftkit.plugins, CommandPlugin())
     assert raftkit("shout", "hello").stdout == "HELLO\n"
     assert raftkit.json("shout", "hello")["data"] == {"text": "HELLO"}

@@ -1,4 +1,4 @@
-"""Terminals and services as they are: narrow, without Unicode, without a home folder."""
+"""Narrow terminals, encodings without Unicode, and users without a home folder."""
 
 from __future__ import annotations
 
@@ -47,12 +47,12 @@ def test_a_pipe_gets_every_column(raftkit: Any, monkeypatch: pytest.MonkeyPatch)
     assert "SIZE" in raftkit("status").stdout
 
 
-def test_columns_stand_below_each_other_whatever_the_letters_need() -> None:
+def test_columns_are_aligned_with_wide_and_combining_characters() -> None:
     lines = plain_table(("KEY", "VALUE"), [("日本", "1"), ("e\u0301te\u0301", "2"), ("long", "3")])
     assert lines == ["KEY   VALUE", "日本  1", "e\u0301te\u0301   2", "long  3"]
 
 
-def test_keys_do_not_steer_the_terminal(raftkit: Any) -> None:
+def test_control_characters_in_keys_are_escaped(raftkit: Any) -> None:
     raftkit("kv", "put", "a\nb\x1b[2J", "v")
     shown = raftkit("kv", "list").stdout
     assert "a\\nb\\x1b[2J" in shown
@@ -76,7 +76,7 @@ def test_what_the_encoding_lacks_is_escaped(encoding: str, written: bytes | None
 @pytest.mark.parametrize(
     "words", [("kv", "put", "temperature", "-50"), ("kv", "cas", "k", "-1.5", "0"), ("kv", "get", "-x")]
 )
-def test_a_value_with_a_dash_is_told_how_to_be_written(raftkit: Any, words: tuple[str, ...]) -> None:
+def test_a_value_with_a_leading_dash_gets_a_hint(raftkit: Any, words: tuple[str, ...]) -> None:
     dashed = next(word for word in words if word.startswith("-"))
     result = raftkit(*words)
     assert result.exit_code == 2
@@ -103,7 +103,7 @@ def no_home(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("no_home")
-def test_without_a_home_folder_everything_works_but_what_is_kept_there(raftkit: Any) -> None:
+def test_without_a_home_folder_only_commands_that_store_there_fail(raftkit: Any) -> None:
     assert raftkit("status").exit_code == 0
     assert raftkit("context", "list").exit_code == 0
     kept = raftkit.json("context", "set", "prod", code=9)

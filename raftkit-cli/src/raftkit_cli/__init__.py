@@ -1,7 +1,16 @@
 """The ``raftkit`` command: run, operate and test Raft clusters.
 
-``main`` has the list of commands and the error handling, ``verbs/`` one module per command, imported when it is used,
-``cluster/`` node processes on this machine. Raft itself is in ``raftkit_core``; adapters are found through hooks.
+``main.py`` lists the subcommands and handles all errors. ``subcommands/`` has a module for each, which is imported when
+it is used. The subcommands are built from these folders:
+
+- ``invocation/``: shared options, the choice of cluster and plugins, output, errors and exit statuses.
+- ``remote/``: work on a running cluster, such as status, membership changes and backups.
+- ``node/``: one node on this host, with its settings, log, certificates and stopped store.
+- ``cluster/``: the node processes of ``raftkit local`` and ``raftkit demo``.
+- ``demo/``, ``locks/``, ``plugins/`` and ``sim/``: the work of ``raftkit demo``, ``lock``, ``plugins`` and ``sim``.
+- ``templates/``: the packages that ``raftkit plugins new`` writes.
+
+Raft itself is in ``raftkit_core``; adapters are found through plugin hooks.
 """
 
 from raftkit_cli._moved import MOVED

@@ -1,6 +1,6 @@
 """Shell completion for names of nodes, members and keys.
 
-Without an answer within 1 s there are no completions. Nothing here raises.
+Without a response within 1 s there are no completions. Nothing here raises.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ KEYS_MAX = 100
 
 
 def rejoin_urls(environ: MutableMapping[str, str]) -> None:
-    """Join URLs before the completed word again: bash splits ``http://host:1`` into five words."""
+    """Rejoin the URLs that precede the word being completed: bash splits ``http://host:1`` into five words."""
     words, position = environ.get("COMP_WORDS", "").split("\n"), int(environ.get("COMP_CWORD", "0"))
     before: list[str] = []
     for word in words[:position]:

@@ -1,4 +1,4 @@
-"""The one hook the command line adds: plugins bring commands of their own."""
+"""The hook with which plugins add their own subcommands to the command line."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ hookspec = pluggy.HookspecMarker("raftkit")
 
 @hookspec
 def raftkit_register_commands(cli: click.Group) -> None:
-    """Add commands with ``cli.add_command(command)``. Called when a verb is typed that is not built in.
+    """Add commands with ``cli.add_command(command)``. Called when a subcommand is typed that is not built in.
 
     Implement it with ``hookimpl(optionalhook=True)``, so that the plugin also loads where this package is absent.
     """

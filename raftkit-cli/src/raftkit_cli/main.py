@@ -36,19 +36,19 @@ class Root(LazyGroup):
         "node": ("raftkit_cli.subcommands.node:node", "Run one node, or prepare machines for it."),
         "status": (
             "raftkit_cli.subcommands.status:status",
-            "Who leads, who follows, who is missing, and what that means.",
+            "Show the leader, every member, and the health of the cluster.",
         ),
         "health": ("raftkit_cli.subcommands.health:health", "Whether the cluster is healthy, as an exit status."),
-        "ui": ("raftkit_cli.subcommands.ui:ui", "Where a page shows the cluster."),
-        "cluster": ("raftkit_cli.subcommands.cluster:cluster", "Begin a cluster, and see what happened to it."),
+        "ui": ("raftkit_cli.subcommands.ui:ui", "Show the address of the cluster's web page."),
+        "cluster": ("raftkit_cli.subcommands.cluster:cluster", "Initialize a cluster, and list its events."),
         "member": ("raftkit_cli.subcommands.member:member", "List, add, promote, demote and remove members."),
-        "leader": ("raftkit_cli.subcommands.leader:leader", "Show or hand over leadership."),
+        "leader": ("raftkit_cli.subcommands.leader:leader", "Show the leader, or transfer leadership."),
         "kv": ("raftkit_cli.subcommands.kv:kv", "Read and write keys."),
         "lock": ("raftkit_cli.subcommands.lock:lock", "Run a command while holding a lock."),
         "elect": ("raftkit_cli.subcommands.lock:elect", "Run a command on one of several machines."),
         "session": ("raftkit_cli.subcommands.session:session", "List client sessions, or evict one with its locks."),
-        "bench": ("raftkit_cli.subcommands.bench:bench", "How fast a running cluster is, seen from here."),
-        "check": ("raftkit_cli.subcommands.check:check", "Record what clients see, and judge whether it was right."),
+        "bench": ("raftkit_cli.subcommands.bench:bench", "Measure the throughput and latency of a running cluster."),
+        "check": ("raftkit_cli.subcommands.check:check", "Check a cluster for linearizability and performance."),
         "config": ("raftkit_cli.subcommands.config:config", "Check a raftkit.toml."),
         "certs": ("raftkit_cli.subcommands.certs:certs", "Make and show TLS certificates."),
         "token": ("raftkit_cli.subcommands.token:token", "Make, list and revoke access tokens."),
@@ -57,11 +57,11 @@ class Root(LazyGroup):
         "snapshot": ("raftkit_cli.subcommands.snapshot:snapshot", "Make, save, look into and restore snapshots."),
         "recover": (
             "raftkit_cli.subcommands.recover:recover",
-            "Begin again from one survivor of a lost quorum.",
+            "Rebuild a cluster from one survivor of a lost quorum.",
         ),
         "sim": ("raftkit_cli.subcommands.sim:sim", "Simulate clusters under faults and check every step."),
-        "plugins": ("raftkit_cli.subcommands.plugins:plugins", "What is installed and what it provides."),
-        "doctor": ("raftkit_cli.subcommands.doctor:doctor", "What is wrong here, and how to mend it."),
+        "plugins": ("raftkit_cli.subcommands.plugins:plugins", "List, create and test plugins."),
+        "doctor": ("raftkit_cli.subcommands.doctor:doctor", "Find problems and suggest fixes."),
         "version": ("raftkit_cli.subcommands.version:version", "Versions of raftkit and its parts."),
     }
 
@@ -97,7 +97,7 @@ class Root(LazyGroup):
         except (Exception, KeyboardInterrupt, Terminated) as error:
             if _COMPLETE in os.environ:  # during completion nothing may be printed
                 sys.exit(UNEXPECTED)
-            code = _tell(invocation, error)
+            code = _report_error(invocation, error)
         finally:
             # Remove the commands of plugins: the program may run another command line with other plugins.
             self.commands = {name: command for name, command in self.commands.items() if name in self.lazy}
@@ -110,7 +110,7 @@ def _asks_for_json(arguments: list[str]) -> bool:
     return "--json" in options
 
 
-def _tell(invocation: Invocation, error: BaseException) -> int:
+def _report_error(invocation: Invocation, error: BaseException) -> int:
     """Print the error and return its exit status."""
     if invocation.out.verbose and not isinstance(error, click.UsageError):
         import traceback
@@ -165,7 +165,7 @@ def _show_version(ctx: click.Context, _param: click.Parameter, value: bool) -> N
 @click.command(
     cls=Root,
     no_args_is_help=True,
-    epilog="First steps: raftkit demo, then raftkit local up and raftkit status. Installed plugins may add verbs.",
+    epilog="First steps: raftkit demo, then raftkit local up and raftkit status. Installed plugins may add commands.",
 )
 @click.option(
     "--version", is_flag=True, expose_value=False, is_eager=True, callback=_show_version, help="Show the version."
@@ -209,7 +209,8 @@ def _spare_garbage_collections() -> None:
 
 
 def _turn_sigterm_into_an_exception() -> None:
-    """So that ``finally`` blocks stop what was started. Commands with an event loop install a handler of their own."""
+    """Raise ``Terminated`` on SIGTERM, so that ``finally`` blocks stop what was started. Commands with an event loop
+    install a handler of their own."""
     import signal
 
     def terminate(_number: int, _frame: object) -> None:

@@ -23,7 +23,7 @@ from raftkit_cli.invocation.failures import CliError
 
 STATE_FILE = "cluster.json"
 STOP_GRACE_S = 7.0
-"""A node closes within 5 s; after this it is killed."""
+"""Seconds between SIGTERM and SIGKILL. A node needs at most 5 s to shut down."""
 
 
 def default_dir() -> Path:
@@ -176,7 +176,7 @@ class ClusterFolder:
     # --- processes ----------------------------------------------------------------------------------------------
 
     def state(self, node: LocalNode) -> ProcessState:
-        """The state of the process of ``node``."""
+        """Whether the process of ``node`` is running, paused or gone."""
         child = self._children.get(node.id)
         if child is not None and child.poll() is not None:
             return "gone"
@@ -245,7 +245,7 @@ class ClusterFolder:
             self.kill(node)
 
     def stop(self, node: LocalNode) -> str:
-        """SIGTERM, then SIGKILL."""
+        """Stop ``node`` with SIGTERM, then SIGKILL. Returns ``stopped``, ``killed``, or ``gone`` if it did not run."""
         if node.pid is None or self.state(node) == "gone":
             self._forget(node)
             return "gone"
@@ -299,10 +299,10 @@ class ClusterFolder:
 
 
 _NOT_INHERITED = ("RAFTKIT_ENDPOINTS", "RAFTKIT_CONTEXT", "RAFTKIT_TOKEN_FILE", "RAFTKIT_COLOR", "FORCE_COLOR")
-"""Settings for commands, not for nodes."""
+"""Environment variables that configure CLI commands, and are not passed on to node processes."""
 
 LOG_READ_BYTES = 1024 * 1024
-"""The most that is read of a node's log at once."""
+"""Maximum number of bytes read from a node's log at once."""
 
 
 def tail(path: Path, lines: int) -> list[str]:

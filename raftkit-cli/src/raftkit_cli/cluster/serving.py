@@ -103,10 +103,10 @@ def check_alive(folder: ClusterFolder, nodes: Iterable[LocalNode]) -> None:
     for node in nodes:
         if folder.state(node) == "gone":
             lines = folder.log_tail(node, TAIL_LINES)
-            told = "\n".join(f"  {line}" for line in lines) or "  (it wrote nothing)"
+            shown = "\n".join(f"  {line}" for line in lines) or "  (it wrote nothing)"
             raise CliError(
                 "NODE_FAILED",
-                f"{node.id} ended by itself. Its last words:\n{told}",
+                f"{node.id} ended by itself. The end of its log:\n{shown}",
                 hint=f"correct what it says, then run the same command again; all of it: {folder.log_path(node)}",
                 data={"node": node.id, "log": lines},
             )

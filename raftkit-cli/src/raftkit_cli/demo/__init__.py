@@ -1,1 +1,1 @@
-"""``raftkit demo``: real nodes, a killed leader, and the proof that nothing acknowledged is missing."""
+"""``raftkit demo``: starts real nodes, kills the leader, and checks that no acknowledged write is missing."""

@@ -22,9 +22,9 @@ from raftkit_core.errors import RaftError
 KEYS = 200
 POLL_S = 0.03
 REQUEST_S = 3.0
-"""Limit of one request: longer than an election, so that most writes need no retry."""
+"""Timeout of one request in seconds: longer than an election, so that most writes need no retry."""
 STEP_S = 20.0
-"""Limit of one wait inside the demo, which also has a deadline for all steps."""
+"""Timeout of one step in seconds. The demo as a whole has a deadline too."""
 
 
 class Scenario:
@@ -35,7 +35,7 @@ class Scenario:
         invocation: Invocation,
         folder: ClusterFolder,
         report: Report,
-        tell: Callable[[str], None],
+        print_step: Callable[[str], None],
         *,
         is_durable: bool,
         is_tied: bool,
@@ -43,7 +43,7 @@ class Scenario:
         self._invocation = invocation
         self._folder = folder
         self._report = report
-        self._tell = tell
+        self._print_step = print_step
         self._is_durable = is_durable
         self._is_tied = is_tied
         self._alive: list[LocalNode] = []
@@ -59,13 +59,13 @@ class Scenario:
             writer = Writer(client, report, self._check, uuid.uuid4().hex)
             half = KEYS // 2
             await self._write(writer, range(half))
-            self._tell(
+            self._print_step(
                 f"writes 1 to {half} acknowledged   p50 {report.percentile_ms(0.5)} ms"
                 f"   p99 {report.percentile_ms(0.99)} ms"
             )
             killed = await self._fail_over(client, writer, half)
             await self._write(writer, range(half + 2, KEYS))
-            self._tell(
+            self._print_step(
                 f"writes {half + 1} to {KEYS} acknowledged   {report.unknown} with unknown outcome on the way,"
                 f" each read back and written again"
             )
@@ -88,7 +88,7 @@ class Scenario:
             self._invocation.out.note(f"  {node.id}  {folder.cluster.url(node)}  pid {node.pid}")
         served = await until_served(client, folder, self._alive, wait_s=STEP_S)
         report.first_leader, report.election_s = served.leader, time.monotonic() - began
-        self._tell(f"{served.leader} elected LEADER, term {served.term}: it serves")
+        self._print_step(f"{served.leader} elected LEADER, term {served.term}: it serves")
 
     async def _write(self, writer: Writer, numbers: range) -> None:
         self._report.keys = KEYS
@@ -100,7 +100,7 @@ class Scenario:
         folder, report = self._folder, self._report
         leader = folder.cluster.node(await self._leader(client))
         report.killed, report.killed_after = leader.id, report.acknowledged
-        self._tell(f"kill -9 {leader.id} (the leader, pid {leader.pid}) while writing goes on")
+        self._print_step(f"kill -9 {leader.id} (the leader, pid {leader.pid}) while writing goes on")
         self._alive.remove(leader)
         loop = asyncio.get_running_loop()
         writing = asyncio.create_task(writer.write(number, is_timed=False))
@@ -108,7 +108,7 @@ class Scenario:
             await asyncio.to_thread(folder.kill, leader)
             killed_at = loop.time()
             if len(self._alive) < len(folder.cluster.nodes) // 2 + 1:
-                self._tell(f"without {leader.id} there is no quorum: restarting it at once")
+                self._print_step(f"without {leader.id} there is no quorum: restarting it at once")
                 await self._restart(client, leader)
             await writing
         finally:
@@ -118,7 +118,7 @@ class Scenario:
         report.failover_s = writer.last_ack_at - killed_at
         # A follower may still report the dead leader.
         report.next_leader = await self._leader(client, not_this=None if leader in self._alive else leader.id)
-        self._tell(
+        self._print_step(
             f"{report.next_leader} LEADER: the first write sent after the kill is acknowledged"
             f" {report.failover_s:.2f} s later"
         )
@@ -161,7 +161,7 @@ class Scenario:
                 )
             await asyncio.sleep(POLL_S)
         report.catch_up_s = time.monotonic() - began
-        self._tell(
+        self._print_step(
             f"restarted {node.id}: answers after {answered_s:.2f} s, caught up to {own.applied} after"
             f" {report.catch_up_s:.2f} s"
         )
@@ -170,7 +170,7 @@ class Scenario:
         report = self._report
         report.lost = await writer.missing()
         kept = report.acknowledged - len(report.lost)
-        self._tell(f"read back: {kept} of {report.acknowledged} acknowledged keys present with their value")
+        self._print_step(f"read back: {kept} of {report.acknowledged} acknowledged keys present with their value")
         if report.lost:
             raise CliError(
                 "DEMO_FAILED",
@@ -200,7 +200,9 @@ class Scenario:
         if not report.digests_equal:
             raise CliError("DEMO_FAILED", f"the nodes differ at index {report.digest_index}: {report.digests}")
         names = " ".join(report.digests)
-        self._tell(f"{names} hold the same state at index {report.digest_index}: {next(iter(report.digests.values()))}")
+        self._print_step(
+            f"{names} hold the same state at index {report.digest_index}: {next(iter(report.digests.values()))}"
+        )
 
     async def _answers(self, client: ClusterClient, *, digest: bool) -> list[NodeStatus]:
         """The status of all running nodes that answer."""

@@ -30,7 +30,7 @@ class Writer:
         """Write key ``number`` until it is acknowledged.
 
         After an unknown outcome the key is read, then written again: writing the same value twice is harmless. Only a
-        write with an answer counts as acknowledged.
+        write with a response counts as acknowledged.
         """
         key, value = f"{PREFIX}{number:04}", f"value {number} of {self._nonce}".encode()
         loop = asyncio.get_running_loop()

@@ -39,7 +39,8 @@ class Target:
         self.members: list[str] | None = None if context is None else members_of(context, endpoints)
         """Last known addresses of the members of the context; None if unknown."""
         self.withheld: str | None = None
-        """The option that makes these endpoints use the token and CA file of the current cluster."""
+        """The option that would give these endpoints the token and CA file of the current cluster; None unless they
+        were withheld."""
 
     @classmethod
     def of_context(cls, name: str, context: dict[str, Any]) -> Target:
@@ -47,7 +48,7 @@ class Target:
         return cls(context["endpoints"], f"context {name}", **files, context=name, is_local="dir" in context)
 
     def at(self, endpoints: list[str], source: str | None = None) -> Target:
-        """Other endpoints with the same files."""
+        """A target with other endpoints and the same token and CA file."""
         return Target(endpoints, source or self.source, self.token_file, self.ca)
 
     def has(self, endpoints: list[str]) -> bool:
@@ -73,7 +74,7 @@ def resolve(invocation: Invocation) -> Target:
 
 
 def _remembered(invocation: Invocation) -> Target:
-    """The cluster that is selected without an address."""
+    """The cluster selected by a context, a raftkit.toml or the default, when no address is given."""
     if invocation.context is not None:
         return Target.of_context(invocation.context, named_context(invocation.context))
     if invocation.config_path is not None:
@@ -98,7 +99,7 @@ def _elsewhere(invocation: Invocation, endpoints: list[str], source: str) -> Tar
         return _remembered(invocation).at(endpoints, source)
     try:
         remembered = _remembered(invocation)
-    except (CliError, RaftError):  # the user has not asked for it
+    except (CliError, RaftError):  # the user did not name that context or file, so its error is ignored
         return Target(endpoints, source)
     if remembered.has(endpoints):
         return remembered.at(endpoints, source)

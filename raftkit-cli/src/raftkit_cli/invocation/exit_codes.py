@@ -13,7 +13,7 @@ USAGE: Final = 2
 NOT_FOUND: Final = 3
 """Not found, or a comparison failed."""
 NO_QUORUM: Final = 4
-"""No leader, no quorum or no answer: nothing was applied."""
+"""No leader, no quorum or no response: nothing was applied."""
 CHECK_FAILED: Final = 5
 """A check ran and found something wrong."""
 OUTCOME_UNKNOWN: Final = 6

@@ -60,7 +60,7 @@ class Failure:
     ) -> None:
         self.code = code
         self.label = code if cause is None else f"{code}: {cause}"
-        """The code for a person; of a node that stopped, with the code of what stopped it."""
+        """The code as shown on a terminal. For a node that stopped, it includes the code of the cause."""
         self.message = message
         self.hint = hint if hint is not None else HINTS.get(code)
         self.retryable = retryable
@@ -175,32 +175,32 @@ HINTS: Final[dict[str, str]] = {
     "RAFT_ERROR": _STATUS,
     "FATAL": "read the node's log, then start it again: raftkit local logs",
     "STOPPED": "start the node again: raftkit local up, or raftkit node run …",
-    "FORWARD_TO_LEADER": "nobody is known to lead yet; try again, or look: raftkit status",
-    "NO_QUORUM": "raftkit status shows who is missing; on this machine: raftkit local up. Reads without a promise still"
+    "FORWARD_TO_LEADER": "no leader is known yet; try again, or see: raftkit status",
+    "NO_QUORUM": "raftkit status shows who is missing; on this machine: raftkit local up. Stale reads still"
     " work: raftkit kv get KEY --consistency stale",
-    "LEADERSHIP_LOST": "another node may lead now; look at: raftkit leader show",
+    "LEADERSHIP_LOST": "another node may lead now; see: raftkit leader show",
     "LOCK_LOST": "another client may hold it now; acquire it again before you go on",
-    "LOCK_HELD": "leave it before you enter it again",
-    "CONDITION_FAILED": "nothing was written; look at: raftkit status --json",
+    "LOCK_HELD": "release it before you acquire it again",
+    "CONDITION_FAILED": "nothing was written; see: raftkit status --json",
     "NOT_APPLIED": "nothing was written; run the same command again",
     "OUTCOME_UNKNOWN": "the write may or may not be there: read it back (raftkit kv get KEY) before you repeat it",
     "OVERLOADED": "nothing was written; wait a moment and run the same command again",
     "BAD_COMMAND": "nothing was written; correct the command (--help shows its form, Config.max_entry_bytes its limit)",
-    "LEVEL_TOO_LOW": "nothing was written; the level rises when every member runs the newer code: raftkit status",
+    "LEVEL_TOO_LOW": "the level rises when every member runs the newer code and none sets hold_levels: raftkit status",
     "COMMAND_REJECTED": "the state machine refused; nothing was changed",
     "PRECONDITION_FAILED": "nothing was changed; read the current value and revision: raftkit kv get KEY --json",
-    "COMPACTED": "list the keys, then watch from the revision behind the list's: raftkit kv list PREFIX --json",
+    "COMPACTED": "list the keys, then watch from the revision after the list's: raftkit kv list PREFIX --json",
     "SESSION_EVICTED": "stop the work that needs its locks, then open a new session",
-    "SESSION_EXPIRED": "begin a new session; look at what was not confirmed before you repeat it",
+    "SESSION_EXPIRED": "begin a new session; check whether unconfirmed writes took effect before you retry them",
     "TOO_MANY_SESSIONS": "close sessions that are not used, or wait until they expire",
-    "TOO_MANY_PLACES": "leave locks and registrations that are not needed, or wait until their sessions end",
+    "TOO_MANY_PLACES": "release locks and registrations that are not needed, or wait until their sessions end",
     "SESSION_FULL": "wait for earlier writes of the session: the next one acknowledges them",
     "SERIAL_REUSED": "give every new command of a session the next serial",
     "RESULT_FORGOTTEN": "read the state",
     "CHANGE_MEMBERSHIP": "raftkit member list",
     "MEMBERSHIP_IN_PROGRESS": "wait until it is committed (raftkit status), then run the same command again",
     "NO_SPACE": "see what is full: raftkit status",
-    "MEMBERSHIP_CHANGED": "look at the members again, then repeat the change: raftkit member list",
+    "MEMBERSHIP_CHANGED": "check the members again, then retry the change: raftkit member list",
     "EMPTY_MEMBERSHIP": "keep at least one voter: raftkit member list",
     "LEARNER_NOT_FOUND": "add the node first: raftkit member add ID URL",
     "QUORUM_WOULD_BE_LOST": "bring the unreachable voters back (raftkit status), or repeat with --force",
@@ -229,7 +229,7 @@ HINTS: Final[dict[str, str]] = {
     "PAYLOAD_TOO_LARGE": "send less at once",
     "PEER_BUSY": "wait a moment and run the same command again",
     "REMOTE": _STATUS,
-    "CONFIG": "correct that setting; raftkit config check FILE shows all of a file, --help the flags of a verb",
+    "CONFIG": "correct that setting; raftkit config check FILE shows all of a file, --help the flags of a command",
     "PLUGIN": "raftkit plugins list",
     "UNKNOWN_SCHEME": "raftkit plugins list shows what is installed; install what is missing from raftkit's source"
     " folder or wheels",

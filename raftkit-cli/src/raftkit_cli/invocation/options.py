@@ -29,7 +29,7 @@ DEFAULT_TIMEOUT_S = 5.0
 class Invocation:
     """The values of the shared options; ``ctx.obj`` of every command.
 
-    ``timeout_s`` is the limit of one request to the cluster. ``config_path`` is the ``raftkit.toml`` given by ``-c``.
+    ``timeout_s`` is the timeout of one request to the cluster. ``config_path`` is the ``raftkit.toml`` given by ``-c``.
     ``plugins`` are given by a program that embeds the command line, and used besides the installed ones.
     """
 
@@ -40,7 +40,7 @@ class Invocation:
         self.context: str | None = None
         self.config_path: Path | None = None
         self.names_cluster = False
-        """``--context`` or ``-c`` was typed, not only set in the environment."""
+        """Whether ``--context`` or ``-c`` was given on the command line, not only in the environment."""
         self.token_file: Path | None = None
         self.ca_file: Path | None = None
         self.timeout_s = DEFAULT_TIMEOUT_S
@@ -210,7 +210,11 @@ def global_options(*, hidden: bool) -> list[click.Parameter]:
             help="Certificates of the CA that signed the nodes'.",
         ),
         option(
-            "--timeout", target="timeout_s", type=Duration(), metavar="TIME", help="Limit of one request. [default: 5s]"
+            "--timeout",
+            target="timeout_s",
+            type=Duration(),
+            metavar="TIME",
+            help="Timeout of one request. [default: 5s]",
         ),
         option("--json", target="as_json", is_flag=True, help="Exactly one JSON document on stdout."),
         option("-q", "--quiet", target="quiet", is_flag=True, help="No progress or notes on stderr."),
@@ -235,7 +239,7 @@ class Subcommand(click.Command):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         kwargs["context_settings"] = _CONTEXT_SETTINGS | (kwargs.get("context_settings") or {})
-        kwargs.setdefault("epilog", "Options of every verb (-e, --json, --timeout …): raftkit --help")
+        kwargs.setdefault("epilog", "Options of every command (-e, --json, --timeout …): raftkit --help")
         super().__init__(*args, **kwargs)
         self.params.extend(global_options(hidden=True))
 

@@ -86,7 +86,7 @@ class Output:
         """Print a warning on stderr, also with ``-q``."""
         self._echo(f"{self.style('Warning:', 'yellow', sys.stderr)} {text}", sys.stderr)
 
-    # --- looks --------------------------------------------------------------------------------------------------
+    # --- style --------------------------------------------------------------------------------------------------
 
     def is_coloured(self, stream: TextIO) -> bool:
         """Decided by ``--color``, then NO_COLOR, FORCE_COLOR and TERM=dumb, then whether it is a terminal."""
@@ -99,7 +99,7 @@ class Output:
         return is_terminal(stream) and os.environ.get("TERM") != "dumb"
 
     def style(self, text: str, colour: str, stream: TextIO | None = None) -> str:
-        """``text`` in ``colour``, if colours are used. Never the only carrier of information."""
+        """``text`` in ``colour``, if colours are used. The text must be clear without its colour."""
         return click.style(text, fg=colour, bold=True) if self.is_coloured(stream or sys.stdout) else text
 
     def table(self, headers: Sequence[str], rows: Sequence[Sequence[str]], *, spare: Sequence[str] = ()) -> None:

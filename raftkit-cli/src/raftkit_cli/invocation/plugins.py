@@ -1,4 +1,4 @@
-"""Commands that plugins bring (hook ``raftkit_register_commands``), and the one way the command line loads plugins."""
+"""Loads plugins for the command line, and adds their subcommands (hook ``raftkit_register_commands``)."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def loaded_plugins(invocation: Invocation, *, trace: Trace | None = None) -> Loa
 def load_chosen(
     invocation: Invocation, allow: list[str] | None, disable: list[str], *, trace: Trace | None = None
 ) -> LoadedPlugins:
-    """The installed plugins and those of the invocation, with the given lists."""
+    """Load the installed plugins and those of the invocation, filtered by ``allow`` and ``disable``."""
     from raftkit_core import load_plugins
 
     return load_plugins(invocation.plugins, hookspecs=[hookspecs], allow=allow, disable=disable, trace=trace)

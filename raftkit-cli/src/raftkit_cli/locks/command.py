@@ -15,7 +15,7 @@ from raftkit_cli.locks import supervisor as lock_supervisor
 from raftkit_cli.locks.supervisor import HAS_PROC, KILLED_S, descendants, send
 
 STEP_S = 0.05
-"""The supervisor gets a new deadline if it is at least so much later."""
+"""Seconds by which a deadline must be later than the last one before it is sent to the supervisor."""
 
 
 class LockedCommand:
@@ -77,25 +77,25 @@ class LockedCommand:
         return self._reported(b"ending") is not None
 
     def pids(self) -> list[int]:
-        """The processes that still run, where the system tells."""
+        """The pids of the descendants that still run. Empty on systems without /proc."""
         return list(descendants(self._process.pid))
 
     def allow(self, deadline: float) -> None:
         """Let the command run until ``deadline``."""
         if deadline >= self.deadline + STEP_S:
             self.deadline = deadline
-            self._order("deadline", deadline)
+            self._send_message("deadline", deadline)
 
     def forward(self, number: int) -> None:
         """Pass a signal on."""
-        self._order("signal", int(number))
+        self._send_message("signal", int(number))
 
     def close(self, deadline: float) -> None:
         """End the command and its descendants by ``deadline``, if they still run. Blocks."""
         if self._channel is None:
             self._process.kill()
-        self._order("deadline", deadline)
-        self._order("end", 0)
+        self._send_message("deadline", deadline)
+        self._send_message("end", 0)
         try:
             self._process.wait(max(deadline - time.monotonic(), 0) + 2 * KILLED_S)
         except subprocess.TimeoutExpired:
@@ -109,7 +109,7 @@ class LockedCommand:
         if self._channel is not None:
             self._channel.close()
 
-    def _order(self, word: str, value: float) -> None:
+    def _send_message(self, word: str, value: float) -> None:
         if self._channel is not None:
             with suppress(OSError):  # the supervisor has ended
                 self._channel.send(f"{word} {value}\n".encode())

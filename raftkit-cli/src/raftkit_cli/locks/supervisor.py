@@ -26,11 +26,12 @@ from contextlib import suppress
 POLL_S = 0.02
 KILLED_S = 5.0
 ECHO_S = 0.5
-"""A signal that this process got too, so short a time before, was sent to the whole process group."""
+"""If this process got the same signal within this many seconds, it was sent to the whole process group and is not
+forwarded to that group again."""
 PR_SET_CHILD_SUBREAPER = 36
 FORWARDED = ("SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP", "SIGUSR1", "SIGUSR2", "SIGALRM", "SIGWINCH")
 FOR_ALL = FORWARDED[:3]
-"""These go to all descendants. The others often mean "reload", which only the command itself expects."""
+"""These signals go to all descendants. The others often mean "reload", which only the command itself expects."""
 HAS_PROC = sys.platform == "linux" and os.path.exists("/proc/self/stat")
 
 
@@ -58,7 +59,7 @@ def send(pid: int, number: int) -> bool:
 
 def environment() -> dict[str, str]:
     """This process's environment, without the ``LC_CTYPE`` that Python sets in the C locale, as under cron. Only Linux
-    tells the original value."""
+    reports the original value."""
     found = dict(os.environ)
     with suppress(OSError), open("/proc/self/environ", "rb") as file:
         entries = file.read().split(b"\0")
@@ -146,7 +147,7 @@ class Supervisor:
         return not self._has_exited or self._waits_for_all or self._is_ending
 
     def _read(self) -> bool:
-        """Carry out what raftkit has sent. Returns False if it is gone."""
+        """Read and execute messages from raftkit. Returns False if raftkit has closed the socket."""
         data = b""
         with suppress(ConnectionError):
             data = os.read(self._channel, 4096)

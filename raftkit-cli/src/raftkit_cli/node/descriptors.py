@@ -7,7 +7,7 @@ import logging
 log = logging.getLogger("raftkit.node")
 
 WANTED = 16_384
-"""Enough for two listeners with 6,400 connections each, calls to peers, and storage."""
+"""Open files that a node needs: two listeners with 6,400 connections each, calls to peers, and storage."""
 
 
 def raise_limit() -> None:

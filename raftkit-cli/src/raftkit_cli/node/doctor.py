@@ -24,7 +24,7 @@ PACKAGES = ("raftkit-core", "raftkit-cli", "raftkit-sqlite", "raftkit-redis", "r
 FOREIGN = "raftkit"
 SYNCS = 21
 SLOW_SYNC_MS = 20.0
-"""Half the heartbeat interval. Each write waits for a sync on a quorum."""
+"""Warn above this sync time, because each write waits for a sync on a quorum."""
 FREE_BYTES_MIN = 1024**3
 
 
@@ -57,8 +57,8 @@ def installed(package: str) -> str | None:
 def _packages() -> Iterator[DoctorFinding]:
     found = {name: number for name in PACKAGES if (number := installed(name)) is not None}
     if len(set(found.values())) > 1:
-        told = ", ".join(f"{name} {number}" for name, number in found.items())
-        yield DoctorFinding("error", f"versions differ: {told}", hint=install_hint(*found))
+        listed = ", ".join(f"{name} {number}" for name, number in found.items())
+        yield DoctorFinding("error", f"versions differ: {listed}", hint=install_hint(*found))
     else:
         yield DoctorFinding("ok", f"{', '.join(found)}: {next(iter(found.values()))}")
     foreign = installed(FOREIGN)
@@ -85,34 +85,34 @@ def _plugins(plugins: LoadedPlugins) -> Iterator[DoctorFinding]:
 
 def _folder(folder: Path) -> Iterable[DoctorFinding]:
     """Check that the folder is writable, and how long a sync takes."""
-    place = folder.absolute()
-    while not place.is_dir():
-        place = place.parent
+    existing = folder.absolute()
+    while not existing.is_dir():
+        existing = existing.parent
     try:
-        sync_ms = _sync_ms(place)
+        sync_ms = _sync_ms(existing)
     except OSError as error:
         hint = "give this user the right to write there, or choose another --data-dir"
-        return [DoctorFinding("error", f"{place} cannot be written: {error.strerror or error}", hint=hint)]
-    sync = f"a sync in {place} takes {sync_ms:.2g} ms (the middle of {SYNCS})"
+        return [DoctorFinding("error", f"{existing} cannot be written: {error.strerror or error}", hint=hint)]
+    sync = f"a sync in {existing} takes {sync_ms:.2g} ms (median of {SYNCS})"
     slow = "raise heartbeat_interval_ms, leader_lease_ms and both election timeouts together"
-    free = shutil.disk_usage(place).free
-    room = f"{human_bytes(free)} free"
+    free = shutil.disk_usage(existing).free
+    free_text = f"{human_bytes(free)} free"
     findings = [
         DoctorFinding("ok", sync) if sync_ms < SLOW_SYNC_MS else DoctorFinding("warning", sync, hint=slow),
-        DoctorFinding("ok", room)
+        DoctorFinding("ok", free_text)
         if free >= FREE_BYTES_MIN
-        else DoctorFinding("warning", f"only {room}", hint="a full disk stops a node: make room"),
+        else DoctorFinding("warning", f"only {free_text}", hint="a full disk stops a node: make room"),
     ]
-    if os.name == "posix" and place == folder.absolute() and stat.S_IMODE(place.stat().st_mode) & 0o077:
+    if os.name == "posix" and existing == folder.absolute() and stat.S_IMODE(existing.stat().st_mode) & 0o077:
         hint = f"chmod 700 {folder}"
         findings.append(DoctorFinding("warning", f"others on this machine can look into {folder}", hint=hint))
     return findings
 
 
-def _sync_ms(place: Path) -> float:
+def _sync_ms(existing: Path) -> float:
     """The median time of a 4 KiB sync, in a temporary file. Raises: OSError."""
     took = []
-    with tempfile.TemporaryFile(dir=place, prefix=".raftkit-doctor-") as file:
+    with tempfile.TemporaryFile(dir=existing, prefix=".raftkit-doctor-") as file:
         for _ in range(SYNCS):
             file.write(b"x" * 4096)
             file.flush()

@@ -21,7 +21,7 @@ USER = "raftkit"
 DEFAULT_PORT = 7401
 OPERATOR = "ops"
 STOP_SECONDS = round(2 * SHUTDOWN_LIMIT_S)
-"""Time until systemd kills a node, twice as long as the node needs."""
+"""Seconds until systemd kills a stopping node: twice as long as the node needs."""
 
 _CONFIG = """\
 [node]

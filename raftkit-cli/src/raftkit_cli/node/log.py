@@ -49,7 +49,8 @@ class NodeLog:
         logging.getLogger("raftkit.audit").setLevel(logging.INFO)  # always log who changes the cluster
 
     def starting(self, data_dir: Path, storage: str, network: str, accelerators: Sequence[str] = ()) -> None:
-        """Printed on stderr even with ``--json``: if the start fails, its error must be the only document."""
+        """Log the start. It goes to stderr even with ``--json``: if the start fails, its error must be the only
+        document."""
         text = f"starting: storage {_shown(storage)}, network {_shown(network)}, folder {data_dir}"
         if accelerators:
             text += f"; with {', '.join(accelerators)}"
@@ -114,8 +115,8 @@ class NodeLog:
         self._manager.status(now["fatal"] or parked or doing)
         if now["members"] != before["members"] and now["members"]:
             is_member = self._node_id in metrics.membership.membership.nodes
-            stranger = "" if is_member else f"; {self._node_id} is not one of them"
-            self._event("membership", f"members: {now['members']}{stranger}", members=now["members"])
+            not_a_member = "" if is_member else f"; {self._node_id} is not one of them"
+            self._event("membership", f"members: {now['members']}{not_a_member}", members=now["members"])
         if now["listed"] != before["listed"] and now["listed"]:
             here = f"it is at {self.address}; if only {self._node_id} has moved, from any node"
             command = f"raftkit member rejoin {self._node_id} --url {self.address}"
@@ -129,7 +130,7 @@ class NodeLog:
             self._event("fatal", f"fatal: {now['fatal']}")
 
     def _listed(self, metrics: RaftMetrics) -> str | None:
-        """The address of this node in the membership, if it is wrong."""
+        """The address of this node in the membership if that differs from its real address, else None."""
         node = metrics.membership.membership.nodes.get(self._node_id)
         if node is None or self.address is None or bare_address(node.peer) == self.address:
             return None
@@ -138,7 +139,7 @@ class NodeLog:
     def _event(self, event: str, text: str, **fields: Any) -> None:
         if self._out.as_json:
             data = {"node": self._node_id, "event": event, "message": text, **fields}
-            with _unheard():
+            with _ignoring_log_errors():
                 self._out.result("node.event", data)
         else:
             self._line(event, text)
@@ -146,7 +147,7 @@ class NodeLog:
     def _line(self, event: str, text: str) -> None:
         clock = time.strftime("%H:%M:%S") if is_terminal(sys.stderr) else time.strftime("%Y-%m-%dT%H:%M:%S%z")
         if not self._out.quiet or event in ("fatal", "needs_rejoin"):
-            with _unheard():
+            with _ignoring_log_errors():
                 self._out.note(f"{clock} {self._node_id} {text}")
 
 
@@ -155,9 +156,9 @@ def bare_address(url: str) -> str:
     from raftkit_cli.invocation.endpoints import advertised
 
     address = advertised(url).rstrip("/").lower()
-    scheme, _, place = address.partition("://")
+    scheme, _, host_and_port = address.partition("://")
     port = {"http": 80, "https": 443}.get(scheme)
-    return address if port is None or re.search(r":\d+$", place) else f"{address}:{port}"
+    return address if port is None or re.search(r":\d+$", host_and_port) else f"{address}:{port}"
 
 
 def _without_known_traces(record: logging.LogRecord) -> bool:
@@ -169,7 +170,7 @@ def _without_known_traces(record: logging.LogRecord) -> bool:
     return True
 
 
-def _unheard() -> AbstractContextManager[None]:
+def _ignoring_log_errors() -> AbstractContextManager[None]:
     """Ignore errors of the log, such as a full disk or a closed pipe: the node must go on."""
     return contextlib.suppress(OSError)
 

@@ -39,7 +39,7 @@ class Parts(NamedTuple):
     context: AdapterContext
 
 
-def store_options(verb: Subcommand) -> Subcommand:
+def store_options(subcommand: Subcommand) -> Subcommand:
     """Add the options that select the store of a node."""
     for option in reversed(
         (
@@ -51,11 +51,11 @@ def store_options(verb: Subcommand) -> Subcommand:
             ),
             click.option("--storage", metavar="URL", help="Where its log is. [default: sqlite:raft.db, in the folder]"),
             click.option("--cluster", metavar="NAME", help="Name of the cluster. [default: default]"),
-            click.option("--state-machine", metavar="NAME", help="What the log drives. [default: kv]"),
+            click.option("--state-machine", metavar="NAME", help="The state machine. [default: kv]"),
         )
     ):
-        verb = option(verb)
-    return verb
+        subcommand = option(subcommand)
+    return subcommand
 
 
 def settings_of(invocation: Invocation, flags: dict[str, Any]) -> NodeSettings:
@@ -119,8 +119,8 @@ def run(work: Coroutine[Any, Any, T]) -> T:
     except KeyboardInterrupt as error:
         raise CliError(
             "INTERRUPTED",
-            "interrupted; no store was left half written without saying so of itself",
-            hint="run the same command again: it goes on, or begins anew",
+            "interrupted; a store that is half written is marked as incomplete",
+            hint="run the same command again: it continues, or starts over",
         ) from error
 
 
@@ -129,13 +129,13 @@ class Meter:
 
     def __init__(self, out: Output) -> None:
         self._out = out
-        self._told_at = time.monotonic()
+        self._printed_at = time.monotonic()
 
     def __call__(self, progress: Progress) -> None:
         now = time.monotonic()
-        if now - self._told_at < TELL_EVERY_S:
+        if now - self._printed_at < TELL_EVERY_S:
             return
-        self._told_at = now
+        self._printed_at = now
         if progress.what.endswith("bytes"):
             done, total = human_bytes(progress.done), human_bytes(progress.total)
         else:
@@ -144,7 +144,7 @@ class Meter:
         self._out.note(f"{progress.what}: {done}{of}")
 
 
-# --- as JSON and as words -------------------------------------------------------------------------------------------
+# --- as JSON and as text --------------------------------------------------------------------------------------------
 
 
 def log_id_fields(log_id: LogId | None) -> dict[str, Any] | None:

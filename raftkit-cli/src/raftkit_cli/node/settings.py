@@ -58,10 +58,10 @@ class NodeSettings:
         file = NodeFile() if path is None else load_node_file(path)
         node_id = flags["node_id"] or file.node_id
         if node_id is None:
-            verb = click.get_current_context().command_path
+            command_path = click.get_current_context().command_path
             where = "" if path is None else f": {path} {'names none' if written_keys(path) else 'is empty'}"
             raise ConfigError(
-                f"the node has no id{where}", hint=f"name it: {verb} --id n1, or [node] id in -c raftkit.toml"
+                f"the node has no id{where}", hint=f"name it: {command_path} --id n1, or [node] id in -c raftkit.toml"
             )
         check_node_id(node_id)
         settings = cls(

@@ -20,11 +20,12 @@ QUIET_CPU_SECONDS = 0.5
 WORK_CPU_SECONDS = 5.0
 """Minimum CPU time between two releases."""
 GROWTH_BYTES = 32 * 1024 * 1024
-"""Growth that is worth a release without much work, as by large answers that nobody reads."""
+"""Memory growth that triggers a release even after little CPU work, for example from large unread responses."""
 TRIES_MAX = 9
-"""Releases after which grown memory counts as needed. They must outlast the deadline for unread answers."""
+"""After this many quiet intervals, grown memory counts as needed. Together they must outlast the deadline for unread
+responses."""
 COLLECTED_BLOCKS_MAX = 1_000_000
-"""With more objects a full collection could delay heartbeats."""
+"""Skip the garbage collection above this many allocated blocks, because it could delay heartbeats."""
 
 
 async def release() -> None:

@@ -139,7 +139,7 @@ def _checks(plugins: LoadedPlugins, target: str) -> dict[tuple[str, str], type[C
     if kinds[0] != "network" and "{case}" not in target and (url.host or url.path.startswith("/")):
         raise CliError(
             "CONFIG",
-            f"{url} is one place for all cases, and what is there already would be overwritten",
+            f"{url} is one location for all cases, and what is there already would be overwritten",
             hint=f"write a relative path ({url.scheme}:check), or {{case}} where each case shall have another name",
         )
     kind = _kind_of(plugins, url, kinds) if url.scheme == "import" else kinds[0]

@@ -1,1 +1,1 @@
-"""Work on a running cluster through its clients."""
+"""Operations on a running cluster, through the client API."""

@@ -24,7 +24,7 @@ GRACE_S = 2.0
 
 
 POLL_S = 1.0
-"""Seconds for learning the addresses of the members, once for each context."""
+"""Timeout in seconds for learning the members' addresses, which happens once for each context."""
 
 
 def make_client(
@@ -108,7 +108,7 @@ def with_client(
         except OutcomeUnknown as error:
             raise OutcomeUnknown(error.message, hint=hint or error.hint) from error
         except AccessDenied as error:
-            raise _told_whose(error, invocation, target) from error
+            raise _with_token_hint(error, invocation, target) from error
         except Unreachable as error:
             raise told_where(error, target) from error
         except RPCError as error:
@@ -144,8 +144,8 @@ async def _remember_members(client: ClusterClient, context: str, target: Target)
         remember_members(context, target.endpoints, learned)
 
 
-def _told_whose(error: AccessDenied, invocation: Invocation, target: Target) -> AccessDenied:
-    """Correct the hint if the node does not know the token, or if none was sent to these endpoints."""
+def _with_token_hint(error: AccessDenied, invocation: Invocation, target: Target) -> AccessDenied:
+    """Improve the hint of ``error`` if the node does not know the token, or if no token was sent to these endpoints."""
     path = invocation.token_file or target.token_file
     if path is None and target.withheld is not None:
         hint = f"if {target.endpoints[0]} belongs to the cluster in use, give it the same token: {target.withheld}"
@@ -159,7 +159,8 @@ def _told_whose(error: AccessDenied, invocation: Invocation, target: Target) -> 
 
 
 def told_where(error: Unreachable, target: Target) -> Unreachable:
-    """Add the addresses that were tried and where they came from. An answer of a node about another one is kept."""
+    """Add to ``error`` the addresses that were tried and their source. An error that a node reports about another node
+    is left as it is."""
     if error.hint is not None and not error.message.startswith("no node "):
         return error
     tried = ", ".join(target.endpoints)

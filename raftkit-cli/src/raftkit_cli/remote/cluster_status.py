@@ -1,6 +1,6 @@
 """Asks one node for the members of the cluster, then all members for their status.
 
-:mod:`raftkit_core.admin.health` interprets the answers.
+:mod:`raftkit_core.admin.health` interprets the responses.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from raftkit_core.admin.status import MemberStatus, NodeStatus
 from raftkit_core.errors import AccessDenied, RaftError
 
 PER_NODE_S = 2.0
-"""Default time to wait for the answer of a member."""
+"""Default timeout in seconds for the status of one member."""
 
 
 async def collect_status(
@@ -41,12 +41,12 @@ async def collect_status(
     answers: dict[str, NodeStatus | None] = {asked.id: asked}
     errors: dict[str, str] = {}
     refusing: set[str] = set()
-    survey = ClusterStatus(asked, answers, errors, refusing)
+    cluster = ClusterStatus(asked, answers, errors, refusing)
 
     async def ask_members() -> None:
-        missing = [member for member in survey.members if member.id not in answers]
+        missing = [member for member in cluster.members if member.id not in answers]
         await asyncio.gather(
-            *(_ask(client, member, survey, refusing, per_node_s=per_node_s, digest=digest) for member in missing)
+            *(_ask(client, member, cluster, refusing, per_node_s=per_node_s, digest=digest) for member in missing)
         )
 
     known = {member.node.client_address for member in asked.members}
@@ -56,14 +56,14 @@ async def collect_status(
     )
     for answer in filter(None, found):
         if _is_outsider(answer, asked):
-            survey.outsiders.append(answer)
+            cluster.outsiders.append(answer)
         elif answer.cluster_id == asked.cluster_id is not None and answers.get(answer.id) is None:
             answers[answer.id] = answer
             errors.pop(answer.id, None)
     await ask_members()  # those that only the leader names
-    order = {member.id: position for position, member in enumerate(survey.members)}
-    survey.answers = dict(sorted(answers.items(), key=lambda item: (order.get(item[0], len(order)), item[0])))
-    return survey
+    order = {member.id: position for position, member in enumerate(cluster.members)}
+    cluster.answers = dict(sorted(answers.items(), key=lambda item: (order.get(item[0], len(order)), item[0])))
+    return cluster
 
 
 async def _status_at(client: ClusterClient, address: str, seconds: float, digest: bool) -> NodeStatus | None:
@@ -107,12 +107,12 @@ def warn_about(status: NodeStatus, warn: Callable[[str], None]) -> None:
     if (doubt := doubt_about(status)) is not None:
         warn(f"{doubt}, so what it reports may be outdated")
     if status.other_clusters:
-        warn(f"{split_sentence(status, status.other_clusters)}; look at: raftkit status")
+        warn(f"{split_sentence(status, status.other_clusters)}; see: raftkit status")
 
 
 async def freshest_address(client: ClusterClient, endpoints: Sequence[str], warn: Callable[[str], None]) -> str | None:
-    """Where to ask for a list that a node answers from its own state: at the leader, or with None at the first node.
-    Warns if that node is out of contact."""
+    """The address from which to read a list that nodes serve from local state: the leader's, or None for the first node
+    that responds. Warns if that node is out of contact."""
     asked, leader = await find_leader(client, endpoints)
     if leader is not None and leader.id != asked.id:
         for address in (member.node.client_address for member in leader.members if member.id == leader.id):
@@ -143,13 +143,13 @@ async def leader_view(client: ClusterClient, endpoints: Sequence[str] = ()) -> N
 async def _ask(
     client: ClusterClient,
     member: MemberStatus,
-    survey: ClusterStatus,
+    cluster: ClusterStatus,
     refusing: set[str],
     *,
     per_node_s: float,
     digest: bool,
 ) -> None:
-    answers, errors = survey.answers, survey.errors
+    answers, errors = cluster.answers, cluster.errors
     answers[member.id] = None
     try:
         async with asyncio.timeout(per_node_s):
@@ -162,8 +162,8 @@ async def _ask(
     except TimeoutError:
         errors[member.id] = f"no answer within {per_node_s:g} s"
     else:
-        if _is_outsider(answer, survey.asked):
-            survey.outsiders.append(answer)
+        if _is_outsider(answer, cluster.asked):
+            cluster.outsiders.append(answer)
             errors[member.id] = f"{member.node.client_address} belongs to cluster {answer.cluster_id}"
         elif answer.id == member.id:
             answers[member.id] = answer
@@ -171,29 +171,29 @@ async def _ask(
             errors[member.id] = f"{member.node.client_address} answers as {answer.id}"
 
 
-def as_data(survey: ClusterStatus) -> dict[str, Any]:
-    """The survey as JSON. The names are documented with ``raftkit status``."""
-    state, sentence = verdict(survey)
-    working, needed, voters = survey.quorum()
+def as_data(cluster: ClusterStatus) -> dict[str, Any]:
+    """The cluster status as JSON. The names are documented with ``raftkit status``."""
+    state, sentence = verdict(cluster)
+    working, needed, voters = cluster.quorum()
     return {
-        "cluster": survey.asked.cluster,
-        "cluster_id": survey.asked.cluster_id,
-        "leader": survey.leader,
-        "term": survey.term,
+        "cluster": cluster.asked.cluster,
+        "cluster_id": cluster.asked.cluster_id,
+        "leader": cluster.leader,
+        "term": cluster.term,
         "state": state,
         "verdict": sentence,
-        "asked": survey.asked.id,
-        "joint": survey.is_joint,
-        "other_clusters": [{"node": each.node, "cluster_id": each.cluster_id} for each in survey.other_clusters],
+        "asked": cluster.asked.id,
+        "joint": cluster.is_joint,
+        "other_clusters": [{"node": each.node, "cluster_id": each.cluster_id} for each in cluster.other_clusters],
         "quorum": {"working": working, "needed": needed, "voters": voters},
-        "nodes": [_node_data(survey, node_id) for node_id in survey.answers],
+        "nodes": [_node_data(cluster, node_id) for node_id in cluster.answers],
     }
 
 
-def _node_data(survey: ClusterStatus, node_id: str) -> dict[str, Any]:
-    answer = survey.answers[node_id]
-    member = next((member for member in survey.members if member.id == node_id), None)
-    leader = survey.leader_status
+def _node_data(cluster: ClusterStatus, node_id: str) -> dict[str, Any]:
+    answer = cluster.answers[node_id]
+    member = next((member for member in cluster.members if member.id == node_id), None)
+    leader = cluster.leader_status
     peer = None
     if leader is not None and leader.replication is not None:
         peer = leader.replication.get(node_id)
@@ -203,7 +203,7 @@ def _node_data(survey: ClusterStatus, node_id: str) -> dict[str, Any]:
         "voter": None if member is None else member.voter,
         "role": "unknown" if answer is None else answer.role,
         "reachable": answer is not None,
-        "error": survey.errors.get(node_id),
+        "error": cluster.errors.get(node_id),
         "term": answer and answer.term,
         "leader": answer and answer.leader,
         "last_log_index": answer and answer.last_log_index,
@@ -211,9 +211,9 @@ def _node_data(survey: ClusterStatus, node_id: str) -> dict[str, Any]:
         "applied": answer and answer.applied,
         "snapshot": answer and answer.snapshot,
         "purged": answer and answer.purged,
-        "lag_entries": lag_entries(survey, node_id),
-        "lag_ms": lag_ms(survey, node_id),
-        "last_contact_ms": contact_ms(survey, node_id),
+        "lag_entries": lag_entries(cluster, node_id),
+        "lag_ms": lag_ms(cluster, node_id),
+        "last_contact_ms": contact_ms(cluster, node_id),
         "replication": None if peer is None else peer.state,
         "storage": None
         if answer is None

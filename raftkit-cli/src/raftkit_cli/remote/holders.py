@@ -15,19 +15,19 @@ if TYPE_CHECKING:
 
 HEADERS = ("NAME", "HELD BY", "WAITING")
 WIDTHS = (30, 24, 22)
-"""With the gaps 80 columns."""
+"""Column widths; with the gaps they make 80 characters."""
 
 
-async def ask_locks(client: ClusterClient, survey: ClusterStatus, seconds: float) -> PlacesStatus | None:
+async def ask_locks(client: ClusterClient, cluster: ClusterStatus, seconds: float) -> PlacesStatus | None:
     """Ask the member that has applied the most. None if it does not answer, or its release has no locks."""
     from raftkit_core.errors import RaftError
 
-    addresses = {member.id: member.node.client_address for member in survey.members}
-    newest = max(survey.reachable, key=lambda status: (not status.fatal, status.applied or 0, status is survey.asked))
+    addresses = {member.id: member.node.client_address for member in cluster.members}
+    newest = max(cluster.reachable, key=lambda status: (not status.fatal, status.applied or 0, status is cluster.asked))
     try:
         async with asyncio.timeout(seconds):
             # The address of the node that was asked first may not be reachable from here.
-            return await client.list_places(address=None if newest is survey.asked else addresses.get(newest.id))
+            return await client.list_places(address=None if newest is cluster.asked else addresses.get(newest.id))
     except (RaftError, TimeoutError):
         return None
 
@@ -79,7 +79,7 @@ def show_locks(out: Output, places: PlacesStatus) -> None:
 
 
 def _who(first: list[PlaceStatus], count: int, width: int) -> str:
-    """The first by its value, process or session, and the number of others: ``session 17 +2``."""
+    """Name the first holder or waiter by its value, process or session, and count the others: ``session 17 +2``."""
     if not first:
         return "-"
     who = f"{first[0].pid}@{first[0].host}" if first[0].pid else f"session {first[0].session}"

@@ -24,16 +24,18 @@ class Load:
         self._now: Callable[[], float] = time.perf_counter
         """The clock; :meth:`run` sets it to that of the event loop."""
 
-    async def run(self, call: Callable[[int], Awaitable[object]], told: Callable[[str], None], every_s: float) -> None:
+    async def run(
+        self, call: Callable[[int], Awaitable[object]], report: Callable[[str], None], every_s: float
+    ) -> None:
         """Call until the time is up. Errors are counted by code, and the caller continues."""
         now = self._now = asyncio.get_running_loop().time
         began = now()
-        telling = asyncio.create_task(self._tell(began, told, every_s))
+        reporting = asyncio.create_task(self._report_progress(began, report, every_s))
         try:
             await asyncio.gather(*(self._caller(number, call, began) for number in range(self.callers)))
         finally:
-            telling.cancel()
-            await asyncio.gather(telling, return_exceptions=True)
+            reporting.cancel()
+            await asyncio.gather(reporting, return_exceptions=True)
             self.took_s = now() - began
 
     async def _caller(self, number: int, call: Callable[[int], Awaitable[object]], began: float) -> None:
@@ -57,7 +59,7 @@ class Load:
             else:
                 self.latencies_ms.append((self._now() - started) * 1000)
 
-    async def _tell(self, began: float, told: Callable[[str], None], every_s: float) -> None:
+    async def _report_progress(self, began: float, report: Callable[[str], None], every_s: float) -> None:
         before = 0
         while True:
             await asyncio.sleep(every_s)
@@ -65,7 +67,7 @@ class Load:
             recent = sorted(self.latencies_ms[before:])
             p99 = f", p99 {recent[int(len(recent) * 0.99)]:.1f} ms" if recent else ""
             failed = f", {sum(self.errors.values())} failed" if self.errors else ""
-            told(f"[{self._now() - began:5.1f}s] {(count - before) / every_s:,.0f}/s{p99}{failed}")
+            report(f"[{self._now() - began:5.1f}s] {(count - before) / every_s:,.0f}/s{p99}{failed}")
             before = count
 
     def as_data(self) -> dict[str, Any]:

@@ -14,23 +14,26 @@ if TYPE_CHECKING:
     from raftkit_core.types.membership import Node
 
 ATTEMPTS = 4
-"""How often a change is sent if the membership gets a new id but keeps its members."""
+"""Maximum attempts of a change when the membership id has changed but the members have not."""
 PAUSE_S = 0.1
 
 
 class MemberChanges:
     """Changes the members that ``seen``, a leader's status, lists. Each step goes on from the result of the one before.
 
-    ``look`` returns the leader's status. Every method raises ``MembershipChanged`` if somebody else has changed the
-    members. A client address that a member has added by itself is no such change.
+    ``fetch_status`` returns the leader's status. Every method raises ``MembershipChanged`` if somebody else has changed
+    the members. A client address that a member has added by itself is no such change.
     """
 
     def __init__(
-        self, seen: NodeStatus, look: Callable[[ClusterClient], Awaitable[NodeStatus]], warn: Callable[[str], None]
+        self,
+        seen: NodeStatus,
+        fetch_status: Callable[[ClusterClient], Awaitable[NodeStatus]],
+        warn: Callable[[str], None],
     ) -> None:
         self._members: Sequence[MemberStatus] = seen.members
         self._membership_id = seen.membership_id
-        self._look = look
+        self._fetch_status = fetch_status
         self._warn = warn
         self._has_warned = False
 
@@ -73,9 +76,9 @@ class MemberChanges:
                 if not attempts_left:
                     raise
                 await asyncio.sleep(PAUSE_S)
-                await self._look_again(client)
+                await self._refresh(client)
         if result is None:
-            await self._look_again(client)
+            await self._refresh(client)
             if not self._has_warned:
                 self._has_warned = True
                 self._warn(
@@ -86,9 +89,9 @@ class MemberChanges:
         self._members, self._membership_id = result.members, result.membership_id
         return result
 
-    async def _look_again(self, client: ClusterClient) -> None:
-        """Take over the id of the current membership. Raises: MembershipChanged if it has other members."""
-        status = await self._look(client)
+    async def _refresh(self, client: ClusterClient) -> None:
+        """Fetch and adopt the current membership id. Raises: MembershipChanged if the members have changed."""
+        status = await self._fetch_status(client)
         before, now = _by_id(self._members), _by_id(status.members)
         changed = [node_id for node_id in sorted({*before, *now}) if before.get(node_id) != now.get(node_id)]
         if changed:

@@ -61,10 +61,10 @@ class Rejoin:
         """Raises: CliError if the address is unknown, or the node does not answer, or another node answers there."""
         from raftkit_core.types.membership import Node
 
-        async def look(client: ClusterClient) -> NodeStatus:
+        async def fetch_status(client: ClusterClient) -> NodeStatus:
             return await _leader_view(client, endpoints, url if client_url is None else client_url)
 
-        status = await look(client)
+        status = await fetch_status(client)
         warn_about(status, warn)
         member = next((item for item in status.members if item.id == node_id), None)
         if url is not None:
@@ -91,7 +91,7 @@ class Rejoin:
         if not as_learner and (member is None or not member.voter or "add" in steps):
             steps.append("promote")
         _check_can_join(answer, status, steps)
-        changes = MemberChanges(status, look, warn)
+        changes = MemberChanges(status, fetch_status, warn)
         return cls(node_id, node, goal=goal, steps=steps, member=member, changes=changes, leads=answer.role == "leader")
 
     @property
@@ -108,22 +108,22 @@ class Rejoin:
     def fields(self) -> dict[str, Any]:
         return {"node": self.node_id, "address": self.node.peer, "goal": self.goal, "steps": self.steps}
 
-    async def carry_out(
-        self, client: ClusterClient, *, tell: Callable[[str], None], catch_up: Callable[[], Awaitable[None]]
+    async def execute(
+        self, client: ClusterClient, *, report: Callable[[str], None], catch_up: Callable[[], Awaitable[None]]
     ) -> None:
         for step in self.steps:
             if step == "remove":
-                tell(f"removing {self.node_id} as it was")
+                report(f"removing {self.node_id} as it was")
                 await self._remove(client)
             elif step == "move":
-                tell(f"{self.node_id} is at {self.node.peer} from now on")
+                report(f"{self.node_id} is at {self.node.peer} from now on")
                 await self._move(client, catch_up)
             elif step == "add":
-                tell(f"adding {self.node_id} as a learner")
+                report(f"adding {self.node_id} as a learner")
                 await self._changes.add(client, self.node_id, self.node)
                 await catch_up()
             else:
-                tell(f"making {self.node_id} a voter")
+                report(f"making {self.node_id} a voter")
                 await catch_up()
                 await self._changes.promote(client, [self.node_id])
 

@@ -12,16 +12,16 @@ if TYPE_CHECKING:
     from raftkit_core.admin.status import LevelStatus
 
 
-def release_lines(survey: ClusterStatus) -> list[str]:
+def release_lines(cluster: ClusterStatus) -> list[str]:
     """A line about the versions of raftkit, and one for each state machine with more than one level."""
-    answers = {node_id: answer for node_id, answer in survey.answers.items() if answer is not None}
+    answers = {node_id: answer for node_id, answer in cluster.answers.items() if answer is not None}
     nodes_of: dict[str, list[str]] = {}
     for node_id, answer in answers.items():
         nodes_of.setdefault(answer.version, []).append(node_id)
     lines = []
     if len(nodes_of) > 1:
-        told = [f"{version or 'unknown'} on {' '.join(nodes)}" for version, nodes in sorted(nodes_of.items())]
-        lines.append(f"raftkit {', '.join(told)}")
+        versions = [f"{version or 'unknown'} on {' '.join(nodes)}" for version, nodes in sorted(nodes_of.items())]
+        lines.append(f"raftkit {', '.join(versions)}")
     elif any(nodes_of):
         lines.append(f"raftkit {next(iter(nodes_of))}")
     for name in sorted({name for answer in answers.values() for name in answer.levels}):
@@ -29,9 +29,9 @@ def release_lines(survey: ClusterStatus) -> list[str]:
         reached, newest = max(level.level for level in known), max(level.newest for level in known)
         is_built_in = name in (SYSTEM_MACHINE, KV_MACHINE)
         if is_built_in and all(_is_ready(answer.levels.get(name), newest) for answer in answers.values()):
-            continue  # it rises by itself, and its commands are none of the application's
+            continue  # its level rises automatically and does not concern the application
         if reached < newest:
-            behind = _behind(survey, name, newest)
+            behind = _behind(cluster, name, newest)
             lines.append(f"{name} is at level {reached} of {newest}: {', '.join(behind) or 'it rises now'}")
         elif newest > 1:
             lines.append(f"{name} is at level {newest}")
@@ -42,14 +42,14 @@ def _is_ready(level: LevelStatus | None, newest: int) -> bool:
     return level is not None and level.newest == newest and not level.held
 
 
-def _behind(survey: ClusterStatus, name: str, newest: int) -> list[str]:
+def _behind(cluster: ClusterStatus, name: str, newest: int) -> list[str]:
     """Why the machine ``name`` is below its newest level, for each node."""
     found = []
     first: str | None = None
-    for node_id, answer in survey.answers.items():
+    for node_id, answer in cluster.answers.items():
         level = None if answer is None else answer.levels.get(name)
         if answer is None:
-            found.append(f"{node_id} does not say" if node_id in survey.refusing else f"{node_id} does not answer")
+            found.append(f"{node_id} does not say" if node_id in cluster.refusing else f"{node_id} does not answer")
         elif level is None or level.newest < newest:
             found.append(f"{node_id} knows {1 if level is None else level.newest}")
         elif level.held:

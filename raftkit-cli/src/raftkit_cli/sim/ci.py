@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 LIMIT_SECONDS = 480.0
 RESERVE_SECONDS = 25.0
 ATTEMPT_SECONDS = 1200.0
-"""Time limit for the minimum of seeds, on a slow or busy machine."""
+"""Seconds allowed for the minimum number of seeds, on a slow or busy machine."""
 TRACE_SEEDS = range(20)
 TRACE_SECONDS = 10.0
 RUNTIME_SECONDS = 60.0
@@ -79,7 +79,9 @@ class CiRun:
             self._judge_fixed(done, "trace seed")
         differing = sorted(key for key in traces[0] if traces[0][key] != traces[1].get(key))
         self.data["traces"] = {"seeds": len(TRACE_SEEDS), "differing": [list(key) for key in differing]}
-        self.problems += [f"S30: seed {seed} of the {ring} ring has two traces" for ring, seed in differing]
+        self.problems += [
+            f"S30 (determinism): seed {seed} of the {ring} ring has two traces" for ring, seed in differing
+        ]
 
     def _judge_fixed(self, done: list[Any], what: str) -> None:
         for each in done:
@@ -161,7 +163,7 @@ class CiRun:
     # --- fresh seeds ------------------------------------------------------------------------------------------------
 
     def run_fresh(self) -> None:
-        """Run seeds of both rings in turn, so that both get a share of the time."""
+        """Run seeds of both harnesses in turn, so that both get a share of the time."""
         self.step(f"fresh seeds from {self.seed_base}: {WANTED['engine']} engine, {WANTED['runtime']} runtime")
         seconds = {"runtime": RUNTIME_SECONDS}
         run = SeedRun(self.invocation, rings=tuple(WANTED), seconds=seconds, jobs=self.jobs, scripts=self.scripts)
@@ -181,7 +183,7 @@ class CiRun:
             enough = all(given[ring] >= LEAST[ring] for ring in WANTED)
             if (late and enough) or self.elapsed > ATTEMPT_SECONDS:
                 return
-            # Take the ring that is further from its target, or, if time is short, from its minimum.
+            # Take the harness that is further from its target, or, if time is short, from its minimum.
             goal = LEAST if late else WANTED
             ring = min(WANTED, key=lambda name: given[name] / goal[name])
             seed = self.seed_base + given[ring]
@@ -238,7 +240,7 @@ def run_ci(invocation: Invocation, *, jobs: int, seed_base: int | None, scripts:
     missing = run.tally.missing()
     if missing:
         text = "; ".join(f"{ring} ring: {', '.join(names)}" for ring, names in missing.items())
-        raise CliError("SIM_NOT_COVERED", f"what matters never happened: {text}", data=data)
+        raise CliError("SIM_NOT_COVERED", f"the run covered too little to pass; never seen: {text}", data=data)
 
     def human() -> None:
         tell_tally(invocation, run.tally)

@@ -37,7 +37,7 @@ class LongRun:
         self.state = state
         self.tally = Tally()
         self.done: set[tuple[str, int, str]] = set()
-        """(ring, seed, mutant or "")."""
+        """The finished jobs, each as harness, seed and mutant ("" for none)."""
         self.kills: dict[str, dict[int, str]] = {}
         """For each mutant the seeds that detected it, with the check."""
         self.tried: dict[str, int] = {}
@@ -77,7 +77,7 @@ class LongRun:
             seconds = RUNTIME_SECONDS if report.ring == "runtime" else 15.0
             self.tally.found.append(Found(done, command_for(report.ring, report.seed, "mixed", seconds, None)))
 
-    # --- what is left -----------------------------------------------------------------------------------------------
+    # --- remaining seeds --------------------------------------------------------------------------------------------
 
     def left(self) -> Iterator[tuple[Job, str]]:
         """The remaining seeds and mutants, mixed, so that an early end covers a part of everything."""
@@ -92,12 +92,12 @@ class LongRun:
         for share in range(100):
             for ring, total in SEEDS.items():
                 seconds = RUNTIME_SECONDS if ring == "runtime" else HARNESSES[ring].seconds
-                for place in _share(total, share):
-                    seed = self.seed_base + place
+                for index in _share(total, share):
+                    seed = self.seed_base + index
                     if (ring, seed, "") not in self.done:
                         number += 1
                         yield Job(number, ring, seed, "mixed", seconds), ""
-            for mutant, seed in (tries[place] for place in _share(len(tries), share)):
+            for mutant, seed in (tries[index] for index in _share(len(tries), share)):
                 if (mutant.ring, seed, mutant.id) not in self.done:
                     number += 1
                     seconds = HARNESSES[mutant.ring].seconds
@@ -142,7 +142,7 @@ class LongRun:
         file.write(json.dumps(entry) + "\n")
         file.flush()
 
-    # --- what came of it --------------------------------------------------------------------------------------------
+    # --- results ----------------------------------------------------------------------------------------------------
 
     def as_data(self) -> dict[str, Any]:
         return {
@@ -237,7 +237,7 @@ def run_long(
 
 
 def _share(total: int, share: int) -> range:
-    """The indexes of the ``share``-th hundredth."""
+    """The indexes in part number ``share`` when ``total`` items are split into 100 parts."""
     return range(total * share // 100, total * (share + 1) // 100)
 
 

@@ -1,6 +1,6 @@
 """Worker processes that run seeds. They end together with the pool.
 
-Jobs and answers are lines of JSON on pipes. A worker also ends when its input is closed.
+Jobs and responses are lines of JSON on pipes. A worker also ends when its input is closed.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ if TYPE_CHECKING:
     from raftkit_core.testing.simulation.worker import Done, Job
 
 JOB_SECONDS = 90.0
-"""A seed that takes longer counts as a hang: its worker is killed, and a violation is reported."""
+"""Seconds after which a seed counts as hung: its worker is killed, and a violation is reported."""
 
 
 class Worker:
-    """A process, and a thread that reads its answers."""
+    """A process, and a thread that reads its responses."""
 
-    def __init__(self, answers: queue.Queue[tuple[Worker, bytes]], hash_seed: int) -> None:
+    def __init__(self, results: queue.Queue[tuple[Worker, bytes]], hash_seed: int) -> None:
         environment = {**os.environ, "PYTHONHASHSEED": str(hash_seed)}
         self._process = subprocess.Popen(
             [sys.executable, "-m", "raftkit_core.testing.simulation.worker"],
@@ -44,17 +44,17 @@ class Worker:
         self.since = 0.0
         self._errors = b""
         self._threads = [
-            threading.Thread(target=self._read, args=(answers,), daemon=True),
+            threading.Thread(target=self._read, args=(results,), daemon=True),
             threading.Thread(target=self._read_errors, daemon=True),
         ]
         for thread in self._threads:
             thread.start()
 
-    def _read(self, answers: queue.Queue[tuple[Worker, bytes]]) -> None:
+    def _read(self, results: queue.Queue[tuple[Worker, bytes]]) -> None:
         assert self._process.stdout is not None
         for line in self._process.stdout:
-            answers.put((self, line))
-        answers.put((self, b""))
+            results.put((self, line))
+        results.put((self, b""))
 
     def _read_errors(self) -> None:
         assert self._process.stderr is not None
@@ -85,7 +85,7 @@ class WorkerPool:
     """Runs jobs on ``size`` processes, each with its own hash seed, counted from ``hash_seed``."""
 
     def __init__(self, size: int, *, hash_seed: int = 1) -> None:
-        self._answers: queue.Queue[tuple[Worker, bytes]] = queue.Queue()
+        self._results: queue.Queue[tuple[Worker, bytes]] = queue.Queue()
         self._size = size
         self._hash_seed = hash_seed
         self._workers: list[Worker] = []
@@ -101,13 +101,14 @@ class WorkerPool:
         self._workers.clear()
 
     def _start(self) -> Worker:
-        worker = Worker(self._answers, self._hash_seed)
+        worker = Worker(self._results, self._hash_seed)
         self._hash_seed += 1
         self._workers.append(worker)
         return worker
 
     def run(self, jobs: Iterable[Job]) -> Iterator[Done]:
-        """Yield the answers in the order in which they arrive. Takes a job from ``jobs`` only when a worker is free."""
+        """Yield the responses in the order in which they arrive. Takes a job from ``jobs`` only when a worker is
+        free."""
         from raftkit_core.testing.simulation.worker import Done
 
         waiting = iter(jobs)
@@ -140,9 +141,9 @@ class WorkerPool:
                 yield self._lost(worker, job)
 
     def _next(self) -> tuple[Worker, bytes] | None:
-        """The next answer. It is empty if the worker has ended, or was killed because it was too slow."""
+        """The next response. It is empty if the worker has ended, or was killed because it was too slow."""
         try:
-            return self._answers.get(timeout=1.0)
+            return self._results.get(timeout=1.0)
         except queue.Empty:
             now = time.monotonic()
             for worker in self._workers:
@@ -151,7 +152,7 @@ class WorkerPool:
             return None
 
     def _lost(self, worker: Worker, job: Job) -> Done:
-        """The answer for a job whose worker has ended: it was too slow, or it crashed."""
+        """The response for a job whose worker has ended: it was too slow, or it crashed."""
         from raftkit_core.testing.simulation.report import SeedReport, Violation
         from raftkit_core.testing.simulation.worker import Done
 

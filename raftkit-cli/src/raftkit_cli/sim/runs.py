@@ -1,4 +1,4 @@
-"""Runs seeds, shows progress, and writes short scripts for failures."""
+"""Runs seeds, shows progress, and shrinks failing scenarios to short test scripts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 SHRINK_SECONDS = 45.0
 SCRIPTS_AT_MOST = 3
-"""How many violations are shortened at the end of a run."""
+"""Maximum number of violations that are shrunk to test scripts at the end of a run."""
 
 
 class Progress:
@@ -30,14 +30,14 @@ class Progress:
         self._out = invocation.out
         self._total = total
         self._live = is_terminal(sys.stderr) and not invocation.out.quiet
-        self._told_at = self._began = time.monotonic()
+        self._printed_at = self._began = time.monotonic()
         self._shown = False
 
     def tell(self, tally: Tally) -> None:
         now = time.monotonic()
-        if now - self._told_at < (0.2 if self._live else 20.0):
+        if now - self._printed_at < (0.2 if self._live else 20.0):
             return
-        self._told_at = now
+        self._printed_at = now
         of = f" of {self._total}" if self._total else ""
         text = f"{tally.seeds}{of} seeds, {tally.operations} operations, {len(tally.found)} violations"
         text += f", {now - self._began:.0f} s"
@@ -56,7 +56,7 @@ class Progress:
 
 
 class SeedRun:
-    """The settings of a run: rings, profile, simulated time (for all rings or for each), and planted bug."""
+    """The settings of a run: harnesses, profile, simulated time (for all harnesses or for each), and planted bug."""
 
     def __init__(
         self,
@@ -104,7 +104,7 @@ class SeedRun:
                     self.tally.add(done)
                     if done.report.violation is not None:
                         progress.clear()
-                        self._tell(done)
+                        self._report_violation(done)
                     progress.tell(self.tally)
             finally:
                 progress.clear()
@@ -112,7 +112,7 @@ class SeedRun:
                 self._shorten(pool)
         return self.tally
 
-    def _tell(self, done: Done) -> None:
+    def _report_violation(self, done: Done) -> None:
         from raftkit_core.testing.simulation.rules import explained
 
         report = done.report
@@ -180,7 +180,7 @@ def conclude(invocation: Invocation, tally: Tally) -> None:
         text = "; ".join(f"{ring} ring: {', '.join(names)}" for ring, names in tally.missing().items())
         raise CliError(
             "SIM_NOT_COVERED",
-            f"no violation in {tally.seeds} seeds, but what matters never happened: {text}",
+            f"no violation in {tally.seeds} seeds, but the run covered too little to pass; never seen: {text}",
             hint="run more seeds (--seeds), or --profile mixed",
             data=data,
         )
@@ -192,7 +192,7 @@ def conclude(invocation: Invocation, tally: Tally) -> None:
 
 
 def tell_tally(invocation: Invocation, tally: Tally) -> None:
-    """Print the counts and the coverage of each ring."""
+    """Print the counts and the coverage of each harness."""
     out = invocation.out
     rows = [
         (name, str(ring.seeds), f"{ring.simulated_s:.0f} s", str(ring.steps), str(ring.operations), str(ring.undecided))

@@ -51,7 +51,7 @@ class Found:
 
 
 class HarnessTally:
-    """The sum over the seeds of one ring."""
+    """The sum over the seeds of one harness."""
 
     def __init__(self) -> None:
         self.seeds = 0
@@ -76,7 +76,7 @@ class HarnessTally:
 
 
 class Tally:
-    """All rings together."""
+    """All harnesses together."""
 
     def __init__(self) -> None:
         self.rings: dict[str, HarnessTally] = {}
@@ -98,7 +98,7 @@ class Tally:
         self.rings.setdefault(done.report.ring, HarnessTally()).add(done)
 
     def missing(self) -> dict[str, list[str]]:
-        """Events that should have occurred but did not, for each ring that has run enough seeds."""
+        """Events that should have occurred but did not, for each harness that has run enough seeds."""
         from raftkit_core.testing.simulation.harnesses import HARNESSES
 
         found = {}
@@ -121,7 +121,7 @@ class Tally:
         return NOT_COVERED if self.missing() else PASSED
 
     def trace_hash(self) -> str | None:
-        """The trace hash if only one seed was run, over all its rings; else None."""
+        """The trace hash if only one seed was run, over all its harnesses; else None."""
         traces = [tally.traces for tally in self.rings.values()]
         if any(len(trace) != 1 for trace in traces):
             return None

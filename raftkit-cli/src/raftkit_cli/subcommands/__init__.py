@@ -1,1 +1,1 @@
-"""The commands, one module each, imported when the command is used."""
+"""The subcommands, one module each, imported when the subcommand is used."""

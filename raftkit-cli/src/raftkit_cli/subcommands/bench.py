@@ -1,4 +1,4 @@
-"""``raftkit bench``: how fast a running cluster is, seen from here."""
+"""``raftkit bench``: measures the throughput and latency of a running cluster."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ WHAT = {"put": "writes", "get": "linearizable reads", "lease": "lease reads", "s
 @click.option("--rate", type=click.FloatRange(min=0.1), metavar="N", help="At most N a second. [default: no limit]")
 @pass_invocation
 def bench(invocation: Invocation, operation: str, callers: int, duration: float, size: int, rate: float | None) -> None:
-    """How fast a running cluster is, seen from here. One request for each call, through the client API.
+    """Measure the throughput and latency of a running cluster. One request for each call, through the client API.
 
     Values go to keys under raftkit-bench/, which are removed afterwards; get reads one of them linearizably, lease and
-    stale with less of a promise. What is measured is the cluster, the network and this client together: a client in
+    stale with weaker guarantees. What is measured is the cluster, the network and this client together: a client in
     Python makes some thousand requests a second, whatever the cluster can take. Programs that send many writes or reads
     in one frame of /v1/ws get several times as much out of it.
     """

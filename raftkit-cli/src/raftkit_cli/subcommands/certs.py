@@ -56,7 +56,7 @@ def make_dev_certs(
         written[node_id] = {"cert": str(cert), "key": str(key)}
     data = {"ca": str(folder / "ca.pem"), "ca_made": made, "nodes": written}
 
-    def tell() -> None:
+    def human() -> None:
         invocation.out.line(f"{folder / 'ca.pem'}  {'made' if made else 'signs, as before'}")
         for files in written.values():
             invocation.out.line(f"{files['cert']}  {files['key']}")
@@ -66,23 +66,23 @@ def make_dev_certs(
             f" --cert {first['cert']} --key {first['key']}"
         )
 
-    invocation.out.result("certs.dev", data, tell)
+    invocation.out.result("certs.dev", data, human)
 
 
 @certs.command("show")
 @click.argument("files", nargs=-1, metavar="FILE…", required=True, type=click.Path(path_type=Path, dir_okay=False))
 @pass_invocation
 def show_certs(invocation: Invocation, /, files: tuple[Path, ...]) -> None:
-    """Whose certificates these are, and how long they are valid."""
+    """Show the subject, names and expiry of certificates."""
     from raftkit_cli.node.cert_files import describe
 
     described = [describe(path) for path in files]
 
-    def tell() -> None:
+    def human() -> None:
         rows = [
             [one["file"], one["subject"], ", ".join(one["names"]) or "-", f"{one['days_left']} days"]
             for one in described
         ]
         invocation.out.table(["FILE", "SUBJECT", "NAMES", "VALID"], rows, spare=("SUBJECT", "NAMES"))
 
-    invocation.out.result("certs.show", {"certificates": described}, tell)
+    invocation.out.result("certs.show", {"certificates": described}, human)

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 PROGRESS_S = 1.0
 
 FINAL_S_MIN = 10.0
-"""Minimum time for the last reads."""
+"""Minimum seconds allowed for the final reads of a recording."""
 
 SHOWN = 5
 """How many findings are printed. The JSON contains all."""
@@ -45,7 +45,7 @@ _budget = click.option(
 
 @click.group(cls=SubcommandGroup, name="check", no_args_is_help=True)
 def check() -> None:
-    """Record what clients see, and judge whether it was right."""
+    """Check a cluster for linearizability and performance."""
 
 
 @check.command("linearizable")
@@ -60,7 +60,7 @@ def check() -> None:
     type=click.Choice(["linearizable", "lease", "stale"]),
     default="linearizable",
     show_default=True,
-    help="How reads ask. lease promises the same; stale promises little, so little is checked.",
+    help="Consistency of reads. lease is checked like linearizable; stale reads get few checks.",
 )
 @click.option(
     "--save", type=click.Path(path_type=Path, dir_okay=False), metavar="FILE", help="Keep the history (JSON lines)."
@@ -79,13 +79,13 @@ def linearizable(
     seed: int | None,
     budget: int,
 ) -> None:
-    """Use a running cluster with several clients, and judge whether every answer was right.
+    """Use a running cluster with several clients, and judge whether every response was right.
 
     Reads, writes, comparisons and deletes go to fresh keys under raftkit-check/, which are removed afterwards. Every
-    call is recorded with what became of it, also those nobody knows about; then an order is looked for that one correct
-    register per key could have produced. Break the cluster meanwhile: that is when it is interesting.
+    call is recorded with its outcome, even if that is unknown; then the check searches for an order that one correct
+    register per key could have produced. Inject faults meanwhile to make the check meaningful.
 
-    Exit 0: linearizable. Exit 5: it is not, or the search ran out of its budget and nobody can say.
+    Exit 0: linearizable. Exit 5: it is not, or the search ran out of its budget without a verdict.
     """
     from raftkit_core.testing.linearizability.workload import Workload
 
@@ -135,7 +135,7 @@ def history(invocation: Invocation, file: Path, budget: int) -> None:
 @click.option("--duration", type=Duration(), default="10s", show_default=True, metavar="TIME", help="How long.")
 @pass_invocation
 def perf(invocation: Invocation, size: str, duration: float) -> None:
-    """Put a steady load of writes on a running cluster, and say whether it bears it.
+    """Put a steady load of writes on a running cluster, and report whether it keeps up.
 
     PASS: nine tenths of the load were carried, no write failed, and none took longer than the shortest election timeout
     (500 ms), which is when followers begin to miss their leader. Exit 0: PASS. Exit 5: FAIL.
@@ -217,23 +217,23 @@ class _Recording:
     async def _record(self) -> None:
         from raftkit_core.testing.linearizability.workload import record
 
-        await self._meet()
+        await self._discover_members()
         note = self._invocation.out.note
         note(
             f"Recording {self._workload.clients} clients on {self._workload.keys} keys of "
             f"{', '.join(self._endpoints)} (seed {self._workload.seed})"
         )
         self._began = time.monotonic()
-        telling = asyncio.create_task(self._tell())
+        reporting = asyncio.create_task(self._report_progress())
         try:
             await record(self._workload, self._open, history=self.history)
         finally:
-            telling.cancel()
-            await asyncio.gather(telling, return_exceptions=True)
+            reporting.cancel()
+            await asyncio.gather(reporting, return_exceptions=True)
             self._seconds = time.monotonic() - self._began
             await self._clean_up()  # also after Ctrl-C
 
-    async def _meet(self) -> None:
+    async def _discover_members(self) -> None:
         """Find the addresses of all members, so that the clients use different nodes."""
         from raftkit_core.errors import Unreachable
 
@@ -249,7 +249,7 @@ class _Recording:
         first = int(name[1:]) % len(self._endpoints)
         return make_client(self._invocation, self._target.at(self._endpoints[first:] + self._endpoints[:first]))
 
-    async def _tell(self) -> None:
+    async def _report_progress(self) -> None:
         while True:
             await asyncio.sleep(PROGRESS_S)
             counts = _outcomes(self.history)
@@ -295,7 +295,7 @@ def _shown(outcomes: dict[str, int]) -> str:
 
 
 def _conclude(
-    invocation: Invocation, verb: str, history: History, budget: int, file: Path | None, facts: dict[str, Any]
+    invocation: Invocation, subcommand: str, history: History, budget: int, file: Path | None, facts: dict[str, Any]
 ) -> None:
     """Check the history, save it if needed, and print the result."""
     from raftkit_core.testing.linearizability import judge
@@ -316,10 +316,10 @@ def _conclude(
 
     def human() -> None:
         invocation.out.line(f"{invocation.out.style('LINEARIZABLE', 'green')}  {text}")
-        if file is not None and verb == "check.linearizable":
+        if file is not None and subcommand == "check.linearizable":
             invocation.out.line(f"The history is in {file}: raftkit check history {file}")
 
-    invocation.out.result(verb, data, human)
+    invocation.out.result(subcommand, data, human)
 
 
 def _data(report: Report, facts: dict[str, Any], file: Path | None) -> dict[str, Any]:
@@ -350,7 +350,7 @@ def _failure(report: Report, file: Path | None, data: dict[str, Any]) -> CliErro
     if report.verdict == "undecided":
         return CliError(
             "UNDECIDED",
-            f"nobody can say: the search of {len(report.undecided)} of {report.keys} keys ran out of its budget",
+            f"undecided: the search of {len(report.undecided)} of {report.keys} keys ran out of its budget",
             hint=f"{again} --budget 20000000; or record with fewer --clients or more --keys",
             data=data,
         )

@@ -1,4 +1,4 @@
-"""``raftkit cluster``: begin one, and see what happened to it."""
+"""``raftkit cluster``: initializes a cluster, and lists its events."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ if TYPE_CHECKING:
     from raftkit_core.types.metrics import NodeEvent
 
 FOREVER_S = 10 * 365 * 86400.0
-"""Limit for --follow, which ends when it is interrupted."""
+"""The timeout of --follow: practically none, because it runs until it is interrupted."""
 
 
 @click.group(cls=SubcommandGroup, name="cluster", no_args_is_help=True)
 def cluster() -> None:
-    """Begin a cluster, and see what happened to it."""
+    """Initialize a cluster, and list its events."""
 
 
 @cluster.command("init")

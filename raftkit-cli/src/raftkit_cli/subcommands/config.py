@@ -1,4 +1,4 @@
-"""``raftkit config``: look at a ``raftkit.toml`` before a node starts with it."""
+"""``raftkit config``: checks a ``raftkit.toml`` before a node starts with it."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def check_config(invocation: Invocation, /, file: Path, node_id: str | None) -> 
         "settings": [setting._asdict() for setting in settings],
     }
 
-    def tell() -> None:
+    def human() -> None:
         out = invocation.out
         out.note(f"{file} is valid" + (", with warnings" if warnings else ""))
         for warning in warnings:
@@ -53,4 +53,4 @@ def check_config(invocation: Invocation, /, file: Path, node_id: str | None) -> 
         rows = [[setting.key, setting.source, setting.text] for setting in settings]
         out.table(["SETTING", "FROM", "VALUE"], rows)  # long values come last
 
-    invocation.out.result("config.check", data, tell)
+    invocation.out.result("config.check", data, human)

@@ -34,7 +34,7 @@ def list_contexts(invocation: Invocation, /) -> None:
         ],
     }
 
-    def tell() -> None:
+    def human() -> None:
         if not known:
             invocation.out.note("no contexts yet; remember a cluster: raftkit context set NAME -e URL")
             return
@@ -50,7 +50,7 @@ def list_contexts(invocation: Invocation, /) -> None:
         ]
         invocation.out.table(["", "NAME", "ENDPOINTS", "CA", "TOKEN FILE"], rows, spare=("TOKEN FILE", "CA"))
 
-    invocation.out.result("context.list", data, tell)
+    invocation.out.result("context.list", data, human)
 
 
 @context.command("set")
@@ -77,11 +77,11 @@ def set_context(invocation: Invocation, /, name: str) -> None:
     save_context(name, endpoints=endpoints, directory=directory, ca=ca, token_file=token_file)
     data = {"name": name, "endpoints": endpoints, "ca": ca and str(ca), "token_file": token_file and str(token_file)}
 
-    def tell() -> None:
+    def human() -> None:
         files = [f"{what} {path}" for what, path in (("the CA", ca), ("the token in", token_file)) if path is not None]
         invocation.out.line(f"{name} is used from now on" + (f", with {' and '.join(files)}" if files else ""))
 
-    invocation.out.result("context.set", data, tell)
+    invocation.out.result("context.set", data, human)
 
 
 @context.command("use")

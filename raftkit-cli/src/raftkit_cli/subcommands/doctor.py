@@ -21,13 +21,13 @@ _COLOURS = {"ok": "green", "warning": "yellow", "error": "red"}
 @click.option(
     "--data-dir",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Also look at a node's folder, or at the place where it shall be.",
+    help="Also check a node's folder, which need not exist yet.",
 )
 @pass_invocation
 def doctor(invocation: Invocation, data_dir: Path | None) -> None:
-    """What is wrong here, and how to mend it.
+    """Find problems and suggest fixes.
 
-    Looks over this installation, its plugins, and a node's folder. Nothing is changed. Plugins bring checks of their
+    Checks this installation, its plugins, and a node's folder. Nothing is changed. Plugins bring checks of their
     own. Exit 5 if anything is wrong; warnings alone are exit 0.
     """
     from raftkit_cli.node.doctor import examine

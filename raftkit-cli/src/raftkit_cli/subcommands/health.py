@@ -36,7 +36,7 @@ def health(invocation: Invocation, only_node: bool) -> None:
 
     \b
     0  healthy; with --node: it serves
-    4  no leader, no quorum, or no answer
+    4  no leader, no quorum, or no response
     5  it works, but something is wrong: a node is missing or cut off, its state differs, or two clusters have one name
 
     What is wrong goes to standard error, so that cron sends mail only then: raftkit health >/dev/null
@@ -49,14 +49,14 @@ def health(invocation: Invocation, only_node: bool) -> None:
 
     per_node_s = min(2.0, invocation.timeout_s)
 
-    async def look(client: ClusterClient) -> ClusterStatus:
+    async def fetch(client: ClusterClient) -> ClusterStatus:
         return await collect_status(client, per_node_s=per_node_s, endpoints=resolve(invocation).endpoints)
 
-    survey = with_client(invocation, look, limit_s=invocation.timeout_s + 2 * per_node_s)
-    data = {key: value for key, value in as_data(survey).items() if key != "nodes"}
+    cluster = with_client(invocation, fetch, limit_s=invocation.timeout_s + 2 * per_node_s)
+    data = {key: value for key, value in as_data(cluster).items() if key != "nodes"}
     state, sentence = data["state"], data["verdict"]
     if state in _CODES:
-        raise CliError(_CODES[state], f"{state}: {sentence}", hint=next_step(survey) or "raftkit status", data=data)
+        raise CliError(_CODES[state], f"{state}: {sentence}", hint=next_step(cluster) or "raftkit status", data=data)
     invocation.out.result("health", data, lambda: invocation.out.line(f"{state}: {sentence}"))
 
 

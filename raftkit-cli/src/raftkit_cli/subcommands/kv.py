@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 PAGE = 1000
 FOREVER_S = 10 * 365 * 86400.0
-"""Limit for a watch, which ends when it is interrupted."""
+"""The timeout of a watch: practically none, because it runs until it is interrupted."""
 
 
 class _Text(click.types.StringParamType):
@@ -158,24 +158,26 @@ def transaction(invocation: Invocation, lines: tuple[str, ...]) -> None:
             raise click.UsageError(f"command {number}, {line[:40]!r}: {why}") from error
     results = with_client(invocation, lambda client: client.kv_transaction(commands), changes="the transaction")
     revision = results[0].revision
-    told = [_result_fields(command.key, result) for command, result in zip(commands, results, strict=True)]
-    data = {"revision": revision, "results": told}
+    fields = [_result_fields(command.key, result) for command, result in zip(commands, results, strict=True)]
+    data = {"revision": revision, "results": fields}
     invocation.out.result("kv.transaction", data, lambda: invocation.out.line(f"ok  revision {revision}"))
 
 
 def _command_of(line: str) -> KvCommand:
-    """Parse a command of a transaction with the parameters of its verb. Raises: UsageError, ValueError."""
+    """Parse a command of a transaction with the parameters of its subcommand. Raises: UsageError, ValueError."""
     from raftkit_core.types.kv import CompareAndSet, Delete, Put
 
     name, *words = split_words(line) or [""]
-    verb = {"put": put, "delete": delete, "cas": cas}.get(name)
-    if verb is None:
+    subcommand = {"put": put, "delete": delete, "cas": cas}.get(name)
+    if subcommand is None:
         raise click.UsageError("it must begin with put, delete or cas")
-    parser = click.Command(name, params=[each for each in verb.params if each.expose_value], add_help_option=False)
+    parser = click.Command(
+        name, params=[each for each in subcommand.params if each.expose_value], add_help_option=False
+    )
     given = parser.make_context(name, words).params
-    if verb is put:
+    if subcommand is put:
         return Put(given["key"], _bytes_of(given["value"]), given["if_revision"])
-    if verb is delete:
+    if subcommand is delete:
         return Delete(given["key"], given["if_revision"])
     return CompareAndSet(given["key"], _expected(given["values"], given["absent"]), _bytes_of(given["values"][-1]))
 
@@ -313,17 +315,17 @@ def _bytes_of(argument: str) -> bytes:
     return argument.encode("utf-8", "surrogateescape")
 
 
-def _written(invocation: Invocation, verb: str, key: str, write: Any) -> None:
+def _written(invocation: Invocation, subcommand: str, key: str, write: Any) -> None:
     async def work(client: ClusterClient) -> WriteResult:
         result: WriteResult = await write(client)
         return result
 
-    _show_written(invocation, verb, key, with_client(invocation, work, changes="the write"))
+    _show_written(invocation, subcommand, key, with_client(invocation, work, changes="the write"))
 
 
-def _show_written(invocation: Invocation, verb: str, key: str, result: WriteResult) -> None:
+def _show_written(invocation: Invocation, subcommand: str, key: str, result: WriteResult) -> None:
     data = _result_fields(key, result)
-    invocation.out.result(verb, data, lambda: invocation.out.line(f"ok  revision {result.revision}"))
+    invocation.out.result(subcommand, data, lambda: invocation.out.line(f"ok  revision {result.revision}"))
 
 
 def _result_fields(key: str, result: WriteResult) -> dict[str, Any]:

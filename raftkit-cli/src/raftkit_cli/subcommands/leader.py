@@ -1,4 +1,4 @@
-"""``raftkit leader``: who leads, and handing it over."""
+"""``raftkit leader``: shows the leader, and transfers leadership."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftkit_cli.remote.client import with_client
 
 @click.group(cls=SubcommandGroup, name="leader", no_args_is_help=True)
 def leader() -> None:
-    """Show or hand over leadership."""
+    """Show the leader, or transfer leadership."""
 
 
 @leader.command("show")
@@ -54,18 +54,18 @@ def show(invocation: Invocation) -> None:
 @click.argument("node", required=False, shell_complete=members)
 @pass_invocation
 def transfer(invocation: Invocation, node: str | None) -> None:
-    """Hand leadership to NODE, or to the voter that is furthest along."""
+    """Transfer leadership to NODE, or to the voter with the most complete log."""
     from raftkit_cli.remote.cluster_status import PER_NODE_S, find_leader
     from raftkit_core.admin.client import ClusterClient
 
-    async def look(client: ClusterClient) -> str | None:
+    async def current_leader(client: ClusterClient) -> str | None:
         asked, found = await find_leader(client, resolve(invocation).endpoints)
         return (found or asked).leader
 
     async def work(client: ClusterClient) -> str:
         return await client.transfer_leader(node)
 
-    before = with_client(invocation, look, limit_s=2 * invocation.timeout_s + 3 * PER_NODE_S)
+    before = with_client(invocation, current_leader, limit_s=2 * invocation.timeout_s + 3 * PER_NODE_S)
     after = with_client(invocation, work, changes="the transfer", hint="see who leads: raftkit leader show")
     invocation.out.result(
         "leader.transfer",

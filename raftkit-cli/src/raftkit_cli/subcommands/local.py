@@ -222,7 +222,7 @@ def ps(invocation: Invocation, directory: Path | None) -> None:
 @_dir
 @pass_invocation
 def kill(invocation: Invocation, node: str, directory: Path | None) -> None:
-    """kill -9 NODE: it gets no chance to do anything more."""
+    """Kill NODE with SIGKILL, as in a crash."""
     folder = _existing(directory)
     with folder.locked():
         found = folder.cluster.node(node)
@@ -237,7 +237,7 @@ def kill(invocation: Invocation, node: str, directory: Path | None) -> None:
 @_dir
 @pass_invocation
 def pause(invocation: Invocation, node: str, directory: Path | None) -> None:
-    """SIGSTOP NODE: alive, connected, silent."""
+    """Pause NODE with SIGSTOP: it keeps its connections, but does not respond."""
     pid = _signal(node, directory, "SIGSTOP")
     _done(invocation, "pause", node, f"{node} (pid {pid}) paused. Wake it: raftkit local resume {node}", pid)
 
@@ -247,7 +247,7 @@ def pause(invocation: Invocation, node: str, directory: Path | None) -> None:
 @_dir
 @pass_invocation
 def resume(invocation: Invocation, node: str, directory: Path | None) -> None:
-    """SIGCONT NODE."""
+    """Resume a paused NODE with SIGCONT."""
     pid = _signal(node, directory, "SIGCONT")
     _done(invocation, "resume", node, f"{node} (pid {pid}) resumed", pid)
 
@@ -296,7 +296,7 @@ def restart(invocation: Invocation, node: str, directory: Path | None, wait: flo
 @click.option("-f", "--follow", is_flag=True, help="Go on until Ctrl-C.")
 @pass_invocation
 def logs(invocation: Invocation, node: str | None, directory: Path | None, lines: int, follow: bool) -> None:
-    """What NODE (or every node) wrote."""
+    """Show the log of NODE, or of every node."""
     folder = _existing(directory)
     nodes = [folder.cluster.node(node)] if node else folder.cluster.nodes
     if follow and invocation.out.as_json:
@@ -381,5 +381,5 @@ def _table(invocation: Invocation, folder: ClusterFolder) -> None:
     invocation.out.table(("NODE", "STATE", "PID", "ADDRESS"), rows, spare=("PID",))
 
 
-def _done(invocation: Invocation, verb: str, node: str, text: str, pid: int | None) -> None:
-    invocation.out.result(f"local.{verb}", {"node": node, "pid": pid}, lambda: invocation.out.line(text))
+def _done(invocation: Invocation, subcommand: str, node: str, text: str, pid: int | None) -> None:
+    invocation.out.result(f"local.{subcommand}", {"node": node, "pid": pid}, lambda: invocation.out.line(text))

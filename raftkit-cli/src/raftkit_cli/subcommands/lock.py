@@ -35,9 +35,9 @@ if TYPE_CHECKING:
 
 FOREVER_S = 10 * 365 * 86400.0
 TERM_SHARE = 0.2
-"""The command gets SIGTERM this part of the time to live before the lock can be lost."""
+"""The command gets SIGTERM when only this share of the lock's time to live is left."""
 LINGER_S = 1.0
-"""Descendants that outlive the command by so long are mentioned."""
+"""Print a note if descendants outlive the command by this many seconds."""
 POLL_S = 0.05
 STDERR = 2
 TOKEN_VARIABLE = "RAFTKIT_FENCING_TOKEN"
@@ -45,7 +45,8 @@ HELD_VARIABLE = "RAFTKIT_HELD_LOCKS"
 """``NAME=TOKEN`` of each lock that is held until this process has ended, separated by spaces."""
 NAMES_LISTED = 1000
 FATAL_WHILE_WAITING = ("SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGALRM")
-"""They end a waiter. So do SIGINT and SIGTERM, which raise an exception in every subcommand."""
+"""Signals that end raftkit while it waits for the lock. SIGINT and SIGTERM do so too, by raising an exception as in
+every subcommand."""
 
 
 class _Wait(Duration):
@@ -116,7 +117,7 @@ def lock(
     if not command:
         if name != "list" or wait is not None or ttl is not None or leave_children:
             raise click.UsageError("COMMAND is missing: raftkit lock NAME -- COMMAND, or raftkit lock list")
-        places = _list_places(invocation)
+        places = _list_locks(invocation)
         out = invocation.out
         out.result("lock.list", msgspec.to_builtins(places), lambda: show_holders(out, places))
         return 0
@@ -171,10 +172,11 @@ def _run_under(
         try:
             await _supervise(invocation, running, held, signals)
         finally:
-            # An evicted holder keeps the rest of its lease. This blocks, so that no cancellation releases before.
+            # An evicted holder keeps the rest of its lease. This blocks, so that a cancellation cannot release the lock
+            # early.
             running.close(running.deadline if held.is_valid or held.session.is_evicted else 0)
         if running.was_ended:
-            raise LockLost(f"{name} could not be renewed, so the command was ended", hint="look at: raftkit status")
+            raise LockLost(f"{name} could not be renewed, so the command was ended", hint="see: raftkit status")
         return running.status or 0
 
     async def work(client: ClusterClient) -> tuple[int, int]:
@@ -188,7 +190,8 @@ def _run_under(
                     raise CliError("USAGE", f"{command[0]} cannot be started: {error}") from error
 
     async def work_until_signal(client: ClusterClient) -> tuple[int, int]:
-        """A waiter that simply died would stay in the queue, and block the lock until its session expires."""
+        """Run ``work``, and withdraw the lock request on a fatal signal. A waiter that simply died would stay in the
+        wait queue, and block the lock until its session expires."""
         loop, working = asyncio.get_running_loop(), asyncio.create_task(work(client))
 
         def withdraw(number: int) -> None:
@@ -223,7 +226,7 @@ def _die_of(number: int) -> None:
         signal.raise_signal(number)
 
 
-def _list_places(invocation: Invocation) -> PlacesStatus:
+def _list_locks(invocation: Invocation) -> PlacesStatus:
     from raftkit_cli.invocation.endpoints import resolve
     from raftkit_cli.remote.cluster_status import PER_NODE_S, freshest_address
 
@@ -274,7 +277,8 @@ async def _supervise(invocation: Invocation, running: LockedCommand, held: Held,
 
 
 def _mention_descendants(invocation: Invocation, pids: list[int]) -> None:
-    """Runs in a thread: a full pipe must not stop the renewals, nor a closed one the descendants."""
+    """Print which descendants still run. It runs in a thread, so that a full pipe cannot stop the lock's renewals; a
+    closed pipe is ignored."""
     listed = "".join(f" {pid}" for pid in pids[:10])
     try:
         invocation.out.note(

@@ -40,7 +40,7 @@ def member() -> None:
 @pass_invocation
 def list_members(invocation: Invocation) -> None:
     """Every member, voter or learner, with its address."""
-    status = _look(invocation)
+    status = _leader_status(invocation)
     data = {
         "members": [_fields(item) for item in status.members],
         "joint": status.joint,
@@ -90,13 +90,13 @@ def add(
     if voter and no_wait:
         raise click.UsageError("a voter is made when it has caught up: leave out --no-wait, or --voter")
 
-    status = _look(invocation)
+    status = _leader_status(invocation)
     before = _voters(status)
     change = _plan("add", node, before, sorted({*before, node}) if voter else before)
     if node in before:
         raise CliError("CHANGE_MEMBERSHIP", f"{node} is a voter already", hint="raftkit member list")
     if voter:
-        _tell(invocation, change)
+        _print_quorum_change(invocation, change)
     if dry_run:
         _report(invocation, "member.add", change, None, "")
         return
@@ -121,14 +121,14 @@ def _promote_added(invocation: Invocation, changes: MemberChanges, node: str) ->
     try:
         return _make(invocation, "the promotion", partial(changes.promote, node_ids=[node]))
     except MembershipChanged as error:
-        hint = f"{node} was added as a learner; look at raftkit member list, then: raftkit member promote {node}"
+        hint = f"{node} was added as a learner; check raftkit member list, then: raftkit member promote {node}"
         raise MembershipChanged(error.message, hint=hint) from error
 
 
-def _look(invocation: Invocation) -> NodeStatus:
+def _leader_status(invocation: Invocation) -> NodeStatus:
     """The leader's status. Raises: CliError if there is no leader."""
-    look = partial(leader_view, endpoints=resolve(invocation).endpoints)
-    status = with_client(invocation, look, limit_s=2 * invocation.timeout_s + 3 * PER_NODE_S)
+    fetch = partial(leader_view, endpoints=resolve(invocation).endpoints)
+    status = with_client(invocation, fetch, limit_s=2 * invocation.timeout_s + 3 * PER_NODE_S)
     warn_about(status, invocation.out.warn)
     return status
 
@@ -145,7 +145,7 @@ def _make(
 
 async def _catch_up(invocation: Invocation, client: ClusterClient, node: str, wait_s: float) -> None:
     """Wait until a learner has caught up, and print its progress."""
-    told: int | None = None
+    printed_lag: int | None = None
     contact: str | None = None
     loop = asyncio.get_running_loop()
     deadline = loop.time() + wait_s
@@ -158,16 +158,16 @@ async def _catch_up(invocation: Invocation, client: ClusterClient, node: str, wa
             peer, lost = None, error.message
         if peer is not None and peer.matching is not None:
             behind = max(0, (status.last_log_index or 0) - peer.matching)
-            if behind != told:
+            if behind != printed_lag:
                 invocation.out.note(f"{node}: {behind} entries behind {status.id} ({peer.state})")
-                told = behind
+                printed_lag = behind
             if behind <= CAUGHT_UP_ENTRIES:
                 return
         elif lost != contact:
             contact = lost
             invocation.out.note(f"{node}: no contact yet" + (f" ({contact})" if contact else ""))
         if loop.time() >= deadline:
-            behind_text = "was not reached" if told is None else f"is {told} entries behind"
+            behind_text = "was not reached" if printed_lag is None else f"is {printed_lag} entries behind"
             raise CliError(
                 "TIMEOUT",
                 f"{node} is a learner, but {behind_text} after {wait_s:g} s",
@@ -184,7 +184,7 @@ async def _catch_up(invocation: Invocation, client: ClusterClient, node: str, wa
 def promote(invocation: Invocation, nodes: tuple[str, ...], force: bool, dry_run: bool) -> None:
     """Make learners voters."""
 
-    status = _look(invocation)
+    status = _leader_status(invocation)
     known = {item.id for item in status.members}
     for node in nodes:
         if node not in known:
@@ -194,7 +194,7 @@ def promote(invocation: Invocation, nodes: tuple[str, ...], force: bool, dry_run
     before = _voters(status)
     after = sorted({*before, *nodes})
     change = _plan("promote", ", ".join(nodes), before, after)
-    _tell(invocation, change)
+    _print_quorum_change(invocation, change)
     result = None
     if not dry_run:
         if after == before and not status.joint:
@@ -216,7 +216,7 @@ def demote(invocation: Invocation, nodes: tuple[str, ...], force: bool, dry_run:
 
     A demoted leader transfers its leadership to a voter.
     """
-    status = _look(invocation)
+    status = _leader_status(invocation)
     for node in nodes:
         if all(item.id != node for item in status.members):
             raise CliError("UNKNOWN_NODE", f"{node} is not a member", hint="raftkit member list")
@@ -225,7 +225,7 @@ def demote(invocation: Invocation, nodes: tuple[str, ...], force: bool, dry_run:
     if not after:
         raise CliError("EMPTY_MEMBERSHIP", "no voter would be left", hint="promote another member first")
     change = _plan("demote", ", ".join(nodes), before, after)
-    _tell(invocation, change)
+    _print_quorum_change(invocation, change)
     result = None
     if not dry_run:
         if after == before and not status.joint:
@@ -247,7 +247,7 @@ def demote(invocation: Invocation, nodes: tuple[str, ...], force: bool, dry_run:
 def remove(invocation: Invocation, node: str, force: bool, dry_run: bool) -> None:
     """Take NODE out of the cluster, voter or learner."""
 
-    status = _look(invocation)
+    status = _leader_status(invocation)
     if all(item.id != node for item in status.members):
         raise CliError("UNKNOWN_NODE", f"{node} is not a member", hint="raftkit member list")
     before = _voters(status)
@@ -259,7 +259,7 @@ def remove(invocation: Invocation, node: str, force: bool, dry_run: bool) -> Non
             hint="stop the node and delete its data folder if the cluster is no longer wanted",
         )
     change = _plan("remove", node, before, after)
-    _tell(invocation, change)
+    _print_quorum_change(invocation, change)
     if dry_run:
         _report(invocation, "member.remove", change, None, "")
         return
@@ -300,7 +300,7 @@ def rejoin(
 
     check_node_id(node)
 
-    async def look(client: ClusterClient) -> Rejoin:
+    async def fetch(client: ClusterClient) -> Rejoin:
         return await Rejoin.plan(
             client,
             node,
@@ -311,15 +311,15 @@ def rejoin(
             warn=invocation.out.warn,
         )
 
-    plan = with_client(invocation, look, limit_s=3 * invocation.timeout_s)
+    plan = with_client(invocation, fetch, limit_s=3 * invocation.timeout_s)
     invocation.out.note(plan.words)
     if plan.steps and not dry_run:
         if plan.removes_voter:
             invocation.confirm(f"Remove {node} and add it again as it is now?")
 
         async def work(client: ClusterClient) -> None:
-            await plan.carry_out(
-                client, tell=invocation.out.note, catch_up=lambda: _catch_up(invocation, client, node, wait)
+            await plan.execute(
+                client, report=invocation.out.note, catch_up=lambda: _catch_up(invocation, client, node, wait)
             )
 
         with_client(
@@ -376,7 +376,7 @@ def _plan(action: str, node: str, before: list[str], after: list[str]) -> dict[s
     }
 
 
-def _tell(invocation: Invocation, change: dict[str, Any]) -> None:
+def _print_quorum_change(invocation: Invocation, change: dict[str, Any]) -> None:
     """Print how the change will affect the quorum."""
     for moment in ("before", "after"):
         voters = change[f"voters_{moment}"]

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from raftkit_core import Raft
 
 POLL_AGAIN_S = 0.02
-"""Minimum interval between two looks at the metrics, which change with every batch of writes."""
+"""Minimum seconds between two reads of the metrics, which change with every batch of writes."""
 
 
 _FILE = click.Path(path_type=Path, dir_okay=False)
@@ -65,7 +65,7 @@ def node() -> None:
     help="Every first member, this node too: the lowest id begins the cluster. Once it has begun, this matters only if"
     " all nodes have moved: name every member at its new address, and they find each other.",
 )
-@click.option("--state-machine", metavar="NAME", help="What the log drives. [default: kv]")
+@click.option("--state-machine", metavar="NAME", help="The state machine. [default: kv]")
 @click.option("--ca", type=_FILE, metavar="FILE", help="Certificates of the CA of peers, for https://.")
 @click.option("--cert", type=_FILE, metavar="FILE", help="This node's certificate; it must name the node's id.")
 @click.option("--key", type=_FILE, metavar="FILE", help="The key of the certificate.")
@@ -116,8 +116,8 @@ def init_nodes(
 ) -> None:
     """Write a folder for each machine: raftkit.toml, certificates, tokens, and a unit for systemd.
 
-    Copy each to its machine as /var/lib/raftkit. What stays here can make members (certs/ca.key) and rules the cluster
-    (ops.token).
+    Copy each to its machine as /var/lib/raftkit. Keep two files here secret: the CA's key (certs/ca.key) and the admin
+    token (ops.token).
 
     \b
     raftkit node init n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3
@@ -138,7 +138,7 @@ def init_nodes(
         "token_file": str(out / "ops.token"),
     }
 
-    def tell() -> None:
+    def human() -> None:
         for name, folder in folders.items():
             invocation.out.line(f"{folder}  for {machines[name].host}: copy it there as {HOME}")
         if join:
@@ -149,7 +149,7 @@ def init_nodes(
             access = f"--cacert {data['ca']} --token-file {data['token_file']}"
             invocation.out.note(f"Use the cluster from here: raftkit context set prod -e {urls} {access}")
 
-    invocation.out.result("node.init", data, tell)
+    invocation.out.result("node.init", data, human)
 
 
 async def _serve(settings: NodeSettings, log: NodeLog, stack: contextlib.ExitStack, *, tied: bool) -> int:
@@ -227,7 +227,7 @@ def _reload_on_hangup(raft: Raft, log: NodeLog, stack: contextlib.ExitStack) -> 
 
 async def _until_stopped(raft: Raft, log: NodeLog, stop: _StopSignal) -> None:
     """Print changes until the node must stop. Raises: Fatal if it fails."""
-    watcher = asyncio.ensure_future(_tell_changes(raft, log))
+    watcher = asyncio.ensure_future(_log_changes(raft, log))
     waiter = asyncio.ensure_future(stop.wait())
     try:
         await asyncio.wait((watcher, waiter), return_when=asyncio.FIRST_COMPLETED)
@@ -240,7 +240,7 @@ async def _until_stopped(raft: Raft, log: NodeLog, stop: _StopSignal) -> None:
         await asyncio.gather(watcher, waiter, return_exceptions=True)
 
 
-async def _tell_changes(raft: Raft, log: NodeLog) -> None:
+async def _log_changes(raft: Raft, log: NodeLog) -> None:
     from raftkit_core.errors import Fatal
 
     async for value in raft.metrics():

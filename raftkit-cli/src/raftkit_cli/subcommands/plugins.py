@@ -19,7 +19,7 @@ _KINDS = ("storage", "snapshots", "network", "clients", "state_machine")
 
 @click.group(cls=SubcommandGroup, name="plugins", no_args_is_help=True)
 def plugins() -> None:
-    """What is installed and what it provides."""
+    """List, create and test plugins."""
 
 
 @plugins.command("list")
@@ -103,7 +103,7 @@ def trace(invocation: Invocation) -> None:
 )
 @pass_invocation
 def new(invocation: Invocation, kind: str, name: str, where: Path | None) -> None:
-    """Write a package of your own: raftkit-NAME, with a working adapter and its proof.
+    """Write a package of your own: raftkit-NAME, with a working adapter and its tests.
 
     \b
     raftkit plugins new storage lmdb

@@ -1,4 +1,4 @@
-"""``raftkit recover``: a cluster whose majority is lost for good begins again from one survivor."""
+"""``raftkit recover``: rebuilds a cluster that has permanently lost its majority from one surviving node."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 @click.argument("sources", nargs=-1, required=True, metavar="SOURCE…")
 @click.option("--storage", metavar="URL", help="Where the logs live. [default: sqlite:raft.db, in each folder]")
 @click.option("--cluster", metavar="NAME", help="Name of the cluster. [default: default]")
-@click.option("--state-machine", metavar="NAME", help="What the log drives. [default: kv]")
+@click.option("--state-machine", metavar="NAME", help="The state machine. [default: kv]")
 @click.option(
     "--backup",
     type=click.Path(path_type=Path, dir_okay=False),
@@ -36,7 +36,7 @@ def recover(
     state_machine: str | None,
     backup: Path | None,
 ) -> None:
-    """Begin again from one survivor of a lost quorum.
+    """Rebuild a cluster from one survivor of a lost quorum.
 
     When a majority of voters is lost for good, the store with the newest log becomes a new cluster of one. Without
     --yes it only says what it would do. SOURCE is ID=FOLDER, a FOLDER named like its node, or a raftkit.toml; name
@@ -63,7 +63,7 @@ def recover(
     check_free(file)
     is_begun = any(each.node_id == plan.survivor and each.retired for each in candidates)
     data = _fields(candidates, plan, None if is_begun else file)
-    _tell(invocation, candidates, plan)
+    _print_plan(invocation, candidates, plan)
     if not invocation.yes:
         invocation.out.result("recover", data, lambda: invocation.out.line("nothing was changed; repeat it with --yes"))
         return
@@ -155,7 +155,7 @@ def _fields(candidates: list[Candidate], plan: RecoveryPlan, file: Path | None) 
     }
 
 
-def _tell(invocation: Invocation, candidates: list[Candidate], plan: RecoveryPlan) -> None:
+def _print_plan(invocation: Invocation, candidates: list[Candidate], plan: RecoveryPlan) -> None:
     """Print on stderr what the stores contain and what will be lost, before any change."""
     out = invocation.out
     for each in candidates:

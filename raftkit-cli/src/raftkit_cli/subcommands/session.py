@@ -72,7 +72,7 @@ def close(invocation: Invocation, number: int) -> None:
         invocation,
         lambda client: client.evict_session(number),
         changes="the eviction",
-        hint="look at: raftkit session list",
+        hint="see: raftkit session list",
     )
     invocation.out.result(
         "session.close",

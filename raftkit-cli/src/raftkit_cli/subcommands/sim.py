@@ -33,9 +33,9 @@ DEFAULT_SEEDS = 20
     type=click.Path(path_type=Path, file_okay=False),
     default=Path("sim-failures"),
     show_default=True,
-    help="Where failing scenarios are saved as tests, made short.",
+    help="Where failing scenarios are saved as shrunk tests.",
 )
-@click.option("--ci", is_flag=True, help="The share of every change: 8 minutes on two cores.")
+@click.option("--ci", is_flag=True, help="The checks for every change: 8 minutes on two cores.")
 @click.option("--long", "is_long", is_flag=True, help="The long suite: hours, resumable.")
 @click.option("--state", type=click.Path(path_type=Path, dir_okay=False), help="Where --long keeps what is done.")
 @click.option("--report", type=click.Path(path_type=Path, dir_okay=False), help="Where --long writes its table.")
@@ -60,11 +60,11 @@ def sim(
     """Simulate clusters under faults and check every step.
 
     A seed is one run: a cluster on simulated time, network and disks, whose faults and client operations are drawn from
-    the seed. The same seed gives the same run, byte by byte. The engine ring drives engines alone, many seeds a second;
-    the runtime ring whole nodes with their loops, stores and transports, and judges what clients saw.
+    the seed. The same seed gives the same run, byte by byte. The engine harness drives engines alone, many seeds a
+    second; the runtime harness whole nodes with their loops, stores and transports, and judges what clients saw.
 
-    A violation is printed with the command that replays it, made short, and saved as a test. Exit 5: something is
-    violated. Exit 11: nothing is, but what matters never happened, so the run proves too little.
+    A violation is printed with the command that replays it, shrunk, and saved as a test. Exit 5: something is
+    violated. Exit 11: nothing is, but the run covered too little to pass.
 
     \b
     raftkit sim --seeds 200
@@ -128,7 +128,7 @@ def _usual_profile(mutant: str | None) -> str:
 
 
 def _rings(ring: str, profile: str, mutant: str | None) -> tuple[str, ...]:
-    """The selected rings that support the profile and the mutant."""
+    """The selected harnesses that support the profile and the mutant."""
     import difflib
 
     from raftkit_core.engine import COMPILED

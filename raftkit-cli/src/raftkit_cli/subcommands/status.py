@@ -1,4 +1,4 @@
-"""``raftkit status``: one table and one verdict."""
+"""``raftkit status``: a table of the members, and a verdict on the health of the cluster."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ _COLOURS = {"healthy": "green", "degraded": "yellow"}
 
 
 @click.command(cls=Subcommand, name="status")
-@click.option("--watch", is_flag=True, help="Look again and again until Ctrl-C; with --json one document a line.")
-@click.option("--interval", type=Duration(), default="1s", show_default=True, help="How often --watch looks.")
+@click.option("--watch", is_flag=True, help="Refresh until Ctrl-C; with --json one document a line.")
+@click.option("--interval", type=Duration(), default="1s", show_default=True, help="How often --watch refreshes.")
 @click.option("--digest", is_flag=True, help="Also a digest of every node's state (reads all of it).")
 @pass_invocation
 def status(invocation: Invocation, watch: bool, interval: float, digest: bool) -> None:
-    """Who leads, who follows, who is missing, and what that means.
+    """Show the leader, every member, and the health of the cluster.
 
     The endpoints are asked, and every member of their cluster. A node that does not answer stays in the list.
     Locks, elections and registrations follow: the ten with the most waiters.
@@ -49,14 +49,14 @@ def status(invocation: Invocation, watch: bool, interval: float, digest: bool) -
     endpoints = resolve(invocation).endpoints
 
     async def once(client: ClusterClient) -> Seen:
-        survey = await collect_status(client, per_node_s=per_node_s, digest=digest, endpoints=endpoints)
-        return survey, await ask_locks(client, survey, per_node_s)
+        cluster = await collect_status(client, per_node_s=per_node_s, digest=digest, endpoints=endpoints)
+        return cluster, await ask_locks(client, cluster, per_node_s)
 
     if not watch:
-        survey, places = with_client(invocation, once, limit_s=invocation.timeout_s + 3 * per_node_s)
-        if survey.diverged or survey.other_clusters:
-            _fail(invocation, survey, places)
-        show(invocation, survey, places)
+        cluster, places = with_client(invocation, once, limit_s=invocation.timeout_s + 3 * per_node_s)
+        if cluster.diverged or cluster.other_clusters:
+            _fail(invocation, cluster, places)
+        show(invocation, cluster, places)
         return
     invocation.is_endless = True
     run(_watch(invocation, once, interval))
@@ -74,8 +74,8 @@ async def _watch(invocation: Invocation, once: Callable[[ClusterClient], Awaitab
             try:
                 seen = await once(client)
             except RaftError as error:
-                told = told_where(error, target) if isinstance(error, Unreachable) else error
-                out.failure("status", failure_of(told))
+                explained = told_where(error, target) if isinstance(error, Unreachable) else error
+                out.failure("status", failure_of(explained))
             else:
                 if out.is_coloured(sys.stdout):
                     click.clear()
@@ -83,82 +83,84 @@ async def _watch(invocation: Invocation, once: Callable[[ClusterClient], Awaitab
             await asyncio.sleep(interval)
 
 
-def show(invocation: Invocation, survey: ClusterStatus, places: PlacesStatus | None) -> None:
-    """Print a survey, as text or JSON."""
+def show(invocation: Invocation, cluster: ClusterStatus, places: PlacesStatus | None) -> None:
+    """Print the cluster status, as text or JSON."""
     from raftkit_core.admin.health import next_step
 
     def human() -> None:
-        _show_human(invocation.out, survey, places)
-        if (step := next_step(survey)) is not None:
+        _show_human(invocation.out, cluster, places)
+        if (step := next_step(cluster)) is not None:
             invocation.out.note(f"Try:   {step}")
 
-    invocation.out.result("status", _data(survey, places), human)
+    invocation.out.result("status", _data(cluster, places), human)
 
 
-def _fail(invocation: Invocation, survey: ClusterStatus, places: PlacesStatus | None) -> NoReturn:
+def _fail(invocation: Invocation, cluster: ClusterStatus, places: PlacesStatus | None) -> NoReturn:
     from raftkit_core.admin.health import next_step, split_sentence
 
     if not invocation.out.as_json:
-        _show_human(invocation.out, survey, places)
-    if others := survey.other_clusters:
+        _show_human(invocation.out, cluster, places)
+    if others := cluster.other_clusters:
         raise CliError(
-            "SPLIT", split_sentence(survey.asked, others), hint=next_step(survey), data=_data(survey, places)
+            "SPLIT", split_sentence(cluster.asked, others), hint=next_step(cluster), data=_data(cluster, places)
         )
-    raise CliError("DIVERGED", "; ".join(map(str, survey.diverged)), hint=next_step(survey), data=_data(survey, places))
+    raise CliError(
+        "DIVERGED", "; ".join(map(str, cluster.diverged)), hint=next_step(cluster), data=_data(cluster, places)
+    )
 
 
-def _data(survey: ClusterStatus, places: PlacesStatus | None) -> dict[str, Any]:
+def _data(cluster: ClusterStatus, places: PlacesStatus | None) -> dict[str, Any]:
     import msgspec
 
     from raftkit_cli.remote.cluster_status import as_data
 
-    return {**as_data(survey), "places": msgspec.to_builtins(places)}
+    return {**as_data(cluster), "places": msgspec.to_builtins(places)}
 
 
-def _show_human(out: Output, survey: ClusterStatus, places: PlacesStatus | None) -> None:
+def _show_human(out: Output, cluster: ClusterStatus, places: PlacesStatus | None) -> None:
     from raftkit_cli.remote.releases import release_lines
     from raftkit_core.admin.health import verdict
 
-    state, sentence = verdict(survey)
-    leader = f"leader {survey.leader}" if survey.leader else "no leader"
+    state, sentence = verdict(cluster)
+    leader = f"leader {cluster.leader}" if cluster.leader else "no leader"
     shown_state = out.style(state, _COLOURS.get(state, "red"))
-    head = [survey.asked.cluster, shown_state]
+    head = [cluster.asked.cluster, shown_state]
     if state != "no leader":
         head.append(leader)
-    out.line("  ".join([*head, f"term {survey.term}"]))
+    out.line("  ".join([*head, f"term {cluster.term}"]))
     out.line(sentence)
-    out.table(HEADERS, [_row(out, survey, node_id) for node_id in survey.answers], spare=SPARE)
-    for text in release_lines(survey):
+    out.table(HEADERS, [_row(out, cluster, node_id) for node_id in cluster.answers], spare=SPARE)
+    for text in release_lines(cluster):
         out.line(text)
-    for node_id, answer in survey.answers.items():
+    for node_id, answer in cluster.answers.items():
         if answer is not None and answer.digest is not None:
             out.line(f"{node_id}  state at {_index(answer.applied)}: {answer.digest}")
     if places is not None and places.names:
         out.line("")
         show_locks(out, places)
-    for node_id, error in survey.errors.items():
+    for node_id, error in cluster.errors.items():
         out.note(f"{node_id}: {error}")
 
 
-def _row(out: Output, survey: ClusterStatus, node_id: str) -> list[str]:
+def _row(out: Output, cluster: ClusterStatus, node_id: str) -> list[str]:
     from raftkit_core.admin.health import contact_ms, lag_entries, lag_ms
 
-    answer = survey.answers[node_id]
+    answer = cluster.answers[node_id]
     if answer is None:
-        behind = lag_entries(survey, node_id)
-        contact = human_ms(contact_ms(survey, node_id))
+        behind = lag_entries(cluster, node_id)
+        contact = human_ms(contact_ms(cluster, node_id))
         blank = ["-"] * 4
-        up = "ok" if survey.works_unseen(node_id) else out.style("NO", "red")
+        up = "ok" if cluster.works_unseen(node_id) else out.style("NO", "red")
         return [node_id, "?", up, *blank, "-" if behind is None else str(behind), contact, "-", "-"]
-    is_leader = node_id == survey.leader
+    is_leader = node_id == cluster.leader
     role = out.style("LEADER", "green") if is_leader else answer.role
-    if all(member.id != node_id for member in survey.members):
+    if all(member.id != node_id for member in cluster.members):
         role = "no member"
     if answer.fatal:
         role = out.style("stopped", "red")
     elif answer.needs_rejoin:
         role = out.style("parked", "red")
-    elif any(alarm.node == node_id for alarm in survey.diverged):
+    elif any(alarm.node == node_id for alarm in cluster.diverged):
         role = out.style("diverged", "red")
     return [
         node_id,
@@ -168,8 +170,8 @@ def _row(out: Output, survey: ClusterStatus, node_id: str) -> list[str]:
         _index(answer.last_log_index),
         _index(answer.committed),
         _index(answer.applied),
-        "-" if is_leader else _behind(lag_entries(survey, node_id), lag_ms(survey, node_id)),
-        human_ms(contact_ms(survey, node_id)),
+        "-" if is_leader else _behind(lag_entries(cluster, node_id), lag_ms(cluster, node_id)),
+        human_ms(contact_ms(cluster, node_id)),
         _index(answer.snapshot),
         human_bytes(answer.storage.size_bytes),
     ]

@@ -46,12 +46,12 @@ def storage() -> None:
 @store_options
 @pass_invocation
 def info(invocation: Invocation, /, **flags: Any) -> None:
-    """Whose store it is, how large, and where its log begins and ends."""
+    """Show the store's node, its size, and where its log begins and ends."""
     from raftkit_core.offline.store import open_store
 
     parts = parts_of(settings_of(invocation, flags))
 
-    async def look() -> dict[str, Any]:
+    async def read_info() -> dict[str, Any]:
         async with open_store(parts.log, parts.snapshots, parts.context) as store:
             found = await store.log.info()
             return {
@@ -65,7 +65,7 @@ def info(invocation: Invocation, /, **flags: Any) -> None:
                 "snapshot": snapshot_fields(await store.snapshots.current()),
             }
 
-    data = run(look())
+    data = run(read_info())
 
     def human() -> None:
         identity, log, snapshot = data["identity"], data["log"], data["snapshot"]
@@ -97,13 +97,13 @@ def verify(invocation: Invocation, /, **flags: Any) -> None:
     try:
         run(verify_store(parts.log, parts.snapshots, parts.context, progress=Meter(invocation.out), report=report))
     except CliError as interrupted:
-        _tell_findings(invocation, report)
+        _print_findings(invocation, report)
         interrupted.data = _report_fields(report)
         raise
     is_unnamed = run(_check_coverage(report, parts))
     data = _report_fields(report)
     if report.findings:
-        _tell_findings(invocation, report)
+        _print_findings(invocation, report)
         count = len(report.findings) + report.findings_left_off
         first = report.findings[0]
         raise CliError(
@@ -127,7 +127,7 @@ def verify(invocation: Invocation, /, **flags: Any) -> None:
     invocation.out.result("storage.verify", data, human)
 
 
-def _tell_findings(invocation: Invocation, report: StoreReport) -> None:
+def _print_findings(invocation: Invocation, report: StoreReport) -> None:
     for finding in report.findings:
         invocation.out.note(f"damaged: {finding.part}, {finding.where}: {finding.problem}")
 
@@ -241,7 +241,7 @@ def _sound(invocation: Invocation, flags: dict[str, Any]) -> StoreReport:
     try:
         run(verify_store(parts.log, parts.snapshots, parts.context, progress=Meter(invocation.out), report=report))
     except CliError as interrupted:
-        _tell_findings(invocation, report)
+        _print_findings(invocation, report)
         interrupted.data = _report_fields(report)
         raise
     if report.findings:
@@ -314,7 +314,7 @@ def restore(invocation: Invocation, /, file: Path, dry_run: bool, **flags: Any) 
 
 @storage.command("migrate")
 @click.option("--from", "from_url", required=True, metavar="URL", help="Where the log is.")
-@click.option("--to", "to_url", required=True, metavar="URL", help="Where it shall be. No store may be there.")
+@click.option("--to", "to_url", required=True, metavar="URL", help="Where to move it. No store may exist there.")
 @click.option(
     "--to-data-dir",
     type=click.Path(path_type=Path, file_okay=False),
@@ -349,7 +349,7 @@ def migrate(
     target_settings.plugins.find("storage", AdapterUrl.parse(to_url).scheme)
     if from_text == to_text and source_settings.data_dir.resolve() == target_settings.data_dir.resolve():
         raise CliError(
-            "USAGE", f"--from and --to are both {from_text} in {source_settings.data_dir}", hint="name another place"
+            "USAGE", f"--from and --to are both {from_text} in {source_settings.data_dir}", hint="name another location"
         )
     if dry_run:
         report = _sound(invocation, {**flags, "storage": from_url})
@@ -361,10 +361,10 @@ def migrate(
     invocation.confirm(f"Move the store of {source_settings.node_id} from {from_text} to {to_text}?")
     target = parts_of(target_settings, make_folder=True)
     meter = Meter(invocation.out)
-    is_same_place = _snapshots_stay(source_settings, target_settings)
+    is_same_location = _snapshots_stay(source_settings, target_settings)
 
     async def work() -> Copied:
-        if not is_same_place:
+        if not is_same_location:
             async with open_store(source.log, source.snapshots, source.context) as store:
                 await cover_purged(
                     store, source.machine, source.context, snapshot_id=secrets.token_hex(16), progress=meter
@@ -373,7 +373,7 @@ def migrate(
         return await move(
             StoreLocation(fresh.log, fresh.snapshots, fresh.context, from_text),
             StoreLocation(target.log, target.snapshots, target.context, to_text),
-            copy_snapshots=not is_same_place,
+            copy_snapshots=not is_same_location,
             progress=meter,
         )
 

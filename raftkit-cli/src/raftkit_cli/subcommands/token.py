@@ -64,14 +64,14 @@ def new(invocation: Invocation, /, name: str, role: Any, tokens: Path | None, ou
             ) from None
         data["token_file"] = str(out)
 
-    def tell() -> None:
+    def human() -> None:
         if show:
             invocation.out.line(secret)
         else:
             invocation.out.line(f"{out}  the token {name}, role {role}")
         invocation.out.note(f"{path} holds its hash: name it on every node as [security] tokens, or as --tokens")
 
-    invocation.out.result("token.new", data, tell)
+    invocation.out.result("token.new", data, human)
 
 
 @token.command("list")

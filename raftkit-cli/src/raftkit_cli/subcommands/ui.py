@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 @click.option("--open", "opens", is_flag=True, help="Open it in the browser, too.")
 @pass_invocation
 def ui(invocation: Invocation, opens: bool) -> None:
-    """Where a page shows the cluster.
+    """Show the address of the cluster's web page.
 
     Prints the address of the page of a node that answers. With tokens the page asks for one; the role read is enough.
     """

@@ -25,7 +25,7 @@ def _version_or_none(package: str) -> str | None:
 
 
 @click.command(cls=Subcommand, name="version")
-@click.option("--all", "everything", is_flag=True, help="Also Python, the adapters and what they stand on.")
+@click.option("--all", "everything", is_flag=True, help="Also Python, the adapters and their dependencies.")
 @pass_invocation
 def version(invocation: Invocation, everything: bool) -> None:
     """Versions of raftkit and its parts."""
