@@ -19,7 +19,7 @@ from .test_cli_local_state import make_folder
 
 
 def completed(raftkit: Any, *words: str) -> list[str]:
-    """What stands behind ``words``, of which the last is incomplete."""
+    """The completions of ``words``, of which the last is incomplete."""
     invocation = Invocation()
     invocation.plugins, invocation.endpoints = raftkit.plugins, ("fake://n1",)
     shell = BashComplete(cli, {"obj": invocation}, "raftkit", "_RAFTKIT_COMPLETE")

@@ -127,7 +127,8 @@ def test_an_empty_endpoint_never_means_another_cluster(prod: dict[str, Path], ra
 
 
 def test_a_context_learns_its_members(raftkit: Any) -> None:
-    """Once, by a command that would not have asked for them; then whenever a response names others."""
+    """It asks for the members once, even if the command does not need them, and updates them when a response names
+    others."""
     save_context("demo", endpoints=["fake://n1"])
     assert raftkit("kv", "put", "k", "v", endpoint=None).exit_code == 0
     assert members_of("demo", ["fake://n1"]) == ["fake://n1", "fake://n2", "fake://n3"]

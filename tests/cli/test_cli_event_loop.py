@@ -25,7 +25,7 @@ from raftkit_core.errors import ConfigError
 
 
 def _new_loop() -> asyncio.AbstractEventLoop:
-    """Stands for uvloop's in tests that choose a loop and start none: to call it is a mistake of the test."""
+    """A stand-in for uvloop's factory in tests that only choose a loop. It must never be called."""
     raise NotImplementedError("only its name matters here")
 
 

@@ -94,7 +94,7 @@ class Site:
             time.sleep(0.1)
 
     def rejoin(self, node: str, *words: str) -> None:
-        """As soon as it answers."""
+        """Rejoin ``node`` as soon as it responds."""
         self.eventually(lambda: self.at("n1", "member", "rejoin", node, *words, "--yes"), f"{node} to rejoin")
 
     def leader(self, among: str) -> str:

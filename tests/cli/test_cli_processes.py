@@ -87,7 +87,7 @@ def shell(tmp_path: Path) -> Iterator[Shell]:
 
 
 def base_port(count: int) -> int:
-    """A port with ``count - 1`` free ones behind it."""
+    """A free port that is followed by ``count - 1`` more free ports."""
     from raftkit_cli.cluster.layout import is_port_free
 
     while True:
@@ -460,7 +460,7 @@ def test_an_unreachable_endpoint_is_4(shell: Shell) -> None:
 
 
 def test_a_copied_folder_does_not_run_beside_its_node(shell: Shell) -> None:
-    """Refused at its start, or, if the original was paused then, as soon as that goes on."""
+    """The copy is refused at its start or, if the original was paused then, as soon as the original resumes."""
     up(shell)
     at = ("--dir", str(shell.dir))
     shell("local", "kill", "n2", *at)

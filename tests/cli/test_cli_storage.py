@@ -75,7 +75,8 @@ def test_an_interrupted_check_tells_the_damage_found_so_far(
 
 
 def test_the_data_of_a_durable_machine_belongs_to_a_sound_store(raftkit: Any, keeper: Any) -> None:
-    """What the log has purged is only there; and who does not name the machine is not told to wipe the node."""
+    """Purged entries exist only in the machine's data. A user who forgets to name the machine must not be told to wipe
+    the node."""
     keeper.make_durable("n1")
     words = ["--id", "n1", "--state-machine", "sqlite-kv:kv.db"]
     assert raftkit.json("storage", "verify", *words)["data"]["findings"] == []
@@ -184,7 +185,7 @@ def test_a_folder_that_cannot_be_created_is_reported(raftkit: Any, keeper: Any) 
 
 
 def test_an_interrupted_copy_hints_to_run_it_again(raftkit: Any, keeper: Any, monkeypatch: Any) -> None:
-    """Nothing was sent to any cluster, so there is nothing to look for in one."""
+    """The hint must not point to a cluster, because nothing was sent to one."""
     keeper.make("n1")
     from raftkit_core.offline import move
 
@@ -249,7 +250,7 @@ def test_a_recovery_that_broke_off_is_run_again_to_its_end(raftkit: Any, keeper:
 
 
 def test_a_folder_without_a_store_stays_as_it_is(raftkit: Any) -> None:
-    """A mistyped --data-dir is not told as damage, and nothing is made there."""
+    """A mistyped --data-dir is not reported as damage, and nothing is created there."""
     Path("wrong").mkdir()
     for verb in ("info", "verify"):
         error = raftkit.json("storage", verb, "--id", "n1", "--data-dir", "wrong", code=10)["error"]

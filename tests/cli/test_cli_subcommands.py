@@ -57,7 +57,7 @@ def test_the_json_field_names_of_status_are_stable(raftkit: Any) -> None:
 
 
 def test_status_knows_a_node_that_refuses_the_token_by_what_the_leader_says(raftkit: Any) -> None:
-    """As while tokens are changed node by node."""
+    """This happens while tokens are changed node by node."""
     raftkit.cluster.refusing = {"n3"}
     data = raftkit.json("status")["data"]
     assert data["state"] == "healthy"
@@ -71,7 +71,7 @@ def test_status_knows_a_node_that_refuses_the_token_by_what_the_leader_says(raft
 
 
 def test_a_leader_with_a_quorum_is_believed_where_the_others_cannot_be_reached(raftkit: Any) -> None:
-    """As through a tunnel to one node: nobody must be sent to recover a cluster that works."""
+    """This happens through a tunnel to one node. The hint must not suggest recovering a cluster that works."""
     raftkit.cluster.down = {"n1", "n3"}
     raftkit.cluster.quorum_ack_ms = 40
     data = raftkit.json("status")["data"]
@@ -124,7 +124,7 @@ def test_status_without_a_quorum_says_who_is_missing(raftkit: Any) -> None:
 
 
 def test_a_voter_with_another_store_than_the_membership_names_does_not_count(raftkit: Any) -> None:
-    """It answers, and yet it can elect nobody: an operator must not be told to wait for an election."""
+    """The voter responds but cannot vote, so the operator must not be told to wait for an election."""
     raftkit.cluster.bind()
     raftkit.cluster.store_ids["n3"] = "9" * 32
     data = raftkit.json("status")["data"]
@@ -369,7 +369,7 @@ def test_plugins_list_names_what_each_provides_and_what_is_broken(raftkit: Any) 
 
 
 class CommandPlugin:
-    """Brings ``raftkit shout``, and tries to take the place of ``raftkit kv``."""
+    """A plugin that adds ``raftkit shout``, and tries to replace ``raftkit kv``."""
 
     @hookimpl(optionalhook=True)
     def raftkit_register_commands(self, cli: click.Group) -> None:

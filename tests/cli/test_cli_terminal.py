@@ -91,7 +91,7 @@ def test_a_mistyped_option_is_no_value(raftkit: Any) -> None:
 
 @pytest.fixture
 def no_home(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A service of a user that is not in /etc/passwd."""
+    """This happens in a service whose user is not in /etc/passwd."""
     for name in ("HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME", "RAFTKIT_CONFIG_DIR", "RAFTKIT_LOCAL_DIR"):
         monkeypatch.delenv(name, raising=False)
 

@@ -71,7 +71,7 @@ class End:
         self.protocol.abort()
 
     def feed(self, data: bytes) -> None:
-        """As an event loop does: never more at once than there is room for, and never no room."""
+        """Feed data as an event loop does: never more than fits the buffer, which must never be empty."""
         while data:
             room = self.protocol.get_buffer(-1)
             assert len(room), "an event loop takes no room for an error"
@@ -250,7 +250,7 @@ async def test_pacing_is_switched_off_on_loopback_only(source: str) -> None:
 
 def test_a_tls_connection_that_was_closed_twice_can_be_aborted() -> None:
     class Closed(Wire):
-        """As asyncio leaves it. Python 3.11.2 looks for the protocol all the same."""
+        """The transport is in the state in which asyncio leaves it. Python 3.11.2 still looks for its protocol."""
 
         _ssl_protocol: Any = None
 

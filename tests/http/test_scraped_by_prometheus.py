@@ -53,7 +53,7 @@ class Api:
             return answer["data"]
 
     async def value(self, expression: str) -> float | None:
-        """Of an expression with one sample at most."""
+        """The value of an expression that has at most one sample."""
         found = (await self.get("query", query=expression))["result"]
         return float(found[0]["value"][1]) if found else None
 

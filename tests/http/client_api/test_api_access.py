@@ -163,7 +163,7 @@ PRIVATE = "/var/lib/secret/n1.db"
 
 @pytest.mark.claim("threat-T27")
 async def test_only_admins_see_why_a_node_stopped(api_node: Any, tmp_path: Path) -> None:
-    """It may name files of the machine."""
+    """The reason may contain file paths."""
     async with secured(api_node, tmp_path) as s:
         s.node.raft.fatal = f"{PRIVATE}: the disk is full"
         for path, status in (("/livez", 500), ("/readyz", 503)):
@@ -421,7 +421,7 @@ def test_a_malformed_host_header_yields_no_host() -> None:
 
 
 async def test_a_request_with_two_tokens_is_refused(api_node: Any, tmp_path: Path) -> None:
-    """Whoever stands before the node may have judged the one, and the node would take the other."""
+    """A proxy may have checked one token while the node would use the other."""
     async with secured(api_node, tmp_path) as s:
         good = s.bearer("admin")["Authorization"]
         for values in ((good, good), (good, "Bearer x"), ("Bearer x", good)):

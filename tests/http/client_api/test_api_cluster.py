@@ -162,7 +162,7 @@ async def test_a_node_that_does_not_lead_says_so_in_its_metrics(api_node: Any, r
 
 @pytest.mark.parametrize("field", ["peer", "client"])
 async def test_setting_members_refuses_a_changed_address(field: str, api_node: Any) -> None:
-    """The request said where they are, the response was 200, and they were somewhere else."""
+    """Otherwise the response would be 200 although the members keep their old addresses."""
     there = "http://127.0.0.1:1"
     async with api_node() as node:
         members = {"n1": {"peer": there, field: "http://127.0.0.1:2"}, "n2": {"peer": "http://127.0.0.1:3"}}

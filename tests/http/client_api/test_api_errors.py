@@ -325,7 +325,7 @@ async def test_a_node_that_stops_ends_connections_that_a_proxy_would_use_again(a
 async def test_a_request_on_a_surplus_connection_is_refused_definitely_but_probes_are_answered(
     api_node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Two watches take all places: they go on, and whoever comes next is told to try again."""
+    """Two watches use all connection slots. They continue, and the next client is told to retry."""
     monkeypatch.setattr(listener, "CONNECTIONS_MAX", 2)
     monkeypatch.setattr(listener, "CONNECTIONS_PER_ADDRESS_MAX", 2)
     async with api_node() as node:

@@ -278,7 +278,7 @@ async def test_keys_of_control_characters_count_as_what_they_are_in_json(api_nod
 
 
 async def test_concurrent_lists_do_not_block_the_event_loop(api_node: Any) -> None:
-    """However many are asked for, one turn deals with a part of one list."""
+    """However many lists are requested, one event loop iteration handles only a part of one list."""
     lists, keys = 40, 500
     async with api_node() as node:
         for number in range(keys):

@@ -104,7 +104,7 @@ async def test_a_body_that_cannot_be_read_says_where_its_form_is_described(api_n
 async def test_every_route_that_writes_takes_the_headers_it_documents_and_documents_those_it_takes(
     api_node: Any, fake_raft: Any
 ) -> None:
-    """A session without its serial is refused by whoever looks at it."""
+    """A route that reads the session headers refuses a session without a serial."""
     for route in routes():
         key = (route.method, route.path)
         if route.role != "write" or route.path.startswith("/v1/sessions"):
@@ -123,7 +123,7 @@ async def test_every_route_that_writes_takes_the_headers_it_documents_and_docume
 async def test_the_document_asks_for_a_body_where_a_request_without_one_is_refused(
     key: tuple[str, str], api_node: Any
 ) -> None:
-    """Whoever leaves a body out that is optional sends no Content-Type either."""
+    """A client that omits an optional body sends no Content-Type either."""
     described = document(routes())["paths"][path_of_key(key)][key[0].lower()]["requestBody"]
     path = ROUTES[key].path_example or key[1]
     async with api_node() as node, node.http.request(key[0], node.url + path) as response:

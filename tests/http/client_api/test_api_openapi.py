@@ -36,7 +36,7 @@ VALUES = {
 
 
 def problems(value: Any, schema: dict[str, Any], where: str = "$") -> Iterator[str]:
-    """Where ``value`` is not as ``schema`` says: as much of JSON Schema as the document uses."""
+    """The places where ``value`` violates ``schema``. Supports only the parts of JSON Schema that the document uses."""
     unknown = set(schema) - {
         *("$ref", "anyOf", "const", "enum", "type", "properties", "required", "additionalProperties", "items"),
         *("minimum", "maximum", "exclusiveMaximum", "minLength", "maxLength", "minItems", "maxItems", "pattern"),

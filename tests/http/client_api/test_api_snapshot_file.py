@@ -91,7 +91,7 @@ class BrokenSource(SnapshotSource):
 
 @pytest.mark.parametrize("error", [StorageCorrupt("short"), OSError("disk"), TimeoutError()], ids=["own", "os", "late"])
 async def test_a_stream_that_fails_in_the_middle_ends_there(error: Exception, api_node: Any, fake_raft: Any) -> None:
-    """An error document among the bytes would be taken for some of them, and the connection for one that is whole."""
+    """An error document would be taken for snapshot bytes, and the stream for a complete one."""
 
     async def get_snapshot() -> SnapshotSource:
         return BrokenSource(error)

@@ -112,7 +112,7 @@ async def test_no_more_than_the_window_is_taken_in(api_node: Any) -> None:
 
 @asynccontextmanager
 async def full_window(api_node: Any, **limits: int) -> AsyncIterator[tuple[Any, aiohttp.ClientWebSocketResponse]]:
-    """A node that answers nothing until it is let, and a socket whose window is full."""
+    """A node that holds back all responses until it is released, and a socket whose window is full."""
     async with (
         api_node(limits=ApiLimits(max_socket_window=2, **limits)) as node,
         node.http.ws_connect(f"{node.url}/v1/ws", autoping=False) as socket,
@@ -202,7 +202,7 @@ async def test_a_page_of_another_origin_gets_no_socket(api_node: Any) -> None:
 async def test_a_result_that_cannot_be_encoded_is_answered_with_an_error(
     api_node: Any, fake_raft: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The write was applied: whoever sent it hears that something is wrong, and not nothing."""
+    """The write was applied, so its sender must get an error rather than no response."""
     raft = fake_raft(machine="echo")
     raft._apply = lambda command: 2**70
     raft._feed = lambda command, result: None

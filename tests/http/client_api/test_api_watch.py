@@ -139,7 +139,7 @@ async def test_a_reader_that_goes_away_is_noticed_without_a_change(api_node: Any
 
 
 async def test_an_event_source_resumes_after_compacted_revisions(api_node: Any) -> None:
-    """Any status but 200 would end it for good. It comes back with the id of the last event."""
+    """An EventSource gives up after any status but 200. It reconnects with the id of the last event."""
     accepts = {"Accept": "text/event-stream"}
     async with api_node() as node:
         for number in range(4):

@@ -83,7 +83,7 @@ async def trickle(writer: asyncio.StreamWriter) -> None:
 
 
 async def test_a_connection_may_be_opened_before_there_is_a_request(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Load balancers do so, and would lose a request on one that the node closes."""
+    """Load balancers open connections in advance, and would lose a request on one that the node closes."""
     monkeypatch.setattr(connection_module, "HEADER_DEADLINE", 0.05)
     async with listening() as server:
         reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
@@ -182,7 +182,7 @@ async def test_a_client_that_does_not_read_its_answer_is_dropped(
 @pytest.mark.claim("threat-N13")
 @pytest.mark.parametrize("rate", [0, 200_000, 4_000_000])
 async def test_a_response_must_be_read_at_a_minimum_rate(monkeypatch: pytest.MonkeyPatch, rate: int) -> None:
-    """Some bytes now and then are progress, and hold a large response in memory for a day."""
+    """Otherwise a client that reads a few bytes now and then could hold a large response in memory for a day."""
     monkeypatch.setattr(listener_module, "SWEEP_INTERVAL", 0.02)
     monkeypatch.setattr(listener_module, "STALL_DEADLINE", 0.6)
     monkeypatch.setattr(listener_module, "ANSWER_RATE_MIN", 1_000_000)

@@ -229,7 +229,7 @@ async def test_connections_without_a_hello_are_evicted_for_one_with_a_hello(monk
 @pytest.mark.claim("threat-T7")
 @pytest.mark.parametrize("lane", ["control", "data"])
 async def test_the_oldest_connections_of_one_peer_are_evicted_for_its_newest(lane: str) -> None:
-    """A node uses one connection of each kind: who opens many under its name holds no more than a few."""
+    """A node uses one connection of each kind. A peer that opens many keeps only a few."""
     async with pair() as p, AsyncExitStack() as stack:
         await p.net.heartbeat(BEAT, AMPLE)
         await p.net.append_entries(append(0), AMPLE)
@@ -251,7 +251,7 @@ async def test_the_oldest_connections_of_one_peer_are_evicted_for_its_newest(lan
 
 @pytest.mark.claim("threat-T6")
 async def test_unread_bytes_count_as_pending(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Calls nobody waits for any more still lie in the connection's buffer: more would pile up there without end."""
+    """Calls that have timed out still lie in the connection's buffer, which would otherwise grow without bound."""
     monkeypatch.setattr(calls, "CALL_BYTES_MAX", 24 * MIB)
     async with pair() as p:
         await p.net.append_entries(append(0), AMPLE)

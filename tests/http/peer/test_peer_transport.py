@@ -143,7 +143,7 @@ async def test_a_peer_that_never_answers_times_out_and_the_silent_connection_is_
 
 @pytest.mark.parametrize("kind", ["forward", "read_index"])
 async def test_a_call_that_times_out_does_not_affect_others(kind: str) -> None:
-    """Its leader may have no quorum, and responses nobody for a while: the connection is well."""
+    """A leader without a quorum may not respond for a while, although the connection is healthy."""
     async with pair() as p:
         gates: list[asyncio.Future[Any]] = []
 
@@ -267,8 +267,8 @@ async def test_more_than_the_bound_of_pending_calls_is_refused(monkeypatch: pyte
 
 
 async def test_the_maximum_of_pending_calls_does_not_block_other_requests() -> None:
-    """A leader without a quorum owes answers to a thousand forwarded writes. Entries that would settle them, and a
-    hello that asks whether the connection still is one, come on the same connection."""
+    """A leader without a quorum owes responses to a thousand forwarded writes. The entries that would resolve them, and
+    the hello that probes the connection, arrive on the same connection."""
     assert serving.REQUESTS_MAX > calls.CALLS_MAX
     assert serving.REQUEST_BYTES_MAX > calls.CALL_BYTES_MAX
     async with pair() as p:

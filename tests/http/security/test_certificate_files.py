@@ -73,7 +73,7 @@ def test_a_key_that_does_not_match_the_certificate_is_reported(authority: Any) -
 def test_a_secret_readable_by_others_is_warned_of_once(
     mode: int, own: int, other: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Of a file of another user, as in a pod, the group is how this user reads it."""
+    """If another user owns the file, as in a pod, this user reads it through the group."""
     for name, told in (("own", own), ("other", other)):
         secret = tmp_path / name
         secret.touch()

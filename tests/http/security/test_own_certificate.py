@@ -144,7 +144,7 @@ async def test_log_and_metrics_follow_the_certificate_in_use(issue: Issue, caplo
 
 
 def test_of_two_cas_with_one_name_the_issuer_counts(tmp_path: Path) -> None:
-    """As while the CA is replaced. The years need both of the formats for times."""
+    """This happens while the CA is replaced. The two expiry years cover both time formats of X.509."""
 
     def certificate(name: str, key: Any, signer: Any, year: int) -> bytes:
         return (
@@ -209,7 +209,7 @@ async def test_a_client_names_what_is_wrong_with_a_certificate(
 async def test_clients_may_see_another_certificate_than_peers(
     issue: Issue, authority: Any, other_authority: Any
 ) -> None:
-    """A public CA's, for servers only. A renewed one is used at once."""
+    """The certificate for clients is from a public CA, and for servers only. A renewed one is used at once."""
     public = other_authority.node("public", "localhost", "127.0.0.1")
     security = msgspec.structs.replace(authority.node("n1"), clients_cert=public.cert, clients_key=public.key)
     factory = HttpNetworkFactory(HttpSettings.parse("https://127.0.0.1:0?clients=https://127.0.0.1:0", security))

@@ -180,7 +180,7 @@ async def test_a_removed_node_cannot_write_or_read_over_an_open_connection(autho
 
 @pytest.mark.claim("threat-T2")
 async def test_a_removed_node_cannot_depose_the_leader_over_an_open_connection(authority: Any) -> None:
-    """What it began as leader it may end, a new leadership it may not claim."""
+    """A removed leader may finish its term, but may not claim a new one."""
     entry = Entry(LogId(LEADER, 0), 0, NORMAL, b"x")
     async with pair(authority.node("n1"), authority.node("n2")) as p:
         await p.net.heartbeat(BEAT, 5)
@@ -211,7 +211,7 @@ def test_a_node_uri_in_a_certificate_overrides_its_dns_names() -> None:
 
 @pytest.mark.claim("threat-T2")
 async def test_a_resumed_tls_1_2_session_does_not_authenticate_a_peer(authority: Any) -> None:
-    """Its certificate is not looked at again, and may have been taken out of trust since."""
+    """A resumed session does not check the certificate again, whose CA may have been removed since."""
     n1 = authority.node("n1")
     context = ssl.create_default_context(cafile=authority.ca_file)
     context.load_cert_chain(n1.cert, n1.key)

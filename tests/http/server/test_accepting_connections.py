@@ -101,7 +101,7 @@ async def test_a_flood_leaves_descriptors_for_storage_and_peers(monkeypatch: pyt
 
 
 async def test_a_connection_that_comes_while_accepting_stops_is_ended() -> None:
-    """The loop has seen that it is there, and the task that would take it is cancelled before its turn."""
+    """The loop has noticed the connection, but the accepting task is cancelled before it runs."""
     async with listening() as server:
         assert server.listener is not None
         await asyncio.sleep(0.01)
@@ -134,7 +134,7 @@ async def test_connections_are_accepted_on_a_loop_without_add_reader(monkeypatch
     loop = asyncio.get_running_loop()
 
     class WithoutReaders:
-        """As the usual loop of Windows is."""
+        """The default event loop of Windows has no ``add_reader``."""
 
         create_future, sock_accept = loop.create_future, loop.sock_accept
 

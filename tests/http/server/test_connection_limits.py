@@ -23,7 +23,7 @@ LONG_AGO = NOW - IDLE_SECONDS
 
 
 def places_with(*connections: FakeConnection, per_address_max: int = 10**6) -> ConnectionSlots[FakeConnection]:
-    """Places with room for exactly these, and for two surplus connections."""
+    """Slots for exactly these connections, and for two surplus ones."""
     slots: ConnectionSlots[FakeConnection] = ConnectionSlots(
         total_max=len(connections), per_address_max=per_address_max, surplus_max=2
     )
