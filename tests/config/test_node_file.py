@@ -192,3 +192,14 @@ def test_any_override_gives_a_config_or_a_config_error(overrides: dict[str, Any]
     except ConfigError:
         return
     assert isinstance(config, Config)
+
+
+@pytest.mark.parametrize("name", ["", "x" * 64])
+def test_an_invalid_cluster_name_is_reported_where_it_was_given(tmp_path: Path, name: str) -> None:
+    path = tmp_path / "raftkit.toml"
+    path.write_text(f'[node]\ncluster = "{name}"\n')
+    with pytest.raises(ConfigError, match=r"\[node\] cluster must be 1 to 63"):
+        load_node_file(path).config()
+    path.write_text("")
+    with pytest.raises(ConfigError, match=r"^override cluster must be 1 to 63"):
+        load_node_file(path).config({"cluster": name})

@@ -38,7 +38,10 @@ async def test_an_idle_cluster_writes_nothing_to_disk() -> None:
         leader = await cluster.leader()
         index = (await leader.write(Put("k", b"v"))).log_id.index
         await cluster.applied(index)
-        await asyncio.sleep(SETTLING_SECONDS + 5)  # then the level of the system machine has risen
+        await asyncio.sleep(SETTLING_SECONDS + 5)
+        assert not [event for raft in cluster.rafts.values() for event in raft.events() if event.kind == "level"], (
+            "a new cluster begins at the newest levels, and does not warn about older releases"
+        )
         writes.clear()
         term = leader.metrics().value.current_term
         await asyncio.sleep(60)

@@ -169,6 +169,8 @@ async def test_a_node_that_holds_the_levels_keeps_a_rollback_possible() -> None:
         for node_id in ("n1", "n2", "n3"):
             await upgrade(cluster, node_id, Release2, Config(hold_levels=node_id == "n2"))
         assert await refusal(cluster, "n2 holds it")
+        held = await outcome((await cluster.leader()).client_write(Refund("a")))
+        assert held.hint == "remove hold_levels from the configuration of n2, then restart"
         for node_id in ("n1", "n2", "n3"):
             await upgrade(cluster, node_id, Release1)
         assert (await cluster.rafts["n1"].write(Sell("a", 1))).data == 1

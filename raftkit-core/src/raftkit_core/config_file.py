@@ -74,6 +74,8 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
             values["cluster"] = self.cluster
         try:
             values |= raft_values(overrides or {})
+            if overrides and "cluster" in overrides:
+                Config(cluster=values["cluster"])  # an invalid name must not be blamed on [raft]
         except ConfigError as error:
             raise ConfigError(f"override {error.message}", hint=error.hint) from None
         try:
@@ -215,6 +217,11 @@ class _Reader:
             raise ConfigError("[raft] cluster belongs elsewhere", hint="write it as cluster in [node]")
         if node.id is not None and not is_node_id(node.id):
             _bad_node_id("[node] id", node.id)
+        if node.cluster is not None:
+            try:
+                Config(cluster=node.cluster)
+            except ConfigError as error:
+                raise ConfigError(f"[node] {error.message}", hint=error.hint) from None
         return NodeFile(
             origin=origin,
             node_id=node.id,

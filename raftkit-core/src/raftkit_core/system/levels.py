@@ -183,7 +183,7 @@ class ClusterLevels:
             raise LevelTooLow(
                 f"{type(command).__name__} needs level {needed} of {levels.name}, the cluster is at {reached}"
                 f"{f' ({behind})' if behind else ''}; nothing was written",
-                hint="the level rises when every member is up and runs the newer code: raftkit status"
+                hint=self._hint(levels.name, needed, "is up and runs the newer code")
                 if needed <= levels.newest
                 else f"{type(self._state_machine).__name__} must apply this command, and name it in new_in",
                 retryable=can_rise,
@@ -199,7 +199,7 @@ class ClusterLevels:
             why = f" ({', '.join(behind)})" if behind else ""
             raise LevelTooLow(
                 f"{what} need level {level} of {SYSTEM_MACHINE}, the cluster is at {reached}{why}; nothing was written",
-                hint="the level rises when every member runs the newer raftkit: raftkit status",
+                hint=self._hint(SYSTEM_MACHINE, level, "runs the newer raftkit"),
                 retryable=not self._behind(SYSTEM_MACHINE, level, count_unheard=False),
             )
 
@@ -308,6 +308,18 @@ class ClusterLevels:
             for level in range(self._system.level(name) + 1, levels.newest + 1)
             if not self._behind(name, level)
         }
+
+    def _hint(self, name: str, level: int, condition: str) -> str:
+        """The hint of a LevelTooLow. ``condition`` is what every member must do, besides not holding the level."""
+        codes = {member: self._heard.get(member, {}).get(name, OLDER) for member in self._members()}
+        codes[self._node_id] = self.said()[name]
+        holders = sorted(member for member, code in codes.items() if code.is_held)
+        rises = f"the level rises when every member {condition}: raftkit status"
+        if not holders:
+            return rises
+        remove = f"remove hold_levels from the configuration of {', '.join(holders)}, then restart"
+        others = len(self._behind(name, level, count_unheard=False)) > len(holders)
+        return f"{remove}; {rises}" if others else remove
 
     def _behind(self, name: str, level: int, *, count_unheard: bool = True) -> list[str]:
         """The reasons why ``name`` cannot reach ``level``, one for each member concerned. Members that have sent no
