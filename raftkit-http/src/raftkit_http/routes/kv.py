@@ -34,7 +34,8 @@ from raftkit_http.routes.write import once_of_headers, propose, require_kv
 
 STEP_ITEMS = 100
 STEP_BYTES = 256 * 1024
-"""After so much of a list the event loop has a turn for others, heartbeats above all."""
+"""After this many items or bytes of a list, the handler yields to the event loop, so that heartbeats are not
+delayed."""
 KEY_CHARACTER_BYTES = 6
 """Maximum size of a character in JSON."""
 
@@ -60,7 +61,8 @@ async def post_read(call: Call) -> web.Response:
 
 
 async def answer_read(call: Call, body: ReadRequest) -> tuple[str, Any]:
-    """Schema and data of the answer. Raises: BadRequest unless exactly one of get, list and query is asked."""
+    """Return the schema name and the data of the response. Raises: BadRequest unless exactly one of get, list and query
+    is given."""
     policy = ReadPolicy(body.consistency)
     if sum(each is not msgspec.UNSET for each in (body.get, body.list, body.query)) != 1:
         raise BadRequest("a read is exactly one of get, list and query", hint='for example {"get": {"key": "hello"}}')
@@ -181,7 +183,7 @@ async def read_keys(call: Call, keys: Sequence[str], policy: ReadPolicy) -> list
 
 
 async def encoded(call: Call, found: Sequence[KeyValue | None]) -> list[Any]:
-    """Encode keys and their values for the answer, in steps."""
+    """Encode keys and their values for the response, yielding to the event loop between steps."""
     items: list[Any] = []
     size = 0
     for item in found:
@@ -197,7 +199,8 @@ async def encoded(call: Call, found: Sequence[KeyValue | None]) -> list[Any]:
 
 
 async def confirm_position(call: Call, policy: ReadPolicy) -> None:
-    """After this a stale read gives what ``policy`` promises: this node has applied everything up to the position."""
+    """Wait until this node has applied the read position of ``policy``. A stale read after that has the guarantees of
+    ``policy``."""
     if policy is not ReadPolicy.STALE:
         await call.raft.read(_nothing, policy, timeout=call.remaining)
 

@@ -53,9 +53,9 @@ HEADERS = {
     "X-Accel-Buffering": "no",  # else nginx buffers events
 }
 POLL_SECONDS = 1.0
-"""How often to check on an idle watch whether the client is still connected."""
+"""Seconds between checks whether the client of an idle watch is still connected."""
 FAILOVER_PROGRESS_SECONDS = 2.0
-"""Interval of progress events for a client that leaves a silent node."""
+"""Seconds between progress events for a client that fails over to another node when this one is silent."""
 WRITE_BYTES = 64 * 1024
 
 _json = msgspec.json.Encoder()
@@ -139,7 +139,7 @@ class WatchStream:
         self._watch = watch
         self._response = response
         self._sent = 0
-        """The last revision that the client was told."""
+        """The last revision that was sent to the client."""
         headers = call.request.headers
         self._is_older_client = (
             "aiohttp/" in headers.get(hdrs.USER_AGENT, "") and headers.get(hdrs.ACCEPT) == EVENT_STREAM

@@ -33,7 +33,7 @@ SESSION_HEADER = "Raftkit-Session"
 SERIAL_HEADER = "Raftkit-Serial"
 FLOOR_HEADER = "Raftkit-Acknowledged-Floor"
 OVERHEAD_BYTES = 64
-"""An encoded kv command has at most this much more than the request's body and path."""
+"""The maximum number of bytes by which an encoded kv command exceeds the request's body and path."""
 
 
 async def post_write(call: Call) -> web.Response:
