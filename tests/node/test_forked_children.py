@@ -133,7 +133,7 @@ from raftkit_sqlite import SqliteLogStorage
 async def main():
     storage = SqliteLogStorage(sys.argv[1])
     await storage.open(context())
-    lock = storage._session.lock._fd
+    lock = storage._store.lock._fd
     heir = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"], pass_fds=[lock])
     print(heir.pid, flush=True)
     sys.stdin.read()

@@ -41,7 +41,7 @@ class SqliteLogStorage(RaftLogStorage):
     def __init__(self, path: str | Path, options: SqliteOptions | None = None) -> None:
         self.options = SqliteOptions() if options is None else options
         self._path = Path(path)
-        self._session: Session | None = None
+        self._store: Session | None = None
         self._database: Database | None = None
         self._opening: asyncio.Task[StoreIdentity | None] | None = None
         self._closing: asyncio.Task[None] | None = None
@@ -72,7 +72,7 @@ class SqliteLogStorage(RaftLogStorage):
     async def _open(self, context: AdapterContext) -> StoreIdentity | None:
         store = Session(self._path, self.options, context)
         self._database = await Database.open(store.connect, store.lock.release)
-        self._session = store
+        self._store = store
         return store.identity
 
     async def save_identity(self, identity: StoreIdentity) -> None:
@@ -92,8 +92,8 @@ class SqliteLogStorage(RaftLogStorage):
         await asyncio.shield(self._closing)
 
     async def _close(self) -> None:
-        store, database = self._session, self._database
-        self._session = self._database = None
+        store, database = self._store, self._database
+        self._store = self._database = None
         if self._idle_timer is not None:
             self._idle_timer.cancel()
             self._idle_timer = None
@@ -112,7 +112,7 @@ class SqliteLogStorage(RaftLogStorage):
             self._opening = None
 
     async def info(self) -> StorageInfo:
-        state = LogState() if self._session is None else self._session.state
+        state = LogState() if self._store is None else self._store.state
         return StorageInfo(
             adapter="sqlite",
             location=str(self._path),
@@ -152,16 +152,16 @@ class SqliteLogStorage(RaftLogStorage):
         self._note_write()
 
     def _opened(self) -> tuple[Session, Database]:
-        if self._session is None or self._database is None:
+        if self._store is None or self._database is None:
             raise StorageError(f"{self._path} is not open", verb="open")
-        return self._session, self._database
+        return self._store, self._database
 
     def local_folder(self) -> Path:
         return self._path.parent
 
     async def release_disk_space(self) -> None:
-        while self._session is not None and self._database is not None:
-            if not await self._database.run(self._session.shrink):
+        while self._store is not None and self._database is not None:
+            if not await self._database.run(self._store.shrink):
                 return
 
     # --- Idle moments -----------------------------------------------------------------------------------------------
@@ -171,7 +171,7 @@ class SqliteLogStorage(RaftLogStorage):
         self._start_idle_timer()
 
     def _start_idle_timer(self) -> None:
-        if self._idle_timer is None and self._tidying is None and self._session is not None:
+        if self._idle_timer is None and self._tidying is None and self._store is not None:
             loop = asyncio.get_running_loop()
             self._idle_timer = loop.call_at(self._last_write_s + IDLE_S, self._when_idle)
 
@@ -179,7 +179,7 @@ class SqliteLogStorage(RaftLogStorage):
         self._idle_timer = None
         if self._is_busy():
             self._start_idle_timer()
-        elif self._session is not None:
+        elif self._store is not None:
             self._tidying = asyncio.get_running_loop().create_task(self._tidy(), name=f"tidy {self._path}")
 
     def _is_busy(self) -> bool:
@@ -187,8 +187,8 @@ class SqliteLogStorage(RaftLogStorage):
 
     async def _tidy(self) -> None:
         try:
-            while not self._is_busy() and self._session is not None and self._database is not None:
-                if not await self._database.run(self._session.tidy):
+            while not self._is_busy() and self._store is not None and self._database is not None:
+                if not await self._database.run(self._store.tidy):
                     return
         except StorageError as error:
             _logger.error("%s: %s; every later write is refused", self._path, error)

@@ -11,7 +11,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
-from raftkit_cli.locks import supervisor as lock_supervisor
+from raftkit_cli.locks import supervisor
 from raftkit_cli.locks.supervisor import HAS_PROC, KILLED_S, descendants, send
 
 STEP_S = 0.05
@@ -45,7 +45,7 @@ class LockedCommand:
             settings = map(str, (theirs.fileno(), deadline, margin, int(waits_for_all)))
             try:
                 self._process = subprocess.Popen(
-                    [sys.executable, "-I", "-S", lock_supervisor.__file__, *settings, *command],
+                    [sys.executable, "-I", "-S", supervisor.__file__, *settings, *command],
                     env=environment,
                     stdout=output,
                     close_fds=False,  # only those that raftkit has inherited are inheritable

@@ -7,9 +7,7 @@ from raftkit_http.api.middleware import Route
 from raftkit_http.protocol import lock_schema as lock_schema
 from raftkit_http.protocol import schema
 from raftkit_http.protocol.schema import MSGPACK_TYPE
-from raftkit_http.routes import kv, sessions, watch, write
-from raftkit_http.routes import locks as places
-from raftkit_http.routes import websocket as socket
+from raftkit_http.routes import kv, locks, sessions, watch, websocket, write
 
 ONCE_HEADERS = ("Raftkit-Session", "Raftkit-Serial", "Raftkit-Acknowledged-Floor")
 SESSION_EXAMPLE = "00112233445566778899aabbccddeeff-42"
@@ -115,7 +113,7 @@ def data_routes() -> list[Route]:
             "/v1/places",
             "write",
             "Request a lock",
-            places.post_lock_request,
+            locks.post_lock_request,
             body=lock_schema.EnterRequest,
             example={"session": SESSION_EXAMPLE, "serial": 1, "name": "lock/report"},
             answers={"place-entered": lock_schema.EnteredAnswer},
@@ -128,7 +126,7 @@ def data_routes() -> list[Route]:
             "/v1/places/granted",
             "write",
             "Wait for lock requests to be granted",
-            places.post_granted,
+            locks.post_granted,
             light=True,
             body=lock_schema.GrantedRequest,
             example={"session": SESSION_EXAMPLE, "wait_ms": 3000},
@@ -141,7 +139,7 @@ def data_routes() -> list[Route]:
             "/v1/places/leave",
             "write",
             "Release a lock, or stop waiting for it",
-            places.post_leave,
+            locks.post_leave,
             body=lock_schema.LeaveRequest,
             example={"session": SESSION_EXAMPLE, "place": 1},
             answers={"place-left": lock_schema.PlaceLeftAnswer},
@@ -151,7 +149,7 @@ def data_routes() -> list[Route]:
             "/v1/places/{name:.+}",
             "read",
             "Holders of a lock, and the number of waiters",
-            places.get_line,
+            locks.get_line,
             light=True,
             query=("after", "wait_ms"),
             path_example="/v1/places/lock/report",
@@ -241,7 +239,7 @@ def data_routes() -> list[Route]:
             "/v1/ws",
             "read",
             "WebSocket for pipelining",
-            socket.get_socket,
+            websocket.get_socket,
             query=("version",),
             long_lived=True,
             media="application/octet-stream",

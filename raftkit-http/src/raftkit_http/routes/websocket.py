@@ -44,8 +44,7 @@ from raftkit_http.api.redact import info_for
 from raftkit_http.protocol.lock_schema import EnterRequest, GrantedRequest, LeaveRequest
 from raftkit_http.protocol.printable import clean
 from raftkit_http.protocol.schema import MAX_SAFE_INT, SOCKET_VERSION, ConsistencyName, ReadRequest, SessionRequest
-from raftkit_http.routes import locks as places
-from raftkit_http.routes import sessions
+from raftkit_http.routes import locks, sessions
 from raftkit_http.routes.kv import answer_read, confirm_position, read_keys
 from raftkit_http.routes.write import command_of_bytes, propose, propose_many, session_ref
 from raftkit_http.server.connection import CONNECTION
@@ -94,9 +93,9 @@ class ManyReads(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
 _POSTS: dict[str, tuple[type[Any], Callable[[Call, Any], Awaitable[Any]]]] = {
     "/v1/sessions/keep-alive": (SessionRequest, sessions.keep_alive),
-    "/v1/places": (EnterRequest, places.enter),
-    "/v1/places/granted": (GrantedRequest, places.granted),
-    "/v1/places/leave": (LeaveRequest, places.leave),
+    "/v1/places": (EnterRequest, locks.enter),
+    "/v1/places/granted": (GrantedRequest, locks.granted),
+    "/v1/places/leave": (LeaveRequest, locks.leave),
 }
 _frames = msgspec.msgpack.Decoder(Frame, strict=True)
 _encoder = msgspec.msgpack.Encoder()

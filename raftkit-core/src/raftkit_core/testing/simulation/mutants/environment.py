@@ -11,8 +11,7 @@ import msgspec
 from raftkit_core.engine.commands import AppendInputEntries, DeleteConflictLog, PurgeLog, SaveVote
 from raftkit_core.engine.engine import Engine
 from raftkit_core.testing.builders import store_of
-from raftkit_core.testing.simulation import engine_harness as engine_ring
-from raftkit_core.testing.simulation import engine_node
+from raftkit_core.testing.simulation import engine_harness, engine_node
 from raftkit_core.testing.simulation.engine_harness import EngineHarness
 from raftkit_core.testing.simulation.engine_network import HarnessRequests, HarnessWires
 from raftkit_core.testing.simulation.engine_node import HarnessNode
@@ -198,7 +197,7 @@ def _(patch: Patch) -> None:
                 each.disk.entries[index] = msgspec.structs.replace(entry, payload=entry.payload + b"!")
         return original(each)
 
-    patch.set(engine_ring, "load_state", load)
+    patch.set(engine_harness, "load_state", load)
 
 
 @mutant(

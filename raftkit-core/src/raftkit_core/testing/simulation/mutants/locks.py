@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from raftkit_core.locks.client import LockKeeper
 from raftkit_core.locks.state import Line, LockRecord, LockTable
 from raftkit_core.runtime.session_expiry import SessionKeeper
-from raftkit_core.services import locks as place_service
+from raftkit_core.services import locks as lock_service
 from raftkit_core.sessions.state import Sessions
 from raftkit_core.system.commands import CloseSession
 from raftkit_core.system.machine import SystemMachine, Tokens
@@ -161,7 +161,7 @@ def _(patch: Patch) -> None:
     profile="locks",
 )
 def _(patch: Patch) -> None:
-    patch.set(place_service, "EvictSession", CloseSession)
+    patch.set(lock_service, "EvictSession", CloseSession)
 
 
 @mutant(
