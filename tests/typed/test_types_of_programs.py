@@ -110,6 +110,23 @@ async def transactions(raft: Raft, sync_raft: SyncRaft, client: Client, sync_cli
     await client.kv_transaction([Get("a")])  # type: ignore[list-item]
 
 
+def blocking_calls(raft: SyncRaft, client: SyncClient) -> None:
+    assert_type(raft.kv_put("a", b"1"), WriteResult)
+    assert_type(client.kv_get("a", consistency=ReadPolicy.STALE), KeyValue | None)
+    assert_type(raft.execute(object(), int), int)
+    assert_type(client.query(object(), list[str], consistency="lease"), list[str])
+    assert_type(raft.read(ListKeys("a"), consistency="stale"), list[KeyValue])
+    assert_type(raft.admin.transfer_leader(), str)
+    assert_type(client.admin.transfer_leader("n2"), str)
+    with raft.open_session() as session:
+        assert_type(session.execute(object(), str), str)
+        assert_type(raft.write(Put("a", b"1"), session=session).data, WriteResult)
+        raft.write(object())
+    raft.kv_put("a", "text")  # type: ignore[arg-type]
+    client.kv_get("a", consistency="dirty")  # type: ignore[arg-type]
+    client.admin.remove_nodes("n1")  # type: ignore[arg-type]
+
+
 def test_a_new_release_extends_the_methods_of_the_old_one() -> None:
     tasks = rehearse(Tasks2)
     assert tasks.add("paint").result() == 1

@@ -37,6 +37,19 @@ def read_policy(policy: AnyReadPolicy) -> ReadPolicy:
         raise ConfigError(f"there is no read policy {policy!r}", hint=f"use one of {known}") from None
 
 
+def chosen_policy(consistency: AnyReadPolicy | None, policy: AnyReadPolicy | None) -> ReadPolicy:
+    """Return the consistency of a read that takes it under both names; linearizable if neither is given.
+
+    Raises: ConfigError if it is unknown, or if the two differ.
+    """
+    if consistency is None:
+        return ReadPolicy.READ_INDEX if policy is None else read_policy(policy)
+    chosen = read_policy(consistency)
+    if policy is not None and read_policy(policy) is not chosen:
+        raise ConfigError("consistency and policy differ", hint="give only consistency: policy is its older name")
+    return chosen
+
+
 class LogsSinceLast(msgspec.Struct, frozen=True, tag="LogsSinceLast"):
     """Snapshot when ``count`` entries were committed since the last one."""
 

@@ -133,6 +133,7 @@ class KvWatch:
         self._prefix = prefix
         self._next = ring.position + 1 if from_revision is None else from_revision
         self._ready: deque[KvEvent] = deque()
+        self._is_closed = False
         self._check()
 
     @property
@@ -144,9 +145,15 @@ class KvWatch:
         return self
 
     async def __anext__(self) -> KvEvent:
+        if self._is_closed:
+            raise StopAsyncIteration
         if not self._ready:
             self._ready.extendleft(reversed(await self.take(64)))
         return self._ready.popleft()
+
+    async def aclose(self) -> None:
+        """End the iteration, as for the watch of a remote client."""
+        self._is_closed = True
 
     async def take(self, limit: int = 256, *, timeout: float | None = None) -> list[KvEvent]:
         """Return 1 to ``limit`` events; none if there is no change within ``timeout`` seconds.

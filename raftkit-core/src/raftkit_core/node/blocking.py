@@ -2,42 +2,44 @@
 
 from __future__ import annotations
 
-import functools
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
-from raftkit_core.config import AnyReadPolicy, ReadPolicy
+from raftkit_core.client.blocking import BlockingSession, SyncCalls, blocking
+from raftkit_core.config import AnyReadPolicy, chosen_policy
 from raftkit_core.errors import Stopped
 from raftkit_core.kv.watch import KvWatch
-from raftkit_core.locks.blocking import SyncLockClient, close_locks
+from raftkit_core.locks.blocking import close_locks
 from raftkit_core.node.raft import Raft
 from raftkit_core.node.sigterm import handled_by
 from raftkit_core.services.controls import LeadershipTerm
 from raftkit_core.services.writes import Session
-from raftkit_core.types.kv import KeyList, KvEvent
-from raftkit_core.types.session import DEFAULT_TTL_MS
+from raftkit_core.sessions.client import WRITE_TIMEOUT, ClientSession
+from raftkit_core.types.kv import Get, KeyList, KeyValue, KvCommand, KvEvent, ListKeys, Transaction, WriteResult
+from raftkit_core.types.response import ClientWriteResponse
+from raftkit_core.types.session import DEFAULT_TTL_MS, SessionSerial
 from raftkit_core.util.lasting_watch import LastingWatch
 from raftkit_core.util.loop_thread import LoopThread
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def _blocking(
-    method: Callable[Concatenate[Raft, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[SyncRaft, P], T]:
-    """The method of :class:`Raft` of the same name, for a thread that waits for its result."""
+class SyncNodeSession(BlockingSession):
+    """A session of a :class:`SyncRaft`. Inside :meth:`SyncRaft.run` its calls must be awaited."""
 
-    @functools.wraps(method)
-    def call(self: SyncRaft, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return self.run(lambda raft: method(raft, *args, **kwargs))
+    def _run(self, call: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
+        return cast(T, call(self._session)) if self._thread.is_current else super()._run(call)
 
-    call.__doc__ = f"See :meth:`Raft.{method.__name__}`."
-    return call
+    def close(self, *, timeout: float = WRITE_TIMEOUT) -> Any:
+        """Close the session. Idempotent."""
+        return self._session.close(timeout=timeout) if self._thread.is_current else super().close(timeout=timeout)
 
 
-class SyncRaft(SyncLockClient):
+_AnySession = SyncNodeSession | ClientSession | SessionSerial | None
+
+
+class SyncRaft(SyncCalls):
     """A running node whose event loop is in a thread of its own. Thread-safe.
 
     ``with open_raft(…) as raft: raft.write(command)``. Calls have the arguments, results and errors of :class:`Raft`.
@@ -73,31 +75,88 @@ class SyncRaft(SyncLockClient):
         """Run ``call(raft)`` in the node's event loop, for everything that has no method here."""
         return self._thread.run(_begin(call, self._raft))
 
-    write = _blocking(Raft.write)
-    write_many = _blocking(Raft.write_many)
-    kv_transaction = _blocking(Raft.kv_transaction)
-    read = _blocking(Raft.read)
-    status = _blocking(Raft.status)
-    list_places = _blocking(Raft.list_places)
-    list_sessions = _blocking(Raft.list_sessions)
-    evict_session = _blocking(Raft.evict_session)
-    kv_list = _blocking(Raft.kv_list)
-    initialize = _blocking(Raft.initialize)
-    set_members = _blocking(Raft.set_members)
-    transfer_leader = _blocking(Raft.transfer_leader)
-    stopped = _blocking(Raft.stopped)
+    def _run(self, call: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
+        return self.run(call)
+
+    if TYPE_CHECKING:  # blocking() cannot carry overloads, and here a session may be a blocking one
+
+        @overload
+        def write(
+            self, command: KvCommand, *, session: _AnySession = ..., timeout: float = ...
+        ) -> ClientWriteResponse[WriteResult]: ...
+        @overload
+        def write(
+            self, command: Transaction, *, session: _AnySession = ..., timeout: float = ...
+        ) -> ClientWriteResponse[tuple[WriteResult, ...]]: ...
+        @overload
+        def write(self, command: Any, *, session: _AnySession = ..., timeout: float = ...) -> ClientWriteResponse: ...
+        def write(self, command: Any, **options: Any) -> Any: ...
+
+        @overload
+        def read(
+            self,
+            fn_or_query: Get,
+            policy: AnyReadPolicy | None = ...,
+            *,
+            consistency: AnyReadPolicy | None = ...,
+            timeout: float = ...,
+        ) -> KeyValue | None: ...
+        @overload
+        def read(
+            self,
+            fn_or_query: ListKeys,
+            policy: AnyReadPolicy | None = ...,
+            *,
+            consistency: AnyReadPolicy | None = ...,
+            timeout: float = ...,
+        ) -> list[KeyValue]: ...
+        @overload
+        def read(
+            self,
+            fn_or_query: Any,
+            policy: AnyReadPolicy | None = ...,
+            *,
+            consistency: AnyReadPolicy | None = ...,
+            timeout: float = ...,
+        ) -> Any: ...
+        def read(self, *args: Any, **options: Any) -> Any: ...
+
+        def kv_transaction(
+            self, commands: Sequence[KvCommand], *, session: _AnySession = ..., timeout: float | None = ...
+        ) -> list[WriteResult]: ...
+
+    else:
+        write = blocking(Raft.write)
+        read = blocking(Raft.read)
+        kv_transaction = blocking(Raft.kv_transaction)
+
+    write_many = blocking(Raft.write_many)
+    kv_get = blocking(Raft.kv_get)
+    survey = blocking(Raft.survey)
+    status = blocking(Raft.status)
+    list_places = blocking(Raft.list_places)
+    list_sessions = blocking(Raft.list_sessions)
+    evict_session = blocking(Raft.evict_session)
+    kv_list = blocking(Raft.kv_list)
+    initialize = blocking(Raft.initialize)
+    set_members = blocking(Raft.set_members)
+    transfer_leader = blocking(Raft.transfer_leader)
+    stopped = blocking(Raft.stopped)
 
     def leadership(self, *, timeout: float = 365 * 86400.0) -> AbstractContextManager[LeadershipTerm]:
         """As :meth:`Raft.leadership`, but a thread cannot be cancelled: call ``term.raise_if_lost()`` in the block
         before each step. ``LeadershipLost`` is raised at its end, too."""
         return self._thread.entered(lambda: self._raft.leadership(timeout=timeout))
 
-    def open_session(self, ttl: float = DEFAULT_TTL_MS / 1000) -> AbstractContextManager[Session]:
-        """``with raft.open_session() as session: raft.write(command, session=session)``; see
-        :meth:`Raft.open_session`."""
-        return self._thread.entered(lambda: self._raft.open_session(ttl))
+    def open_session(self, ttl: float = DEFAULT_TTL_MS / 1000, *, timeout: float = WRITE_TIMEOUT) -> SyncNodeSession:
+        """``with raft.open_session() as session: session.write(command)``; see :meth:`Raft.open_session`."""
 
-    def watch(self, prefix: str = "", from_revision: int | None = None) -> Iterator[KvEvent]:
+        async def opened(raft: Raft) -> Session:
+            return await raft.open_session(ttl, timeout=timeout)
+
+        return SyncNodeSession(self, self._thread, self.run(opened))
+
+    def watch(self, prefix: str = "", from_revision: int | None = None) -> Generator[KvEvent, None, None]:
         """See :meth:`Raft.watch`."""
         raft = self._raft
         watch: KvWatch | None = None
@@ -111,14 +170,16 @@ class SyncRaft(SyncLockClient):
 
         return self._thread.iterated(lambda: LastingWatch(changes))
 
-    def list_and_watch(self, prefix: str = "") -> tuple[KeyList, Iterator[KvEvent]]:
+    def list_and_watch(self, prefix: str = "") -> tuple[KeyList, Generator[KvEvent, None, None]]:
         """See :meth:`Raft.list_and_watch`."""
         keys, changes = self.run(lambda raft: raft.list_and_watch(prefix))
         return keys, self._thread.iterated(lambda: changes)
 
-    def watch_query(self, query: Any, policy: AnyReadPolicy = ReadPolicy.READ_INDEX) -> Iterator[Any]:
+    def watch_query(
+        self, query: Any, policy: AnyReadPolicy | None = None, *, consistency: AnyReadPolicy | None = None
+    ) -> Generator[Any, None, None]:
         """See :meth:`Raft.watch_query`."""
-        return self._thread.iterated(lambda: aiter(self._raft.watch_query(query, policy)))
+        return self._thread.iterated(lambda: self._raft.watch_query(query, chosen_policy(consistency, policy)))
 
     def shutdown(self) -> None:
         """Transfer leadership if possible, stop, and close everything. Idempotent."""

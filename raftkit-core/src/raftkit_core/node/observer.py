@@ -173,9 +173,13 @@ class RaftObserver:
         """Event counts since the process started."""
         return self._events.counters
 
-    def figures(self) -> NodeStats:
+    def stats(self) -> NodeStats:
         """Durations of flushes, snapshots, calls and reads."""
         return self._core.stalls.figures
+
+    def figures(self) -> NodeStats:
+        """The older name of :meth:`stats`."""
+        return self.stats()
 
     @property
     def is_storage_stalled(self) -> bool:

@@ -13,8 +13,9 @@ from random import Random
 from typing import Any, overload
 
 from raftkit_core.admin.status import NodeReport
+from raftkit_core.client.calls import ClusterAdmin, ReadCalls, WriteCalls
 from raftkit_core.clock import Clock, SystemClock
-from raftkit_core.config import AnyReadPolicy, Config, ReadPolicy, read_policy
+from raftkit_core.config import AnyReadPolicy, Config, ReadPolicy, chosen_policy
 from raftkit_core.errors import CommandRejected, ConfigError, RaftError, WaitTimeout
 from raftkit_core.instrument import Instruments
 from raftkit_core.kv.watch import KvWatch
@@ -22,6 +23,7 @@ from raftkit_core.locks.api import LockClient
 from raftkit_core.locks.client import SESSION_SECONDS, LockKeeper, check_lock_ttl
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.node.admin import RaftAdmin
+from raftkit_core.node.cluster_admin import ForwardingAdmin
 from raftkit_core.node.parts import Adapters, NodeParts, assemble, close_node, opened
 from raftkit_core.services.client_address import ClientAddress
 from raftkit_core.services.controls import LeadershipTerm, hold_leadership
@@ -54,7 +56,7 @@ from raftkit_core.types.session import DEFAULT_TTL_MS, SessionRef, SessionSerial
 from raftkit_core.util.timeouts import within
 
 
-class Raft(RaftAdmin, LockClient):
+class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
     """One running node. Created by :func:`raftkit_core.open_raft`, or by :meth:`Raft.start` from adapter objects.
 
     Timeouts are in seconds. Every method may raise ``Fatal`` (``Stopped`` after a shutdown).
@@ -278,21 +280,27 @@ class Raft(RaftAdmin, LockClient):
         """
         return await self._writes.write(command, session, timeout)
 
+    async def _execute(self, command: Any, timeout: float | None) -> Any:
+        return (await self.write(command, timeout=_or_default(timeout))).data
+
     async def kv_transaction(
         self,
         commands: Sequence[KvCommand],
         *,
         session: ClientSession | SessionSerial | None = None,
-        timeout: float = WRITE_TIMEOUT,
+        timeout: float | None = None,
     ) -> list[WriteResult]:
         """Apply all of ``commands`` or none, from any node: 1 to 128, each for another key. Returns their results.
 
         Raises: PreconditionFailed; LevelTooLow while a member has no transactions; CommandRejected for another machine
         than ``kv/1``; as :meth:`write`.
         """
+        self._require_kv("use raft.write(command)")
+        return list((await self.write(Transaction(commands), session=session, timeout=_or_default(timeout))).data)
+
+    def _require_kv(self, hint: str) -> None:
         if self.machine.name != KV_MACHINE:
-            raise CommandRejected(f"the machine {self.machine.name} has no keys", hint="use raft.write(command)")
-        return list((await self.write(Transaction(commands), session=session, timeout=timeout)).data)
+            raise CommandRejected(f"the machine {self.machine.name} has no keys", hint=hint)
 
     def open_session(
         self, ttl: float = DEFAULT_TTL_MS / 1000, *, timeout: float = WRITE_TIMEOUT
@@ -308,37 +316,65 @@ class Raft(RaftAdmin, LockClient):
     # --- reads ------------------------------------------------------------------------------------------------------
 
     async def get_read_log_id(
-        self, policy: AnyReadPolicy = ReadPolicy.READ_INDEX, *, timeout: float = WRITE_TIMEOUT
+        self,
+        policy: AnyReadPolicy | None = None,
+        *,
+        consistency: AnyReadPolicy | None = None,
+        timeout: float = WRITE_TIMEOUT,
     ) -> tuple[LogId, LogId | None]:
         """Leader only: the log id after which a read is linearizable, and the last applied one.
 
         Raises: ForwardToLeader, QuorumNotEnough.
         """
-        return await self._reads.read_log_id(read_policy(policy), timeout)
+        return await self._reads.read_log_id(chosen_policy(consistency, policy), timeout)
 
     async def ensure_linearizable(
-        self, policy: AnyReadPolicy = ReadPolicy.READ_INDEX, *, timeout: float = WRITE_TIMEOUT
+        self,
+        policy: AnyReadPolicy | None = None,
+        *,
+        consistency: AnyReadPolicy | None = None,
+        timeout: float = WRITE_TIMEOUT,
     ) -> LogId:
         """Leader only: return once a local read is linearizable. Raises: as get_read_log_id."""
         self._core.check_readable()
-        return await self._reads.ensure(read_policy(policy), timeout)
+        return await self._reads.ensure(chosen_policy(consistency, policy), timeout)
 
     @overload
-    async def read(self, fn_or_query: Get, policy: AnyReadPolicy = ..., *, timeout: float = ...) -> KeyValue | None: ...
+    async def read(
+        self,
+        fn_or_query: Get,
+        policy: AnyReadPolicy | None = ...,
+        *,
+        consistency: AnyReadPolicy | None = ...,
+        timeout: float = ...,
+    ) -> KeyValue | None: ...
     @overload
     async def read(
-        self, fn_or_query: ListKeys, policy: AnyReadPolicy = ..., *, timeout: float = ...
+        self,
+        fn_or_query: ListKeys,
+        policy: AnyReadPolicy | None = ...,
+        *,
+        consistency: AnyReadPolicy | None = ...,
+        timeout: float = ...,
     ) -> list[KeyValue]: ...
     @overload
-    async def read(self, fn_or_query: Any, policy: AnyReadPolicy = ..., *, timeout: float = ...) -> Any: ...
     async def read(
         self,
         fn_or_query: Any,
-        policy: AnyReadPolicy = ReadPolicy.READ_INDEX,
+        policy: AnyReadPolicy | None = ...,
         *,
+        consistency: AnyReadPolicy | None = ...,
+        timeout: float = ...,
+    ) -> Any: ...
+    async def read(
+        self,
+        fn_or_query: Any,
+        policy: AnyReadPolicy | None = None,
+        *,
+        consistency: AnyReadPolicy | None = None,
         timeout: float = WRITE_TIMEOUT,
     ) -> Any:
-        """Read from the local machine with the consistency of ``policy``, on any node.
+        """Read from the local machine on any node. ``consistency`` (alias: ``policy``) is linearizable by default.
 
         A callable gets the machine; anything else goes to ``machine.query``. A follower asks the leader for a read
         position and waits until it has applied it.
@@ -346,7 +382,7 @@ class Raft(RaftAdmin, LockClient):
         Raises: QuorumNotEnough if the leader could not be confirmed in time; WaitTimeout if the machine was too slow;
         ConfigError for an unknown policy.
         """
-        policy = read_policy(policy)
+        policy = chosen_policy(consistency, policy)
         self._core.check_running()
         deadline = asyncio.get_running_loop().time() + timeout
         if policy is not ReadPolicy.STALE:
@@ -365,6 +401,19 @@ class Raft(RaftAdmin, LockClient):
             self._core.check_running()
             raise WaitTimeout(f"the machine {self.machine.name} gave no answer within {timeout} s") from None
 
+    async def _query(self, query: Any, consistency: ReadPolicy, timeout: float | None) -> Any:
+        return await self.read(query, consistency, timeout=_or_default(timeout))
+
+    async def kv_get(
+        self, key: str, *, consistency: AnyReadPolicy = ReadPolicy.READ_INDEX, timeout: float | None = None
+    ) -> KeyValue | None:
+        """A key with its value and revision; None if it does not exist.
+
+        Raises: CommandRejected for another machine than ``kv/1``; as :meth:`read`.
+        """
+        self._require_kv("use raft.read(query)")
+        return await self.read(Get(key), consistency, timeout=_or_default(timeout))
+
     async def kv_list(
         self,
         prefix: str = "",
@@ -372,14 +421,14 @@ class Raft(RaftAdmin, LockClient):
         limit: int = 1000,
         after: str | None = None,
         consistency: AnyReadPolicy = ReadPolicy.READ_INDEX,
-        timeout: float = WRITE_TIMEOUT,
+        timeout: float | None = None,
     ) -> KeyList:
         """At most ``limit`` keys with ``prefix`` after ``after``, in order, with the revision of the list.
 
         Raises: CommandRejected for another machine than ``kv/1``; as :meth:`read`.
         """
-        if self.machine.name != KV_MACHINE:
-            raise CommandRejected(f"the machine {self.machine.name} has no keys", hint="use raft.read(query)")
+        self._require_kv("use raft.read(query)")
+        timeout = _or_default(timeout)
         revision = await self.read(lambda _: max(self._core.worker.applied_index, 0), consistency, timeout=timeout)
         return KeyList(await self.read(ListKeys(prefix, limit, after), ReadPolicy.STALE, timeout=timeout), revision)
 
@@ -413,10 +462,16 @@ class Raft(RaftAdmin, LockClient):
         return KvWatch(changes, prefix, from_revision, self._core.check_readable, self._core.contact.check_once_joined)
 
     def watch_query(
-        self, query: Any, policy: AnyReadPolicy = ReadPolicy.READ_INDEX, *, from_revision: int = 0
+        self,
+        query: Any,
+        policy: AnyReadPolicy | None = None,
+        *,
+        consistency: AnyReadPolicy | None = None,
+        from_revision: int = 0,
     ) -> QueryWatch:
         """The answer to ``query``, and again each time it has changed. Works on any node and with any machine that
-        answers queries. ``policy`` is for the first answer, which holds at least for the log index ``from_revision``.
+        answers queries. ``consistency`` (alias: ``policy``) applies to the first result, which holds at least for the
+        log index ``from_revision``.
 
         Raises: ConfigError. While iterating: as :meth:`read`; Stopped or Fatal with the node.
         """
@@ -424,7 +479,7 @@ class Raft(RaftAdmin, LockClient):
         return QueryWatch(
             lambda how: self.read(query, how),
             self._core.worker,
-            read_policy(policy),
+            chosen_policy(consistency, policy),
             from_revision,
             self._core.contact.check_once_joined,
         )
@@ -455,6 +510,11 @@ class Raft(RaftAdmin, LockClient):
         return await self._lock_service.line(name, after, timeout)
 
     # --- other nodes and the leadership -------------------------------------------------------------------------------
+
+    @property
+    def admin(self) -> ClusterAdmin:
+        """Changes of the leader and the members, from any node, with the arguments and results of a remote client."""
+        return ForwardingAdmin(self.call)
 
     async def call(self, operation: Operation, *, timeout: float = MEMBERSHIP_TIMEOUT) -> Any:
         """Run an operation of :mod:`raftkit_core.types.operations` here, or forward it to the leader.
@@ -519,3 +579,7 @@ class Raft(RaftAdmin, LockClient):
             reads=self._reads,
         )
         await self._confirmation.close()
+
+
+def _or_default(timeout: float | None) -> float:
+    return WRITE_TIMEOUT if timeout is None else timeout

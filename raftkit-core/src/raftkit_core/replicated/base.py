@@ -9,7 +9,7 @@ from functools import cached_property
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from raftkit_core.config import AnyReadPolicy, ReadPolicy, read_policy
+from raftkit_core.config import AnyReadPolicy, chosen_policy
 from raftkit_core.errors import ConfigError
 from raftkit_core.replicated.calls import Connection, Reach
 from raftkit_core.replicated.methods import MarkedMethod
@@ -36,7 +36,7 @@ class Replicated:
 
     Nodes run it as their state machine: ``open_raft("n1", state_machine=Inventory, …)``. ``Inventory(raft)`` is the
     object to call, ``Inventory(client)`` in another process: ``await inventory.add("bolt", 10)``. It takes a read
-    ``policy`` and a ``timeout`` in seconds: ``Inventory(raft, policy="stale", timeout=2)``.
+    ``consistency`` and a ``timeout`` in seconds: ``Inventory(raft, consistency="stale", timeout=2)``.
 
     Arguments of the class: ``name`` (default: the name of the class and ``/1``) must never change once there is data;
     ``new_in`` names what each later release has added, as in ``{2: ["rename", "add.note", "stock"]}``; ``oldest_level``
@@ -91,12 +91,13 @@ class Replicated:
         self,
         connection: Connection,
         *,
-        policy: AnyReadPolicy = ReadPolicy.READ_INDEX,
+        consistency: AnyReadPolicy | None = None,
+        policy: AnyReadPolicy | None = None,
         timeout: float | None = None,
     ) -> None:
         """``connection`` is a ``Raft``, a client or a simulated cluster. It may be a session, whose commands take
-        effect once even if they are sent again, or a held leadership, which writes only within it. ``policy`` is for
-        queries, ``timeout`` (seconds) for each call.
+        effect once even if they are sent again, or a held leadership, which writes only within it. ``consistency``
+        (alias: ``policy``) applies to queries, ``timeout`` (seconds) to each call.
 
         Raises: ConfigError.
         """
@@ -109,7 +110,7 @@ class Replicated:
                 f"the node runs {machine}, not {self.__raftkit__.name}",
                 hint=f"start it with open_raft(…, state_machine={name})",
             )
-        vars(self)["_raftkit"] = Reach(self.__raftkit__, connection, read_policy(policy), timeout)
+        vars(self)["_raftkit"] = Reach(self.__raftkit__, connection, chosen_policy(consistency, policy), timeout)
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name not in self.__raftkit__.attributes:

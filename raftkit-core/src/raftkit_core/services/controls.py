@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any, Protocol, overload
 
-from raftkit_core.config import AnyReadPolicy, ReadPolicy
+from raftkit_core.config import AnyReadPolicy, chosen_policy
 from raftkit_core.errors import (
     ConditionFailed,
     ForwardToLeader,
@@ -152,10 +152,15 @@ class LeadershipTerm:
             ) from error
 
     async def read(
-        self, fn_or_query: Any, policy: AnyReadPolicy = ReadPolicy.READ_INDEX, *, timeout: float = WRITE_TIMEOUT
+        self,
+        fn_or_query: Any,
+        policy: AnyReadPolicy | None = None,
+        *,
+        consistency: AnyReadPolicy | None = None,
+        timeout: float = WRITE_TIMEOUT,
     ) -> Any:
         """As ``Raft.read``."""
-        return await self._raft.read(fn_or_query, policy, timeout=timeout)
+        return await self._raft.read(fn_or_query, chosen_policy(consistency, policy), timeout=timeout)
 
 
 class _Watcher:

@@ -43,6 +43,7 @@ class QueryWatch:
         self._next = from_revision
         self._last: bytes | None = None
         self._pause_until = 0.0
+        self._is_closed = False
 
     @property
     def position(self) -> int:
@@ -53,9 +54,14 @@ class QueryWatch:
         return self
 
     async def __anext__(self) -> Any:
-        while True:
+        while not self._is_closed:
             for answer in await self.take():
                 return answer.result
+        raise StopAsyncIteration
+
+    async def aclose(self) -> None:
+        """End the iteration, as for the watch of a remote client."""
+        self._is_closed = True
 
     async def take(self, limit: int = 1, *, timeout: float | None = None) -> list[QueryAnswer]:
         """Return the next changed result in a list, which is empty if nothing changes within ``timeout`` seconds.

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
+from raftkit_core.client.calls import WriteCalls
 from raftkit_core.clock import Clock
 from raftkit_core.config import Config
 from raftkit_core.errors import (
@@ -25,7 +26,7 @@ from raftkit_core.runtime.inbox import ClientWrite
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.forwarding import OPERATION_SHARE, Forwarder
 from raftkit_core.services.sessions import SessionService
-from raftkit_core.sessions.client import ClientSession, OpeningSession, this_process
+from raftkit_core.sessions.client import WRITE_TIMEOUT, ClientSession, OpeningSession, this_process
 from raftkit_core.sessions.retry import Attempts
 from raftkit_core.state_machine.interface import RaftStateMachine, checked_encoder_of
 from raftkit_core.system.levels import ClusterLevels
@@ -349,7 +350,7 @@ class HeldSessions:
             await session.abandon()
 
 
-class Session(ClientSession):
+class Session(WriteCalls, ClientSession):
     """A session of an application that runs a node. Created by ``Raft.open_session``."""
 
     def __init__(
@@ -367,6 +368,9 @@ class Session(ClientSession):
         super().__init__(
             opened.session, opened.ttl_ms, sent_at=sent_at, max_clock_drift=config.max_clock_drift, clock=clock
         )
+
+    async def _execute(self, command: Any, timeout: float | None) -> Any:
+        return (await self.write(command, timeout=WRITE_TIMEOUT if timeout is None else timeout)).data
 
     async def _send_keep_alive(self, timeout: float) -> None:
         await self._call(KeepSession(self.ref), timeout)

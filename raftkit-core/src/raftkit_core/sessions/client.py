@@ -124,6 +124,11 @@ class ClientSession(ABC):
         return self.ref.id
 
     @property
+    def token(self) -> str:
+        """The name of the session in the HTTP API."""
+        return self.ref.token
+
+    @property
     def seconds_left(self) -> float:
         """For how long the session certainly lasts if no further keep-alive is answered; 0 if it has ended."""
         if self._is_closed or self._ended is not None:

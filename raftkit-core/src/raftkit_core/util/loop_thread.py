@@ -270,7 +270,7 @@ class LoopThread:
         finally:
             self.call_soon(leaving.set)  # the caller may have been interrupted just as it was entered
 
-    def iterated(self, make: Callable[[], AsyncIterator[T]]) -> Iterator[T]:
+    def iterated(self, make: Callable[[], AsyncIterator[T]]) -> Generator[T, None, None]:
         """``async for item in make()`` for a thread."""
         return BlockingIterator(lambda: nullcontext((None, self)), lambda _: make())
 

@@ -17,16 +17,16 @@ from urllib.parse import quote
 import aiohttp
 import msgspec
 
-from raftkit_core.admin.client import LINES_SHOWN, SESSIONS_SHOWN, ClusterClient, Consistency
+from raftkit_core.admin.client import LINES_SHOWN, SESSIONS_SHOWN, ClusterClient
 from raftkit_core.admin.status import MembershipResult, NodeReport, NodeStatus, PlacesStatus, SessionsStatus
-from raftkit_core.config import AnyReadPolicy, ReadPolicy, read_policy
+from raftkit_core.client.calls import ClusterAdmin, ReadCalls, WriteCalls, kv_result
+from raftkit_core.config import AnyReadPolicy, ReadPolicy, chosen_policy
 from raftkit_core.errors import (
     BadCommand,
     BadRequest,
     ConfigError,
     LevelTooLow,
     NotFound,
-    OutcomeUnknown,
     RaftError,
     UnknownOption,
 )
@@ -38,7 +38,6 @@ from raftkit_core.types.kv import (
     Get,
     KeyList,
     KeyValue,
-    KvCommand,
     KvEvent,
     ListKeys,
     Put,
@@ -52,6 +51,7 @@ from raftkit_http.client.endpoints import Endpoints
 from raftkit_http.client.exchange import Lost, NotSent, Outgoing, exchange, make_session
 from raftkit_http.client.retry import Attempt, send_change, unreachable
 from raftkit_http.client.watch import Follower
+from raftkit_http.protocol.results import HasResult, exact_result, json_result
 from raftkit_http.protocol.schema import (
     MAX_LIST_KEYS,
     MSGPACK_TYPE,
@@ -77,7 +77,7 @@ _encoder = msgspec.json.Encoder()
 kv_codec = KvCodec()
 
 
-class HttpClusterClient(ClusterClient):
+class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
     """See :class:`ClusterClient`. ``timeout`` (seconds) bounds each call, retries included. ``discover=False`` asks
     only the given endpoints, for members whose advertised addresses cannot be reached from here. ``group`` is needed
     where several groups share an address.
@@ -152,6 +152,11 @@ class HttpClusterClient(ClusterClient):
         return follower
 
     # --- Status and membership --------------------------------------------------------------------------------------
+
+    @property
+    def admin(self) -> ClusterAdmin:
+        """Changes of the leader and the members, as on an embedded node. They are this client's own methods."""
+        return self
 
     async def status(self, *, digest: bool = False) -> NodeStatus:
         status = await self._call(_get_status(digest), NodeStatus)
@@ -273,28 +278,30 @@ class HttpClusterClient(ClusterClient):
     # --- Writes -----------------------------------------------------------------------------------------------------
 
     async def write(self, command: Any, *, timeout: float | None = None) -> Any:
-        """JSON-like data as the machine's codec reads it, a kv command, or bytes its codec has encoded already."""
+        """Write a kv command, JSON-like data that the machine's codec can read, or bytes that its codec has encoded.
+        Returns the result as JSON-like data; :meth:`execute` gives it a type.
+
+        Raises: OutcomeUnknown if it was sent and its response was lost. After any other error it had no effect.
+        """
+        return self._untyped_result(command, await self._write(command, timeout))
+
+    async def _execute(self, command: Any, timeout: float | None) -> Any:
+        return exact_result(await self._write(command, timeout))
+
+    def _untyped_result(self, command: Any, response: WriteAnswer) -> Any:
+        """The result as ``write`` returns it."""
+        return response.result if response.result_b64 is msgspec.UNSET else _decoder_for(command)(response)
+
+    async def _write(self, command: Any, timeout: float | None) -> WriteAnswer:
         if isinstance(command, Transaction):
-            return await self._transact(self.write(kv_codec.encode_command(command), timeout=timeout))
+            return await self._transact(self._write(kv_codec.encode_command(command), timeout))
         if isinstance(command, bytes):
             outgoing = Outgoing(method="POST", path="/v1/write", body=command, content_type=MSGPACK_TYPE)
         elif isinstance(command, Put | Delete | CompareAndSet):
             outgoing = _kv_write(command)
         else:
             outgoing = json_post("/v1/write", {"command": command})
-        return (await self._call(outgoing, WriteAnswer, changes=True, timeout=timeout)).result
-
-    async def kv_put(self, key: str, value: bytes, *, if_revision: int | None = None) -> WriteResult:
-        return write_result(await self.write(Put(key, value, if_revision)))
-
-    async def kv_delete(self, key: str, *, if_revision: int | None = None) -> WriteResult:
-        return write_result(await self.write(Delete(key, if_revision)))
-
-    async def kv_cas(self, key: str, expected: bytes | None, value: bytes) -> WriteResult:
-        return write_result(await self.write(CompareAndSet(key, expected, value)))
-
-    async def kv_transaction(self, commands: Sequence[KvCommand]) -> list[WriteResult]:
-        return write_results(await self.write(Transaction(commands)))
+        return await self._call(outgoing, WriteAnswer, changes=True, timeout=timeout)
 
     async def _transact(self, writing: Awaitable[T]) -> T:
         """Await the write of a valid transaction. Raises: LevelTooLow if an older node cannot decode it."""
@@ -328,8 +335,11 @@ class HttpClusterClient(ClusterClient):
 
     # --- Reads ------------------------------------------------------------------------------------------------------
 
-    async def kv_get(self, key: str, *, consistency: Consistency = "linearizable") -> KeyValue | None:
-        answer = await self._call(get_of(key, consistency), KeyValueAnswer)
+    async def kv_get(
+        self, key: str, *, consistency: AnyReadPolicy = ReadPolicy.READ_INDEX, timeout: float | None = None
+    ) -> KeyValue | None:
+        """A key with its value and revision; None if it does not exist."""
+        answer = await self._call(get_of(key, consistency), KeyValueAnswer, timeout=timeout)
         return None if answer.item is None else answer.item.to_key_value()
 
     async def kv_list(
@@ -338,14 +348,17 @@ class HttpClusterClient(ClusterClient):
         *,
         limit: int = 1000,
         after: str | None = None,
-        consistency: Consistency = "linearizable",
+        consistency: AnyReadPolicy = ReadPolicy.READ_INDEX,
+        timeout: float | None = None,
     ) -> KeyList:
-        """Reads page by page. Each page is as consistent as asked, but keys may change between two pages. A watch
-        from the list's ``revision + 1`` misses nothing."""
+        """At most ``limit`` keys with ``prefix`` after ``after``, in order. They are read in pages, each with the given
+        ``consistency`` and ``timeout``; keys may change between two pages. A watch from the list's ``revision + 1``
+        misses nothing."""
         found = KeyList()
         while len(found) < limit:
             page = {"prefix": prefix, "limit": min(limit - len(found), MAX_LIST_KEYS), "after": after}
-            answer = await self._call(json_post("/v1/read", {"list": page, "consistency": consistency}), ListAnswer)
+            outgoing = json_post("/v1/read", {"list": page, "consistency": consistency})
+            answer = await self._call(outgoing, ListAnswer, timeout=timeout)
             found.revision = min(found.revision, answer.revision) if found else answer.revision
             found += [item.to_key_value() for item in answer.items]
             if not answer.more or not answer.items:
@@ -353,7 +366,7 @@ class HttpClusterClient(ClusterClient):
             after = found[-1].key
         return found
 
-    def watch(self, prefix: str = "", *, from_revision: int | None = None) -> AsyncGenerator[KvEvent, None]:
+    def watch(self, prefix: str = "", from_revision: int | None = None) -> AsyncGenerator[KvEvent, None]:
         """Continues at another node if one fails. Raises if no node answers for ``timeout`` seconds; iterate again to
         continue."""
         params = {"prefix": prefix} if prefix else {}
@@ -361,43 +374,73 @@ class HttpClusterClient(ClusterClient):
 
     @overload
     async def read(
-        self, query: Get, consistency: AnyReadPolicy = ..., *, timeout: float | None = ...
+        self,
+        query: Get,
+        consistency: AnyReadPolicy | None = ...,
+        *,
+        policy: AnyReadPolicy | None = ...,
+        timeout: float | None = ...,
     ) -> KeyValue | None: ...
     @overload
     async def read(
-        self, query: ListKeys, consistency: AnyReadPolicy = ..., *, timeout: float | None = ...
+        self,
+        query: ListKeys,
+        consistency: AnyReadPolicy | None = ...,
+        *,
+        policy: AnyReadPolicy | None = ...,
+        timeout: float | None = ...,
     ) -> list[KeyValue]: ...
     @overload
-    async def read(self, query: Any, consistency: AnyReadPolicy = ..., *, timeout: float | None = ...) -> Any: ...
     async def read(
-        self, query: Any, consistency: AnyReadPolicy = ReadPolicy.READ_INDEX, *, timeout: float | None = None
+        self,
+        query: Any,
+        consistency: AnyReadPolicy | None = ...,
+        *,
+        policy: AnyReadPolicy | None = ...,
+        timeout: float | None = ...,
+    ) -> Any: ...
+    async def read(
+        self,
+        query: Any,
+        consistency: AnyReadPolicy | None = None,
+        *,
+        policy: AnyReadPolicy | None = None,
+        timeout: float | None = None,
     ) -> Any:
-        """Ask the state machine: a kv query, or a query of your own machine, as its class or as JSON-like data. The
-        answer of your own machine is JSON-like data.
+        """Run a kv query, or a query of your own machine, given as its class or as JSON-like data. The result of your
+        own machine is JSON-like data; :meth:`query` gives it a type. ``consistency`` (alias: ``policy``) is
+        linearizable by default.
 
         Raises: BadRequest if the machine takes no such query.
         """
-        policy: Consistency = read_policy(consistency).value
+        return await self._query(query, chosen_policy(consistency, policy), timeout, is_typed=False)
+
+    async def _query(self, query: Any, consistency: ReadPolicy, timeout: float | None, is_typed: bool = True) -> Any:
         if isinstance(query, Get):
-            return await self.kv_get(query.key, consistency=policy)
+            return await self.kv_get(query.key, consistency=consistency, timeout=timeout)
         if isinstance(query, ListKeys):
-            return await self.kv_list(query.prefix, limit=query.limit, after=query.after, consistency=policy)
+            return await self.kv_list(
+                query.prefix, limit=query.limit, after=query.after, consistency=consistency, timeout=timeout
+            )
         from raftkit_core.replicated.schema import query_as_json  # slow to import, and kv needs none of it
 
-        outgoing = json_post("/v1/read", {"query": query_as_json(query), "consistency": policy})
-        return (await self._call(outgoing, QueryResult, timeout=timeout)).result
+        outgoing = json_post("/v1/read", {"query": query_as_json(query), "consistency": consistency})
+        decode = exact_result if is_typed else _decoder_for(query)
+        return decode(await self._call(outgoing, QueryResult, timeout=timeout))
 
-    def watch_query(self, query: Any, consistency: AnyReadPolicy = ReadPolicy.READ_INDEX) -> AsyncGenerator[Any, None]:
-        """The answer to a query of your own machine, and again each time it has changed. See :meth:`watch`."""
+    def watch_query(
+        self, query: Any, consistency: AnyReadPolicy | None = None, *, policy: AnyReadPolicy | None = None
+    ) -> AsyncGenerator[Any, None]:
+        """The result of a query of your own machine, and again each time it has changed. See :meth:`watch`."""
 
         @cache
         def follower() -> Follower:
             from raftkit_core.replicated.schema import query_as_json
 
             text = _encoder.encode(query_as_json(query)).decode()
-            return self._follow({"query": text, "consistency": read_policy(consistency).value}, None)
+            return self._follow({"query": text, "consistency": chosen_policy(consistency, policy).value}, None)
 
-        return LastingWatch(lambda: follower().results())
+        return LastingWatch(lambda: follower().results(_decoder_for(query)))
 
     # --- Sending ----------------------------------------------------------------------------------------------------
 
@@ -456,11 +499,18 @@ def _older_nodes_named(what: str) -> Iterator[None]:
         ) from error
 
 
+def _decoder_for(request: Any) -> Callable[[HasResult], Any]:
+    """A call of a replicated class gets its result unchanged; other commands and queries get JSON-like data."""
+    from raftkit_core.replicated.schema import MethodCall
+
+    return exact_result if isinstance(request, MethodCall) else json_result
+
+
 def _get_status(digest: bool) -> Outgoing:
     return Outgoing(method="GET", path="/v1/status?digest=1" if digest else "/v1/status")
 
 
-def get_of(key: str, consistency: Consistency) -> Outgoing:
+def get_of(key: str, consistency: AnyReadPolicy) -> Outgoing:
     return json_post("/v1/read", {"get": {"key": key}, "consistency": consistency})
 
 
@@ -484,15 +534,8 @@ def _kv_write(command: Put | Delete | CompareAndSet) -> Outgoing:
 
 
 def write_result(data: Any) -> WriteResult:
-    return _result_as(data, WriteResult)
+    return kv_result(data, WriteResult)
 
 
 def write_results(data: Any) -> list[WriteResult]:
-    return _result_as(data, list[WriteResult])
-
-
-def _result_as(data: Any, into: type[T]) -> T:
-    try:
-        return msgspec.convert(data, into, strict=True)
-    except msgspec.ValidationError as error:
-        raise OutcomeUnknown(f"the change happened, but its result cannot be read: {error}") from error
+    return kv_result(data, list[WriteResult])

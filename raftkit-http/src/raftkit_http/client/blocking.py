@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 from weakref import finalize
 
-from raftkit_core.admin.client import LINES_SHOWN, SESSIONS_SHOWN, Consistency
-from raftkit_core.admin.status import NodeStatus, PlacesStatus, SessionsStatus
-from raftkit_core.config import AnyReadPolicy, ReadPolicy
-from raftkit_core.errors import ConfigError, OutcomeUnknown, RaftError
-from raftkit_core.locks.blocking import SyncLockClient, close_locks
+from raftkit_core.client.blocking import BlockingSession, SyncCalls, blocking
+from raftkit_core.config import AnyReadPolicy
+from raftkit_core.errors import ConfigError, OutcomeUnknown
+from raftkit_core.locks.blocking import close_locks
 from raftkit_core.locks.client import SESSION_SECONDS
-from raftkit_core.sessions.client import WRITE_TIMEOUT
-from raftkit_core.types.kv import Get, KeyList, KeyValue, KvCommand, KvEvent, ListKeys, WriteResult
+from raftkit_core.types.kv import Get, KeyList, KeyValue, KvEvent, ListKeys
 from raftkit_core.types.session import DEFAULT_TTL_MS
 from raftkit_core.util.forks import close_in_children
 from raftkit_core.util.loop_thread import BlockingIterator, LoopEnded, LoopThread
@@ -54,7 +52,7 @@ class _Connection:
         self.thread.stop_after(self.client.__aexit__())
 
 
-class SyncClient(SyncLockClient):
+class SyncClient(SyncCalls):
     """A blocking :class:`Client`. Its event loop runs in a thread of its own. Thread-safe.
 
     The first call connects it, anew in each forked process, so that it can be a global of a module:
@@ -145,7 +143,7 @@ class SyncClient(SyncLockClient):
         with _closing_named():
             return connection.thread.run(call(connection.client))
 
-    def _iterated(self, call: Callable[[Client], AsyncIterator[T]]) -> Iterator[T]:
+    def _iterated(self, call: Callable[[Client], AsyncIterator[T]]) -> Generator[T, None, None]:
         return BlockingIterator(self._running, call)
 
     @contextmanager
@@ -156,149 +154,85 @@ class SyncClient(SyncLockClient):
 
     # --- the calls --------------------------------------------------------------------------------------------------
 
-    def status(self, *, digest: bool = False) -> NodeStatus:
-        return self._run(lambda client: client.status(digest=digest))
+    if TYPE_CHECKING:  # blocking() cannot carry overloads
 
-    def list_places(self, prefix: str = "", *, limit: int = LINES_SHOWN, address: str | None = None) -> PlacesStatus:
-        """See :meth:`Client.list_places`."""
-        return self._run(lambda client: client.list_places(prefix, limit=limit, address=address))
+        @overload
+        def read(
+            self,
+            query: Get,
+            consistency: AnyReadPolicy | None = ...,
+            *,
+            policy: AnyReadPolicy | None = ...,
+            timeout: float | None = ...,
+        ) -> KeyValue | None: ...
+        @overload
+        def read(
+            self,
+            query: ListKeys,
+            consistency: AnyReadPolicy | None = ...,
+            *,
+            policy: AnyReadPolicy | None = ...,
+            timeout: float | None = ...,
+        ) -> list[KeyValue]: ...
+        @overload
+        def read(
+            self,
+            query: Any,
+            consistency: AnyReadPolicy | None = ...,
+            *,
+            policy: AnyReadPolicy | None = ...,
+            timeout: float | None = ...,
+        ) -> Any: ...
+        def read(self, *args: Any, **options: Any) -> Any: ...
 
-    def list_sessions(self, *, after: int = 0, limit: int = SESSIONS_SHOWN) -> SessionsStatus:
-        """See :meth:`Client.list_sessions`."""
-        return self._run(lambda client: client.list_sessions(after=after, limit=limit))
+    else:
+        read = blocking(Client.read)
 
-    def evict_session(self, session: int) -> float:
-        """See :meth:`Client.evict_session`."""
-        return self._run(lambda client: client.evict_session(session))
+    write = blocking(Client.write)
+    write_many = blocking(Client.write_many)
+    kv_get = blocking(Client.kv_get)
+    kv_list = blocking(Client.kv_list)
+    status = blocking(Client.status)
+    survey = blocking(Client.survey)
+    list_places = blocking(Client.list_places)
+    list_sessions = blocking(Client.list_sessions)
+    evict_session = blocking(Client.evict_session)
+    initialize = blocking(Client.initialize)
+    transfer_leader = blocking(Client.transfer_leader)
 
-    def write(self, command: Any, *, timeout: float | None = None) -> Any:
-        """See :meth:`Client.write`."""
-        return self._run(lambda client: client.write(command, timeout=timeout))
-
-    def write_many(self, commands: Sequence[Any]) -> list[Any | RaftError]:
-        """Write all at once. Returns the result or the error of each, in order."""
-        return self._run(lambda client: client.write_many(commands))
-
-    @overload
-    def read(self, query: Get, consistency: AnyReadPolicy = ..., *, timeout: float | None = ...) -> KeyValue | None: ...
-    @overload
-    def read(
-        self, query: ListKeys, consistency: AnyReadPolicy = ..., *, timeout: float | None = ...
-    ) -> list[KeyValue]: ...
-    @overload
-    def read(self, query: Any, consistency: AnyReadPolicy = ..., *, timeout: float | None = ...) -> Any: ...
-    def read(
-        self, query: Any, consistency: AnyReadPolicy = ReadPolicy.READ_INDEX, *, timeout: float | None = None
-    ) -> Any:
-        """See :meth:`Client.read`."""
-        return self._run(lambda client: client.read(query, consistency, timeout=timeout))
-
-    def kv_get(self, key: str, *, consistency: Consistency = "linearizable") -> KeyValue | None:
-        return self._run(lambda client: client.kv_get(key, consistency=consistency))
-
-    def kv_list(
-        self,
-        prefix: str = "",
-        *,
-        limit: int = 1000,
-        after: str | None = None,
-        consistency: Consistency = "linearizable",
-    ) -> KeyList:
-        return self._run(lambda client: client.kv_list(prefix, limit=limit, after=after, consistency=consistency))
-
-    def kv_put(self, key: str, value: bytes, *, if_revision: int | None = None) -> WriteResult:
-        return self._run(lambda client: client.kv_put(key, value, if_revision=if_revision))
-
-    def kv_delete(self, key: str, *, if_revision: int | None = None) -> WriteResult:
-        return self._run(lambda client: client.kv_delete(key, if_revision=if_revision))
-
-    def kv_cas(self, key: str, expected: bytes | None, value: bytes) -> WriteResult:
-        return self._run(lambda client: client.kv_cas(key, expected, value))
-
-    def kv_transaction(self, commands: Sequence[KvCommand]) -> list[WriteResult]:
-        """See :meth:`Client.kv_transaction`."""
-        return self._run(lambda client: client.kv_transaction(commands))
-
-    def watch(self, prefix: str = "", *, from_revision: int | None = None) -> Iterator[KvEvent]:
+    def watch(self, prefix: str = "", from_revision: int | None = None) -> Generator[KvEvent, None, None]:
         """See :meth:`Client.watch`."""
-        return self._iterated(lambda client: client.watch(prefix, from_revision=from_revision))
+        return self._iterated(lambda client: client.watch(prefix, from_revision))
 
-    def list_and_watch(self, prefix: str = "") -> tuple[KeyList, Iterator[KvEvent]]:
+    def list_and_watch(self, prefix: str = "") -> tuple[KeyList, Generator[KvEvent, None, None]]:
         """See :meth:`Client.list_and_watch`."""
         keys = self.kv_list(prefix, limit=sys.maxsize)
         return keys, self.watch(prefix, from_revision=keys.revision + 1)
 
-    def watch_query(self, query: Any, consistency: AnyReadPolicy = ReadPolicy.READ_INDEX) -> Iterator[Any]:
+    def watch_query(
+        self, query: Any, consistency: AnyReadPolicy | None = None, *, policy: AnyReadPolicy | None = None
+    ) -> Generator[Any, None, None]:
         """See :meth:`Client.watch_query`."""
-        return self._iterated(lambda client: client.watch_query(query, consistency))
+        return self._iterated(lambda client: client.watch_query(query, consistency, policy=policy))
 
-    def open_session(self, ttl: float = DEFAULT_TTL_MS / 1000) -> SyncSession:
+    def open_session(self, ttl: float = DEFAULT_TTL_MS / 1000, *, timeout: float | None = None) -> SyncSession:
         """See :meth:`Client.open_session`. Close it, or use ``with``. A forked process needs a session of its own."""
 
         connection = self._connect()
 
         async def opened() -> HttpSession:
-            return await connection.client.open_session(ttl)
+            return await connection.client.open_session(ttl, timeout=timeout)
 
         with _closing_named():
             return SyncSession(self, connection.thread, connection.thread.run(opened()))
 
 
-class SyncSession:
+class SyncSession(BlockingSession):
     """A blocking :class:`HttpSession`. The client's thread keeps it alive."""
 
-    def __init__(self, client: SyncClient, thread: LoopThread, session: HttpSession) -> None:
-        self._client = client  # which would close its connection if nothing else used it
-        self._thread = thread
-        self._session = session
-
-    def _run(self, call: Coroutine[Any, Any, T]) -> T:
+    def _run(self, call: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
         with _closing_named():
-            return self._thread.run(call)
-
-    def __enter__(self) -> SyncSession:
-        return self
-
-    def __exit__(self, *exc_info: object) -> None:
-        self.close()
-
-    @property
-    def token(self) -> str:
-        return self._session.ref.token
-
-    @property
-    def seconds_left(self) -> float:
-        """See :attr:`ClientSession.seconds_left`."""
-        return self._session.seconds_left
-
-    @property
-    def is_valid(self) -> bool:
-        return self._session.is_valid
-
-    @property
-    def is_expired(self) -> bool:
-        return self._session.is_expired
-
-    def write(self, command: Any, *, timeout: float = WRITE_TIMEOUT) -> Any:
-        """See :meth:`ClientSession.write`."""
-        return self._run(self._session.write(command, timeout=timeout))
-
-    def kv_put(self, key: str, value: bytes, *, if_revision: int | None = None) -> WriteResult:
-        return self._run(self._session.kv_put(key, value, if_revision=if_revision))
-
-    def kv_delete(self, key: str, *, if_revision: int | None = None) -> WriteResult:
-        return self._run(self._session.kv_delete(key, if_revision=if_revision))
-
-    def kv_cas(self, key: str, expected: bytes | None, value: bytes) -> WriteResult:
-        return self._run(self._session.kv_cas(key, expected, value))
-
-    def kv_transaction(self, commands: Sequence[KvCommand]) -> list[WriteResult]:
-        return self._run(self._session.kv_transaction(commands))
-
-    def close(self) -> None:
-        if not self._session.is_closed:
-            with suppress(LoopEnded):  # in a forked process; the session goes on in its own
-                self._thread.run(self._session.close())
+            return super()._run(call)
 
 
 @contextmanager

@@ -19,6 +19,7 @@ import msgspec
 
 from raftkit_core.errors import ConfigError, ErrorInfo, RaftError, from_info
 from raftkit_http.protocol.certificates import why_refused
+from raftkit_http.protocol.results import MSGPACK, RESULTS_HEADER
 from raftkit_http.protocol.schema import FAILOVER_HEADER, GROUP_HEADER, JSON_TYPE
 
 T = TypeVar("T")
@@ -156,7 +157,7 @@ def make_session(
     token: str | None, tls: ssl.SSLContext | None = None, *, group: str | None = None
 ) -> aiohttp.ClientSession:
     """An HTTP session without cookies, decompression, or proxies from the environment. The caller must close it."""
-    headers = {"Accept": JSON_TYPE, "Accept-Encoding": "identity", FAILOVER_HEADER: "1"}
+    headers = {"Accept": JSON_TYPE, "Accept-Encoding": "identity", FAILOVER_HEADER: "1", RESULTS_HEADER: MSGPACK}
     if token is not None:
         headers["Authorization"] = f"Bearer {token}"
     if group is not None:

@@ -9,25 +9,24 @@ from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import quote
 
+import msgspec
 from msgspec.structs import replace
 
-from raftkit_core.admin.client import Consistency
+from raftkit_core.client.calls import WriteCalls
 from raftkit_core.clock import SystemClock
-from raftkit_core.config import ReadPolicy
+from raftkit_core.config import AnyReadPolicy, ReadPolicy
 from raftkit_core.errors import BadRequest, RaftError
 from raftkit_core.locks.client import SESSION_SECONDS, LockKeeper, check_lock_ttl
 from raftkit_core.replicated.schema import MethodCall, encode_call
-from raftkit_core.sessions.client import ClientSession, OpeningSession, this_process
+from raftkit_core.sessions.client import WRITE_TIMEOUT, ClientSession, OpeningSession, this_process
 from raftkit_core.sessions.retry import Attempts
 from raftkit_core.types.kv import (
     MAX_KEY_BYTES,
     CompareAndSet,
     Delete,
     KeyValue,
-    KvCommand,
     Put,
     Transaction,
-    WriteResult,
 )
 from raftkit_core.types.locks import Enter, Entered
 from raftkit_core.types.session import DEFAULT_TTL_MS, MAX_TTL_MS, SessionRef, SessionSerial
@@ -36,8 +35,6 @@ from raftkit_http.client.base import (
     HttpClusterClient,
     json_post,
     kv_codec,
-    write_result,
-    write_results,
 )
 from raftkit_http.client.exchange import Answer, Outgoing, Post, QueueTimeout, exchange
 from raftkit_http.client.locks import Ask, HttpLockCalls, enter_request, older_nodes_named
@@ -45,6 +42,7 @@ from raftkit_http.client.queue import Kind
 from raftkit_http.client.retry import Attempt, Send, crowded
 from raftkit_http.client.transport import SEEK_WRITES, DataPath
 from raftkit_http.protocol.lock_schema import EnteredAnswer
+from raftkit_http.protocol.results import exact_result
 from raftkit_http.protocol.schema import (
     OWNER_HEADER,
     KeyValueAnswer,
@@ -119,28 +117,29 @@ class Client(HttpClusterClient):
 
     # --- writes -----------------------------------------------------------------------------------------------------
 
-    async def write(self, command: Any, *, timeout: float | None = None) -> Any:
-        """Write a kv command, JSON-like data that the machine's codec can read, or a command its codec has encoded.
+    def _untyped_result(self, command: Any, response: WriteAnswer) -> Any:
+        if isinstance(command, bytes) and response.result_b64 is not msgspec.UNSET:
+            # Unlike JSON, a WebSocket keeps NaN and integer keys
+            return msgspec.to_builtins(exact_result(response))
+        return super()._untyped_result(command, response)
 
-        Raises: OutcomeUnknown if it was sent and its answer was lost. After any other error it had no effect.
-        """
+    async def _write(self, command: Any, timeout: float | None) -> WriteAnswer:
         encoded = _encoded(command)
         if encoded is None:
-            return await super().write(command, timeout=timeout)
+            return await super()._write(command, timeout)
         data = self._data()
 
         def send(endpoint: str, timeout: float, patience: float) -> Awaitable[Answer[WriteAnswer]]:
             return data.write(endpoint, encoded, None, timeout, patience)
 
-        whole = self._timeout if timeout is None else timeout
-        return (await self._in_turn("writes", send, whole, changes=True)).result
+        return await self._in_turn("writes", send, timeout, changes=True)
 
-    async def write_many(self, commands: Sequence[Any]) -> list[Any | RaftError]:
+    async def write_many(self, commands: Sequence[Any], *, timeout: float | None = None) -> list[Any | RaftError]:
         """Write all at once. Returns the result or the error of each, in order."""
 
         async def outcome(command: Any) -> Any | RaftError:
             try:
-                return await self.write(command)
+                return await self.write(command, timeout=timeout)
             except RaftError as error:
                 return error
 
@@ -148,30 +147,36 @@ class Client(HttpClusterClient):
 
     # --- reads ------------------------------------------------------------------------------------------------------
 
-    async def kv_get(self, key: str, *, consistency: Consistency = "linearizable") -> KeyValue | None:
-        """Concurrent reads are sent together, and confirmed by one round to the quorum."""
-        if consistency not in CONSISTENCIES or not _is_name(key):
-            return await super().kv_get(key, consistency=consistency)
+    async def kv_get(
+        self, key: str, *, consistency: AnyReadPolicy = ReadPolicy.READ_INDEX, timeout: float | None = None
+    ) -> KeyValue | None:
+        """A key with its value and revision; None if it does not exist. Concurrent reads are sent together, and
+        confirmed by one round trip to a quorum."""
+        name = consistency.value if isinstance(consistency, ReadPolicy) else consistency
+        if name not in CONSISTENCIES or not _is_name(key):
+            return await super().kv_get(key, consistency=name, timeout=timeout)
         data = self._data()
 
         def send(endpoint: str, timeout: float, patience: float) -> Awaitable[Answer[KeyValueAnswer]]:
-            return data.read(endpoint, key, consistency, timeout, patience)
+            return data.read(endpoint, key, name, timeout, patience)
 
-        answer = await self._in_turn("reads", send, self._timeout)
+        answer = await self._in_turn("reads", send, timeout)
         return None if answer.item is None else answer.item.to_key_value()
 
     # --- sessions ---------------------------------------------------------------------------------------------------
 
-    def open_session(self, ttl: float = DEFAULT_TTL_MS / 1000) -> OpeningSession[HttpSession]:
+    def open_session(
+        self, ttl: float = DEFAULT_TTL_MS / 1000, *, timeout: float | None = None
+    ) -> OpeningSession[HttpSession]:
         """A session that lasts until it is closed, or ``ttl`` seconds after its last keep-alive.
 
         ``async with client.open_session() as session``; or await it, and close it yourself.
 
         Raises: TooManySessions, BadRequest.
         """
-        return OpeningSession(lambda: self._open_session(ttl))
+        return OpeningSession(lambda: self._open_session(ttl, timeout))
 
-    async def _open_session(self, ttl: float) -> HttpSession:
+    async def _open_session(self, ttl: float, timeout: float | None = None) -> HttpSession:
         owner, http, sent_at = this_process(), self._http(), 0.0
         outgoing = json_post("/v1/sessions", {"ttl_ms": round(ttl * 1000), "nonce": secrets.token_hex(16)})
         outgoing = replace(outgoing, headers={OWNER_HEADER: f"{owner.pid}@{quote(owner.host)}"})
@@ -181,7 +186,7 @@ class Client(HttpClusterClient):
             sent_at = SystemClock().monotonic()  # the time at a silent node does not count: each attempt renews
             return exchange(http, endpoint, outgoing, SessionAnswer, timeout, patience)
 
-        opened = await Attempt(self._endpoints, self._timeout).run(send)
+        opened = await Attempt(self._endpoints, self._timeout if timeout is None else timeout).run(send)
         return HttpSession(self, opened, sent_at)
 
     async def _open_for_locks(self, ttl: float) -> HttpSession:
@@ -221,7 +226,7 @@ class Client(HttpClusterClient):
             answer = await Attempt(self._endpoints, timeout, again=attempts).run(send)
         return Entered(answer.token, answer.slot)
 
-    async def _write_once(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> Any:
+    async def _write_once(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> WriteAnswer:
         if isinstance(command, Transaction):
             return await self._transact(self._write_once(kv_codec.encode_command(command), once, timeout))
         data, http = self._data(), self._http()
@@ -241,13 +246,14 @@ class Client(HttpClusterClient):
 
         first = once()
         attempts = Attempts(f"write {first.serial} of the session {first.session.id}")
-        return (await self._in_turn("writes", send, timeout, again=attempts)).result
+        return await self._in_turn("writes", send, timeout, again=attempts)
 
     async def _in_turn(
-        self, kind: Kind, send: Send[T], timeout: float, *, changes: bool = False, again: Attempts | None = None
+        self, kind: Kind, send: Send[T], timeout: float | None, *, changes: bool = False, again: Attempts | None = None
     ) -> T:
         """Ask nodes as soon as this client has not too much under way. Raises: Overloaded."""
         turns, now = self._data().turns[kind], asyncio.get_running_loop().time
+        timeout = self._timeout if timeout is None else timeout
         until = now() + timeout
         try:
             await turns.take(timeout)
@@ -259,7 +265,7 @@ class Client(HttpClusterClient):
             turns.pass_on()
 
 
-class HttpSession(ClientSession):
+class HttpSession(WriteCalls, ClientSession):
     """A session of a :class:`Client`. Each of its writes has one effect, even if it is sent more than once."""
 
     def __init__(self, client: Client, opened: SessionAnswer, sent_at: float) -> None:
@@ -282,17 +288,14 @@ class HttpSession(ClientSession):
         held.add(self)
         self._keeping.add_done_callback(lambda _: held.discard(self))
 
-    async def kv_put(self, key: str, value: bytes, *, if_revision: int | None = None) -> WriteResult:
-        return write_result(await self.write(Put(key, value, if_revision)))
+    async def write(
+        self, command: Any, *, timeout: float = WRITE_TIMEOUT, on_serial: Callable[[int], None] | None = None
+    ) -> Any:
+        done = await super().write(command, timeout=timeout, on_serial=on_serial)
+        return self._client._untyped_result(command, done) if isinstance(done, WriteAnswer) else done
 
-    async def kv_delete(self, key: str, *, if_revision: int | None = None) -> WriteResult:
-        return write_result(await self.write(Delete(key, if_revision)))
-
-    async def kv_cas(self, key: str, expected: bytes | None, value: bytes) -> WriteResult:
-        return write_result(await self.write(CompareAndSet(key, expected, value)))
-
-    async def kv_transaction(self, commands: Sequence[KvCommand]) -> list[WriteResult]:
-        return write_results(await self.write(Transaction(commands)))
+    async def _execute(self, command: Any, timeout: float | None) -> Any:
+        return exact_result(await super().write(command, timeout=WRITE_TIMEOUT if timeout is None else timeout))
 
     async def _send_keep_alive(self, timeout: float) -> None:
         outgoing = Post.of("/v1/sessions/keep-alive", {"session": self.ref.token})

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncGenerator, Iterator, Mapping
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from contextlib import aclosing
 from typing import Any
 
@@ -27,10 +27,10 @@ from raftkit_core.errors import (
     from_info,
 )
 from raftkit_core.types.kv import MAX_TRANSACTION_COMMANDS, KvEvent
-from raftkit_core.types.response import QueryAnswer
 from raftkit_http.client.endpoints import Endpoints
 from raftkit_http.client.exchange import CONNECT_SECONDS, MAX_ANSWER_BYTES, Lost, answer_of, reason_of
-from raftkit_http.protocol.schema import PROGRESS_HEADER, KvEventBody, Revision
+from raftkit_http.protocol.results import json_result
+from raftkit_http.protocol.schema import PROGRESS_HEADER, KvEventBody, QueryEventBody, Revision
 
 SILENCE_SECONDS = 35.0
 """Leave a node that has sent nothing for this long, or for ``SILENT_INTERVALS`` of the interval that it announces."""
@@ -76,7 +76,7 @@ class SseDecoder:
             raise Lost(f"an event is larger than {MAX_ANSWER_BYTES} bytes")
 
 
-def read_event(name: str, payload: bytes) -> KvEvent | QueryAnswer | Progress | RaftError | None:
+def read_event(name: str, payload: bytes) -> KvEvent | QueryEventBody | Progress | RaftError | None:
     """Decode an event: a change, the progress, or the error that ends the stream; None if its kind is unknown.
 
     Raises: Lost if it cannot be decoded.
@@ -85,7 +85,7 @@ def read_event(name: str, payload: bytes) -> KvEvent | QueryAnswer | Progress | 
         if name in ("put", "delete"):
             return msgspec.json.decode(payload, type=KvEventBody).to_event()
         if name == "answer":
-            return msgspec.json.decode(payload, type=QueryAnswer)
+            return msgspec.json.decode(payload, type=QueryEventBody)
         if name == "progress":
             return msgspec.json.decode(payload, type=Progress)
         return from_info(msgspec.json.decode(payload, type=ErrorInfo)) if name == "end" else None
@@ -126,19 +126,24 @@ class Follower:
         self._now = asyncio.get_running_loop().time
         self._answered_at = self._now()
         self._reasons: dict[str, str] = {}
-        self._result: Any = msgspec.UNSET
+        self._last_result: Any = msgspec.UNSET
+        self._last_encoded: bytes | msgspec.UnsetType = msgspec.UNSET
 
-    async def results(self) -> AsyncGenerator[list[Any], None]:
-        """As :meth:`batches`, for a query: each result that differs from the last."""
+    async def results(self, decode: Callable[[QueryEventBody], Any] = json_result) -> AsyncGenerator[list[Any], None]:
+        """As :meth:`batches`, for a query: each result that differs from the last. After a failover the new node
+        first sends the current result again."""
         async with aclosing(self.batches()) as batches:
             async for batch in batches:
-                for answer in batch:
-                    if answer.result != self._result:  # another node answers first with what was seen already
-                        self._result = answer.result
-                        yield [answer.result]
+                for event in batch:
+                    if event.result_b64 and event.result_b64 == self._last_encoded:  # NaN is not equal to itself
+                        continue
+                    result, self._last_encoded = decode(event), event.result_b64
+                    if result != self._last_result:
+                        self._last_result = result
+                        yield [result]
 
     async def batches(self) -> AsyncGenerator[list[Any], None]:
-        """Events that arrived together. Each is a KvEvent, or a QueryAnswer if ``params`` has a query. After an
+        """Events that arrived together. Each is a KvEvent, or a QueryEventBody if ``params`` has a query. After an
         error, another call continues after the last event.
 
         Raises: Compacted; Unreachable after ``timeout`` seconds without an answer; errors that a retry cannot help.
@@ -179,7 +184,7 @@ class Follower:
             await asyncio.sleep(delay * (0.5 + random.random() / 2))
             delay = min(delay * 2, BACKOFF_SECONDS_MAX)
 
-    async def _stream(self, endpoint: str, seconds: float) -> AsyncGenerator[list[KvEvent | QueryAnswer], None]:
+    async def _stream(self, endpoint: str, seconds: float) -> AsyncGenerator[list[KvEvent | QueryEventBody], None]:
         """The changes that ``endpoint`` sends. Raises: Lost, also if it does not begin to answer within ``seconds``;
         the error that it answers."""
         if self._session.closed:
@@ -218,7 +223,7 @@ class Follower:
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise Lost(reason_of(error)) from error
 
-    def _take(self, endpoint: str, name: str, payload: bytes) -> list[KvEvent | QueryAnswer]:
+    def _take(self, endpoint: str, name: str, payload: bytes) -> list[KvEvent | QueryEventBody]:
         """Handle an event. Returns the changes that it completes. Raises: Lost if it is invalid; the error of an
         ``end`` event."""
         said = read_event(name, payload)

@@ -255,11 +255,13 @@ class ListAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WriteAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """``result`` is what the state machine said, as JSON-like data."""
+    """``result`` is the state machine's result as JSON-like data. With the header ``Raftkit-Results: msgpack`` it may
+    come as MessagePack in ``result_b64`` instead."""
 
     log_index: int
     term: int
     result: Any = None
+    result_b64: bytes | UnsetType = UNSET
 
 
 class TransactionAnswer(WriteAnswer, frozen=True, kw_only=True):
@@ -269,9 +271,18 @@ class TransactionAnswer(WriteAnswer, frozen=True, kw_only=True):
 
 
 class QueryResult(msgspec.Struct, frozen=True, kw_only=True):
-    """``result`` is what the state machine answered, as JSON-like data."""
+    """The result of a query; the fields are those of a write's result."""
 
     result: Any = None
+    result_b64: bytes | UnsetType = UNSET
+
+
+class QueryEventBody(msgspec.Struct, frozen=True, kw_only=True):
+    """A result of a watched query. It holds up to the log index ``revision``."""
+
+    revision: int
+    result: Any = None
+    result_b64: bytes | UnsetType = UNSET
 
 
 class OpenSessionRequest(Request):

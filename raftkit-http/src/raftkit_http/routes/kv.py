@@ -18,6 +18,7 @@ from raftkit_http.api.decode import ANY_REVISION, AnyRevision, decode_json, key_
 from raftkit_http.api.envelope import success
 from raftkit_http.api.middleware import Call
 from raftkit_http.protocol.printable import quoted
+from raftkit_http.protocol.results import not_json
 from raftkit_http.protocol.schema import (
     JSON_TYPE,
     MAX_LIST_BYTES,
@@ -57,7 +58,11 @@ async def list_keys(call: Call) -> web.Response:
 
 async def post_read(call: Call) -> web.Response:
     body = await call.json(ReadRequest)
-    return success(call.request, *await answer_read(call, body))
+    schema, data = await answer_read(call, body)
+    try:
+        return success(call.request, schema, data)
+    except TypeError as error:
+        raise not_json(error) from error
 
 
 async def answer_read(call: Call, body: ReadRequest) -> tuple[str, Any]:

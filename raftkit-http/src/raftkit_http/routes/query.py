@@ -11,6 +11,7 @@ from raftkit_core.errors import BadCommand, BadRequest
 from raftkit_core.types.kv import KV_MACHINE
 from raftkit_http.api.middleware import Call
 from raftkit_http.protocol.printable import clean
+from raftkit_http.protocol.results import accepts_msgpack, result_fields
 from raftkit_http.protocol.schema import QueryResult
 
 if TYPE_CHECKING:
@@ -37,4 +38,4 @@ async def ask(call: Call, query: Any, policy: ReadPolicy) -> QueryResult:
     """Raises: as ``Raft.read``."""
     call.require_response_budget()
     found = await call.raft.read(query, policy, timeout=call.remaining)
-    return QueryResult(result=msgspec.to_builtins(found))
+    return QueryResult(**result_fields(found, accepts_msgpack(call.request.headers)))

@@ -41,7 +41,8 @@ from raftkit_http.api.middleware import Call
 from raftkit_http.api.redact import info_for
 from raftkit_http.protocol.frames import abort
 from raftkit_http.protocol.printable import quoted
-from raftkit_http.protocol.schema import MAX_SAFE_INT, PROGRESS_HEADER, KvEventBody
+from raftkit_http.protocol.results import accepts_msgpack, not_json, result_fields
+from raftkit_http.protocol.schema import MAX_SAFE_INT, PROGRESS_HEADER, KvEventBody, QueryEventBody
 from raftkit_http.routes.query import query_of
 from raftkit_http.routes.write import require_kv
 
@@ -179,7 +180,7 @@ class WatchStream:
         self._sent = events[-1].revision
         for event in events:
             if isinstance(event, QueryAnswer):
-                pending += _frame("answer", event, event.revision)
+                pending += self._result_frame(event)
             elif event.more and self._is_older_client:
                 await self._send(bytes(pending))
                 raise BadRequest(
@@ -194,6 +195,14 @@ class WatchStream:
                 pending.clear()
         if pending:
             await self._send(bytes(pending))
+
+    def _result_frame(self, event: QueryAnswer) -> bytes:
+        """Raises: RaftError if the client takes only JSON, and JSON cannot hold the result."""
+        try:
+            fields = result_fields(event.result, accepts_msgpack(self._call.request.headers))
+            return _frame("answer", QueryEventBody(revision=event.revision, **fields), event.revision)
+        except TypeError as error:
+            raise not_json(error) from error
 
     def _progress(self) -> bytes:
         position = self._sent = self._watch.position

@@ -15,6 +15,7 @@ from raftkit_http.api.decode import check_depth, decode_json, one_header, requir
 from raftkit_http.api.envelope import success
 from raftkit_http.api.middleware import Call
 from raftkit_http.protocol.printable import clean, quoted
+from raftkit_http.protocol.results import accepts_msgpack, not_json, result_fields
 from raftkit_http.protocol.schema import (
     COMMANDS,
     JSON_TYPE,
@@ -46,7 +47,11 @@ async def post_write(call: Call) -> web.Response:
         request = decode_json(body, WriteRequest)
         command = command_of_json(call.raft, request)
         once = once_of_body(request, once)
-    return success(call.request, "write", await propose(call, command, once))
+    written = await propose(call, command, once)
+    try:
+        return success(call.request, "write", written)
+    except TypeError as error:
+        raise not_json(error, is_write=True) from error
 
 
 def command_of_bytes(raft: Raft, body: bytes) -> Any:
@@ -158,13 +163,19 @@ async def propose(call: Call, command: Any, once: SessionSerial | None = None) -
     """Write a command. Raises: as ``Raft.write``, and the error if the state machine refuses the command."""
     if call.body_bytes + len(call.request.rel_url.raw_path) + OVERHEAD_BYTES > call.raft.config.max_entry_bytes:
         check_size(call.raft, call.raft.machine.codec.encode_command(command))
-    return answer_of(await call.write(lambda: measured(call, command, once)))
+    return answer_of(await call.write(lambda: measured(call, command, once)), _as_msgpack(call))
 
 
-def answer_of(outcome: ClientWriteResponse) -> WriteAnswer:
-    return WriteAnswer(
-        log_index=outcome.log_id.index, term=outcome.log_id.term, result=msgspec.to_builtins(outcome.data)
-    )
+def answer_of(outcome: ClientWriteResponse, as_msgpack: bool = False) -> WriteAnswer:
+    log_id = outcome.log_id
+    if as_msgpack:
+        return WriteAnswer(log_index=log_id.index, term=log_id.term, **result_fields(outcome.data, True))
+    return WriteAnswer(log_index=log_id.index, term=log_id.term, result=msgspec.to_builtins(outcome.data))
+
+
+def _as_msgpack(call: Call) -> bool:
+    """Whether to send results as MessagePack. Those of ``kv`` are the same in JSON."""
+    return call.raft.machine.name != KV_MACHINE and accepts_msgpack(call.request.headers)
 
 
 async def propose_many(
@@ -175,6 +186,7 @@ async def propose_many(
     started = clock()
     outcomes = await call.write(lambda: call.raft.write_many(commands, serials, timeout=call.remaining))
     seconds = clock() - started
+    as_msgpack = _as_msgpack(call)
     answers: list[WriteAnswer | RaftError] = []
     for outcome in outcomes:
         refusal = outcome if isinstance(outcome, RaftError) else outcome.data
@@ -184,7 +196,7 @@ async def propose_many(
         else:
             assert not isinstance(outcome, RaftError), "told apart above"
             metrics.proposal(seconds)
-            answers.append(answer_of(outcome))
+            answers.append(answer_of(outcome, as_msgpack))
     return answers
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from functools import wraps
 from typing import Any
 
-from raftkit_core.config import AnyReadPolicy, Config, ReadPolicy
+from raftkit_core.config import AnyReadPolicy, Config, chosen_policy
 from raftkit_core.errors import LogReversion
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.replicated.machine import MachineChoice, machine_maker
@@ -161,14 +161,15 @@ class Simulation(SimCluster):
     async def read(
         self,
         fn_or_query: Any,
-        policy: AnyReadPolicy = ReadPolicy.READ_INDEX,
+        policy: AnyReadPolicy | None = None,
         *,
+        consistency: AnyReadPolicy | None = None,
         node: NodeId | None = None,
         timeout: float = 5.0,
     ) -> Any:
         """A read at ``node``, by default the leader. Raises: RaftError."""
         asked = await self.leader() if node is None else node
-        return await self.raft(asked).read(fn_or_query, policy, timeout=timeout)
+        return await self.raft(asked).read(fn_or_query, chosen_policy(consistency, policy), timeout=timeout)
 
     async def disturb(self, seconds: float, *, profile: str = "swarm") -> None:
         """Random faults for ``seconds``, as in ``raftkit sim``. Afterwards everything is repaired, and nodes that lost

@@ -1,0 +1,136 @@
+"""Blocking forms of the calls of nodes, clients and sessions. Each runs the asynchronous call in a loop thread."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+
+from raftkit_core.client.calls import ClusterAdmin, ReadCalls, WriteCalls
+from raftkit_core.locks.blocking import SyncLockClient
+from raftkit_core.sessions.client import WRITE_TIMEOUT, ClientSession
+from raftkit_core.util.loop_thread import LoopEnded, LoopThread
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Blocking:
+    """Base class of the blocking wrappers of asynchronous objects."""
+
+    def _run(self, call: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
+        """Run ``call(wrapped)`` in the event loop of the wrapped object, and wait for its result."""
+        raise NotImplementedError
+
+
+def blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Blocking, P], T]:
+    """Make a blocking method with the signature of ``method``. It calls the wrapped object's method of that name."""
+    name = method.__name__
+
+    @functools.wraps(method)
+    def call(self: Blocking, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        result: T = self._run(lambda wrapped: getattr(wrapped, name)(*args, **kwargs))
+        return result
+
+    return call
+
+
+class SyncWriteCalls(Blocking):
+    """The writes of blocking nodes, clients and sessions."""
+
+    execute = blocking(WriteCalls.execute)
+    kv_put = blocking(WriteCalls.kv_put)
+    kv_delete = blocking(WriteCalls.kv_delete)
+    kv_cas = blocking(WriteCalls.kv_cas)
+    kv_transaction = blocking(WriteCalls.kv_transaction)
+
+
+class SyncCalls(SyncWriteCalls, SyncLockClient):
+    """The calls that ``SyncRaft`` and ``SyncClient`` share."""
+
+    query = blocking(ReadCalls.query)
+
+    @property
+    def admin(self) -> SyncAdmin:
+        """Changes of the leader and the members, from any node."""
+        return SyncAdmin(self)
+
+
+class SyncAdmin(Blocking):
+    """A blocking :class:`ClusterAdmin`."""
+
+    def __init__(self, owner: Blocking) -> None:
+        self._owner = owner
+
+    def _run(self, call: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
+        return self._owner._run(lambda wrapped: call(wrapped.admin))
+
+    transfer_leader = blocking(ClusterAdmin.transfer_leader)
+    add_learner = blocking(ClusterAdmin.add_learner)
+    change_membership = blocking(ClusterAdmin.change_membership)
+    remove_nodes = blocking(ClusterAdmin.remove_nodes)
+
+
+class BlockingSession(SyncWriteCalls):
+    """A blocking session. The thread of its node or client keeps it alive; ``with`` closes it."""
+
+    def __init__(self, owner: Blocking, thread: LoopThread, session: ClientSession) -> None:
+        self._owner = owner  # a client closes its connection once nothing refers to it
+        self._thread = thread
+        self._session = session
+        self.ref = session.ref
+        self.id = session.id
+        self.ttl = session.ttl
+        """Time to live, in seconds."""
+
+    def _run(self, call: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
+        return self._thread.run(call(self._session))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.close()
+
+    @property
+    def token(self) -> str:
+        """The name of the session in the HTTP API."""
+        return self._session.token
+
+    @property
+    def seconds_left(self) -> float:
+        """For how long the session certainly lasts if no further keep-alive succeeds; 0 if it has ended."""
+        return self._session.seconds_left
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether the cluster certainly still has the session."""
+        return self._session.is_valid
+
+    @property
+    def is_expired(self) -> bool:
+        """Whether the cluster has reported that the session no longer exists."""
+        return self._session.is_expired
+
+    @property
+    def is_evicted(self) -> bool:
+        """Whether an operator has evicted the session."""
+        return self._session.is_evicted
+
+    @property
+    def is_closed(self) -> bool:
+        return self._session.is_closed
+
+    @property
+    def acknowledged_floor(self) -> int:
+        """All writes up to this serial are finished."""
+        return self._session.acknowledged_floor
+
+    write = blocking(ClientSession.write)
+
+    def close(self, *, timeout: float = WRITE_TIMEOUT) -> None:
+        """Close the session. Idempotent. In a forked process it does nothing: the session belongs to the parent."""
+        if not self._session.is_closed:
+            with suppress(LoopEnded):
+                self._thread.run(self._session.close(timeout=timeout))

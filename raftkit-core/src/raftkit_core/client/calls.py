@@ -1,0 +1,127 @@
+"""Calls that are the same on an embedded node and a remote client. Each is defined once, on top of one primitive."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Protocol, TypeVar
+
+import msgspec
+
+from raftkit_core.admin.status import MembershipResult
+from raftkit_core.config import AnyReadPolicy, ReadPolicy, read_policy
+from raftkit_core.errors import ConfigError, OutcomeUnknown, RaftError
+from raftkit_core.types.kv import CompareAndSet, Delete, KvCommand, Put, Transaction, WriteResult
+from raftkit_core.types.membership import Node
+
+T = TypeVar("T")
+
+_TYPE_HINT = "name the type that the state machine returns"
+
+
+class WriteCalls:
+    """The writes of nodes, clients and sessions. ``timeout`` is in seconds; None is the default of the object."""
+
+    async def _execute(self, command: Any, timeout: float | None) -> Any:
+        """Write ``command`` and return the machine's result, as an object or as plain data."""
+        raise NotImplementedError
+
+    async def execute(self, command: Any, result_type: type[T], *, timeout: float | None = None) -> T:
+        """Write a command of any state machine, and return its result as a ``result_type``.
+
+        Raises: as ``write``; RaftError with the outcome "applied" if the result has another type.
+        """
+        result = await self._execute(command, timeout)
+        try:
+            return _converted(result, result_type)
+        except (msgspec.ValidationError, TypeError) as error:
+            message = f"the command was applied, but its result cannot be read: {error}"
+            raise RaftError(message, hint=_TYPE_HINT, outcome="applied") from error
+
+    async def kv_put(
+        self, key: str, value: bytes, *, if_revision: int | None = None, timeout: float | None = None
+    ) -> WriteResult:
+        """Set a key. ``if_revision`` must be its revision (0: it must not exist). Raises: PreconditionFailed."""
+        return kv_result(await self._execute(Put(key, value, if_revision), timeout), WriteResult)
+
+    async def kv_delete(self, key: str, *, if_revision: int | None = None, timeout: float | None = None) -> WriteResult:
+        """Remove a key, if it exists. ``if_revision`` must be its revision. Raises: PreconditionFailed."""
+        return kv_result(await self._execute(Delete(key, if_revision), timeout), WriteResult)
+
+    async def kv_cas(
+        self, key: str, expected: bytes | None, value: bytes, *, timeout: float | None = None
+    ) -> WriteResult:
+        """Set ``value`` if the key holds ``expected`` (None: does not exist). Raises: PreconditionFailed."""
+        return kv_result(await self._execute(CompareAndSet(key, expected, value), timeout), WriteResult)
+
+    async def kv_transaction(self, commands: Sequence[KvCommand], *, timeout: float | None = None) -> list[WriteResult]:
+        """Apply all of ``commands`` or none: 1 to 128, each for another key. Returns their results.
+
+        Raises: PreconditionFailed; LevelTooLow while a member does not support transactions.
+        """
+        return kv_result(await self._execute(Transaction(commands), timeout), list[WriteResult])
+
+
+class ReadCalls:
+    """The typed read of nodes and clients."""
+
+    async def _query(self, query: Any, consistency: ReadPolicy, timeout: float | None) -> Any:
+        """Return the machine's result for ``query``, as an object or as plain data."""
+        raise NotImplementedError
+
+    async def query(
+        self,
+        query: Any,
+        result_type: type[T],
+        *,
+        consistency: AnyReadPolicy = ReadPolicy.READ_INDEX,
+        timeout: float | None = None,
+    ) -> T:
+        """Run a query of any state machine, and return its result as a ``result_type``.
+
+        Raises: as ``read``; ConfigError if the result has another type.
+        """
+        result = await self._query(query, read_policy(consistency), timeout)
+        try:
+            return _converted(result, result_type)
+        except (msgspec.ValidationError, TypeError) as error:
+            raise ConfigError(f"the result of the query cannot be read: {error}", hint=_TYPE_HINT) from error
+
+
+class ClusterAdmin(Protocol):
+    """``raft.admin`` and ``client.admin``: changes of the leader and the members. Any node forwards them to the leader.
+
+    ``if_membership`` is the ``membership_id`` of a status or of an earlier change. If the membership has changed since,
+    the call raises ``MembershipChanged`` and changes nothing.
+    """
+
+    async def transfer_leader(self, to: str | None = None) -> str:
+        """Transfer leadership to ``to`` (None: the most up-to-date voter). Returns the new leader's id."""
+
+    async def add_learner(
+        self, node_id: str, node: Node, *, blocking: bool = True, if_membership: str | None = None
+    ) -> MembershipResult:
+        """Add a member without a vote. ``blocking`` waits until it has caught up."""
+
+    async def change_membership(
+        self, voters: list[str], *, retain: bool = False, force: bool = False, if_membership: str | None = None
+    ) -> MembershipResult:
+        """Make exactly ``voters`` the voters. ``retain`` keeps removed voters as learners; ``force`` allows a change
+        whose voters mostly do not respond now."""
+
+    async def remove_nodes(self, node_ids: list[str], *, if_membership: str | None = None) -> MembershipResult:
+        """Remove learners."""
+
+
+def kv_result(result: Any, result_type: type[T]) -> T:
+    """Convert the result of a kv command. Raises: OutcomeUnknown if the node has sent something else."""
+    if type(result) is result_type:
+        return result
+    try:
+        return msgspec.convert(result, result_type)
+    except msgspec.ValidationError as error:
+        raise OutcomeUnknown(f"the change happened, but its result cannot be read: {error}") from error
+
+
+def _converted(result: Any, result_type: type[T]) -> T:
+    """Convert through plain data, so that an embedded node accepts the same types as a remote client."""
+    return msgspec.convert(msgspec.to_builtins(result, builtin_types=(bytes,)), result_type, str_keys=True)

@@ -1,0 +1,58 @@
+"""``raft.admin``: changes of the leader and the members, forwarded from an embedded node to its leader."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from raftkit_core.admin.status import MembershipResult, MemberStatus
+from raftkit_core.client.calls import ClusterAdmin
+from raftkit_core.errors import BadRequest
+from raftkit_core.types.log_id import parse_log_id
+from raftkit_core.types.membership import Node, RemoveNodes, ReplaceAllVoters
+from raftkit_core.types.operations import (
+    AddLearner,
+    ChangeMembership,
+    IfMembership,
+    MembershipDone,
+    Operation,
+    TransferDone,
+    TransferLeader,
+)
+
+
+class ForwardingAdmin(ClusterAdmin):
+    """``call`` runs an operation at the leader."""
+
+    def __init__(self, call: Callable[[Operation], Awaitable[Any]]) -> None:
+        self._call = call
+
+    async def transfer_leader(self, to: str | None = None) -> str:
+        done: TransferDone = await self._call(TransferLeader(to))
+        return done.leader
+
+    async def add_learner(
+        self, node_id: str, node: Node, *, blocking: bool = True, if_membership: str | None = None
+    ) -> MembershipResult:
+        return await self._change(AddLearner(node_id, node, blocking=blocking), if_membership)
+
+    async def change_membership(
+        self, voters: list[str], *, retain: bool = False, force: bool = False, if_membership: str | None = None
+    ) -> MembershipResult:
+        change = ReplaceAllVoters(tuple(sorted(set(voters))))
+        return await self._change(ChangeMembership(change, retain=retain, force=force), if_membership)
+
+    async def remove_nodes(self, node_ids: list[str], *, if_membership: str | None = None) -> MembershipResult:
+        return await self._change(ChangeMembership(RemoveNodes(tuple(sorted(set(node_ids))))), if_membership)
+
+    async def _change(self, change: AddLearner | ChangeMembership, if_membership: str | None) -> MembershipResult:
+        try:
+            operation = change if if_membership is None else IfMembership(parse_log_id(if_membership), change)
+        except ValueError:
+            raise BadRequest("if_membership is no membership id", hint="take membership_id of status()") from None
+        done: MembershipDone = await self._call(operation)
+        members = [
+            MemberStatus(id=node_id, node=node, voter=done.membership.is_voter(node_id))
+            for node_id, node in done.membership.nodes.items()
+        ]
+        return MembershipResult(members=members, log_index=done.log_id.index, membership_id=str(done.log_id))

@@ -1,0 +1,70 @@
+"""Results of state machines on the wire.
+
+JSON changes some values, such as NaN, bytes and integer keys, and cannot hold tuple keys. A client that sends the
+header ``Raftkit-Results: msgpack`` gets results as MessagePack in ``result_b64`` instead of ``result``. Older nodes
+ignore the header, and older clients do not send it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Protocol
+
+import msgspec
+
+from raftkit_core.errors import RaftError
+
+RESULTS_HEADER = "Raftkit-Results"
+MSGPACK = "msgpack"
+
+_SAME_IN_JSON = frozenset((type(None), bool, int, str))
+
+
+class HasResult(Protocol):
+    """A response to a write or a query."""
+
+    @property
+    def result(self) -> Any: ...
+    @property
+    def result_b64(self) -> bytes | msgspec.UnsetType: ...
+
+
+def accepts_msgpack(headers: Mapping[str, str]) -> bool:
+    return headers.get(RESULTS_HEADER) == MSGPACK
+
+
+def result_fields(result: Any, as_msgpack: bool) -> dict[str, Any]:
+    """Return the field of a response that carries ``result``."""
+    if as_msgpack and type(result) not in _SAME_IN_JSON:
+        with suppress(OverflowError):  # only JSON holds integers of more than 64 bits
+            return {"result_b64": msgspec.msgpack.encode(msgspec.to_builtins(result, builtin_types=(bytes,)))}
+    return {"result": msgspec.to_builtins(result)}
+
+
+def exact_result(response: HasResult) -> Any:
+    """Return the result as plain data with the machine's own values. Raises: RaftError if it cannot be decoded."""
+    if response.result_b64 is msgspec.UNSET:
+        return response.result
+    try:
+        return msgspec.msgpack.decode(response.result_b64)
+    except (msgspec.MsgspecError, ValueError, TypeError, RecursionError) as error:
+        raise RaftError(f"the node's result cannot be decoded: {error}", outcome="unknown") from error
+
+
+def json_result(response: HasResult) -> Any:
+    """Return the result as JSON would have carried it; unchanged if JSON cannot hold it."""
+    result = exact_result(response)
+    if response.result_b64 is not msgspec.UNSET:
+        with suppress(TypeError):
+            return msgspec.json.decode(msgspec.json.encode(result))
+    return result
+
+
+def not_json(error: TypeError, *, is_write: bool = False) -> RaftError:
+    """Return the error for a result that JSON cannot hold."""
+    return RaftError(
+        f"{'the command was applied, but its' if is_write else 'the'} result cannot be written as JSON: {error}",
+        hint=f"upgrade raftkit-http in the client, or send the header {RESULTS_HEADER}: {MSGPACK}",
+        outcome="applied" if is_write else "not_applied",
+    )

@@ -1,0 +1,405 @@
+"""``Raft``, ``SyncRaft``, ``Client`` and ``SyncClient`` agree: one program runs on all four."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing
+from random import Random
+from typing import Any
+
+import msgspec
+import pytest
+
+from raftkit_core import Node, Raft, ReadPolicy, Replicated, SyncRaft, command, open_raft, query
+from raftkit_core.client.blocking import SyncAdmin
+from raftkit_core.client.calls import ClusterAdmin
+from raftkit_core.errors import (
+    BadCommand,
+    BadRequest,
+    CommandRejected,
+    ConfigError,
+    ForwardToLeader,
+    MembershipChanged,
+    PreconditionFailed,
+    RaftError,
+    SessionExpired,
+)
+from raftkit_core.node.blocking import SyncNodeSession
+from raftkit_core.node.cluster_admin import ForwardingAdmin
+from raftkit_core.services.writes import Session
+from raftkit_core.state_machine.simple import SimpleStateMachine
+from raftkit_core.testing.ports import free_ports
+from raftkit_core.types.kv import CompareAndSet, Delete, Get, KeyValue, KvEvent, Put, WriteResult
+from raftkit_http import Client, HttpSession, SyncClient, SyncSession
+from raftkit_http.client import exchange
+
+HANDLES = (Raft, SyncRaft, Client, SyncClient)
+SESSIONS = (Session, SyncNodeSession, HttpSession, SyncSession)
+ADMINS = (ClusterAdmin, ForwardingAdmin, SyncAdmin, Client)
+each_handle = pytest.mark.parametrize("kind", HANDLES, ids=lambda kind: kind.__name__)
+
+WRITES = "execute write kv_put kv_delete kv_cas kv_transaction"
+CALLS = f"""{WRITES} write_many query read kv_get kv_list watch list_and_watch watch_query open_session lock semaphore
+    elect elected register members watch_members status survey list_places list_sessions evict_session initialize"""
+EXTRAS = {
+    "write": {"session"},
+    "kv_transaction": {"session"},
+    "write_many": {"serials"},
+    "watch_query": {"from_revision"},
+    "lock": {"on_lost"},
+    "semaphore": {"on_lost"},
+    "elect": {"on_lost"},
+    "survey": {"timeout"},
+    "evict_session": {"timeout"},
+    "list_places": {"address"},
+    "list_sessions": {"address"},
+}
+"""Optional parameters that only some of the four have."""
+
+
+def parameters(kind: type, name: str) -> tuple[list[tuple[str, Any]], dict[str, Any]]:
+    """The shared positional and keyword-only parameters, with their defaults. Default timeouts differ by design."""
+    found = list(inspect.signature(getattr(kind, name)).parameters.values())[1:]
+    extras = [each for each in found if each.name in EXTRAS.get(name, ())]
+    assert all(each.default is not each.empty for each in extras)
+    names = {each.name: each.name for each in found}
+    if name in ("read", "watch_query") and kind in (Raft, SyncRaft):  # released with these names in these positions
+        names |= {"fn_or_query": "query", "policy": "consistency", "consistency": "policy"}
+    shared = [(each, names[each.name], None if each.name == "timeout" else each.default) for each in found]
+    shared = [each for each in shared if each[0] not in extras]
+    return (
+        [(name, default) for each, name, default in shared if each.kind is not each.KEYWORD_ONLY],
+        {name: default for each, name, default in shared if each.kind is each.KEYWORD_ONLY},
+    )
+
+
+@pytest.mark.parametrize(
+    ("kinds", "names"),
+    [
+        (HANDLES, CALLS),
+        (SESSIONS, f"{WRITES} close"),
+        (ADMINS, "transfer_leader add_learner change_membership remove_nodes"),
+    ],
+    ids=["handles", "sessions", "admins"],
+)
+def test_signatures_agree(kinds: tuple[type, ...], names: str) -> None:
+    for name in names.split():
+        for kind in kinds[1:]:
+            assert parameters(kind, name) == parameters(kinds[0], name), f"{kind.__name__}.{name}"
+
+
+# --- one program for all four ----------------------------------------------------------------------------------------
+
+
+async def done(result: Any) -> Any:
+    return await result if inspect.isawaitable(result) else result
+
+
+@asynccontextmanager
+async def entered(block: Any) -> AsyncIterator[Any]:
+    async with AsyncExitStack() as stack:
+        yield await stack.enter_async_context(block) if hasattr(block, "__aenter__") else stack.enter_context(block)
+
+
+async def take(watch: Any, count: int) -> list[Any]:
+    return [await anext(watch) if hasattr(watch, "__anext__") else next(watch) for _ in range(count)]
+
+
+def closed_after(watch: Any) -> Any:
+    return entered(aclosing(watch) if hasattr(watch, "__anext__") else closing(watch))
+
+
+async def run_on(
+    kind: type, program: Callable[[Any], Coroutine[Any, Any, None]], machine: Any = "kv", nodes: int = 1
+) -> None:
+    """Run ``program`` on the last node, or on a client of it. With two nodes, that one is a follower."""
+    members = {f"n{n + 1}": Node(f"http://127.0.0.1:{port}") for n, port in enumerate(free_ports(nodes))}
+    *others, last = [
+        open_raft(name, storage="memory:", network=node.peer, state_machine=machine) for name, node in members.items()
+    ]
+    async with AsyncExitStack() as stack:
+        rafts = [await stack.enter_async_context(each) for each in others]
+        if kind is SyncRaft:
+            handle = await asyncio.to_thread(last.result)
+            stack.push_async_callback(asyncio.to_thread, handle.shutdown)
+        else:
+            handle = await stack.enter_async_context(last)
+        await done(await asyncio.to_thread((rafts[0] if rafts else handle).initialize, members))
+        await done(await asyncio.to_thread(handle.read, lambda _: None, timeout=30))
+        if kind is Client:
+            handle = await stack.enter_async_context(Client([members[handle.id].peer], timeout=30))
+        elif kind is SyncClient:
+            handle = SyncClient([members[handle.id].peer], timeout=30)
+            stack.push_async_callback(asyncio.to_thread, handle.close)
+        await (program(handle) if kind in (Raft, Client) else asyncio.to_thread(without_loop, program(handle)))
+
+
+def without_loop(program: Coroutine[Any, Any, None]) -> None:
+    with pytest.raises(StopIteration):  # nothing in it was really asynchronous
+        program.send(None)
+
+
+class Model:
+    """What the cluster must hold: a dict, and the list of its changes."""
+
+    def __init__(self) -> None:
+        self.keys: dict[str, KeyValue] = {}
+        self.events: list[KvEvent] = []
+
+    def revision(self, key: str) -> int:
+        return self.keys[key].revision if key in self.keys else 0
+
+    def value(self, key: str) -> bytes | None:
+        return self.keys[key].value if key in self.keys else None
+
+    def allows(self, change: Put | Delete | CompareAndSet) -> bool:
+        if isinstance(change, CompareAndSet):
+            return change.expected == self.value(change.key)
+        return change.if_revision in (None, self.revision(change.key))
+
+    def random_change(self, key: str, random: Random) -> Put | Delete | CompareAndSet:
+        value, revision = random.randbytes(3), random.choice([None, 0, self.revision(key), 10**6])
+        expected = random.choice([None, self.value(key), b"other"])
+        return random.choice([Put(key, value, revision), Delete(key, revision), CompareAndSet(key, expected, value)])
+
+    def apply(self, change: Put | Delete | CompareAndSet, result: WriteResult) -> None:
+        key, value = change.key, getattr(change, "value", None)
+        assert result.previous_revision == self.revision(key)
+        assert result.changed == (value is not None or key in self.keys)
+        if result.changed:
+            event = KvEvent(key=key, value=value, revision=result.revision, previous_revision=self.revision(key))
+            self.events.append(event)
+        self.keys.pop(key, None)
+        if value is not None:
+            self.keys[key] = KeyValue(key=key, value=value, revision=result.revision)
+
+
+async def write(writer: Any, changes: list[Any]) -> list[WriteResult]:
+    match changes:
+        case [Put(key, value, revision)]:
+            return [await done(writer.kv_put(key, value, if_revision=revision))]
+        case [Delete(key, revision)]:
+            return [await done(writer.kv_delete(key, if_revision=revision, timeout=30))]
+        case [CompareAndSet(key, expected, value)]:
+            return [await done(writer.kv_cas(key, expected, value))]
+    return await done(writer.kv_transaction(changes, timeout=30))
+
+
+async def keys_program(handle: Any) -> None:
+    model, random, names = Model(), Random(1), ["a/1", "a/2", "a/ü", "b"]
+    listed, watch = await done(handle.list_and_watch())
+    assert listed == []
+    async with entered(handle.open_session(ttl=60, timeout=30)) as session:
+        for _ in range(60):
+            changes = [model.random_change(key, random) for key in random.sample(names, random.choice([1, 1, 2]))]
+            writing = write(random.choice([handle, session]), changes)
+            if all(map(model.allows, changes)):
+                for change, result in zip(changes, await writing, strict=True):
+                    model.apply(change, result)
+            else:
+                with pytest.raises(PreconditionFailed):
+                    await writing
+            key, consistency = random.choice(names), random.choice(["linearizable", ReadPolicy.LEASE])
+            assert await done(handle.kv_get(key, consistency=consistency)) == model.keys.get(key)
+        listed = await done(handle.list_sessions())
+        assert [each.id for each in listed.sessions] == [session.id]
+        assert (session.is_valid, session.is_evicted, session.token) == (True, False, session.ref.token)
+    with pytest.raises(SessionExpired):
+        await done(session.kv_put("a/1", b"late"))
+
+    model.apply(Put("a/9", b"9"), await done(handle.execute(Put("a/9", b"9"), WriteResult)))
+    expected = [model.keys[key] for key in sorted(model.keys)]
+    assert await done(handle.kv_list(consistency="lease")) == expected
+    assert await done(handle.kv_list("a/", limit=1, after=expected[0].key)) == expected[1:2]
+    for options in ({"consistency": "stale"}, {"policy": ReadPolicy.STALE}, {}):
+        assert await done(handle.read(Get("a/9"), **options)) == model.keys["a/9"]
+    assert await done(handle.query(Get("a/9"), KeyValue)) == model.keys["a/9"]
+    for each in (watch, handle.watch("", model.events[0].revision)):
+        async with closed_after(each):
+            seen = await take(each, len(model.events))
+        assert [msgspec.structs.replace(event, more=False) for event in seen] == model.events
+        assert (await anext(each, None) if hasattr(each, "__anext__") else next(each, None)) is None
+
+    for error, call in [
+        (BadCommand, lambda: handle.kv_put("", b"")),
+        (BadCommand, lambda: handle.kv_put("k", "text")),
+        (BadCommand, lambda: handle.kv_transaction([])),
+        (BadCommand, lambda: handle.kv_transaction([Delete("k"), Delete("k")])),
+        (ConfigError, lambda: handle.read(Get("k"), consistency="dirty")),
+        (ConfigError, lambda: handle.read(Get("k"), consistency="stale", policy="lease")),
+        (ConfigError, lambda: handle.query(Get("a/9"), int)),
+    ]:
+        with pytest.raises(error):
+            await done(call())
+    assert await done(handle.kv_list()) == expected
+
+
+async def locks_and_admin_program(handle: Any) -> None:
+    async with entered(handle.elect("boss", b"me")) as held, entered(handle.register("web", b"here")):
+        assert (await done(handle.elected("boss"))).token == held.token
+        assert [each.value for each in await done(handle.members("web"))] == [b"here"]
+    async with entered(handle.semaphore("pool", 1)):
+        await done(handle.kv_get("any"))  # the list is not linearizable: let the follower catch up
+        assert (await done(handle.list_places())).held == 1
+
+    if isinstance(handle, Raft | SyncRaft) and (await done(handle.status())).leader == "n1":
+        with pytest.raises(ForwardToLeader):
+            await done(handle.transfer_leader("n2"))
+    before = (await done(handle.status())).membership_id
+    changed = await done(handle.admin.change_membership(["n1"], retain=True, if_membership=before))
+    assert [(each.id, each.voter) for each in changed.members] == [("n1", True), ("n2", False)]
+    with pytest.raises(MembershipChanged):
+        await done(handle.admin.remove_nodes(["n2"], if_membership=before))
+    with pytest.raises(BadRequest):
+        await done(handle.admin.remove_nodes(["n2"], if_membership="nonsense"))
+    added = await done(handle.admin.add_learner("n2", changed.members[1].node))
+    await done(handle.admin.change_membership(["n1", "n2"], if_membership=added.membership_id))
+    assert await done(handle.admin.transfer_leader("n2")) == "n2"
+    await done(handle.admin.change_membership(["n2"], retain=True))
+    assert [each.id for each in (await done(handle.admin.remove_nodes(["n1"]))).members] == ["n2"]
+
+
+@each_handle
+async def test_keys_sessions_locks_and_administration_work_alike(kind: type) -> None:
+    async def program(handle: Any) -> None:
+        await keys_program(handle)
+        await locks_and_admin_program(handle)
+
+    await run_on(kind, program, nodes=2)
+
+
+class Add(msgspec.Struct):
+    count: int
+
+
+class Total(msgspec.Struct):
+    count: int
+    raw: bytes
+    by_number: dict[int, float]
+
+
+class Totals(SimpleStateMachine):
+    name = "totals/1"
+    command_type = Add
+    result_type = Total
+    query_type = str
+    count = 0
+
+    def apply(self, command: Add) -> Total:
+        if command.count < 0:
+            raise CommandRejected("only upwards")
+        self.count += command.count
+        return total(self.count)
+
+    def query(self, query: str) -> Total:
+        return total(self.count)
+
+    def get_state(self) -> int:
+        return self.count
+
+    def set_state(self, state: int) -> None:
+        self.count = state
+
+
+def total(count: int) -> Total:
+    return Total(count, b"\xff", {1: math.inf})
+
+
+@each_handle
+async def test_results_of_another_machine_have_the_type_that_is_asked_for(kind: type) -> None:
+    async def program(handle: Any) -> None:
+        assert await done(handle.execute(Add(1), Total)) == total(1)
+        async with entered(handle.open_session()) as session:
+            assert await done(session.execute(Add(2), Total)) == total(3)
+        assert await done(handle.query("total", Total, consistency="lease")) == total(3)
+        with pytest.raises(CommandRejected, match="only upwards"):
+            await done(handle.execute(Add(-1), Total))
+        with pytest.raises(RaftError, match="result cannot be read") as raised:
+            await done(handle.execute(Add(1), str))
+        assert raised.value.outcome == "applied"
+
+        as_json = {"count": 4, "raw": "/w==", "by_number": {"1": None}}
+        released = total(4) if kind in (Raft, SyncRaft) else as_json
+        written = await done(handle.write(Add(0)))
+        assert getattr(written, "data", written) == await done(handle.read("total")) == released
+        async with closed_after(handle.watch_query("total", consistency="stale")) as watch:
+            assert await take(watch, 1) == [released]
+
+    await run_on(kind, program, Totals)
+
+
+class Grid(Replicated, name="grid/1"):
+    cells: dict[tuple[int, int], float]
+
+    @command
+    def set(self, x: int, y: int, value: float) -> dict[tuple[int, int], float]:
+        self.cells[x, y] = value
+        return dict(self.cells)
+
+    @command
+    def echo(self, value: Any) -> Any:
+        return value
+
+    @query
+    def all(self) -> dict[tuple[int, int], float]:
+        return dict(self.cells)
+
+    @query
+    def same(self, value: Any) -> Any:
+        return value
+
+
+ODD_VALUES = [math.nan, -math.inf, b"\xff", {1: b"", (2, 3): [math.nan]}, {}, "text", None, 2**63]
+
+
+@each_handle
+async def test_a_replicated_class_returns_values_that_json_would_change(kind: type) -> None:
+    async def program(handle: Any) -> None:
+        grid = Grid(handle, consistency="lease")
+        assert repr(await grid.set(1, 2, math.nan)) == repr(await grid.all()) == "{(1, 2): nan}"
+        for value in ODD_VALUES:
+            assert repr(await grid.same(value)) == repr(await grid.echo(value)) == repr(value)
+        large = [math.inf, bytes(300_000)]  # a client sends it by POST
+        assert await grid.echo(large) == large
+        watch = grid.all().watch()
+        assert repr(await anext(watch) if kind in (Raft, Client) else next(watch)) == "{(1, 2): nan}"
+        await grid.set(1, 2, math.inf)
+        assert (await anext(watch) if kind in (Raft, Client) else next(watch)) == {(1, 2): math.inf}
+        await done(watch.aclose() if kind in (Raft, Client) else watch.close())
+
+    await run_on(kind, program, Grid)
+
+
+async def test_without_the_header_results_stay_json(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As between an older client and a new node, or a new client and an older node."""
+    monkeypatch.setattr(exchange, "RESULTS_HEADER", "Other")
+
+    async def program(client: Client) -> None:
+        grid = Grid(client)
+        assert await grid.same([math.nan, b"\xff"]) == [None, "/w=="]
+        assert await grid.set(1, 2, 3.0) == {(1, 2): 3.0}
+        for asking in (grid.all(), anext(grid.all().watch())):
+            with pytest.raises(RaftError, match="the result cannot be written as JSON"):
+                await asking
+        with pytest.raises(RaftError, match="was applied, but its result cannot be written as JSON") as raised:
+            await grid.echo({(1, 2): bytes(300_000)})
+        assert raised.value.outcome == "applied"
+
+    await run_on(Client, program, Grid)
+
+
+def test_the_session_of_a_blocking_node_keeps_its_released_uses() -> None:
+    opening = open_raft("n1", storage="memory:", network="memory:released-session")
+    with opening as raft:
+        raft.initialize({"n1": Node("memory:released-session/n1")})
+        with raft.open_session() as session:
+            assert raft.write(Put("a", b"1"), session=session).data.changed
+            assert raft.run(lambda node: node.write(Put("b", b"1"), session=session)).data.changed
+            assert raft.run(lambda _: session.write(Put("c", b"1"))).data.changed
+            assert session.acknowledged_floor == 3
+            raft.run(lambda _: session.close())
+            assert session.is_closed
+        assert raft.list_sessions().total == 0
