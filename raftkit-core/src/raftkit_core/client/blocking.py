@@ -134,3 +134,6 @@ class BlockingSession(SyncWriteCalls):
         if not self._session.is_closed:
             with suppress(LoopEnded):
                 self._thread.run(self._session.close(timeout=timeout))
+
+
+__all__ = ["Blocking", "BlockingSession", "SyncAdmin", "SyncCalls", "blocking"]

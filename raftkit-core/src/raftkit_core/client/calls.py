@@ -125,3 +125,6 @@ def kv_result(result: Any, result_type: type[T]) -> T:
 def _converted(result: Any, result_type: type[T]) -> T:
     """Convert through plain data, so that an embedded node accepts the same types as a remote client."""
     return msgspec.convert(msgspec.to_builtins(result, builtin_types=(bytes,)), result_type, str_keys=True)
+
+
+__all__ = ["ClusterAdmin", "ReadCalls", "WriteCalls", "kv_result"]
