@@ -141,10 +141,11 @@ def test_success_is_one_document(verb: str, raftkit: Any, tmp_path: Path, keeper
         raftkit(*before)
     if verb.split()[0] in ("storage", "snapshot", "recover"):
         keeper.make("n1", snapshot=Path("state.snapshot"))
-        raftkit.cluster.snapshot_bytes = Path("state.snapshot").read_bytes()
+        raftkit.cluster.serve_snapshot(Path("state.snapshot"))
     if verb == "storage restore":
         raftkit("storage", "backup", "made.backup", "--id", "n1")
-    raftkit("kv", "put", "known", "value")
+    if verb != "snapshot save":  # the snapshot must be as new as the cluster
+        raftkit("kv", "put", "known", "value")
     document = raftkit.json(*verb.split(), *SUCCESS[verb])
     assert document["schema"] == f"raftkit.{verb.replace(' ', '.')}/1"
     assert set(document) == {"schema", "ok", "data"}

@@ -36,7 +36,7 @@ def served() -> list[tuple[str, str, str, str]]:
     text = metrics.expose(status, Measured(NodeCounters(), figures, False, 0, 0)).decode()
     found = []
     for family in text_string_to_metric_families(text):
-        if family.name.endswith("_created"):
+        if family.name.endswith("_created") or family.name.startswith("process_"):  # those exist on Linux only
             continue
         labels = sorted({label for sample in family.samples for label in sample.labels} - {"le"})
         name = f"{family.name}_total" if family.type == "counter" else family.name

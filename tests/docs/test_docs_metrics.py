@@ -24,4 +24,4 @@ def test_alerts_and_dashboard_use_metrics_that_are_served(file: str) -> None:
     }
     used = set(re.findall(r"\braftkit_\w+", (DOCS / file).read_text()))
     assert len(used) > 5
-    assert used <= names
+    assert used <= names | {"raftkit_backup_last_success_timestamp_seconds"}  # from snapshot save --metrics-file

@@ -159,11 +159,11 @@ def test_an_exception_at_every_step_of_a_thread(node, way, form, is_taken):
 
 def in_lock_code(frame):
     """The transport and the node are shared with other tasks; the cancellations below interrupt those."""
-    return frame.f_globals.get("__name__", "").removeprefix("raftkit_core.network.") in (
-        "locks",
-        "places",
-        "exit_guard",
-        "interruption",
+    return frame.f_globals.get("__name__", "").removeprefix("raftkit_core.") in (
+        "locks.api",
+        "locks.client",
+        "locks.exit_guard",
+        "util.cancel_scope",
     )
 
 

@@ -179,6 +179,7 @@ async def test_each_limit_error_names_the_limit_and_held_locks_stay() -> None:
 async def test_a_restored_backup_never_repeats_a_token(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hours: tuple[int, ...]
 ) -> None:
+    monkeypatch.setattr("raftkit_core.services.locks.SESSION_SECONDS", 0)  # the wait for holders of the old cluster
     backup, node = tmp_path / "backup", Node("memory:tokens/n1")
     choices: dict[str, Any] = {"storage": "sqlite:raft.db", "network": "memory:tokens"}
     began = SystemClock().wall()

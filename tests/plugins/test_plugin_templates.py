@@ -28,7 +28,7 @@ from raftkit_core.testing.run_kit import run_kit, summary
 def test_every_file_is_complete_and_compiles(kind: str) -> None:
     rendered = render(kind, check_name("two-words"))
     for path, text in rendered.items():
-        assert "$" not in text.replace("https://", ""), path
+        assert "$" not in text.replace("$RAFTKIT", ""), path
         assert "$" not in path
         if path.endswith(".py"):
             ast.parse(text, path)

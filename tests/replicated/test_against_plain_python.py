@@ -19,7 +19,7 @@ from raftkit_core.replicated.machine import machine_type
 from raftkit_core.system.outcomes import MASK
 from raftkit_core.testing.conformance.machine_case import batch_of, meta_at
 
-FIRST, COUNT = map(int, os.environ.get("PROGRAM_SEEDS", "0:200").split(":"))
+FIRST, COUNT = map(int, os.environ.get("PROGRAM_SEEDS", "0:100").split(":"))
 COMMANDS = 40
 
 

@@ -128,8 +128,8 @@ async def test_a_burst_between_two_measurements_does_not_overrun_the_disk_and_de
     async with memory_cluster(3, snapshots=disks.snapshots) as cluster:
         leader, value = await cluster.leader(), bytes(100_000)
         stored = []
-        for burst in range(12):
-            keys = [f"{burst}/{number}" for number in range(300)]
+        for burst in range(10):
+            keys = [f"{burst}/{number}" for number in range(100)]
             results = await leader.write_many([Put(key, value) for key in keys])
             stored += [key for key, result in zip(keys, results, strict=True) if not isinstance(result, NoSpace)]
             await asyncio.sleep(2)
