@@ -123,7 +123,7 @@ loop.run_until_complete(go_on())
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells who has a file open")
-def test_who_is_refused_is_told_of_the_living_process(tmp_path: Path, living: list[int]) -> None:
+def test_the_error_for_a_store_in_use_names_the_living_process(tmp_path: Path, living: list[int]) -> None:
     """A child that was given the lock by other means than Python's fork keeps it."""
     program = """
 import asyncio, subprocess, sys

@@ -71,7 +71,7 @@ async def test_an_adapter_object_that_is_false_is_taken_all_the_same() -> None:
     ("machine", "words"),
     [(5, "state_machine=int is int, neither"), (dict, "gives a dict"), (lambda: 1 / 0, "failed: ZeroDivisionError")],
 )
-async def test_what_is_no_machine_is_named(machine: Any, words: str) -> None:
+async def test_an_invalid_state_machine_is_named_in_the_error(machine: Any, words: str) -> None:
     with pytest.raises(BrokenPlugin, match=words):
         await virtual("wrong", clock=CLOCK, state_machine=machine)
 
@@ -289,7 +289,9 @@ def ended_by_sigterm(program: str, folder: Path) -> tuple[int, str]:
 
 @pytest.mark.process
 @pytest.mark.parametrize(("program", "told"), [(BLOCK, "handed over\nword\n"), (AWAITED, "Stopped\n")])
-def test_a_program_hands_over_at_sigterm_and_ends_as_by_the_signal(program: str, told: str, tmp_path: Path) -> None:
+def test_a_program_transfers_leadership_at_sigterm_and_exits_by_the_signal(
+    program: str, told: str, tmp_path: Path
+) -> None:
     assert ended_by_sigterm(MEMBERS + program, tmp_path) == (-signal.SIGTERM, told)
 
 

@@ -242,7 +242,7 @@ async def test_a_second_node_of_one_name_on_a_hub_is_refused_and_the_first_goes_
 
 @pytest.mark.claim("rule-mode-fixed-store", "api-cluster-name")
 @pytest.mark.virtual_time
-async def test_a_store_is_refused_to_whoever_it_does_not_belong_to() -> None:
+async def test_a_store_with_another_identity_is_refused() -> None:
     parts = Parts()
 
     def opened(node_id: str = "n1", **options: Any) -> Any:
@@ -269,7 +269,7 @@ async def test_a_store_is_refused_to_whoever_it_does_not_belong_to() -> None:
 
 
 @pytest.mark.virtual_time
-async def test_a_file_stands_in_for_what_is_not_given(tmp_path: Path) -> None:
+async def test_the_config_file_supplies_missing_arguments(tmp_path: Path) -> None:
     path = tmp_path / "raftkit.toml"
     path.write_text(
         """
@@ -345,7 +345,7 @@ async def test_a_founder_that_lost_its_data_begins_no_second_cluster_with_its_us
     "members", [{"n2": Node("memory:x/n2")}, ["n1"], {"n1": "memory:x/n1"}], ids=["another", "a list", "no nodes"]
 )
 @pytest.mark.virtual_time
-async def test_an_initial_cluster_that_could_never_begin_here_is_refused_at_once(members: Any) -> None:
+async def test_an_invalid_initial_cluster_is_refused_at_once(members: Any) -> None:
     with pytest.raises(ConfigError) as refused:
         async with virtual("n1", "slip", initial_cluster=members):
             pass

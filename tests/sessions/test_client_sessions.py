@@ -211,7 +211,7 @@ async def test_thousands_of_writes_waiting_for_the_window_are_woken_once_each(mo
             written = [each for each in done if not isinstance(each, BaseException)]
             assert len(written) + len(writes[600:2900:7]) == 3000
             assert await total(leader) == len(written)
-            assert not session._room
+            assert not session._window_waiters
 
 
 async def test_writes_waiting_for_the_window_end_with_their_session() -> None:

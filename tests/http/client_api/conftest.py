@@ -179,7 +179,7 @@ class FakeRaft:
     def counters(self) -> NodeCounters:
         return NodeCounters(elections_started=2, elections_won=1, leader_changes=3)
 
-    def figures(self) -> NodeStats:
+    def stats(self) -> NodeStats:
         return self.measured
 
     def check_readable(self) -> None:

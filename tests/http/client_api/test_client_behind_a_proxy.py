@@ -78,7 +78,7 @@ async def proxy(target: str, upgrade_status: int | None) -> AsyncIterator[Proxy]
 
 
 @pytest.mark.parametrize("status", [None, 400, 403, 404, 426, 502], ids=lambda status: str(status or "stripped"))
-async def test_writes_go_by_post_where_no_websocket_can_be_had(api_node: Any, status: int | None) -> None:
+async def test_writes_fall_back_to_post_without_a_websocket(api_node: Any, status: int | None) -> None:
     async with api_node() as node, proxy(node.url, status) as between:
         async with Client([between.url], discover=False) as client:
             for number in range(3):
@@ -115,7 +115,7 @@ async def test_a_proxy_that_does_not_answer_the_upgrade_is_not_a_dead_node(
             assert between.seen.count("GET /livez") == 1
 
 
-async def test_a_node_that_says_nothing_at_all_is_gone_and_asked_again(
+async def test_a_silent_node_counts_as_unreachable_and_is_retried(
     api_node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pipeline, "HANDSHAKE_SECONDS", 0.05)
@@ -137,7 +137,7 @@ async def test_a_websocket_is_tried_again_after_a_while(api_node: Any, monkeypat
         assert between.seen.count("GET /v1/ws") == 2
 
 
-async def test_an_answer_that_is_lost_on_the_way_is_unknown_there_too(api_node: Any) -> None:
+async def test_a_lost_response_behind_a_proxy_is_an_unknown_outcome(api_node: Any) -> None:
     async with api_node() as node, proxy(node.url, 502) as between, Client([between.url], discover=False) as client:
         await client.kv_put("a", b"1")
         between.breaks = True

@@ -66,7 +66,7 @@ async def test_keys_are_written_read_and_deleted(api_node: Any) -> None:
     assert node.raft.data == {"a": KeyValue(key="a", value=b"2", revision=2)}
 
 
-async def test_whether_a_node_is_ready_is_asked_once(api_node: Any) -> None:
+async def test_check_ready_sends_one_request(api_node: Any) -> None:
     async with api_node() as node, HttpClusterClient([node.url], timeout=60) as client:
         assert await client.check_ready(node.url) == "n1"
         node.raft.leader = None
@@ -99,7 +99,7 @@ async def test_a_key_the_machine_refuses_is_a_bad_command_and_enters_no_log(api_
     assert node.raft.written == []
 
 
-async def test_the_consistency_asked_for_arrives(api_node: Any) -> None:
+async def test_the_requested_consistency_reaches_the_node(api_node: Any) -> None:
     async with api_node() as node, HttpClusterClient([node.url]) as client:
         await client.kv_get("k", consistency="stale")
         await client.kv_list(consistency="lease")
@@ -119,7 +119,7 @@ async def test_a_list_is_collected_from_pages(api_node: Any, monkeypatch: pytest
         assert await client.kv_list("q") == []
 
 
-async def test_a_command_goes_as_data_as_a_command_or_encoded(api_node: Any, fake_raft: Any) -> None:
+async def test_write_accepts_json_data_kv_commands_and_encoded_bytes(api_node: Any, fake_raft: Any) -> None:
     async with api_node() as node, HttpClusterClient([node.url]) as client:
         assert (await client.write({"put": {"key": "k", "value": "v"}}))["revision"] == 1
         assert (await client.write(Put("k", b"w")))["revision"] == 2
@@ -132,7 +132,7 @@ async def test_a_command_goes_as_data_as_a_command_or_encoded(api_node: Any, fak
         assert await client.write({"add": [1, None, "x"]}) == {"echo": {"add": [1, None, "x"]}}
 
 
-async def test_a_node_says_who_it_is(api_node: Any, fake_raft: Any) -> None:
+async def test_status_identifies_the_node(api_node: Any, fake_raft: Any) -> None:
     async with api_node() as one, api_node(fake_raft("n2")) as two, HttpClusterClient([one.url]) as client:
         assert (await client.status()).id == "n1"
         assert (await client.status(digest=True)).digest == "d1"

@@ -1,4 +1,4 @@
-"""Nodes that are down, silent, wrong or slow: a change is repeated only if it was certainly not applied."""
+"""Nodes that are down, silent, wrong or slow: a change is retried only if it was certainly not applied."""
 
 from __future__ import annotations
 
@@ -165,7 +165,7 @@ async def test_every_change_whose_answer_is_lost_is_unknown(changes: str) -> Non
             await call()
 
 
-async def test_a_lost_answer_to_a_read_is_asked_of_the_next_node(api_node: Any) -> None:
+async def test_a_read_with_a_lost_response_is_retried_at_the_next_node(api_node: Any) -> None:
     async with rogue(None) as broken, api_node() as node, HttpClusterClient([broken.url, node.url]) as client:
         assert await client.kv_get("k") is None
         assert broken.requests == ["POST /v1/read"]
@@ -226,7 +226,7 @@ async def test_a_refusal_that_lasts_is_raised_as_itself_when_the_time_is_up(api_
         assert (refused.value.outcome, refused.value.hint) == ("not_applied", "raftkit local restart n1")
 
 
-async def test_a_refusal_that_takes_its_time_is_not_asked_for_again_without_enough_of_it(api_node: Any) -> None:
+async def test_a_slowly_refused_write_is_not_retried_near_its_deadline(api_node: Any) -> None:
     """Cut off by the deadline, the second attempt would make a refused change an unknown one."""
     async with api_node() as node, HttpClusterClient([node.url], timeout=1.0) as client:
         node.raft.failure = QuorumNotEnough("1 of 3 voters reachable")
@@ -243,7 +243,7 @@ async def test_a_permanent_refusal_is_raised_at_once(api_node: Any, fake_raft: A
         assert two.raft.written == []
 
 
-async def test_an_error_with_an_unknown_outcome_is_never_repeated(api_node: Any, fake_raft: Any) -> None:
+async def test_an_error_with_an_unknown_outcome_is_never_retried(api_node: Any, fake_raft: Any) -> None:
     async with api_node() as one, api_node(fake_raft("n2")) as two, HttpClusterClient([one.url, two.url]) as client:
         one.raft.failure = StorageFull("no space left")
         with pytest.raises(OutcomeUnknown, match="STORAGE_FULL"):
@@ -252,7 +252,7 @@ async def test_an_error_with_an_unknown_outcome_is_never_repeated(api_node: Any,
         assert await client.kv_get("k") is None, "a read goes on to the next node"
 
 
-async def test_a_node_that_is_stopping_hands_its_clients_to_the_next(api_node: Any, fake_raft: Any) -> None:
+async def test_clients_of_a_stopping_node_fail_over(api_node: Any, fake_raft: Any) -> None:
     async with api_node() as one, api_node(fake_raft("n2")) as two, HttpClusterClient([one.url, two.url]) as client:
         await client.kv_put("k", b"1")
         await one.api.close()
@@ -307,7 +307,7 @@ async def test_asking_one_node_asks_only_that_one(api_node: Any) -> None:
         assert (await client.status()).id == "n1"
 
 
-async def test_of_several_endpoints_one_that_belongs_to_a_cluster_says_how_it_is(api_node: Any, fake_raft: Any) -> None:
+async def test_status_comes_from_an_endpoint_that_belongs_to_a_cluster(api_node: Any, fake_raft: Any) -> None:
     """The first lost its data: it knows of no cluster, and must not be taken for a place to begin one."""
     async with api_node(fake_raft("n2")) as two, api_node() as wiped, silent() as stopped:
         wiped.raft.membership = Membership.of([], {})
@@ -421,7 +421,7 @@ async def test_a_value_that_is_too_large_is_refused_as_that_and_not_as_an_unknow
     assert len(node.raft.written) == 1
 
 
-async def test_what_to_do_about_a_node_that_does_not_answer_depends_on_why(authority: Any) -> None:
+async def test_the_hint_for_an_unreachable_node_depends_on_the_cause(authority: Any) -> None:
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(10)
         writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")

@@ -21,7 +21,7 @@ from raftkit_http.api.middleware import ApiLimits
 from raftkit_http.client.exchange import CALLS_MAX
 
 
-async def test_clients_take_turns_whichever_nodes_they_ask(tmp_path: Path) -> None:
+async def test_a_lock_is_exclusive_among_clients_of_different_nodes(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3, machine="kv") as nodes:
         busy: list[int] = []
         tokens: list[int] = []
@@ -176,7 +176,7 @@ async def test_a_forked_process_does_not_hold_its_parent_s_lock(tmp_path: Path) 
         assert await asyncio.to_thread(program, nodes.urls["n1"]) == 0
 
 
-async def test_plain_http_enters_waits_and_leaves(tmp_path: Path) -> None:
+async def test_plain_http_acquires_waits_for_and_releases_a_lock(tmp_path: Path) -> None:
     async with cluster(tmp_path, machine="kv") as nodes, aiohttp.ClientSession(nodes.urls["n1"]) as http:
 
         async def post(path: str, **body: Any) -> Any:
@@ -273,7 +273,7 @@ async def test_a_watch_outlasts_the_restart_of_all_nodes(tmp_path: Path) -> None
             assert len(await following) == 1
 
 
-async def test_who_waits_keeps_its_place_while_its_node_restarts(tmp_path: Path) -> None:
+async def test_a_waiter_keeps_its_queue_position_while_its_node_restarts(tmp_path: Path) -> None:
     async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]]) as client:
         async with client.lock("report") as held:
             waiting = asyncio.create_task(_enter(client, "report"))
@@ -291,7 +291,7 @@ async def _until_one_waits(raft: Any) -> None:
 
 
 @pytest.mark.process
-async def test_who_waits_at_a_silent_node_hears_of_its_turn_from_another(
+async def test_a_waiter_at_a_silent_node_learns_of_its_grant_from_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(places, "WAIT_SECONDS", 60.0)
@@ -317,7 +317,7 @@ async def test_a_node_refuses_to_let_too_many_requests_wait(api_node: Any) -> No
         assert (error["code"], "0 requests wait at" in error["message"]) == ("OVERLOADED", True)
 
 
-async def test_an_enter_that_waits_does_not_count_as_running(tmp_path: Path, api_node: Any) -> None:
+async def test_a_waiting_lock_request_does_not_count_as_running(tmp_path: Path, api_node: Any) -> None:
     async with cluster(tmp_path, machine="kv") as nodes:
         raft = nodes.rafts["n1"]
         async with api_node(raft, ApiLimits(max_requests=1)) as node, raft.open_session() as session:

@@ -16,7 +16,7 @@ from raftkit_core.types.membership import Node
 from raftkit_http import Client
 
 
-async def test_a_change_is_refused_if_somebody_else_was_quicker(tmp_path: Path) -> None:
+async def test_a_conditional_change_is_refused_after_another_membership_change(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as nodes, Client(list(nodes.urls.values()), timeout=30) as client:
         warnings: list[str] = []
 

@@ -82,7 +82,7 @@ async def test_values_that_exceed_one_answer_are_fetched_in_several(
         assert large.value == b"x" * 2000
 
 
-async def test_a_refusal_is_that_of_every_read_in_its_frame(api_node: Any, fake_raft: Any) -> None:
+async def test_a_refused_frame_fails_all_its_reads(api_node: Any, fake_raft: Any) -> None:
     async with api_node(fake_raft(machine="echo")) as node, Client([node.url]) as client:
         told = await asyncio.gather(*(outcome(client.kv_get(f"k{n}")) for n in range(5)))
     assert {type(error) for error in told} == {NotFound}
@@ -131,5 +131,5 @@ async def test_a_client_that_is_closed_reads_nothing(api_node: Any) -> None:
             await client.kv_get("k")
 
 
-def test_any_key_there_can_be_fits_into_a_frame() -> None:
+def test_the_longest_key_fits_into_a_frame() -> None:
     assert Pipeline.takes(b"k" * 4096)

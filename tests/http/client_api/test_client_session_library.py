@@ -137,7 +137,7 @@ async def test_a_session_that_expired_says_so_and_an_uncertain_write_stays_unkno
         await session.close()
 
 
-async def test_a_session_of_kv_has_its_own_verbs(tmp_path: Path) -> None:
+async def test_a_session_has_the_kv_calls(tmp_path: Path) -> None:
     async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]]) as client:
         async with client.open_session() as session:
             first = await session.kv_put("k", b"1")

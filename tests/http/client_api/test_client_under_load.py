@@ -59,9 +59,7 @@ async def test_a_call_that_begins_after_its_deadline_blames_no_node() -> None:
     assert isinstance(refused, Overloaded)
 
 
-async def test_a_call_whose_turn_does_not_come_is_refused_for_certain(
-    api_node: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_call_that_gets_no_slot_fails_as_not_applied(api_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pipeline, "WINDOW", 1)
     async with api_node() as node, Client([node.url], timeout=0.3) as client:
         await client.kv_put("a", b"1")
@@ -86,34 +84,34 @@ async def _opened(client: Client, node: Any) -> Any:
         node.raft.hold = held
 
 
-async def test_turns_are_given_in_order_and_passed_on_by_those_that_were_cancelled() -> None:
+async def test_slots_are_granted_in_order_and_cancelled_waiters_pass_them_on() -> None:
     turns, order = Turns(1), []
-    await turns.take(9)
+    await turns.acquire(9)
 
     async def call(name: str) -> None:
-        await turns.take(9)
+        await turns.acquire(9)
         order.append(name)
-        turns.pass_on()
+        turns.release()
 
     calls = {name: asyncio.ensure_future(call(name)) for name in ("a", "b", "c", "d")}
     await asyncio.sleep(0)
     calls["b"].cancel()
-    turns.pass_on()
+    turns.release()
     calls["a"].cancel()  # it has its turn, and never begins
     await asyncio.wait(calls.values())
     assert order == ["c", "d"]
-    await turns.take(0.0)
+    await turns.acquire(0.0)
     with pytest.raises(QueueTimeout):
-        await turns.take(0.01)
-    turns.pass_on()
-    await turns.take(0.0)
+        await turns.acquire(0.01)
+    turns.release()
+    await turns.acquire(0.0)
 
 
 def _pending(group: str | None = None, size: int = 1, timeout: float = 9.0) -> Pending:
     return Pending("writes", group, None, size, timeout, 1.0)
 
 
-async def test_groups_take_turns_and_frames_have_their_limits() -> None:
+async def test_groups_are_served_round_robin_within_the_frame_limits() -> None:
     waiting = WaitingRequests()
     requests = [_pending(group, size) for group, size in [("a", 1), ("b", 1), ("a", 1), ("a", 5), ("b", 1), ("c", 9)]]
     for request in requests:
@@ -128,7 +126,7 @@ async def test_groups_take_turns_and_frames_have_their_limits() -> None:
     assert not waiting
 
 
-async def test_a_write_that_waited_too_long_for_its_answer_to_come_in_time_is_not_sent() -> None:
+async def test_a_queued_write_too_close_to_its_deadline_is_not_sent() -> None:
     waiting = WaitingRequests()
     late, patient, new = _pending(timeout=9.0), _pending(timeout=9.0), _pending(timeout=0.1)
     late.started -= 6.0
@@ -138,7 +136,7 @@ async def test_a_write_that_waited_too_long_for_its_answer_to_come_in_time_is_no
     waiting.answered(2.0)
     assert waiting.take(9, 99) == [patient, new]
     assert isinstance(late.answer.exception(), QueueTimeout)
-    assert waiting.patience_with(patient) == 6.0, "a node that is slow is not silent"
+    assert waiting.timeout_for(patient) == 6.0, "a node that is slow is not silent"
     waiting.add(fresh := _pending())
     waiting.give_up(5.0)
     assert not fresh.answer.done()

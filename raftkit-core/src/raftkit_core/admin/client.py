@@ -23,7 +23,7 @@ Consistency = Literal["linearizable", "lease", "stale"]
 
 SESSIONS_SHOWN = 1000
 LINES_SHOWN = 10
-"""Lines in an overview of the cluster."""
+"""Default number of lock names in a list of holders and waiters."""
 
 
 class ClusterClient(LockClient, ABC):
@@ -55,8 +55,8 @@ class ClusterClient(LockClient, ABC):
         """Status of the node at ``address``, a client address from the membership."""
 
     async def check_ready(self, address: str) -> str:
-        """Return the id of the node at ``address`` if it can serve requests now. Asks once. Raises: the reason why
-        not."""
+        """Return the id of the node at ``address`` if it can serve requests now. Asks once. Raises: the error that
+        prevents it."""
         status = await self.status_of(address)
         if status.fatal is not None:
             raise Fatal(f"{status.id} has stopped: {status.fatal}")
@@ -113,7 +113,7 @@ class ClusterClient(LockClient, ABC):
         )
 
     def learned(self) -> list[str]:
-        """Addresses of members named in answers. Pass them to ``remember`` of a later client."""
+        """Addresses of members named in responses. Pass them to ``remember`` of a later client."""
         return []
 
     def remember(self, addresses: Sequence[str]) -> None:
@@ -164,7 +164,7 @@ class ClusterClient(LockClient, ABC):
     async def list_places(
         self, prefix: str = "", *, limit: int = LINES_SHOWN, address: str | None = None
     ) -> PlacesStatus:
-        """Who holds and who waits, for at most ``limit`` (1 to 1,000) names with ``prefix``, such as ``lock/``. For
+        """Holders and waiters of at most ``limit`` (1 to 1,000) names with ``prefix``, such as ``lock/``. For
         display only: the node at ``address`` (None: the first that answers) may lag."""
         raise ConfigError(f"{type(self).__name__} cannot list locks", hint="talk to the cluster over http")
 

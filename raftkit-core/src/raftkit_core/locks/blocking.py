@@ -70,7 +70,7 @@ class SyncHeld:
 
 
 class _SyncUse(Use):
-    """A request of a thread. ``made`` is the asynchronous lock or registration that describes it."""
+    """A lock request of a thread. ``made`` is the asynchronous lock or registration behind it."""
 
     def __init__(self, thread: LoopThread, made: Requests, wait: float | None) -> None:
         super().__init__(made._keeper, made._enter, wait, threading.current_thread())
@@ -113,7 +113,7 @@ class _SyncRequests(ContextDecorator):
             with self._client._running() as (client, thread):
                 made = self._make(client)
                 use = _SyncUse(thread, made, wait_of(blocking, timeout, made._wait))
-                use.on_lost = partial(self._tell_loss, use.enter.name)
+                use.on_lost = partial(self._notify_loss, use.enter.name)
                 self._uses[use] = None
                 if is_block:
                     use.is_block = True
@@ -126,7 +126,7 @@ class _SyncRequests(ContextDecorator):
                 self._end(use)
             raise
 
-    def _tell_loss(self, name: str) -> None:
+    def _notify_loss(self, name: str) -> None:
         try:
             if self._on_lost is not None:
                 self._on_lost()
@@ -228,7 +228,7 @@ class SyncLockClient:
 
     @contextmanager
     def _running(self) -> Iterator[tuple[LockClient, LoopThread]]:
-        """What is connected to the cluster, and its thread, during a call. Raises: ConfigError, Stopped."""
+        """Yield the asynchronous node or client and its loop thread, for one call. Raises: ConfigError, Stopped."""
         raise NotImplementedError
 
     def lock(self, name: str, *, wait: float | None = None, on_lost: Callable[[], object] | None = None) -> SyncLock:

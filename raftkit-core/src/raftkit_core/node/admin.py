@@ -50,9 +50,9 @@ class RaftAdmin(RaftObserver):
         await self._members.initialize(members)
 
     async def find_members(self, nodes: Mapping[NodeId, Node]) -> None:
-        """If all nodes of the cluster have moved, call them at ``nodes``: all members must be named there with other
-        addresses than before, a quorum must answer there, and nobody at the former ones. Returns when the members are
-        found, or if this node has not moved.
+        """Adopt the addresses in ``nodes`` after all nodes of the cluster have moved. Every member must have a new
+        address there, a quorum must respond at the new addresses, and no node may respond at the old ones. Returns when
+        the members are found, or if this node has not moved.
 
         Raises: StoreInUse if another process of this store answers at this node's former address.
         """
@@ -112,7 +112,7 @@ class RaftAdmin(RaftObserver):
         """Leader only: make exactly ``goal`` the voters: add missing nodes, let them catch up, change the voters,
         remove the rest.
 
-        Can be repeated after a failure at any step. ``on_step`` gets a description of each step. ``timeout`` is for
+        Can be retried after a failure at any step. ``on_step`` gets a description of each step. ``timeout`` is for
         each step. With ``if_membership``, the first step needs that membership, and each later step the result of the
         one before.
 
@@ -145,8 +145,8 @@ class RaftAdmin(RaftObserver):
     async def install_full_snapshot(
         self, vote: Vote, snapshot: SnapshotSource, *, timeout: float = MEMBERSHIP_TIMEOUT
     ) -> InstallSnapshotResponse:
-        """Install a complete snapshot under a leader's ``vote``. If the answer has another vote, this node follows that
-        one and has refused; a snapshot with nothing new is not installed.
+        """Install a complete snapshot under a leader's ``vote``. If the response has another vote, this node follows
+        that one and has refused; a snapshot with nothing new is not installed.
 
         Raises: StorageCorrupt if the bytes are damaged; PeerBusy while another one is installed; OutcomeUnknown after
         ``timeout`` seconds.

@@ -193,7 +193,7 @@ class RaftObserver:
         return len(self._core.worker.system.sessions)
 
     async def list_places(self, prefix: str = "", *, limit: int = LINES_SHOWN) -> PlacesStatus:
-        """Who holds and who waits, for at most ``limit`` names with ``prefix``, such as ``lock/``. For display only:
+        """Holders and waiters of at most ``limit`` names with ``prefix``, such as ``lock/``. For display only:
         this node may lag. Raises: BadRequest."""
         self._core.check_running()
         if limit < 1:
@@ -215,7 +215,7 @@ class RaftObserver:
         self._core.contact.check()
 
     async def report(self, events_after: int = 0) -> NodeReport:
-        """Status and events of this node, for a survey."""
+        """Status and events of this node, for the status of the whole cluster."""
         return NodeReport(id=self.id, status=await self.status(), events=self.events(events_after))
 
     async def with_raft_state(self, function: Callable[[RaftState], T]) -> T:

@@ -143,7 +143,7 @@ async def open_raft(
 
 
 def _first(*choices: Any) -> Any:
-    """The first one that is given. An adapter object may be false, such as an empty collection."""
+    """Return the first choice that is given. An adapter object may be false, such as an empty collection."""
     return next((choice for choice in choices if choice is not None and choice != ""), None)
 
 
@@ -174,7 +174,7 @@ def snapshot_storage_of(
     paired = loaded.paired_snapshot_storage(storage, context)
     if paired is not None:
         return paired
-    assert context.data_dir is not None, "a node without a place for snapshots is given a folder"
+    assert context.data_dir is not None, "a node without a storage for snapshots is given a folder"
     return loaded.snapshot_storage(f"file:{(context.data_dir / 'snapshots').resolve()}", context)
 
 
@@ -216,21 +216,21 @@ async def _bootstrap(raft: Raft, members: dict[NodeId, Node]) -> None:
         log.info("node %s waits for %s to initialize the cluster", raft.id, first)
         return
     await asyncio.sleep(raft.config.election_timeout_max_ms / 1000)
-    said: str | None = None
+    logged: str | None = None
     while raft.is_pristine:
         try:
             await raft.initialize(members)
         except NotAllowed as error:
             if not raft.is_pristine:
                 return
-            said = _say_once(said, f"node {raft.id} cannot initialize the cluster: {error.message}")
+            logged = _log_once(logged, f"node {raft.id} cannot initialize the cluster: {error.message}")
         except Fatal:
             return
         except LevelMismatch as error:
             raft.fail(error)
             return
         except RaftError as error:
-            said = _say_once(said, f"node {raft.id} waits to initialize the cluster: {error.message}")
+            logged = _log_once(logged, f"node {raft.id} waits to initialize the cluster: {error.message}")
         await asyncio.sleep(BOOTSTRAP_RETRY_SECONDS)
 
 
@@ -250,7 +250,8 @@ async def _log_addresses(raft: Raft) -> None:
             await asyncio.sleep(BOOTSTRAP_RETRY_SECONDS)
 
 
-def _say_once(said: str | None, text: str) -> str:
-    if text != said:
+def _log_once(logged: str | None, text: str) -> str:
+    """Log ``text`` unless it was the previous message, and return it."""
+    if text != logged:
         log.info("%s", text)
     return text

@@ -42,7 +42,7 @@ class OpeningRaft:
     - ``with open_raft(…) as raft``: for programs without an event loop; see :class:`SyncRaft`. ``.result()`` does the
       same without a block; the node is shut down when the program ends.
 
-    Each of them hands leadership over if the program gets SIGTERM, unless the program handles that itself.
+    Each of them transfers leadership if the program gets SIGTERM, unless the program handles that itself.
     """
 
     def __init__(self, start: Callable[[], Coroutine[Any, Any, Raft]]) -> None:
@@ -114,7 +114,7 @@ class _Block:
         self._cancel_scope.request()
 
     async def leave(self, error: BaseException | None) -> None:
-        """Raises: why this object has cancelled the block, if it has."""
+        """Shut the node down. Raises: Fatal or SystemExit if its failure or SIGTERM has cancelled the block."""
         is_ours = self._cancel_scope.withdraw() and isinstance(error, asyncio.CancelledError)
         with self._sigterm:
             await self._raft.shutdown()
@@ -125,7 +125,7 @@ class _Block:
 
 
 async def _exit_at_sigterm(raft: Raft) -> None:
-    """Runs beside a node without a block."""
+    """Shut down at SIGTERM and end the program. For a node that was awaited, not entered with ``async with``."""
     loop = asyncio.get_running_loop()
     asked = asyncio.Event()
     with ExitStack() as sigterm:

@@ -101,7 +101,7 @@ async def opened(plugin: object, opening: Awaitable[T]) -> T:
     try:
         return await within(opening, OPEN_SECONDS, f"opening {name}")
     except TimeoutError as error:
-        raise PluginError(str(error), hint=f"look at what {name} waits for") from None
+        raise PluginError(str(error), hint=f"check what {name} waits for") from None
 
 
 async def open_identity(
@@ -138,7 +138,9 @@ async def open_identity(
                 hint=f"start it with {what} {stored!r}, or give the node a data folder of its own",
             )
     if identity.retired:
-        raise NeedsRejoin(f"this store is retired: {identity.retired}", hint=_way_on(identity.retired, context.node_id))
+        raise NeedsRejoin(
+            f"this store is retired: {identity.retired}", hint=_retired_hint(identity.retired, context.node_id)
+        )
     check_stored_levels(identity, machine)
     return identity
 
@@ -147,7 +149,7 @@ def _moved_to(retired: str) -> str:
     return retired.removeprefix("migrated to ").partition(" at ")[0]
 
 
-def _way_on(retired: str, node_id: str) -> str:
+def _retired_hint(retired: str, node_id: str) -> str:
     """Hint for a retired store."""
     if retired.startswith("not finished: "):
         return "the command that fills this store was interrupted: run it again"
@@ -157,7 +159,7 @@ def _way_on(retired: str, node_id: str) -> str:
 
 
 ANSWER_SECONDS = 0.01
-"""How often a stopping node checks whether all callers have their answer."""
+"""How often a stopping node checks whether all callers have their response."""
 
 
 async def close_node(
@@ -171,12 +173,12 @@ async def close_node(
     reads: LinearizableReads,
 ) -> None:
     node = f"node {core.engine.config.id}"
-    if await _hand_over(core, members) and forwarder.is_asked:
+    if await _transfer_leadership(core, members) and forwarder.is_asked:
         # Other nodes forward writes to this one until they hear from the new leader. Until then refuse them, which is
         # definite; a broken connection would leave their outcome unknown.
         await asyncio.sleep(core.config.heartbeat_interval_ms / 1000)
     forwarder.stop()
-    await _answer_writers(core, forwarder)
+    await _finish_writes(core, forwarder)
     await bounded(adapters.network.stop_serving(group), CLOSE_SECONDS, f"{node}: its listener")
     await core.shutdown()
     await reads.close()
@@ -188,7 +190,7 @@ async def close_node(
     await bounded(adapters.storage.close(), CLOSE_SECONDS, f"{node}: its log")
 
 
-async def _hand_over(core: RaftCore, members: MembershipChanges) -> bool:
+async def _transfer_leadership(core: RaftCore, members: MembershipChanges) -> bool:
     """Transfer leadership if another voter can take it. Returns whether this node gave it up."""
     with suppress(RaftError):
         others = [voter for voter in core.engine.effective.voter_ids if voter != core.engine.config.id]
@@ -198,8 +200,8 @@ async def _hand_over(core: RaftCore, members: MembershipChanges) -> bool:
     return False
 
 
-async def _answer_writers(core: RaftCore, forwarder: Forwarder) -> None:
-    """Wait for answers before the connections close: the next leader commits this node's entries within moments, so
+async def _finish_writes(core: RaftCore, forwarder: Forwarder) -> None:
+    """Let pending writes finish before connections close: the next leader commits this node's entries quickly, so
     that callers get a result instead of an unknown outcome."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + core.config.election_timeout_max_ms / 1000
@@ -208,7 +210,7 @@ async def _answer_writers(core: RaftCore, forwarder: Forwarder) -> None:
         waited = True
         await asyncio.sleep(ANSWER_SECONDS)
     if waited and core.fatal is None:
-        await asyncio.sleep(ANSWER_SECONDS)  # let the answers be sent
+        await asyncio.sleep(ANSWER_SECONDS)  # let the responses be sent
 
 
 class NodeParts(NamedTuple):
@@ -241,14 +243,14 @@ async def assemble(
     stalls = instruments.timer = StallDetector(identity.node_id, clock, instruments)
     events = EventLog(identity.node_id, clock)
     instruments.add(events)
-    held = Identity(storage, identity, start=f"{entropy.getrandbits(64):016x}")
-    writer = LogWriter(storage, held.save_lease, stalls)
+    live_identity = Identity(storage, identity, start=f"{entropy.getrandbits(64):016x}")
+    writer = LogWriter(storage, live_identity.save_lease, stalls)
     system = SystemMachine()
     replay_check = None
     if data_dir is not None:
         replay_check = ReplayCheck(
             identity.node_id,
-            ReceiptFile(data_dir, lambda: held.current),
+            ReceiptFile(data_dir, lambda: live_identity.current),
             machine,
             accepted=config.accept_replay,
             last_index=index_of((await storage.read_state()).last_log_id),
@@ -261,10 +263,10 @@ async def assemble(
         applied=None,
         membership=StoredMembership(),
         new_snapshot_id=lambda applied: f"{applied.term:x}-{applied.index:x}-{entropy.getrandbits(64):016x}",
-        cluster_id=lambda: held.current.cluster_id,
+        cluster_id=lambda: live_identity.current.cluster_id,
         stalls=stalls,
         replay_check=replay_check,
-        skipped=lambda: held.current.skipped or (),
+        skipped=lambda: live_identity.current.skipped or (),
     )
     try:
         state = await recover(storage, snapshots, worker, identity)
@@ -272,7 +274,7 @@ async def assemble(
             if may_jump(identity, state):
                 await publish_ahead(worker, snapshots, identity, clock.wall())
                 state = await recover(storage, snapshots, worker, identity)
-            await held.index_has_jumped()
+            await live_identity.index_has_jumped()
     finally:
         if replay_check is not None:
             replay_check.close()  # the start may still fail
@@ -288,7 +290,7 @@ async def assemble(
         is_held=config.hold_levels,
     )
     service = PeerService(
-        identity=held,
+        identity=live_identity,
         levels=levels,
         snapshots=snapshots,
         read_index=read_index,
@@ -305,8 +307,8 @@ async def assemble(
         snapshots=snapshots,
         instruments=instruments,
         stalls=stalls,
-        retire=held.retire,
+        retire=live_identity.retire,
         ended=ended,
     )
     service.attach(core)
-    return NodeParts(core, held, levels, service, events)
+    return NodeParts(core, live_identity, levels, service, events)

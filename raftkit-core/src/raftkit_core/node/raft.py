@@ -1,6 +1,6 @@
 """``Raft``: an application's handle to one running node. Every call ends, at the latest by its timeout.
 
-Start, writes, reads and the end are here. Its base classes have the calls that observe and administer the node.
+This module has start, writes, reads and shutdown. The base classes have the calls that observe and administer the node.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
             self._sessions,
             self._lock_service,
             self.report,
-            lambda order: raising.prepare(order),
+            lambda request: raising.prepare(request),
             self._member,
             self._space,
         )
@@ -104,7 +104,7 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         self._held_sessions = HeldSessions(core, self._forwarder, self._writes)
         local_locks = LocalLockCalls(self._lock_service, self._forwarder, self._held_sessions, WRITE_TIMEOUT)
         self._places = LockKeeper(local_locks, timeout=WRITE_TIMEOUT, ttl=lock_ttl)
-        self._beside: list[asyncio.Task[None]] = []
+        self._background_tasks: list[asyncio.Task[None]] = []
         self._closing: asyncio.Task[None] | None = None
 
     # --- start ------------------------------------------------------------------------------------------------------
@@ -178,10 +178,11 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         return raft
 
     def run_beside(self, job: Coroutine[Any, Any, None], name: str) -> None:
-        """Run ``job`` until it ends or the node is shut down. If it fails, the node stops with its error."""
+        """Run ``job`` in a background task until it ends or the node is shut down. If it fails, the node stops
+        with its error."""
         task = asyncio.get_running_loop().create_task(job, name=name)
         task.add_done_callback(self.supervise)
-        self._beside.append(task)
+        self._background_tasks.append(task)
 
     def fail(self, error: BaseException) -> None:
         """Stop this node at once because of ``error``: nothing more is written, answered or sent. Call ``shutdown`` to
@@ -244,11 +245,12 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
     ) -> list[ClientWriteResponse | RaftError]:
         """As :meth:`write` for several commands, in one append if this node leads. Returns each one's result or error,
         in order. ``serials`` are the commands' numbers in sessions that the caller keeps; a write with unknown outcome
-        is not repeated here."""
+        is not retried here."""
         return await self._writes.write_many(commands, serials, timeout)
 
     def decode_command(self, body: bytes) -> Any:
-        """Decode what a client wrote. Raises: BadCommand; during an upgrade it says that newer nodes may know more."""
+        """Decode a command that a client has encoded. Raises: BadCommand; during an upgrade it says that newer nodes
+        may know more."""
         return self._levels.decode(body)
 
     @overload
@@ -272,10 +274,10 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
     ) -> ClientWriteResponse:
         """As :meth:`client_write`, from any node: forwards to the leader, and waits for one until the deadline.
 
-        With a ``session`` (from :meth:`open_session`) the write is repeated after a lost answer, but takes effect only
+        With a ``session`` (from :meth:`open_session`) the write is retried after a lost response, but takes effect only
         once. Callers that keep their own serials pass a :class:`SessionSerial`.
 
-        Raises: as client_write; QuorumNotEnough if no leader was found in time; OutcomeUnknown if an answer was lost;
+        Raises: as client_write; QuorumNotEnough if no leader was found in time; OutcomeUnknown if a response was lost;
         SessionExpired, SerialReused, SessionFull, ResultForgotten in a session.
         """
         return await self._writes.write(command, session, timeout)
@@ -469,7 +471,7 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         consistency: AnyReadPolicy | None = None,
         from_revision: int = 0,
     ) -> QueryWatch:
-        """The answer to ``query``, and again each time it has changed. Works on any node and with any machine that
+        """The result of ``query``, and again each time it has changed. Works on any node and with any machine that
         answers queries. ``consistency`` (alias: ``policy``) applies to the first result, which holds at least for the
         log index ``from_revision``.
 
@@ -498,14 +500,14 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         return evicted.ttl_ms / 1000
 
     async def granted_places(self, session: SessionRef, *, after: int = 0, timeout: float) -> list[Granted]:
-        """For transports: the places of a client's session with a token above ``after``, as soon as there is one; none
-        after ``timeout``. Works on any node. Raises: SessionExpired, QuorumNotEnough."""
+        """For transports: a session's granted lock requests with a token above ``after``, as soon as there is one;
+        none after ``timeout``. Works on any node. Raises: SessionExpired, QuorumNotEnough."""
         self._core.check_running()
         return await self._lock_service.granted(session, after, timeout)
 
     async def line(self, name: str, *, after: int | None = None, timeout: float = WRITE_TIMEOUT) -> Line:
-        """For transports: who holds ``name`` and how many wait; with ``after``, once the line's revision is greater, or
-        as it is after ``timeout``. Works on any node. Raises: QuorumNotEnough."""
+        """For transports: who holds ``name`` and how many wait; with ``after``, once the wait queue's revision is
+        greater, or as it is after ``timeout``. Works on any node. Raises: QuorumNotEnough."""
         self._core.check_running()
         return await self._lock_service.line(name, after, timeout)
 
@@ -519,7 +521,7 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
     async def call(self, operation: Operation, *, timeout: float = MEMBERSHIP_TIMEOUT) -> Any:
         """Run an operation of :mod:`raftkit_core.types.operations` here, or forward it to the leader.
 
-        Raises: the operation's own errors; QuorumNotEnough without a leader; OutcomeUnknown after a lost answer.
+        Raises: the operation's own errors; QuorumNotEnough without a leader; OutcomeUnknown after a lost response.
         """
         return await self._forwarder.call(operation, timeout)
 
@@ -539,7 +541,7 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         """
         return hold_leadership(self._core, self.wait(timeout), self, self._lock_service.raise_tokens)
 
-    # --- the end ----------------------------------------------------------------------------------------------------
+    # --- shutdown ---------------------------------------------------------------------------------------------------
 
     def reload(self) -> None:
         """Let the transport read its certificates and tokens again, as after SIGHUP. Connections stay open."""
@@ -558,10 +560,10 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         await asyncio.shield(self._closing)
 
     async def _close(self, closer: object) -> None:
-        for task in self._beside:
+        for task in self._background_tasks:
             task.cancel()
-        if self._beside:
-            await asyncio.wait(self._beside)
+        if self._background_tasks:
+            await asyncio.wait(self._background_tasks)
         self._raising.stop()
         await self._comparison.close()
         await self._space.close()

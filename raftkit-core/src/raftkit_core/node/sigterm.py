@@ -1,7 +1,7 @@
-"""SIGTERM ends the blocks around nodes first, so that leaders hand over, and then the program.
+"""At SIGTERM, shut nodes down first, so that leaders transfer their leadership, and then end the program.
 
 By default Python ends the process at once. Programs that handle SIGTERM themselves, such as web servers, keep their own
-way.
+handler.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raftkit_core.util.loop_thread import close_all, do_other_threads_run
 
 EXIT_STATUS = 128 + signal.SIGTERM
 LIMIT_SECONDS = 20.0
-"""The process ends so long after SIGTERM, whatever it does."""
+"""The process ends at the latest this long after SIGTERM."""
 THREADS_SECONDS = 2.0
 """Time for other threads, once the main thread has ended and all nodes are closed."""
 
@@ -50,7 +50,7 @@ class _Sigterm:
                 self._restore()
 
     def exit_if_last(self) -> None:
-        """End the program if nothing else handles SIGTERM: other nodes may still hand over. Raises: SystemExit."""
+        """End the program if nothing else handles SIGTERM: other nodes may still shut down. Raises: SystemExit."""
         if not any(self._ends):
             sys.exit(EXIT_STATUS)
 
@@ -73,7 +73,7 @@ class _Sigterm:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
     def main_thread_ended(self) -> None:
-        """Python would wait for all other threads, which may never end."""
+        """After SIGTERM, close all nodes and end the process: Python would wait for other threads for ever."""
         if self._is_received and os.getpid() == self._process and do_other_threads_run():
             close_all()
             _flush()
@@ -82,7 +82,7 @@ class _Sigterm:
                 _end()
 
     def end_process(self) -> None:
-        """End as SIGTERM ends a process, for those who look at the exit status (service managers, jobs)."""
+        """Let SIGTERM kill the process, so that service managers and shells see the usual exit status."""
         if self._is_received and os.getpid() == self._process:
             close_all()
             _flush()

@@ -1,4 +1,4 @@
-"""What a call of a replicated method returns: something to await, or to take the ``result()`` of."""
+"""Calls of replicated methods: objects that a caller awaits, or whose ``result()`` it waits for."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 class Connection(Protocol):
-    """What a replicated object is reached through: a node, a client, a session, a leadership, a simulated cluster.
+    """The connection of a replicated object: a node, a client, a session, a leadership or a simulated cluster.
 
     For queries it needs ``read`` as well, and ``watch_query`` to watch them. All may be blocking.
     """
@@ -31,7 +31,7 @@ class Connection(Protocol):
 
 
 class Reach(Unguarded):
-    """How one replicated object reaches the state: its connection, and how it reads."""
+    """Sends the calls of one replicated object over its connection, with its read consistency and timeout."""
 
     def __init__(self, schema: Schema, connection: Connection, policy: ReadPolicy, timeout: float | None) -> None:
         self._schema = schema
@@ -91,7 +91,7 @@ class Reach(Unguarded):
             ) from error
 
     def explained(self, error: RaftError) -> Exception:
-        """What the method has raised, in place of its refusal; other errors as they are."""
+        """Turn a ``CommandRejected`` back into the exception that the method raised; return other errors unchanged."""
         if isinstance(error, BadCommand | BadRequest):
             error.hint = f"an argument has another type, or the nodes run another class or release: {self._schema.name}"
         if not isinstance(error, CommandRejected):
@@ -184,15 +184,15 @@ class Query(Call[T_co]):
         return self._reach.read(self._call)
 
     def watch(self) -> Answers[T_co]:
-        """The answer now, and again each time it has changed: ``async for count in inventory.count("bolt").watch()``.
-        Answers in between may be skipped; an older one never comes after a newer one."""
+        """The result now, and again each time it has changed: ``async for count in inventory.count("bolt").watch()``.
+        Results in between may be skipped; an older one never comes after a newer one."""
         self._is_begun = True
         return Answers(self._reach, self._method, self._reach.watch(self._call))
 
 
 class Answers(Generic[T_co]):
-    """Answers of a watched query, for ``async for``; for a blocking connection, for ``for``. Unlike a generator, it
-    goes on after a wait for an answer was interrupted."""
+    """Results of a watched query, for ``async for``; for a blocking connection, for ``for``. Unlike a generator, it
+    goes on after a wait for a result was interrupted."""
 
     def __init__(self, reach: Reach, method: Method, found: Any) -> None:
         self._reach = reach

@@ -39,11 +39,11 @@ RETRY_SECONDS = 0.1
 LATE_SECONDS = 0.5
 """A keep-alive that takes longer has probably met a node that is silent or cut off."""
 BEATS = 32
-"""A timer that repeats may end earlier by this fraction: see :meth:`ClientSession.coalesced`."""
+"""A periodic timer may fire early by at most 1/BEATS of its interval: see :meth:`ClientSession.coalesced`."""
 RESULTS_LEFT = 8
-"""Results that an idle session may leave in the cluster: it keeps 100,000 of 10,000 sessions."""
+"""Unacknowledged results that an idle session may leave. A cluster keeps 100,000 results for 10,000 sessions."""
 IDLE_SECONDS = 1.0
-"""A session without a write for so long is idle."""
+"""A session without a write for this long is idle."""
 
 
 def this_process() -> Owner:
@@ -52,7 +52,7 @@ def this_process() -> Owner:
 
 
 class Serials:
-    """Numbers writes and knows up to which one all are finished."""
+    """Gives each write a sequence number, its serial, and tracks up to which one all writes are finished."""
 
     def __init__(self) -> None:
         self._last = 0
@@ -90,7 +90,7 @@ class ClientSession(ABC):
         self._valid_seconds = self.ttl * (1 - max_clock_drift)
         self._valid_until = sent_at + self._valid_seconds
         self._serials = Serials()
-        self._room: deque[asyncio.Future[None]] = deque()
+        self._window_waiters: deque[asyncio.Future[None]] = deque()
         self._woken = 0
         """Writes that were woken and have not continued yet."""
         self._acknowledged = 0
@@ -108,7 +108,7 @@ class ClientSession(ABC):
 
     @abstractmethod
     async def _send_keep_alive(self, timeout: float) -> None:
-        """Raises: SessionExpired if the session no longer exists; any other RaftError if there was no answer."""
+        """Raises: SessionExpired if the session no longer exists; any other RaftError if there was no response."""
 
     @abstractmethod
     async def _send_write(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> Any:
@@ -160,10 +160,10 @@ class ClientSession(ABC):
         return self._serials.floor
 
     def coalesced(self, seconds: float) -> float:
-        """A little less than ``seconds``, so that the same timers of many clients end together, by their wall clocks.
+        """Return a little less than ``seconds``, so that timers of many clients fire together, by their wall clocks.
         A node handles requests that arrive together in a fraction of the time."""
-        beat: float = 2.0 ** math.floor(math.log2(seconds / BEATS))
-        return seconds - (self._clock.wall() + seconds) % beat
+        slot_seconds: float = 2.0 ** math.floor(math.log2(seconds / BEATS))
+        return seconds - (self._clock.wall() + seconds) % slot_seconds
 
     async def write(
         self, command: Any, *, timeout: float = WRITE_TIMEOUT, on_serial: Callable[[int], None] | None = None
@@ -172,11 +172,11 @@ class ClientSession(ABC):
         its serial before it is sent; if that raises, nothing is sent.
 
         Raises: SessionExpired (nothing was written; open another session); OutcomeUnknown if the outcome is not known
-        within ``timeout``, or the session expired after an attempt without an answer; the machine's refusal.
+        within ``timeout``, or the session expired after an attempt without a response; the machine's refusal.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
-        await self._wait_for_room(timeout)
+        await self._wait_for_window(timeout)
         if self._is_closed:
             raise SessionExpired(f"the session {self.id} is closed")
         if self._ended is not None:
@@ -248,7 +248,7 @@ class ClientSession(ABC):
 
     # --- inside -----------------------------------------------------------------------------------------------------
 
-    async def _wait_for_room(self, timeout: float) -> None:
+    async def _wait_for_window(self, timeout: float) -> None:
         """Wait until the number of unfinished writes is below the limit of results that the cluster remembers."""
         if self._serials.ahead < WINDOW:
             return
@@ -259,24 +259,24 @@ class ClientSession(ABC):
             if left <= 0:
                 raise Overloaded(f"{self._serials.ahead} writes of the session {self.id} wait for the oldest of them")
             waiter = loop.create_future()
-            self._room.append(waiter)
+            self._window_waiters.append(waiter)
             try:
                 await asyncio.wait([waiter], timeout=left)
             except asyncio.CancelledError:
-                self._leave(waiter)
-                self._wake()  # let the next one use the room
+                self._end_wait(waiter)
+                self._wake()  # pass the free slot to the next write
                 raise
-            self._leave(waiter)
+            self._end_wait(waiter)
 
-    def _leave(self, waiter: asyncio.Future[None]) -> None:
+    def _end_wait(self, waiter: asyncio.Future[None]) -> None:
         if not waiter.cancel():
             self._woken -= 1
 
     def _wake(self) -> None:
-        """Wake as many writes as there is room for, or all if the session has ended."""
+        """Wake as many writes as the window has free slots, or all if the session has ended."""
         is_over = self._is_closed or self._ended is not None
-        while self._room and (is_over or self._serials.ahead + self._woken < WINDOW):
-            waiter = self._room.popleft()
+        while self._window_waiters and (is_over or self._serials.ahead + self._woken < WINDOW):
+            waiter = self._window_waiters.popleft()
             if not waiter.done():
                 waiter.set_result(None)
                 self._woken += 1
@@ -288,7 +288,7 @@ class ClientSession(ABC):
         await asyncio.wait(tasks)
 
     def _done(self, serial: int, command: Any, floor: int) -> None:
-        """A write has its result, and told the cluster of ``floor``."""
+        """Record that a write has its result and has acknowledged ``floor``. Schedule an acknowledgement if needed."""
         self._acknowledged = max(self._acknowledged, floor)
         if serial - self._acknowledged <= RESULTS_LEFT:
             self._last_done = None
@@ -300,8 +300,8 @@ class ClientSession(ABC):
                 )
 
     async def _acknowledge(self) -> None:
-        """Let the cluster forget the results of an idle session: send its last write again. That has its result, so it
-        is not carried out, and it acknowledges all before it."""
+        """Let the cluster forget the results of an idle session: send its last write again. The cluster does not
+        apply it twice, but takes it as an acknowledgement of all earlier writes."""
         while (last := self._last_done) is not None and self._ended is None and not self._is_closed:
             await asyncio.sleep(IDLE_SECONDS)
             if self._last_done is not last or self._serials.ahead:
@@ -311,7 +311,7 @@ class ClientSession(ABC):
         self._acknowledging = None
 
     async def _send_again(self, serial: int, command: Any) -> bool:
-        """Return whether the cluster has heard of it, or never will."""
+        """Resend a finished write as an acknowledgement. Returns False if that should be retried."""
         again = SessionSerial(self.ref, serial, serial - 1)
         try:
             await self._send_write(command, lambda: again, WRITE_TIMEOUT)

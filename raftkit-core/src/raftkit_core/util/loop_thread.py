@@ -110,7 +110,7 @@ class LoopThread:
     """Runs coroutines for threads that wait for their results.
 
     Ends with :meth:`stop`. If the program ends before, ``close`` is called, which must stop it. A forked child process
-    has no such thread: there every call raises ``LoopEnded``. ``owner`` is what uses it, for messages.
+    has no such thread: there every call raises ``LoopEnded``. ``owner`` names its user in messages.
     """
 
     def __init__(self, owner: str, close: Callable[[], object]) -> None:
@@ -301,7 +301,7 @@ class LoopThread:
                 self.stop()
 
         def begin() -> None:
-            self._last = self._loop.create_task(end())  # the loop itself would not keep it
+            self._last = self._loop.create_task(end())  # the loop holds only a weak reference
 
         try:
             self._loop.call_soon_threadsafe(begin)

@@ -1,7 +1,7 @@
 """A client of one cluster that sends each call as an HTTP request. It asks another node if one fails.
 
 A change is sent again only if it provably had no effect: it was never sent, or a node answered ``not_applied`` and
-``retryable``. If its answer is lost, the caller gets ``OutcomeUnknown``.
+``retryable``. If its response is lost, the caller gets ``OutcomeUnknown``.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ T = TypeVar("T")
 
 DEFAULT_TIMEOUT = 5.0
 DISCOVER_SECONDS = 30.0
-"""A client that is in use asks this often for the members."""
+"""Interval at which an active client refreshes its list of members."""
 
 _encoder = msgspec.json.Encoder()
 kv_codec = KvCodec()
@@ -131,7 +131,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
             await session.close()
 
     def _discover(self, endpoint: str) -> None:
-        """Ask for the members in the background: once ``endpoint`` has failed, it is too late."""
+        """Fetch the members in the background, while ``endpoint`` still works."""
         loop, endpoints = asyncio.get_running_loop(), self._endpoints
 
         async def ask() -> None:
@@ -213,13 +213,13 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
     async def list_sessions(
         self, *, after: int = 0, limit: int = SESSIONS_SHOWN, address: str | None = None
     ) -> SessionsStatus:
-        with _older_nodes_named("list sessions"):
+        with _older_node_errors("list sessions"):
             return await self._call(
                 Outgoing(method="GET", path=f"/v1/sessions?after={after}&limit={limit}"), SessionsStatus, only=address
             )
 
     async def evict_session(self, session: int) -> float:
-        with _older_nodes_named("evict sessions"):
+        with _older_node_errors("evict sessions"):
             evicted = await self._call(json_post("/v1/sessions/evict", {"id": session}), EvictedAnswer, changes=True)
         return evicted.ttl_ms / 1000
 
@@ -253,7 +253,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
             result = await self._call(json_post(path, body), MembershipResult, changes=True, only=only)
         else:
             outgoing = json_post(path, {**body, "if_membership": if_membership})
-            with _older_nodes_named("check if_membership"):
+            with _older_node_errors("check if_membership"):
                 result = await self._call(outgoing, MembershipResult, changes=True, only=only)
         self._endpoints.learn(result.members)
         return result
@@ -453,7 +453,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
         only: str | None = None,
         timeout: float | None = None,
     ) -> T:
-        """Ask one node after the other until one gives a final answer, or the time is up."""
+        """Ask one node after the other until one gives a final response, or the time is up."""
         session, endpoints = self._http(), self._endpoints
         attempt = Attempt(endpoints, self._timeout if timeout is None else timeout, changes=changes, only=only)
         if changes:
@@ -461,7 +461,9 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
                 lambda endpoint, timeout, _: send_change(session, endpoints, endpoint, outgoing, into, timeout)
             )
         return await attempt.run(
-            lambda endpoint, timeout, patience: exchange(session, endpoint, outgoing, into, timeout, patience)
+            lambda endpoint, timeout, attempt_timeout: exchange(
+                session, endpoint, outgoing, into, timeout, attempt_timeout
+            )
         )
 
     def _http(self) -> aiohttp.ClientSession:
@@ -482,7 +484,7 @@ def make_client(
 
 
 @contextmanager
-def _older_nodes_named(what: str) -> Iterator[None]:
+def _older_node_errors(what: str) -> Iterator[None]:
     """Raises: LevelTooLow if a node of 0.1.13 or before does not know the route, the operation or the field."""
     try:
         yield

@@ -1,4 +1,4 @@
-"""The client for programs without an event loop: each call blocks until there is an answer."""
+"""The client for programs without an event loop: each call blocks until there is a response."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ class _Connection:
         self.client = client
         self.thread = LoopThread("client", self.close)
         self.thread.run(client.__aenter__())
-        self.places = client._place_keeper()
+        self.locks = client._place_keeper()
 
     def close(self) -> None:
         """Waits for blocks under a lock, then at most ``CLOSE_SECONDS`` for the sessions to end."""
         try:
-            close_locks(self.thread, self.places)
+            close_locks(self.thread, self.locks)
             with suppress(LoopEnded):
                 self.thread.run(self.client.__aexit__(), CLOSE_SECONDS)
         finally:
@@ -103,7 +103,7 @@ class SyncClient(SyncCalls):
         lost, and have 10 seconds to end. Then their calls end with an error, writes that were sent with
         ``OutcomeUnknown``. Idempotent."""
         if (connection := self._connection) is not None:
-            close_locks(connection.thread, connection.places)  # the blocks may still use this client
+            close_locks(connection.thread, connection.locks)  # the blocks may still use this client
         with self._lock:
             connection, self._connection, self._is_closed = self._connection, None, True
             abandon, self._abandon = self._abandon, None
@@ -138,9 +138,9 @@ class SyncClient(SyncCalls):
 
     def _run(self, call: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
         """Raises: what ``call`` raises; ConfigError if the client is closed, OutcomeUnknown if it was closed before
-        there was an answer."""
+        there was a response."""
         connection = self._connect()
-        with _closing_named():
+        with _closed_client_errors():
             return connection.thread.run(call(connection.client))
 
     def _iterated(self, call: Callable[[Client], AsyncIterator[T]]) -> Generator[T, None, None]:
@@ -149,7 +149,7 @@ class SyncClient(SyncCalls):
     @contextmanager
     def _running(self) -> Iterator[tuple[Client, LoopThread]]:
         connection = self._connect()
-        with _closing_named():
+        with _closed_client_errors():
             yield connection.client, connection.thread
 
     # --- the calls --------------------------------------------------------------------------------------------------
@@ -223,7 +223,7 @@ class SyncClient(SyncCalls):
         async def opened() -> HttpSession:
             return await connection.client.open_session(ttl, timeout=timeout)
 
-        with _closing_named():
+        with _closed_client_errors():
             return SyncSession(self, connection.thread, connection.thread.run(opened()))
 
 
@@ -231,12 +231,12 @@ class SyncSession(BlockingSession):
     """A blocking :class:`HttpSession`. The client's thread keeps it alive."""
 
     def _run(self, call: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
-        with _closing_named():
+        with _closed_client_errors():
             return super()._run(call)
 
 
 @contextmanager
-def _closing_named() -> Iterator[None]:
+def _closed_client_errors() -> Iterator[None]:
     """Raises: ConfigError or OutcomeUnknown for a call that met a closed client."""
     try:
         yield

@@ -11,7 +11,7 @@ from raftkit_http.protocol.settings import parse_peer_address
 
 MAX_LEARNED = 64
 WARM_SECONDS = 1.0
-"""A node that has answered within this time gets a change without being asked first."""
+"""A node that has answered within this time is sent a change without a probe before it."""
 
 
 @lru_cache(1024)
@@ -22,7 +22,7 @@ def normalize(endpoint: str) -> str:
 
 class Endpoints:
     """Asked in this order: the leader if it is known, the node that answered last, the configured nodes, the members
-    learned from answers (unless ``fixed``)."""
+    learned from responses (unless ``fixed``)."""
 
     def __init__(self, configured: Sequence[str], *, fixed: bool = False, secret: bool = False) -> None:
         """``secret``: requests contain a token. Addresses to which it would travel unencrypted are not learned."""

@@ -1,6 +1,6 @@
 """One HTTP request to one node, with one of three outcomes: answered, not sent, or lost.
 
-A request that was not sent can be repeated; a lost one may have had an effect. Nodes are not trusted: answers are
+A request that was not sent can be retried; a lost one may have had an effect. Nodes are not trusted: responses are
 limited in size, decoded strictly, and neither decompressed nor redirected.
 """
 
@@ -48,11 +48,11 @@ class QueueTimeout(NotSent):
 
 
 class Lost(Exception):
-    """There is no usable answer. The request may have had an effect."""
+    """There is no usable response. The request may have had an effect."""
 
 
 class Outgoing(msgspec.Struct, frozen=True, kw_only=True):
-    """A request. Changes must use POST: aiohttp silently repeats GET, PUT and DELETE on a stale connection."""
+    """A request. Changes must use POST: aiohttp silently retries GET, PUT and DELETE on a stale connection."""
 
     method: str
     path: str
@@ -62,11 +62,11 @@ class Outgoing(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Post(Outgoing, frozen=True, kw_only=True):
-    """A POST of JSON that may be repeated, and that a WebSocket can carry. ``document`` is its body, not encoded."""
+    """A POST of JSON that may be retried, and that a WebSocket can carry. ``document`` is its body, not encoded."""
 
     document: dict[str, Any]
     waits: bool
-    """Its answer waits for other clients, so the time it takes says nothing about the node."""
+    """Whether this is a long poll; a slow response then says nothing about the node."""
 
     @classmethod
     def of(cls, path: str, document: dict[str, Any], *, waits: bool = False) -> Post:
@@ -81,7 +81,7 @@ class Envelope(msgspec.Struct, frozen=True):
 
 
 class Answer(Generic[T]):
-    """The answer of a node: ``data`` or an error."""
+    """The response of a node: ``data`` or an error."""
 
     def __init__(self, data: T | None, error: RaftError | None) -> None:
         self.data = data
@@ -92,7 +92,7 @@ _envelopes = msgspec.json.Decoder(Envelope, strict=True)
 
 
 class Turns:
-    """Lets ``count`` calls of a client run at a time, in the order in which they came.
+    """A FIFO semaphore: lets ``count`` calls of a client run at a time.
 
     Unlike a semaphore of asyncio, it costs the same however many wait.
     """
@@ -102,8 +102,8 @@ class Turns:
         self._free = count
         self._waiting: deque[asyncio.Future[bool]] = deque()
 
-    async def take(self, timeout: float) -> None:
-        """Wait for a turn; :meth:`pass_on` ends it. The last fifth of ``timeout`` (seconds) is left for the call.
+    async def acquire(self, timeout: float) -> None:
+        """Wait for a slot; :meth:`release` frees it. The last fifth of ``timeout`` (seconds) is left for the call.
 
         Raises: QueueTimeout.
         """
@@ -111,33 +111,33 @@ class Turns:
             self._free -= 1
             return
         loop = asyncio.get_running_loop()
-        turn: asyncio.Future[bool] = loop.create_future()
-        self._waiting.append(turn)
-        timer = loop.call_later(0.8 * timeout, _settle, turn, False)
+        waiter: asyncio.Future[bool] = loop.create_future()
+        self._waiting.append(waiter)
+        timer = loop.call_later(0.8 * timeout, _settle, waiter, False)
         try:
-            has_turn = await turn
+            has_slot = await waiter
         except asyncio.CancelledError:
-            if not turn.cancelled() and turn.result():
-                self.pass_on()
+            if not waiter.cancelled() and waiter.result():
+                self.release()
             raise
         finally:
             timer.cancel()
-        if not has_turn:
+        if not has_slot:
             raise QueueTimeout(f"{self._count} calls of this client are under way already")
 
-    def pass_on(self) -> None:
-        """End a turn: the next call has it."""
+    def release(self) -> None:
+        """Free a slot, or give it to the next waiting call."""
         while self._waiting:
             if _settle(self._waiting.popleft(), True):
                 return
         self._free += 1
 
 
-def _settle(turn: asyncio.Future[bool], has_turn: bool) -> bool:
-    """Returns whether somebody still waited for it."""
-    if turn.done():
+def _settle(waiter: asyncio.Future[bool], has_slot: bool) -> bool:
+    """Wake a waiter. Returns False if it has timed out or was cancelled."""
+    if waiter.done():
         return False
-    turn.set_result(has_turn)
+    waiter.set_result(has_slot)
     return True
 
 
@@ -150,7 +150,7 @@ class Connections(aiohttp.TCPConnector):
 
     def __init__(self, **options: Any) -> None:
         super().__init__(limit=0, **options)
-        self.turns = Turns(CALLS_MAX)
+        self.slots = Turns(CALLS_MAX)
 
 
 def make_session(
@@ -191,11 +191,11 @@ async def exchange(
     outgoing: Outgoing,
     into: type[T],
     timeout: float,
-    patience: float = float("inf"),
+    attempt_timeout: float = float("inf"),
 ) -> Answer[T]:
-    """Send a request to ``endpoint`` and decode its answer as ``into``. ``session`` comes from :func:`make_session`.
+    """Send a request to ``endpoint`` and decode its response as ``into``. ``session`` comes from :func:`make_session`.
 
-    ``timeout`` (seconds) includes the wait for a free connection of this client; ``patience`` begins after it.
+    ``timeout`` (seconds) includes the wait for a free connection of this client; ``attempt_timeout`` does not.
 
     Raises: NotSent, Lost; ConfigError if the client is closed.
     """
@@ -204,12 +204,12 @@ async def exchange(
         raise ConfigError("the client is closed")
     assert isinstance(connections, Connections), "make_session made it"
     began = now()
-    await connections.turns.take(timeout)
+    await connections.slots.acquire(timeout)
     try:
-        left = min(began + timeout - now(), patience)
+        left = min(began + timeout - now(), attempt_timeout)
         return await _exchange(session, endpoint, outgoing, into, max(left, 0.001))
     finally:
-        connections.turns.pass_on()
+        connections.slots.release()
 
 
 async def _exchange(

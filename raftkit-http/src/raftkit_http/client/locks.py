@@ -20,11 +20,13 @@ T = TypeVar("T")
 
 PLACES = "/v1/places"
 MARGIN_SECONDS = 5.0
-"""Time for an answer, beside the wait that it was asked for."""
+"""Time allowed for the response to a long poll, in addition to its wait."""
 SHARES = 5
-"""A call divides its time among the nodes. With so many times the wait, the first of three can wait all of it."""
+"""A call divides its time among the nodes. Its timeout is this many times the wait of a long poll, so that the
+first of three nodes can use the whole wait."""
 WATCHES_MAX = CALLS_MAX // 2
-"""Watches of one client that wait at a node. More would leave no connection for other calls, so they poll."""
+"""Maximum number of long polls of one client. Further watches poll periodically, so that other calls get a connection.
+"""
 POLL_SECONDS = 1.0
 
 

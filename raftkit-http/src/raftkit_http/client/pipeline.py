@@ -2,11 +2,11 @@
 
 A request counts as sent once its frame has been passed to the socket. If it fails before that, the error is
 ``NotSent``, and another node may be asked; after that it is ``Lost``. The WebSocket is opened when it is needed, and
-closed when it is idle. If a request gets no answer and nothing else arrives either, the following requests use a new
+closed when it is idle. If a request gets no response and nothing else arrives either, the following requests use a new
 WebSocket; earlier ones wait until their deadline.
 
-Requests wait here while the node has enough to do. A node is judged by its silence after it was sent a request, never
-by that wait. Silence is counted in ticks of the event loop: while this process is busy, it hears nobody.
+Requests are queued here while the window of requests in flight is full. Only the time after sending counts towards a
+node's timeout. It is counted in timer ticks, so that a busy client does not mistake its own delay for a silent node.
 """
 
 from __future__ import annotations
@@ -44,10 +44,11 @@ T = TypeVar("T")
 WINDOW = 1024
 """Maximum number of requests in flight to one node."""
 WINDOW_MIN = 64
-"""As many at first. More are sent as long as answers come within :data:`QUICK_SECONDS`."""
+"""The initial window. It grows as long as responses come within :data:`QUICK_SECONDS`."""
 QUICK_SECONDS = 1.0
 WINDOW_BYTES = 2 * 1024 * 1024
-"""Their maximum total size, unless they are a single frame. A node queues as many requests and bytes."""
+"""Maximum total size of the requests in flight, unless they are a single frame. A node queues as many requests and
+bytes."""
 MAX_FRAME_REQUESTS = 256
 MAX_FRAME_BYTES = 240 * 1024
 """Maximum size of a frame's requests; a larger request is sent by POST. Every node accepts frames of 256 KiB."""
@@ -63,7 +64,7 @@ ASKED_SECONDS = 0.5
 PING_SECONDS = 5.0
 TICK_SECONDS = 0.1
 SILENCE_SECONDS = 0.9
-"""Open a new connection if a request got no answer and nothing else arrived for this long."""
+"""Open a new connection if a request got no response and nothing else arrived for this long."""
 CLOSE_SECONDS = 1.0
 RECONNECT_SECONDS = 1.0
 REFUSED_SECONDS = 30.0
@@ -83,8 +84,8 @@ class Pipeline:
         self._path = path
         self._waiting = {kind: WaitingRequests() for kind in KINDS}
         self._connection: _Connection | None = None
-        self._left: list[_Connection] = []
-        """Earlier connections on which requests still wait for an answer."""
+        self._replaced: list[_Connection] = []
+        """Earlier connections on which requests still wait for a response."""
         self._ticking: asyncio.TimerHandle | None = None
         self._idling: asyncio.TimerHandle | None = None
         self._is_closed = False
@@ -97,28 +98,28 @@ class Pipeline:
         return len(content) + REQUEST_BYTES <= MAX_FRAME_BYTES
 
     async def write(
-        self, command: bytes, once: SessionSerial | None, timeout: float, patience: float
+        self, command: bytes, once: SessionSerial | None, timeout: float, attempt_timeout: float
     ) -> Answer[WriteAnswer]:
         """Raises: NotSent, Lost. NoUpgrade (a NotSent) means: use POST."""
         session, serial, floor = None, 0, 0
         if once is not None:
             session, serial, floor = once.session.token, once.serial, once.acknowledged_floor
         size = len(command) + REQUEST_BYTES
-        return await self._ask(Pending("writes", session, (serial, floor, command), size, timeout, patience))
+        return await self._ask(Pending("writes", session, (serial, floor, command), size, timeout, attempt_timeout))
 
     async def read(
-        self, key: str, consistency: ConsistencyName, timeout: float, patience: float
+        self, key: str, consistency: ConsistencyName, timeout: float, attempt_timeout: float
     ) -> Answer[KeyValueAnswer]:
-        """The answer is ``RequestTooLarge`` if the values of all keys in the frame do not fit into one answer.
+        """The response is ``RequestTooLarge`` if the values of all keys in the frame do not fit into one response.
 
         Raises: NotSent, Lost. NoUpgrade (a NotSent) means: use POST.
         """
         size = len(key.encode()) + REQUEST_BYTES
-        return await self._ask(Pending("reads", consistency, key, size, timeout, patience))
+        return await self._ask(Pending("reads", consistency, key, size, timeout, attempt_timeout))
 
-    async def post(self, post: Post, into: type[T], timeout: float, patience: float) -> Answer[T]:
+    async def post(self, post: Post, into: type[T], timeout: float, attempt_timeout: float) -> Answer[T]:
         """Raises: NotSent, Lost. NoUpgrade (a NotSent) means: use POST."""
-        return await self._ask(Pending("posts", None, PostItem(post, into), POST_BYTES, timeout, patience))
+        return await self._ask(Pending("posts", None, PostItem(post, into), POST_BYTES, timeout, attempt_timeout))
 
     async def _ask(self, pending: Pending) -> Answer[Any]:
         if self._is_closed:
@@ -128,7 +129,7 @@ class Pipeline:
         self._waiting[pending.kind].add(pending)
         self._send_waiting()
         loop = asyncio.get_running_loop()
-        # An answer that has arrived is read first, if this process was busy at the deadline.
+        # A response that has arrived is read first, if this process was busy at the deadline.
         deadline = loop.call_at(pending.deadline, loop.call_soon, self._late, pending)
         try:
             answer = await pending.answer
@@ -138,20 +139,20 @@ class Pipeline:
         finally:
             deadline.cancel()
             pending.answer.cancel()  # so that an abandoned request is not sent
-            for connection in self._left:
+            for connection in self._replaced:
                 connection.end_if_unused()
 
     def _reconnect(self, now: float) -> None:
         """The node cannot serve. A load balancer may give a new connection to another node."""
         if self._connection is not None and now - self._reconnected_at >= RECONNECT_SECONDS and not self._is_closed:
             self._reconnected_at = now
-            self._leave(self._connection)
+            self._replace(self._connection)
             if any(self._waiting.values()):
                 self._send_waiting()
 
     def _send_waiting(self) -> None:
         if self._connection is None:
-            self._left = [left for left in self._left if not left.task.done()]
+            self._replaced = [left for left in self._replaced if not left.task.done()]
             self._connection = _Connection(self._session, self._endpoint, self._path, self._waiting, self._ended)
         self._connection.wake()
         if self._ticking is None:
@@ -161,16 +162,16 @@ class Pipeline:
 
     def _tick(self) -> None:
         self._ticking = None
-        connections = self._left if self._connection is None else [*self._left, self._connection]
+        connections = self._replaced if self._connection is None else [*self._replaced, self._connection]
         missed = [connection.tick() for connection in connections]
         if any(missed):
-            self._leave_if_silent()
+            self._replace_if_silent()
         if self._connection is not None and not self._connection.is_open:
             for waiting in self._waiting.values():
                 waiting.give_up(self._connection.silence)
         if self._ticking is not None:
             return  # a new connection has started it
-        if any(connection.is_asked for connection in connections) or any(self._waiting.values()):
+        if any(connection.expects_response for connection in connections) or any(self._waiting.values()):
             self._ticking = asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick)
         else:
             self._idling = asyncio.get_running_loop().call_later(IDLE_SECONDS, self._close_idle)
@@ -178,32 +179,32 @@ class Pipeline:
     def _close_idle(self) -> None:
         if self._connection is not None:
             self._connection.end_if_unused()
-            self._leave(self._connection)
+            self._replace(self._connection)
 
     def _late(self, pending: Pending) -> None:
         """The deadline of a request has passed."""
         if pending.is_sent:
             pending.fail(Lost("no answer in time"))
-            self._leave_if_silent()
+            self._replace_if_silent()
         elif self._connection is not None and self._connection.is_open:
             pending.fail(QueueTimeout("earlier requests of this client took all the time"))
         else:
             pending.fail(NotSent("no answer in time"))
 
-    def _leave_if_silent(self) -> None:
+    def _replace_if_silent(self) -> None:
         if self._connection is not None and self._connection.is_silent:
-            self._leave(self._connection)
+            self._replace(self._connection)
             if any(self._waiting.values()):
                 self._send_waiting()
 
-    def _leave(self, connection: _Connection) -> None:
+    def _replace(self, connection: _Connection) -> None:
         """Further requests get a new connection."""
-        connection.is_left = True
-        self._left.append(connection)
+        connection.is_replaced = True
+        self._replaced.append(connection)
         self._connection = None
 
     def _ended(self, connection: _Connection, error: NotSent) -> None:
-        """A connection is over, and so are the requests that it would have sent."""
+        """A connection has ended: fail the requests that were queued for it."""
         if isinstance(error, NoUpgrade):
             self._refused_until = asyncio.get_running_loop().time() + REFUSED_SECONDS
         if connection is self._connection:
@@ -217,7 +218,7 @@ class Pipeline:
         for timer in (self._ticking, self._idling):
             if timer is not None:
                 timer.cancel()
-        connections = self._left if self._connection is None else [*self._left, self._connection]
+        connections = self._replaced if self._connection is None else [*self._replaced, self._connection]
         for connection in connections:
             connection.task.cancel()
         if connections:
@@ -225,8 +226,8 @@ class Pipeline:
 
 
 class _Flight:
-    """A frame without an answer. ``age``: the seconds that this process has listened for it. ``is_due``: the node
-    should answer at once."""
+    """A frame without a response. ``age`` is the time since it was sent, in seconds counted by ticks. ``is_due``
+    is False for a long poll."""
 
     __slots__ = ("age", "is_due", "requests", "sent_at")
 
@@ -255,9 +256,9 @@ class _Connection:
         self._waiting = waiting
         self._ended = ended
         self._kinds = list(KINDS)
-        """Frames are taken from them in turn."""
+        """The kinds of requests, served round robin."""
         self._most: dict[Kind, int] = {"writes": MAX_FRAME_REQUESTS, "reads": MAX_FRAME_REQUESTS, "posts": 1}
-        """Requests per frame. Lowered for reads while the values are too large for one answer."""
+        """Requests per frame. Lowered for reads while the values are too large for one response."""
         self._flights: dict[int, _Flight] = {}
         self._window = min(WINDOW_MIN, WINDOW)
         self._in_flight = 0
@@ -268,40 +269,40 @@ class _Connection:
         self._heard_at = self._now()
         self._probing: asyncio.Future[None] | None = None
         self.silence = 0.0
-        """Seconds without an answer, although one is due, or without a connection."""
+        """Seconds without a response, although one is due, or without a connection."""
         self.is_open = False
-        self.is_left = False
-        """Whether another connection sends what waits."""
+        self.is_replaced = False
+        """Whether a newer connection has replaced this one."""
         self.task = asyncio.get_running_loop().create_task(self._run(), name=f"requests to {endpoint}")
 
     def wake(self) -> None:
-        """There is something to send."""
+        """Wake the sender: a request was queued."""
         self._work.set()
 
     @property
-    def is_asked(self) -> bool:
-        """Whether an answer is due."""
+    def expects_response(self) -> bool:
+        """Whether a response is due."""
         return not self.is_open or any(flight.is_due for flight in self._flights.values())
 
     @property
     def is_silent(self) -> bool:
-        return self.is_asked and self.silence >= SILENCE_SECONDS
+        return self.expects_response and self.silence >= SILENCE_SECONDS
 
     def tick(self) -> bool:
-        """This process has listened for another tick. Returns whether requests got no answer in time."""
-        if self.is_asked:
+        """Advance the timeouts by one tick. Returns whether requests got no response in time."""
+        if self.expects_response:
             self.silence += TICK_SECONDS
         missed = False
         for flight in self._flights.values():
             flight.age += TICK_SECONDS
             for pending in flight.requests:
-                if flight.age >= self._waiting[pending.kind].patience_with(pending) and not pending.answer.done():
+                if flight.age >= self._waiting[pending.kind].timeout_for(pending) and not pending.answer.done():
                     pending.fail(Lost("no answer in time"))
                     missed = True
         return missed
 
     def end_if_unused(self) -> None:
-        """End if no caller waits for an answer any more."""
+        """End if no caller waits for a response any more."""
         if all(pending.answer.done() for flight in self._flights.values() for pending in flight.requests):
             self.task.cancel()
 
@@ -345,10 +346,10 @@ class _Connection:
             )
         )
         try:
-            await _listen_for(connecting, HANDSHAKE_SECONDS)
-            if not connecting.done() and await self._answers_otherwise() and not connecting.done():
+            await _wait_in_ticks(connecting, HANDSHAKE_SECONDS)
+            if not connecting.done() and await self._responds_to_http() and not connecting.done():
                 raise NoUpgrade("it answers, but opens no WebSocket")
-            await _listen_for(connecting, CONNECT_SECONDS - HANDSHAKE_SECONDS)
+            await _wait_in_ticks(connecting, CONNECT_SECONDS - HANDSHAKE_SECONDS)
             if not connecting.done():
                 raise TimeoutError
             return connecting.result()
@@ -357,7 +358,7 @@ class _Connection:
                 connecting.cancel()
                 await asyncio.wait([connecting])
 
-    async def _answers_otherwise(self) -> bool:
+    async def _responds_to_http(self) -> bool:
         try:
             await exchange(self._session, self._endpoint, Outgoing(method="GET", path="/livez"), dict, ASKED_SECONDS)
         except (NotSent, Lost, ConfigError):
@@ -381,9 +382,9 @@ class _Connection:
             if socket.closed:
                 return
             is_idle = not self._flights and self._now() - self._heard_at > WARM_SECONDS
-            if is_idle and not self.is_left and self._waiting["writes"].has_ungrouped:
+            if is_idle and not self.is_replaced and self._waiting["writes"].has_ungrouped:
                 await self._probe(socket)
-            frame = None if self.is_left else self._next_frame()
+            frame = None if self.is_replaced else self._next_frame()
             if frame is not None:
                 await socket.send_bytes(frame)
             if frame is not None and any(self._waiting.values()):
@@ -396,7 +397,7 @@ class _Connection:
         self.is_open = False  # requests wait as for a new connection
         probing = self._probing = asyncio.get_running_loop().create_future()
         await socket.send_bytes(PROBE_FRAME)
-        await _listen_for(probing, CONNECT_SECONDS)
+        await _wait_in_ticks(probing, CONNECT_SECONDS)
         if not probing.done():
             raise Lost("no answer in time")
         self.is_open = True
@@ -419,14 +420,14 @@ class _Connection:
         self._frame_id += 1
         self._in_flight += len(flight)
         self._bytes_in_flight += sum(pending.size for pending in flight)
-        if not self.is_asked:
+        if not self.expects_response:
             self.silence = 0.0
         self._flights[self._frame_id] = sent = _Flight(flight)
         seconds = 0.0
         for pending in flight:
             pending.is_sent = True
             left = pending.deadline - sent.sent_at
-            seconds = max(seconds, min(left, self._waiting[kind].patience_with(pending)))
+            seconds = max(seconds, min(left, self._waiting[kind].timeout_for(pending)))
         # The node gets a slightly shorter deadline, because its error says more than our timeout.
         timeout_ms = max(1, int(seconds * 900))
         return encode_frame(self._frame_id, flight, timeout_ms)
@@ -476,8 +477,8 @@ class _Connection:
                 pending.answer.set_result(answer)
 
 
-async def _listen_for(future: asyncio.Future[Any], seconds: float) -> None:
-    """Wait until ``future`` is done, or this process has listened for so long."""
+async def _wait_in_ticks(future: asyncio.Future[Any], seconds: float) -> None:
+    """Wait until ``future`` is done, at most ``seconds``, counted in ticks so that a busy event loop adds time."""
     while seconds > 0 and not future.done():
         await asyncio.wait([future], timeout=min(seconds, TICK_SECONDS))
         seconds -= TICK_SECONDS

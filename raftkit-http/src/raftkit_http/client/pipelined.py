@@ -86,7 +86,7 @@ class Client(HttpClusterClient):
         self._data_path: DataPath | None = None
         self._places: LockKeeper | None = None
         self._sessions: set[HttpSession] = set()
-        """Those that are kept alive."""
+        """Open sessions, which this client keeps alive."""
 
     async def __aenter__(self) -> Client:
         await super().__aenter__()
@@ -129,10 +129,10 @@ class Client(HttpClusterClient):
             return await super()._write(command, timeout)
         data = self._data()
 
-        def send(endpoint: str, timeout: float, patience: float) -> Awaitable[Answer[WriteAnswer]]:
-            return data.write(endpoint, encoded, None, timeout, patience)
+        def send(endpoint: str, timeout: float, attempt_timeout: float) -> Awaitable[Answer[WriteAnswer]]:
+            return data.write(endpoint, encoded, None, timeout, attempt_timeout)
 
-        return await self._in_turn("writes", send, timeout, changes=True)
+        return await self._send_limited("writes", send, timeout, changes=True)
 
     async def write_many(self, commands: Sequence[Any], *, timeout: float | None = None) -> list[Any | RaftError]:
         """Write all at once. Returns the result or the error of each, in order."""
@@ -157,10 +157,10 @@ class Client(HttpClusterClient):
             return await super().kv_get(key, consistency=name, timeout=timeout)
         data = self._data()
 
-        def send(endpoint: str, timeout: float, patience: float) -> Awaitable[Answer[KeyValueAnswer]]:
-            return data.read(endpoint, key, name, timeout, patience)
+        def send(endpoint: str, timeout: float, attempt_timeout: float) -> Awaitable[Answer[KeyValueAnswer]]:
+            return data.read(endpoint, key, name, timeout, attempt_timeout)
 
-        answer = await self._in_turn("reads", send, timeout)
+        answer = await self._send_limited("reads", send, timeout)
         return None if answer.item is None else answer.item.to_key_value()
 
     # --- sessions ---------------------------------------------------------------------------------------------------
@@ -181,18 +181,19 @@ class Client(HttpClusterClient):
         outgoing = json_post("/v1/sessions", {"ttl_ms": round(ttl * 1000), "nonce": secrets.token_hex(16)})
         outgoing = replace(outgoing, headers={OWNER_HEADER: f"{owner.pid}@{quote(owner.host)}"})
 
-        def send(endpoint: str, timeout: float, patience: float) -> Awaitable[Answer[SessionAnswer]]:
+        def send(endpoint: str, timeout: float, attempt_timeout: float) -> Awaitable[Answer[SessionAnswer]]:
             nonlocal sent_at
             sent_at = SystemClock().monotonic()  # the time at a silent node does not count: each attempt renews
-            return exchange(http, endpoint, outgoing, SessionAnswer, timeout, patience)
+            return exchange(http, endpoint, outgoing, SessionAnswer, timeout, attempt_timeout)
 
         opened = await Attempt(self._endpoints, self._timeout if timeout is None else timeout).run(send)
         return HttpSession(self, opened, sent_at)
 
     async def _open_for_locks(self, ttl: float) -> HttpSession:
-        """Places are best kept at the leader: it takes the keep-alives, and is the first to know of a grant.
+        """Open the session for locks. Prefer the leader: it handles keep-alives and learns of a grant first.
 
-        Only their session is kept alive over the WebSocket. Another one may live shorter than it takes to replace one.
+        Only this session sends keep-alives over the WebSocket. Other sessions may have a time to live that is shorter
+        than the time needed to replace a dead WebSocket.
         """
         self._data().seek_leader(SEEK_WRITES)
         session = await self._open_session(ttl)
@@ -205,7 +206,7 @@ class Client(HttpClusterClient):
             return await self._call(outgoing, into, timeout=timeout)
         data = self._data()
         return await Attempt(self._endpoints, timeout).run(
-            lambda endpoint, timeout, patience: data.post(endpoint, outgoing, into, timeout, patience)
+            lambda endpoint, timeout, attempt_timeout: data.post(endpoint, outgoing, into, timeout, attempt_timeout)
         )
 
     def _place_keeper(self) -> LockKeeper:
@@ -214,14 +215,14 @@ class Client(HttpClusterClient):
         return self._places
 
     async def _enter(self, enter: Enter, once: Callable[[], SessionSerial], timeout: float) -> Entered:
-        """Enter a line, repeated until the outcome is known."""
+        """Send a lock request, and retry it until the outcome is known."""
         data = self._data()
         data.seek_leader()
 
-        def send(endpoint: str, timeout: float, patience: float) -> Awaitable[Answer[EnteredAnswer]]:
-            return data.post(endpoint, enter_request(enter, once()), EnteredAnswer, timeout, patience)
+        def send(endpoint: str, timeout: float, attempt_timeout: float) -> Awaitable[Answer[EnteredAnswer]]:
+            return data.post(endpoint, enter_request(enter, once()), EnteredAnswer, timeout, attempt_timeout)
 
-        attempts = Attempts(f"the place in the line of {enter.name}")
+        attempts = Attempts(f"the lock request for {enter.name}")
         with older_nodes_named():
             answer = await Attempt(self._endpoints, timeout, again=attempts).run(send)
         return Entered(answer.token, answer.slot)
@@ -232,37 +233,37 @@ class Client(HttpClusterClient):
         data, http = self._data(), self._http()
         encoded = _encoded(command)
 
-        async def send(endpoint: str, timeout: float, patience: float) -> Answer[WriteAnswer]:
+        async def send(endpoint: str, timeout: float, attempt_timeout: float) -> Answer[WriteAnswer]:
             carried = once()
             if encoded is not None:
-                return await data.write(endpoint, encoded, carried, timeout, patience)
+                return await data.write(endpoint, encoded, carried, timeout, attempt_timeout)
             body = {
                 "command": command,
                 "session": carried.session.token,
                 "serial": carried.serial,
                 "acknowledged_floor": carried.acknowledged_floor,
             }
-            return await exchange(http, endpoint, json_post("/v1/write", body), WriteAnswer, timeout, patience)
+            return await exchange(http, endpoint, json_post("/v1/write", body), WriteAnswer, timeout, attempt_timeout)
 
         first = once()
         attempts = Attempts(f"write {first.serial} of the session {first.session.id}")
-        return await self._in_turn("writes", send, timeout, again=attempts)
+        return await self._send_limited("writes", send, timeout, again=attempts)
 
-    async def _in_turn(
+    async def _send_limited(
         self, kind: Kind, send: Send[T], timeout: float | None, *, changes: bool = False, again: Attempts | None = None
     ) -> T:
-        """Ask nodes as soon as this client has not too much under way. Raises: Overloaded."""
-        turns, now = self._data().turns[kind], asyncio.get_running_loop().time
+        """Wait for a free slot among the requests in flight, then try the nodes in order. Raises: Overloaded."""
+        slots, now = self._data().slots[kind], asyncio.get_running_loop().time
         timeout = self._timeout if timeout is None else timeout
         until = now() + timeout
         try:
-            await turns.take(timeout)
+            await slots.acquire(timeout)
         except QueueTimeout as error:
             raise crowded(error) from None
         try:
             return await Attempt(self._endpoints, until - now(), changes=changes, again=again).run(send)
         finally:
-            turns.pass_on()
+            slots.release()
 
 
 class HttpSession(WriteCalls, ClientSession):

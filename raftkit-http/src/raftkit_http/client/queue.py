@@ -1,4 +1,4 @@
-"""Requests that wait in a client until there is room for them at their node."""
+"""Requests that wait in a client until the window of their connection has free slots."""
 
 from __future__ import annotations
 
@@ -12,18 +12,21 @@ Kind = Literal["writes", "reads", "posts"]
 KINDS: tuple[Kind, ...] = ("writes", "reads", "posts")
 
 SLOW_ANSWERS = 3.0
-"""Answers may take this many times as long as recent ones before their node counts as silent."""
+"""Responses may take this many times as long as recent ones before their node counts as silent."""
 FADING = 0.9
+"""Each response multiplies the longest recent response time by this factor."""
 
 
 class Pending:
     """One request; ``item`` is its part of a frame. Requests of one ``group`` can share a frame: writes of one session
-    (or of none), or reads of one consistency. A ``Post`` has a frame of its own. ``patience``: how many seconds
-    its node may take for the answer."""
+    (or of none), or reads of one consistency. A ``Post`` has a frame of its own. ``attempt_timeout``: how many
+    seconds its node may take for the response."""
 
-    __slots__ = ("answer", "deadline", "group", "is_sent", "item", "kind", "patience", "size", "started")
+    __slots__ = ("answer", "attempt_timeout", "deadline", "group", "is_sent", "item", "kind", "size", "started")
 
-    def __init__(self, kind: Kind, group: str | None, item: Any, size: int, timeout: float, patience: float) -> None:
+    def __init__(
+        self, kind: Kind, group: str | None, item: Any, size: int, timeout: float, attempt_timeout: float
+    ) -> None:
         loop = asyncio.get_running_loop()
         self.kind = kind
         self.group = group
@@ -31,7 +34,7 @@ class Pending:
         self.size = size
         self.started = loop.time()
         self.deadline = self.started + timeout
-        self.patience = patience
+        self.attempt_timeout = attempt_timeout
         self.answer: asyncio.Future[Answer[Any]] = loop.create_future()
         self.is_sent = False
 
@@ -41,19 +44,19 @@ class Pending:
 
 
 class WaitingRequests:
-    """The requests of one kind. Their groups take turns, so that frames are full although many sessions write."""
+    """The requests of one kind. Their groups are served round robin, so that frames stay full with many sessions."""
 
     def __init__(self) -> None:
         self._groups: OrderedDict[str | None, deque[Pending]] = OrderedDict()
         self._answer_seconds = 0.0
-        """The longest recent time from sending a frame to its answer."""
+        """The longest recent time from sending a frame to its response."""
 
     def __bool__(self) -> bool:
         return bool(self._groups)
 
     @property
     def has_ungrouped(self) -> bool:
-        """Of writes: whether one without a session waits."""
+        """Whether a write without a session is waiting."""
         return None in self._groups
 
     def add(self, pending: Pending) -> None:
@@ -85,26 +88,26 @@ class WaitingRequests:
         return taken
 
     def _is_over(self, pending: Pending, now: float) -> bool:
-        """Whether its caller has gone, or its answer would come too late: then the outcome of a write would be unknown.
-        A request that did not wait long is always sent."""
+        """Whether its caller has gone, or its response would come too late: then the outcome of a write would be
+        unknown. A request that did not wait long is always sent."""
         left, whole = pending.deadline - now, pending.deadline - pending.started
         if left < max(0.2 * whole, min(0.5 * whole, 2 * self._answer_seconds)):
             pending.fail(QueueTimeout("earlier requests of this client took all the time"))
         return pending.answer.done()
 
-    def patience_with(self, pending: Pending) -> float:
-        """How many seconds the node may take for its answer. A node that is slow is not silent."""
-        return max(pending.patience, SLOW_ANSWERS * self._answer_seconds)
+    def timeout_for(self, pending: Pending) -> float:
+        """How many seconds the node may take for its response. A node that is slow is not silent."""
+        return max(pending.attempt_timeout, SLOW_ANSWERS * self._answer_seconds)
 
     def answered(self, seconds: float) -> None:
-        """A frame got its answer after ``seconds``."""
+        """A frame got its response after ``seconds``."""
         self._answer_seconds = max(seconds, FADING * self._answer_seconds)
 
     def give_up(self, silence: float) -> None:
         """No connection has opened for ``silence`` seconds: end the requests that can go to another node."""
         for group in self._groups.values():
             for pending in group:
-                if self.patience_with(pending) <= silence:
+                if self.timeout_for(pending) <= silence:
                     pending.fail(NotSent("no answer in time"))
 
     def end(self, error: NotSent) -> None:

@@ -14,14 +14,14 @@ from raftkit_http.protocol.schema import KeyValueAnswer, KeyValueBody, WriteAnsw
 
 
 class PostItem(NamedTuple):
-    """A request of the kind ``posts``, and the type of its answer."""
+    """A request of the kind ``posts``, and the type of its response."""
 
     post: Post
     into: type[Any]
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True):
-    """The answer to a whole frame."""
+    """The response to a whole frame."""
 
     id: int
     ok: bool
@@ -57,7 +57,7 @@ def decode_reply(data: bytes) -> Reply:
 
 
 def answers_of(reply: Reply, requests: Sequence[Pending]) -> list[Answer[Any]]:
-    """Return one answer per request. Raises: MsgspecError, ValueError."""
+    """Return one response per request. Raises: MsgspecError, ValueError."""
     answers: list[Answer[Any]]
     if not reply.ok:
         answers = [_answer(False, reply.data)] * len(requests)

@@ -1,4 +1,4 @@
-"""How a client gets an answer: it asks one node after the other until the deadline, and never does a change twice."""
+"""Retries of a client: it tries one node after the other until the deadline, and never applies a change twice."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ from raftkit_http.protocol.schema import MembersAnswer
 T = TypeVar("T")
 
 Send = Callable[[str, float, float], Awaitable[Answer[T]]]
-"""``send(endpoint, timeout, patience)`` asks one node, and raises NotSent or Lost. ``timeout`` (seconds) includes the
-wait in this client; ``patience`` is for the node, from when the request was sent to it."""
+"""``send(endpoint, timeout, attempt_timeout)`` asks one node, and raises NotSent or Lost. ``timeout`` (seconds)
+includes the wait in this client; ``attempt_timeout`` counts from when the request was sent to the node."""
 
 PROBE_SECONDS = 1.0
 BACKOFF_SECONDS = 0.05
 BACKOFF_SECONDS_MAX = 0.5
 ATTEMPT_SECONDS = 1.0
-"""How long the first round waits for each answer to a write under a session. Doubled in each further round."""
+"""How long the first round waits for each response to a write under a session. Doubled in each further round."""
 ATTEMPT_SECONDS_MAX = 4.0
 _MIN_SHARE_SECONDS = 0.25
 
@@ -50,7 +50,7 @@ class Attempt:
     Args:
         changes: The call changes something: it is sent to another node only if it provably had no effect.
         only: Ask this node only.
-        again: The call is a write under a session: it is sent until an answer settles it.
+        again: The call is a write under a session: it is sent until a response settles it.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class Attempt:
         self._endpoints = endpoints
         self._changes = changes or again is not None
         self._again = again
-        self._patience = ATTEMPT_SECONDS
+        self._attempt_timeout = ATTEMPT_SECONDS
         self._only = None if only is None else endpoints.checked(only)
         self._now = asyncio.get_running_loop().time
         self._deadline = self._now() + timeout
@@ -76,7 +76,7 @@ class Attempt:
         self._refusal: RaftError | None = None
 
     async def run(self, send: Send[T]) -> T:
-        """Return the answer of a node."""
+        """Return the response of a node."""
         delay = BACKOFF_SECONDS
         while True:
             answered = await self._round(send)
@@ -87,13 +87,13 @@ class Attempt:
             if self._remaining() <= delay + self._needed:
                 refusal = self._unreachable() if self._refusal is None else self._refusal
                 raise refusal if self._again is None else self._again.given_up(refusal)
-            self._patience = min(2 * self._patience, ATTEMPT_SECONDS_MAX)
+            self._attempt_timeout = min(2 * self._attempt_timeout, ATTEMPT_SECONDS_MAX)
             # Jitter: clients refused together must not come back together.
             await asyncio.sleep(delay * (0.5 + random.random() / 2))
             delay = min(delay * 2, BACKOFF_SECONDS_MAX)
 
     async def _round(self, send: Send[T]) -> T | None:
-        """Ask each node once, until one gives a final answer. Raises: the error it answered, or OutcomeUnknown."""
+        """Ask each node once, until one gives a final response. Raises: the error it answered, or OutcomeUnknown."""
         candidates = self._endpoints.order() if self._only is None else [self._only]
         for position, endpoint in enumerate(candidates):
             remaining = self._remaining()
@@ -102,7 +102,7 @@ class Attempt:
             # A change gets all the time that is left: after it was sent, no other node may be asked.
             share = remaining
             if self._again is not None:
-                share = min(remaining, self._patience)
+                share = min(remaining, self._attempt_timeout)
             elif not self._changes:
                 share = min(remaining, max(remaining / (len(candidates) - position), _MIN_SHARE_SECONDS))
             try:
@@ -110,10 +110,10 @@ class Attempt:
             except QueueTimeout as error:
                 raise crowded(error) if self._again is None else self._again.given_up(crowded(error))  # noqa: B904
             except NotSent as error:
-                self._note(endpoint, str(error))
+                self._record_failure(endpoint, str(error))
                 continue
             except Lost as error:
-                self._note(endpoint, str(error))
+                self._record_failure(endpoint, str(error))
                 if self._again is not None:
                     self._refusal = _unknown(endpoint, str(error))
                     self._again.failed(self._refusal)
@@ -128,13 +128,13 @@ class Attempt:
             if answer.data is not None:
                 return answer.data
             assert answer.error is not None, "an answer has data or an error"
-            self._judge(endpoint, answer.error)
+            self._handle_error(endpoint, answer.error)
             if self._changes and self._again is None:
                 self._needed = max(self._needed, remaining - self._remaining())
         return None
 
-    def _judge(self, endpoint: str, error: RaftError) -> None:
-        """Return if the next node may be asked. Raises: ``error``, or OutcomeUnknown."""
+    def _handle_error(self, endpoint: str, error: RaftError) -> None:
+        """Handle an error response. Returns if the next node may be tried. Raises: ``error``, or OutcomeUnknown."""
         if (
             isinstance(error, Diverged | Fatal | NeedsRejoin | OutcomeUnknown | RPCTimeout | WaitTimeout)
             and self._only is None
@@ -162,12 +162,12 @@ class Attempt:
         elif isinstance(error, ForwardToLeader | QuorumNotEnough) and self._only is None:
             self._endpoints.refused(endpoint)
 
-    def _note(self, endpoint: str, reason: str) -> None:
+    def _record_failure(self, endpoint: str, reason: str) -> None:
         self._endpoints.failed(endpoint)
         self._reasons[endpoint] = reason
 
     def _remaining(self) -> float:
-        """Seconds."""
+        """Seconds until the deadline."""
         return self._deadline - self._now()
 
     def _unreachable(self) -> Unreachable | Overloaded:
@@ -212,7 +212,7 @@ async def send_change(
     into: type[T],
     seconds: float,
 ) -> Answer[T]:
-    """Send a change that must not be sent twice: only to a node that has just answered something harmless.
+    """Send a change that must not be sent twice: only to a node that has just responded to another request.
 
     So a dead node or a stale connection is noticed while it is still certain that nothing was sent.
 

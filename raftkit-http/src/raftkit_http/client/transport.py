@@ -1,4 +1,4 @@
-"""Sends writes, reads of keys and calls for places to one node: over a WebSocket if possible, else by POST."""
+"""Sends writes, reads of keys and lock requests to one node: over a WebSocket if possible, else by POST."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ T = TypeVar("T")
 
 DATA_SOCKET = "/v1/ws"
 SESSION_SOCKET = f"/v1/ws?version={SOCKET_VERSION}"
-"""A WebSocket of its own: a keep-alive must not wait behind large writes or answers."""
+"""A WebSocket of its own: a keep-alive must not wait behind large writes or responses."""
 SEEK_SECONDS = 1.0
-"""The minimum time between two requests that ask who leads."""
+"""The minimum time between two requests that look up the leader."""
 SEEK_WRITES = 8
-"""The minimum number of writes between them: one more hop costs less than to ask before each write."""
+"""The minimum number of writes between two leader lookups: for fewer writes, an extra hop is cheaper."""
 
 
 class DataPath:
@@ -42,11 +42,11 @@ class DataPath:
         self._session = session
         self._endpoints = endpoints
         self._pipelines: dict[tuple[str, str], Pipeline] = {}
-        self.turns: dict[Kind, Turns] = {kind: Turns(WINDOW) for kind in ("writes", "reads")}
+        self.slots: dict[Kind, Turns] = {kind: Turns(WINDOW) for kind in ("writes", "reads")}
         self._seeking: asyncio.Task[None] | None = None
         self._sought_at = float("-inf")
         self._writes = 0
-        """Writes since then."""
+        """Number of writes since the last leader lookup."""
         self.is_closing = False
         """Set it to refuse further calls."""
 
@@ -59,56 +59,56 @@ class DataPath:
         await asyncio.gather(*(pipeline.close() for pipeline in self._pipelines.values()))
 
     async def write(
-        self, endpoint: str, command: bytes, once: SessionSerial | None, timeout: float, patience: float
+        self, endpoint: str, command: bytes, once: SessionSerial | None, timeout: float, attempt_timeout: float
     ) -> Answer[WriteAnswer]:
         """Send an encoded command. Raises: NotSent, Lost, ConfigError."""
         pipeline = self._pipeline(endpoint)
         if not Pipeline.takes(command):
-            return await self._post(endpoint, command, once, timeout, patience)
+            return await self._post(endpoint, command, once, timeout, attempt_timeout)
         self.seek_leader()
         now = asyncio.get_running_loop().time
         until = now() + timeout
         try:
-            return await pipeline.write(command, once, timeout, patience)
+            return await pipeline.write(command, once, timeout, attempt_timeout)
         except NoUpgrade:
-            return await self._post(endpoint, command, once, max(until - now(), 0.001), patience)
+            return await self._post(endpoint, command, once, max(until - now(), 0.001), attempt_timeout)
         except (NotSent, Lost) as error:
             if not isinstance(error, QueueTimeout):
                 self._writes = SEEK_WRITES  # the leader may be another one now
             raise
 
     async def _post(
-        self, endpoint: str, command: bytes, once: SessionSerial | None, timeout: float, patience: float
+        self, endpoint: str, command: bytes, once: SessionSerial | None, timeout: float, attempt_timeout: float
     ) -> Answer[WriteAnswer]:
         outgoing = _post_of(command, once)
         if once is None:
             return await send_change(self._session, self._endpoints, endpoint, outgoing, WriteAnswer, timeout)
-        return await exchange(self._session, endpoint, outgoing, WriteAnswer, timeout, patience)
+        return await exchange(self._session, endpoint, outgoing, WriteAnswer, timeout, attempt_timeout)
 
     async def read(
-        self, endpoint: str, key: str, consistency: ConsistencyName, timeout: float, patience: float
+        self, endpoint: str, key: str, consistency: ConsistencyName, timeout: float, attempt_timeout: float
     ) -> Answer[KeyValueAnswer]:
         """Raises: NotSent, Lost, ConfigError."""
         now = asyncio.get_running_loop().time
         until = now() + timeout
         try:
-            answer = await self._pipeline(endpoint).read(key, consistency, timeout, patience)
+            answer = await self._pipeline(endpoint).read(key, consistency, timeout, attempt_timeout)
             if not isinstance(answer.error, RequestTooLarge):
                 return answer
         except NoUpgrade:
             pass
         left = max(until - now(), 0.001)
-        return await exchange(self._session, endpoint, get_of(key, consistency), KeyValueAnswer, left, patience)
+        return await exchange(self._session, endpoint, get_of(key, consistency), KeyValueAnswer, left, attempt_timeout)
 
-    async def post(self, endpoint: str, post: Post, into: type[T], timeout: float, patience: float) -> Answer[T]:
+    async def post(self, endpoint: str, post: Post, into: type[T], timeout: float, attempt_timeout: float) -> Answer[T]:
         """Raises: NotSent, Lost, ConfigError."""
         now = asyncio.get_running_loop().time
         until = now() + timeout
         try:
-            return await self._pipeline(endpoint, SESSION_SOCKET).post(post, into, timeout, patience)
+            return await self._pipeline(endpoint, SESSION_SOCKET).post(post, into, timeout, attempt_timeout)
         except NoUpgrade:
             left = max(until - now(), 0.001)
-            return await exchange(self._session, endpoint, post, into, left, patience)
+            return await exchange(self._session, endpoint, post, into, left, attempt_timeout)
 
     def _pipeline(self, endpoint: str, path: str = DATA_SOCKET) -> Pipeline:
         if self.is_closing:
@@ -119,7 +119,7 @@ class DataPath:
         return pipeline
 
     def seek_leader(self, writes: int = 1) -> None:
-        """Ask in the background who leads, if that pays: each of ``writes`` takes one more hop at another node."""
+        """Count ``writes``, and look up the leader in the background if enough of them may take an extra hop."""
         self._writes += writes
         loop = asyncio.get_running_loop()
         if self._writes < SEEK_WRITES or loop.time() - self._sought_at < SEEK_SECONDS:

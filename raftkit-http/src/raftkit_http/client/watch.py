@@ -37,7 +37,7 @@ SILENCE_SECONDS = 35.0
 SILENT_INTERVALS = 2.5
 SILENCE_SECONDS_MIN = 2.0
 SHARE_SECONDS_MIN = 0.25
-"""Each node has at least this long to begin its answer."""
+"""Each node has at least this long to begin its response."""
 BACKOFF_SECONDS = 0.1
 BACKOFF_SECONDS_MAX = 1.0
 
@@ -53,15 +53,15 @@ class SseDecoder:
 
     def __init__(self) -> None:
         self._buffer = bytearray()
-        self._looked = 0
+        self._scanned = 0
 
     def feed(self, data: bytes) -> Iterator[tuple[str, bytes]]:
         """Return the events that ``data`` completes. Raises: Lost if an event is too large."""
         self._buffer += data
-        while (end := self._buffer.find(b"\n\n", max(self._looked - 1, 0))) >= 0:
+        while (end := self._buffer.find(b"\n\n", max(self._scanned - 1, 0))) >= 0:
             block = bytes(self._buffer[:end])
             del self._buffer[: end + 2]
-            self._looked = 0
+            self._scanned = 0
             name, payload = "message", b""
             for line in block.split(b"\n"):
                 field, _, value = line.partition(b":")
@@ -71,8 +71,8 @@ class SseDecoder:
                 elif field == b"data":
                     payload += value
             yield name, payload
-        self._looked = len(self._buffer)
-        if self._looked > MAX_ANSWER_BYTES:
+        self._scanned = len(self._buffer)
+        if self._scanned > MAX_ANSWER_BYTES:
             raise Lost(f"an event is larger than {MAX_ANSWER_BYTES} bytes")
 
 
@@ -106,7 +106,7 @@ async def _next_chunk(response: aiohttp.ClientResponse, seconds: float) -> bytes
 
 
 class Follower:
-    """One watch over all endpoints. It fails after ``timeout`` seconds without an answer."""
+    """One watch over all endpoints. It fails after ``timeout`` seconds without a response."""
 
     def __init__(
         self,
@@ -146,7 +146,7 @@ class Follower:
         """Events that arrived together. Each is a KvEvent, or a QueryEventBody if ``params`` has a query. After an
         error, another call continues after the last event.
 
-        Raises: Compacted; Unreachable after ``timeout`` seconds without an answer; errors that a retry cannot help.
+        Raises: Compacted; Unreachable after ``timeout`` seconds without a response; errors that a retry cannot help.
         """
         delay = BACKOFF_SECONDS
         self._answered_at = self._now()
@@ -226,29 +226,29 @@ class Follower:
     def _take(self, endpoint: str, name: str, payload: bytes) -> list[KvEvent | QueryEventBody]:
         """Handle an event. Returns the changes that it completes. Raises: Lost if it is invalid; the error of an
         ``end`` event."""
-        said = read_event(name, payload)
-        if isinstance(said, RaftError):
-            raise said
+        event = read_event(name, payload)
+        if isinstance(event, RaftError):
+            raise event
         if (
             self._begun
-            and said is not None
-            and not (isinstance(said, KvEvent) and said.revision == self._begun[0].revision)
+            and event is not None
+            and not (isinstance(event, KvEvent) and event.revision == self._begun[0].revision)
         ):
             raise Lost(f"the transaction of revision {self._begun[0].revision} is incomplete")
-        if isinstance(said, KvEvent) and said.more:
-            self._begun.append(said)
+        if isinstance(event, KvEvent) and event.more:
+            self._begun.append(event)
             if len(self._begun) >= MAX_TRANSACTION_COMMANDS:
-                raise Lost(f"revision {said.revision} has more than {MAX_TRANSACTION_COMMANDS} changes")
-        elif isinstance(said, Progress):
-            self._next = max(self._next or 1, said.revision + 1)
+                raise Lost(f"revision {event.revision} has more than {MAX_TRANSACTION_COMMANDS} changes")
+        elif isinstance(event, Progress):
+            self._next = max(self._next or 1, event.revision + 1)
             self._heard(endpoint)
-        elif said is not None:
-            if self._next is not None and said.revision < self._next:
-                raise Lost(f"revision {said.revision} came after {self._next - 1}")
-            self._next = said.revision + 1
+        elif event is not None:
+            if self._next is not None and event.revision < self._next:
+                raise Lost(f"revision {event.revision} came after {self._next - 1}")
+            self._next = event.revision + 1
             self._heard(endpoint)
             begun, self._begun = self._begun, []
-            return [*begun, said]
+            return [*begun, event]
         return []
 
     def _heard(self, endpoint: str) -> None:

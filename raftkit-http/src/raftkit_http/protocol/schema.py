@@ -1,4 +1,4 @@
-"""Types of the requests and answers of the client API, their limits and conversions.
+"""Types of the requests and responses of the client API, their limits and conversions.
 
 Unknown fields and wrong types are refused. Integers are below 2**53, because JavaScript and jq round larger ones. Bytes
 are sent as ``value`` if they are UTF-8 text without control characters, else as ``value_b64`` (standard base64,
@@ -184,7 +184,7 @@ class ReadRequest(Request):
 
 
 class KeyValueBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One key as it travels."""
+    """One key with its value, as it is sent."""
 
     key: str
     revision: int
@@ -288,7 +288,7 @@ class QueryEventBody(msgspec.Struct, frozen=True, kw_only=True):
 class OpenSessionRequest(Request):
     ttl_ms: Annotated[int, Meta(ge=MIN_TTL_MS, le=MAX_TTL_MS)] = DEFAULT_TTL_MS
     nonce: Annotated[str, Meta(max_length=64)] = ""
-    """Of one opening: sent again after a lost answer it gives the same session."""
+    """Idempotency key: a retry with the same nonce gets the same session."""
 
 
 class SessionRequest(Request):
@@ -396,7 +396,7 @@ class TransferRequest(Request):
 
 
 class EmptyRequest(Request):
-    """Nothing to say: ``{}`` or no body at all."""
+    """A request without fields: ``{}`` or no body at all."""
 
 
 class MembersAnswer(msgspec.Struct, frozen=True, kw_only=True):
@@ -428,7 +428,7 @@ class Quorum(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClusterNode(msgspec.Struct, frozen=True, kw_only=True):
-    """A member as the node that was asked sees it. ``status`` null: it does not answer, and ``error`` says how."""
+    """A member as the node that was asked sees it. ``status`` null: it does not answer, and ``error`` says why."""
 
     id: str
     node: Node | None
@@ -459,7 +459,7 @@ class ClusterAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EventsAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """What happened to the node that was asked, oldest first."""
+    """Recent events of the node that was asked, oldest first."""
 
     id: str
     events: list[NodeEvent]
@@ -491,7 +491,7 @@ class RouteAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class IndexAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """What there is to ask for."""
+    """The routes that this node serves."""
 
     node: str
     routes: list[RouteAnswer]

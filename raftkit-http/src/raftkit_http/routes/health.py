@@ -70,5 +70,5 @@ async def get_metrics(call: Call) -> web.Response:
     except (RaftError, TimeoutError):
         status = None
     raft = call.raft
-    own = Measured(raft.counters(), raft.figures(), raft.is_storage_stalled, len(call.api.watches), raft.session_count)
+    own = Measured(raft.counters(), raft.stats(), raft.is_storage_stalled, len(call.api.watches), raft.session_count)
     return web.Response(body=call.api.metrics.expose(status, own), headers={"Content-Type": CONTENT_TYPE})
