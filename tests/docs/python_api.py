@@ -46,6 +46,7 @@ PAGES = {
         "raftkit_core.locks.blocking",
         "raftkit_core.services.*",
         "raftkit_core.node.*",
+        "raftkit_core.client.*",
     ),
     "monitoring": (
         "raftkit_core.admin.status",

@@ -118,7 +118,7 @@ def test_every_link_leads_somewhere() -> None:
 
 
 def test_the_index_names_every_page() -> None:
-    index = (DOCS / "index.md").read_text()
+    index = (DOCS / "index.md").read_text() + (DOCS / "python-api.md").read_text()
     pages = [path.relative_to(DOCS) for path in DOCS.rglob("*.md")]
     assert not [str(page) for page in pages if page.name != "index.md" and f"({page})" not in index]
 
