@@ -30,6 +30,7 @@ from raftkit_core.errors import (
 from raftkit_core.node.blocking import SyncNodeSession
 from raftkit_core.node.cluster_admin import ForwardingAdmin
 from raftkit_core.services.writes import Session
+from raftkit_core.sessions.client import ClientSession
 from raftkit_core.state_machine.simple import SimpleStateMachine
 from raftkit_core.testing.ports import free_ports
 from raftkit_core.types.kv import CompareAndSet, Delete, Get, KeyValue, KvEvent, Put, WriteResult
@@ -403,3 +404,12 @@ def test_the_session_of_a_blocking_node_keeps_its_released_uses() -> None:
             raft.run(lambda _: session.close())
             assert session.is_closed
         assert raft.list_sessions().total == 0
+
+
+def test_a_session_of_a_blocking_node_has_every_member_of_the_async_one():
+    founders = {"n1": Node("memory:members/n1")}
+    with (
+        open_raft("n1", storage="memory:", network="memory:members", initial_cluster=founders) as raft,
+        raft.open_session(timeout=60) as session,
+    ):
+        assert [name for name in dir(ClientSession) if name[0] != "_" and not hasattr(session, name)] == []

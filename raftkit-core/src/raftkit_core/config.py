@@ -236,4 +236,4 @@ _POSITIVE = (
 )
 
 
-__all__ = ["AnyReadPolicy", "ReadPolicy", "read_policy"]
+__all__ = ["AnyReadPolicy", "ReadPolicy", "chosen_policy", "read_policy"]

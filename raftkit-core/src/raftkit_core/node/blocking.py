@@ -35,6 +35,14 @@ class SyncNodeSession(BlockingSession):
         """Close the session. Idempotent."""
         return self._session.close(timeout=timeout) if self._thread.is_current else super().close(timeout=timeout)
 
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> Any:
+            """Releases before 0.1.14 returned the async session itself, so its other members stay reachable."""
+            if name.startswith("_"):
+                raise AttributeError(name)
+            return getattr(self._session, name)
+
 
 _AnySession = SyncNodeSession | ClientSession | SessionSerial | None
 
@@ -191,3 +199,6 @@ class SyncRaft(SyncCalls):
 
 async def _begin(call: Callable[[Raft], Coroutine[Any, Any, T]], raft: Raft) -> T:
     return await call(raft)
+
+
+__all__ = ["SyncNodeSession"]
