@@ -200,8 +200,8 @@ def _methods(cls: type) -> Iterator[tuple[str, str, str]]:
             continue
         if isinstance(value, property):
             yield name, f"{name}: {value.fget.__annotations__['return']}", markdown_of(_docstring(cls, name))
-        elif inspect.isfunction(getattr(value, "__func__", value)):
-            yield name, signature(name, getattr(value, "__func__", value)), markdown_of(_docstring(cls, name))
+        elif inspect.isfunction(function := getattr(value, "__func__", value)) and _is_ours(function):
+            yield name, signature(name, function), markdown_of(_docstring(cls, name))
 
 
 def _docstring(cls: type, name: str) -> str | None:

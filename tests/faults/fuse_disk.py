@@ -301,7 +301,8 @@ def serve(below: str, mount: str) -> None:
             print(answer, flush=True)
 
     threading.Thread(target=obey, daemon=True).start()
-    mfusepy.FUSE(disk, mount, foreground=True, nothreads=True, default_permissions=False, big_writes=True)
+    options = {"big_writes": True} if mfusepy.fuse_version_major < 3 else {}  # libfuse 3 always has them
+    mfusepy.FUSE(disk, mount, foreground=True, nothreads=True, default_permissions=False, **options)
 
 
 if __name__ == "__main__":

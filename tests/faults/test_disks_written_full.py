@@ -65,7 +65,9 @@ async def test_no_node_stops_and_nothing_is_lost(machine, value_bytes, disks, tm
         cluster.start()
         await cluster.serving()
         async with Client(cluster.addresses, timeout=30) as client:
-            first = await write_full(client, "first", value_bytes)
+            first = {}
+            while more := await write_full(client, f"first{len(first)}", value_bytes):  # a compaction may take long
+                first |= more
             cluster.check_alive()
             assert len(first) * value_bytes > DISK_MIB * 2**20 / 8
             health = await asyncio.create_subprocess_exec(
@@ -81,7 +83,11 @@ async def test_no_node_stops_and_nothing_is_lost(machine, value_bytes, disks, tm
             for start in range(0, len(doomed), 100):
                 await asyncio.gather(*map(client.kv_delete, doomed[start : start + 100]))
             kept = {key: first[key] for key in first.keys() - set(doomed)}
-            second = await write_full(client, "second", value_bytes)
+            second = {}
+            for _ in range(6):
+                second |= await write_full(client, f"second{len(second)}", value_bytes)
+                if len(second) > len(doomed) / 2:
+                    break
             print(f"{len(first)} writes, {len(doomed)} deleted, {len(second)} more")
             assert len(second) > len(doomed) / 2
 

@@ -239,6 +239,16 @@ async def keys_program(handle: Any) -> None:
 
 
 async def locks_and_admin_program(handle: Any) -> None:
+    for mistake in (
+        lambda: handle.kv_get(b"key"),
+        lambda: handle.kv_list(b"key"),
+        lambda: handle.admin.remove_nodes("n2"),
+        lambda: handle.admin.add_learner("n2", "http://127.0.0.1:1"),
+    ):
+        with pytest.raises(BadRequest):
+            await done(mistake())
+    with pytest.raises(BadCommand, match="must be bytes"):
+        await done(handle.kv_put("key", "text"))
     async with entered(handle.elect("boss", b"me")) as held, entered(handle.register("web", b"here")):
         assert (await done(handle.elected("boss"))).token == held.token
         assert [each.value for each in await done(handle.members("web"))] == [b"here"]

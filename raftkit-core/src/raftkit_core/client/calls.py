@@ -9,7 +9,7 @@ import msgspec
 
 from raftkit_core.admin.status import MembershipResult
 from raftkit_core.config import AnyReadPolicy, ReadPolicy, read_policy
-from raftkit_core.errors import ConfigError, OutcomeUnknown, RaftError
+from raftkit_core.errors import BadCommand, BadRequest, ConfigError, OutcomeUnknown, RaftError
 from raftkit_core.types.kv import CompareAndSet, Delete, KvCommand, Put, Transaction, WriteResult
 from raftkit_core.types.membership import Node
 
@@ -41,6 +41,8 @@ class WriteCalls:
         self, key: str, value: bytes, *, if_revision: int | None = None, timeout: float | None = None
     ) -> WriteResult:
         """Set a key. ``if_revision`` must be its revision (0: it must not exist). Raises: PreconditionFailed."""
+        if isinstance(value, str):  # type: ignore[unreachable, unused-ignore]
+            raise BadCommand("a value must be bytes, not str", hint="pass value.encode()")
         return kv_result(await self._execute(Put(key, value, if_revision), timeout), WriteResult)
 
     async def kv_delete(self, key: str, *, if_revision: int | None = None, timeout: float | None = None) -> WriteResult:
@@ -109,7 +111,14 @@ class ClusterAdmin(Protocol):
         whose voters mostly do not respond now."""
 
     async def remove_nodes(self, node_ids: list[str], *, if_membership: str | None = None) -> MembershipResult:
-        """Remove learners."""
+        """Remove learners; ids that are not members are ignored. Voters leave through :meth:`change_membership`."""
+
+
+def check_text(**arguments: object) -> None:
+    """Raises: BadRequest for a key or prefix that is neither ``str`` nor None; a read would silently find nothing."""
+    for name, value in arguments.items():
+        if value is not None and not isinstance(value, str):
+            raise BadRequest(f"{name} must be str, not {type(value).__name__}")
 
 
 def kv_result(result: Any, result_type: type[T]) -> T:
@@ -127,4 +136,4 @@ def _converted(result: Any, result_type: type[T]) -> T:
     return msgspec.convert(msgspec.to_builtins(result, builtin_types=(bytes,)), result_type, str_keys=True)
 
 
-__all__ = ["ClusterAdmin", "ReadCalls", "WriteCalls", "kv_result"]
+__all__ = ["ClusterAdmin", "ReadCalls", "WriteCalls", "check_text", "kv_result"]

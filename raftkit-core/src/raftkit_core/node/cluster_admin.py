@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
 from raftkit_core.admin.status import MembershipResult, MemberStatus
@@ -34,16 +34,18 @@ class ForwardingAdmin(ClusterAdmin):
     async def add_learner(
         self, node_id: str, node: Node, *, blocking: bool = True, if_membership: str | None = None
     ) -> MembershipResult:
+        if not isinstance(node, Node):
+            raise BadRequest(f"node must be a Node, not {type(node).__name__}", hint="pass Node(url)")
         return await self._change(AddLearner(node_id, node, blocking=blocking), if_membership)
 
     async def change_membership(
         self, voters: list[str], *, retain: bool = False, force: bool = False, if_membership: str | None = None
     ) -> MembershipResult:
-        change = ReplaceAllVoters(tuple(sorted(set(voters))))
+        change = ReplaceAllVoters(_node_ids(voters))
         return await self._change(ChangeMembership(change, retain=retain, force=force), if_membership)
 
     async def remove_nodes(self, node_ids: list[str], *, if_membership: str | None = None) -> MembershipResult:
-        return await self._change(ChangeMembership(RemoveNodes(tuple(sorted(set(node_ids))))), if_membership)
+        return await self._change(ChangeMembership(RemoveNodes(_node_ids(node_ids))), if_membership)
 
     async def _change(self, change: AddLearner | ChangeMembership, if_membership: str | None) -> MembershipResult:
         try:
@@ -56,3 +58,9 @@ class ForwardingAdmin(ClusterAdmin):
             for node_id, node in done.membership.nodes.items()
         ]
         return MembershipResult(members=members, log_index=done.log_id.index, membership_id=str(done.log_id))
+
+
+def _node_ids(given: Iterable[str]) -> tuple[str, ...]:
+    if isinstance(given, str):
+        raise BadRequest("node ids must be a list, not one str", hint=f"pass [{given!r}]")
+    return tuple(sorted(set(given)))

@@ -13,7 +13,7 @@ from random import Random
 from typing import Any, overload
 
 from raftkit_core.admin.status import NodeReport
-from raftkit_core.client.calls import ClusterAdmin, ReadCalls, WriteCalls
+from raftkit_core.client.calls import ClusterAdmin, ReadCalls, WriteCalls, check_text
 from raftkit_core.clock import Clock, SystemClock
 from raftkit_core.config import AnyReadPolicy, Config, ReadPolicy, chosen_policy
 from raftkit_core.errors import CommandRejected, ConfigError, RaftError, WaitTimeout
@@ -414,6 +414,7 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         Raises: CommandRejected for another machine than ``kv/1``; as :meth:`read`.
         """
         self._require_kv("use raft.read(query)")
+        check_text(key=key)
         return await self.read(Get(key), consistency, timeout=_or_default(timeout))
 
     async def kv_list(
@@ -430,6 +431,7 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         Raises: CommandRejected for another machine than ``kv/1``; as :meth:`read`.
         """
         self._require_kv("use raft.read(query)")
+        check_text(prefix=prefix, after=after)
         timeout = _or_default(timeout)
         revision = await self.read(lambda _: max(self._core.worker.applied_index, 0), consistency, timeout=timeout)
         return KeyList(await self.read(ListKeys(prefix, limit, after), ReadPolicy.STALE, timeout=timeout), revision)

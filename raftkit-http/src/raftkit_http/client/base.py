@@ -19,7 +19,7 @@ import msgspec
 
 from raftkit_core.admin.client import LINES_SHOWN, SESSIONS_SHOWN, ClusterClient
 from raftkit_core.admin.status import MembershipResult, NodeReport, NodeStatus, PlacesStatus, SessionsStatus
-from raftkit_core.client.calls import ClusterAdmin, ReadCalls, WriteCalls, kv_result
+from raftkit_core.client.calls import ClusterAdmin, ReadCalls, WriteCalls, check_text, kv_result
 from raftkit_core.config import AnyReadPolicy, ReadPolicy, chosen_policy
 from raftkit_core.errors import (
     BadCommand,
@@ -339,6 +339,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
         self, key: str, *, consistency: AnyReadPolicy = ReadPolicy.READ_INDEX, timeout: float | None = None
     ) -> KeyValue | None:
         """A key with its value and revision; None if it does not exist."""
+        check_text(key=key)
         answer = await self._call(get_of(key, consistency), KeyValueAnswer, timeout=timeout)
         return None if answer.item is None else answer.item.to_key_value()
 
@@ -354,6 +355,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
         """At most ``limit`` keys with ``prefix`` after ``after``, in order. They are read in pages, each with the given
         ``consistency`` and ``timeout``; keys may change between two pages. A watch from the list's ``revision + 1``
         misses nothing."""
+        check_text(prefix=prefix, after=after)
         found = KeyList()
         while len(found) < limit:
             page = {"prefix": prefix, "limit": min(limit - len(found), MAX_LIST_KEYS), "after": after}
