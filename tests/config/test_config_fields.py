@@ -79,6 +79,6 @@ def test_settings_at_their_limits_are_accepted() -> None:
 
 
 @pytest.mark.claim("api-send-snapshot-timeout")
-def test_an_unknown_setting_is_no_config() -> None:
+def test_an_unknown_setting_raises_type_error() -> None:
     with pytest.raises(TypeError, match="send_snapshot_timeout"):
         Config(send_snapshot_timeout=1)  # type: ignore[call-arg]

@@ -133,7 +133,7 @@ async def test_a_waiter_outlasts_an_outage_and_its_old_session_is_closed(way, tm
         assert waiter.pid == scene.process.pid
         for name in scene.nodes.urls:
             await scene.nodes.kill(name)
-        await asyncio.sleep(7.5)  # longer than its session and the timeout of a request
+        await asyncio.sleep(7.5)  # longer than the waiter's session lasts, and than a request's timeout
         for name in scene.nodes.urls:
             await scene.nodes.start(name)
         with suppress(RaftError):

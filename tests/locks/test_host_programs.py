@@ -80,7 +80,7 @@ def locked(start, url):
     )
 
 
-def test_a_thread_waits_for_its_lock_of_another_context_but_not_of_its_own(raft):
+def test_a_thread_gets_lock_held_only_if_it_holds_the_lock_in_the_same_context(raft):
     lock, first = raft.lock("job"), contextvars.copy_context()
     first.run(lock.acquire)
     with pytest.raises(WaitTimeout):
@@ -213,7 +213,7 @@ def test_sigterm_ends_a_program_whose_thread_goes_on_and_does_not_release_its_lo
 
 
 @process
-def test_a_command_gets_descriptors_and_signals(locked):
+def test_a_command_run_under_a_lock_inherits_file_descriptors_and_receives_signals(locked):
     reading, writing = os.pipe()
     os.write(writing, b"passed\n")
     os.close(writing)
@@ -263,7 +263,7 @@ def test_a_command_uses_the_terminal_and_gets_one_interrupt(locked):
 
 
 @process
-def test_an_interrupt_ends_raftkit_as_it_ends_the_command(locked, raft):
+def test_sigint_ends_both_the_command_and_raftkit_and_releases_the_lock(locked, raft):
     command = locked("echo begins; exec sleep 100")
     assert command.stdout.readline() == "begins\n"
     command.send_signal(signal.SIGINT)
@@ -309,7 +309,7 @@ def test_a_command_gets_the_locale_of_its_caller(locked, variables):
 
 
 @process
-def test_a_nested_command_is_refused_the_same_lock_only(locked, url, tmp_path):
+def test_a_nested_lock_command_is_refused_only_if_it_asks_for_the_same_lock(locked, url, tmp_path):
     (tmp_path / "plain").write_text("echo without a first line")
     (tmp_path / "plain").chmod(0o700)
     inner = f"{sys.executable} -m raftkit_cli -e {url} lock"

@@ -19,7 +19,8 @@ from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.ports import free_urls
 from raftkit_http import Client, SyncClient
 
-# An interrupted caller may have made a coroutine that it never starts, or be in a finalizer, which only reports it.
+# An interrupted caller may have created a coroutine that it never starts. It may also be interrupted in a finalizer,
+# where Python only reports the exception.
 pytestmark = pytest.mark.filterwarnings(
     "ignore:coroutine .* was never awaited", "ignore:(?s).*Injected:pytest.PytestUnraisableExceptionWarning"
 )
@@ -117,7 +118,7 @@ async def attempt_in_task(lock, form, injection, work):
 
 @CASES
 @pytest.mark.parametrize("way", [pytest.param("SyncClient", marks=SLOW), "SyncRaft"])
-def test_an_exception_at_every_step_of_a_thread(node, way, form, is_taken):
+def test_an_exception_at_any_step_of_a_thread_leaks_no_lock(node, way, form, is_taken):
     raft, url = node
 
     def work(held):
@@ -144,7 +145,7 @@ def test_an_exception_at_every_step_of_a_thread(node, way, form, is_taken):
             attempt(lock, form, injection, work)
             done.set()
             other.join()
-            with client.lock("later"):  # whatever was sent before has arrived
+            with client.lock("later"):  # once this lock is granted, all earlier requests have arrived
                 pass
             for _ in range(20_000):
                 if not raft.list_places().names:
@@ -158,7 +159,8 @@ def test_an_exception_at_every_step_of_a_thread(node, way, form, is_taken):
 
 
 def in_lock_code(frame):
-    """The transport and the node are shared with other tasks; the cancellations below interrupt those."""
+    """Whether ``frame`` runs lock code. The transport and the node are left out because other tasks share them; the
+    cancellation cases interrupt those parts."""
     return frame.f_globals.get("__name__", "").removeprefix("raftkit_core.") in (
         "locks.api",
         "locks.client",
@@ -171,13 +173,13 @@ def in_lock_code(frame):
 @pytest.mark.parametrize(
     ("way", "how"),
     [
-        pytest.param("Client", "raise", marks=SLOW),  # the same code as that of Raft
+        pytest.param("Client", "raise", marks=SLOW),  # runs the same lock code as the Raft case
         ("Client", "cancel"),
         pytest.param("Raft", "raise", marks=pytest.mark.virtual_time),
         pytest.param("Raft", "cancel", marks=pytest.mark.virtual_time),
     ],
 )
-async def test_an_exception_at_every_step_of_a_task(node, way, how, form, is_taken):
+async def test_an_exception_at_any_step_of_a_task_leaks_no_lock(node, way, how, form, is_taken):
     async with Client([node[1]]) if way == "Client" else memory_cluster(1) as opened:
         client = opened if way == "Client" else await opened.leader()
         lock = client.register("job", b"") if form == "register" else client.lock("job", wait=20)
@@ -210,7 +212,7 @@ async def test_an_exception_at_every_step_of_a_task(node, way, how, form, is_tak
             await (releasing or rival.release())
             if not task.cancelled():
                 task.result()
-            async with client.lock("later"):  # whatever was sent before has arrived
+            async with client.lock("later"):  # once this lock is granted, all earlier requests have arrived
                 pass
             for _ in range(5_000):
                 if not (await places()).names:

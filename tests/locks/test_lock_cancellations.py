@@ -1,4 +1,5 @@
-"""aiohttp drops a cancellation that meets its own timeout, as it does after a pause. Locks must end all the same."""
+"""aiohttp drops a cancellation that coincides with its own timeout, for example after the process was paused. Lock
+blocks and sessions must still end."""
 
 from __future__ import annotations
 
@@ -15,7 +16,7 @@ pytestmark = pytest.mark.virtual_time
 
 
 class Request:
-    """Never answered. Turns the first cancellation into an error."""
+    """A request that is never answered. It turns the first cancellation into an error, as aiohttp can."""
 
     def __init__(self) -> None:
         self._has_dropped = False

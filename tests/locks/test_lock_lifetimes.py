@@ -67,7 +67,7 @@ async def test_a_renewal_after_a_failed_transfer_voids_the_times_of_its_late_req
         assert (other.current_leader(), other.session_count) == (other.id, 1)
 
 
-async def test_a_transfer_with_many_sessions_fits_its_frame_and_names_the_silent_one():
+async def test_a_transfer_request_with_many_sessions_fits_its_frame_and_includes_the_longest_idle_session():
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
         silent = (await leader.call(OpenSession(86_400_000))).session
@@ -161,7 +161,7 @@ async def test_a_shutdown_lets_the_lock_of_unfinished_work_expire_and_ends_regis
             pass
 
 
-async def test_acquire_and_release_with_one_object_for_several_tasks():
+async def test_several_tasks_can_acquire_and_release_through_one_lock_object():
     async with memory_cluster(1) as cluster:
         lock = (await cluster.leader()).lock("job")
         assert await lock.release() is False

@@ -133,7 +133,7 @@ async def test_a_shutdown_ends_the_opening_of_the_session(monkeypatch: pytest.Mo
 
 
 @virtual_time
-async def test_a_standby_does_not_remember_the_grants_of_its_other_locks() -> None:
+async def test_a_client_that_waits_for_one_lock_does_not_accumulate_the_grants_of_other_locks() -> None:
     async with memory_cluster(1) as cluster:
         raft = await cluster.leader()
         async with raft.elect("boss"):
@@ -179,7 +179,8 @@ async def test_each_limit_error_names_the_limit_and_held_locks_stay() -> None:
 async def test_a_restored_backup_never_repeats_a_token(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hours: tuple[int, ...]
 ) -> None:
-    monkeypatch.setattr("raftkit_core.services.locks.SESSION_SECONDS", 0)  # the wait for holders of the old cluster
+    # Do not wait for the lock holders of the old cluster.
+    monkeypatch.setattr("raftkit_core.services.locks.SESSION_SECONDS", 0)
     backup, node = tmp_path / "backup", Node("memory:tokens/n1")
     choices: dict[str, Any] = {"storage": "sqlite:raft.db", "network": "memory:tokens"}
     began = SystemClock().wall()

@@ -103,7 +103,7 @@ def test_a_request_that_arrives_after_its_release_is_refused_while_earlier_write
     replica = Replica()
     ann = replica.open()
 
-    assert replica.apply(Leave(ann, 7, floor=3)) == (False, False)  # 4 to 6 have no answer yet
+    assert replica.apply(Leave(ann, 7, floor=3)) == (False, False)  # serials 4 to 6 are still unanswered
     late = replica.apply(Enter("lock/a"), ann, 7, 3)
 
     assert late.code == "SERIAL_REUSED"

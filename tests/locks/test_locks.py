@@ -24,7 +24,7 @@ pytestmark = pytest.mark.virtual_time
 
 
 def clients(cluster: MemoryCluster) -> list[Raft]:
-    """The leader's program first."""
+    """Return the cluster's nodes, with the leader first."""
     return sorted(cluster.rafts.values(), key=lambda raft: (raft.metrics().value.state.name != "LEADER", raft.id))
 
 
@@ -144,7 +144,7 @@ async def test_one_task_cannot_wait_for_itself_and_others_can_share_the_client()
             assert await enter(raft, "another") > 0
 
 
-async def test_of_two_locks_one_times_out_and_the_other_is_given_back() -> None:
+async def test_the_first_lock_is_released_when_the_second_times_out() -> None:
     async with memory_cluster(3) as cluster:
         leader, second, _ = clients(cluster)
 
@@ -268,7 +268,7 @@ async def test_a_node_that_shuts_down_gives_its_locks_back_at_once() -> None:
             holder.lock("report")
 
 
-async def test_a_write_of_a_lost_lock_is_refused_in_log_order() -> None:
+async def test_a_write_under_a_lost_lock_is_refused_even_before_the_holder_learns_of_the_loss() -> None:
     async with memory_cluster(3) as cluster:
         leader, second, _ = clients(cluster)
 
@@ -276,7 +276,7 @@ async def test_a_write_of_a_lost_lock_is_refused_in_log_order() -> None:
             async with leader.lock("report") as held:
                 await held.write(Put("report", b"done"))
                 await second.call(operations.CloseSession(held.session.ref))
-                assert held.is_valid  # as far as it knows
+                assert held.is_valid  # the holder has not yet learned that its session is closed
                 await held.write(Put("report", b"late"))
 
         with pytest.raises(LockLost, match="nothing was written"):
@@ -316,7 +316,7 @@ async def test_an_older_member_is_named_and_the_lock_works_once_it_is_upgraded(m
         await asyncio.sleep(10)
         assert not left, "the older member got a command that it does not know"
         await cluster.restart("n2")
-        await asyncio.sleep(2)  # until the leader has heard of it
+        await asyncio.sleep(2)  # until the leader has learned that n2 is upgraded
         assert await enter(cluster.raft("n3"), "report") > 0
 
 

@@ -30,7 +30,7 @@ def node(folder: Path) -> Any:
 
 
 async def crashed_folder(tmp_path: Path) -> Path:
-    """What a node leaves that was stopped once, and killed after it had made a snapshot and written more."""
+    """Return the folder of a node that made a snapshot, was restarted, wrote more entries and then crashed."""
     live, crashed = tmp_path / "live", tmp_path / "crashed"
     async with node(live) as raft:
         await raft.wait(30).current_leader("n1")
@@ -42,7 +42,8 @@ async def crashed_folder(tmp_path: Path) -> Path:
         await raft.wait(30).current_leader("n1")
         for number in range(20):
             await raft.write(Put(f"second {number}", b"x" * 300))
-        await raft.write(Put("last", b""))  # the last transaction may be lost: damage looks like a torn write there
+        # An extra write that may be lost, because damage to the last transaction looks like a torn write.
+        await raft.write(Put("last", b""))
         shutil.copytree(live, crashed)
     return crashed
 

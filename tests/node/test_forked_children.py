@@ -1,4 +1,4 @@
-"""A child process that is forked from a node's keeps neither its store nor its port, and does them no harm."""
+"""A child forked from a node's process keeps neither the node's store nor its port, and does not disturb them."""
 
 from __future__ import annotations
 
@@ -77,7 +77,8 @@ def test_after_a_node_s_death_its_forked_child_has_neither_store_nor_port(tmp_pa
 
 
 def test_a_forked_child_that_ends_leaves_its_parent_s_store_alone(tmp_path: Path) -> None:
-    """Its interpreter closes what it inherited. SQLite's log must stay, and the claim of the parent too."""
+    """The child's interpreter closes the inherited files at exit. SQLite's write-ahead log and the parent's claim on
+    the store must survive that."""
     program = """
 import asyncio, gc, os, sys
 from raftkit_core.storage.interface import LogBatch
@@ -124,7 +125,7 @@ loop.run_until_complete(go_on())
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells who has a file open")
 def test_the_error_for_a_store_in_use_names_the_living_process(tmp_path: Path, living: list[int]) -> None:
-    """A child that was given the lock by other means than Python's fork keeps it."""
+    """A child that inherits the lock's file descriptor through ``subprocess`` keeps the store locked."""
     program = """
 import asyncio, subprocess, sys
 from raftkit_core.testing.conformance.log_storage import context

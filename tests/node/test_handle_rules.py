@@ -81,7 +81,8 @@ async def test_adding_a_learner_waits_until_it_lags_no_more_than_the_threshold()
         leader = cluster.raft("n1")
         cluster.hub.isolate("n2")
         await leader.client_write_many([Put(f"k{number}", b"v") for number in range(9)])
-        await leader.add_learner("n2", cluster.address("n2"), timeout=1)  # with this very entry it lags by ten
+        # N2 lags by ten entries, including the one that adds it.
+        await leader.add_learner("n2", cluster.address("n2"), timeout=1)
         with pytest.raises(WaitTimeout, match="n2 to catch up"):
             await leader.add_learner("n2", cluster.address("n2"), timeout=1)
         cluster.hub.heal()
@@ -121,7 +122,8 @@ async def test_every_kind_of_membership_change_gives_the_expected_voters_and_nod
             assert done.membership is not None
             assert (done.membership.voter_ids, tuple(done.membership.nodes)) == (voters, nodes), change
             if isinstance(change, AddNodes | AddVoters):
-                await leader.add_learner("n2", at["n2"])  # until it has caught up; known nodes are not overridden
+                # Waits until n2 has caught up, and does not change a known node.
+                await leader.add_learner("n2", at["n2"])
         assert leader.metrics().value.membership.membership.nodes["n1"].tags == {"zone": "b"}
 
 

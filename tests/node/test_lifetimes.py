@@ -126,7 +126,7 @@ async def test_a_block_may_handle_the_failure_of_its_node_itself() -> None:
         raft.fail(StorageError("the disk is on fire"))
         with pytest.raises(Fatal):
             await raft.read(Get("a"))
-        await asyncio.sleep(0.5)  # tells somebody
+        await asyncio.sleep(0.5)  # stands for the time that a program needs to report the failure
 
 
 @pytest.mark.virtual_time
@@ -151,7 +151,7 @@ async def test_a_cancelled_block_stays_cancelled_when_its_node_has_failed() -> N
 
 
 @pytest.mark.virtual_time
-async def test_with_in_a_program_with_an_event_loop_names_async_with() -> None:
+async def test_a_plain_with_inside_an_event_loop_is_refused_and_suggests_async_with() -> None:
     with pytest.raises(ConfigError) as told, virtual("mistaken"):
         pass
     assert "async with" in (told.value.hint or "")
@@ -196,7 +196,7 @@ def test_a_script_calls_a_replicated_class() -> None:
         assert next(totals) == 7
 
 
-def test_a_thread_asks_whether_its_leadership_is_lost() -> None:
+def test_raise_if_lost_raises_in_a_thread_after_its_node_has_failed() -> None:
     with virtual("lost", initial_cluster={"n1": Node("memory:lost/n1")}) as raft:
 
         async def fail(node: Any) -> None:

@@ -119,7 +119,7 @@ async def test_a_cancelled_write_leaves_nothing_behind() -> None:
 
 
 def in_a_thread(work: Callable[[], Any]) -> Any:
-    """What ``work`` gives or raises in another thread; the node's own loop stands still meanwhile."""
+    """Run ``work`` in another thread and return its result or exception. The node's event loop is blocked meanwhile."""
     found: list[Any] = []
 
     def run() -> None:
@@ -178,7 +178,7 @@ async def test_a_call_from_the_event_loop_of_another_thread_is_refused() -> None
 
 
 def test_a_call_from_another_event_loop_of_the_same_thread_is_refused() -> None:
-    """The node's own loop stands still meanwhile: what was queued would be lost, or hang."""
+    """The node's event loop does not run during such a call, so a queued request would be lost or would hang."""
     own, other = asyncio.new_event_loop(), asyncio.new_event_loop()
     try:
         cluster = own.run_until_complete(_entered(manager := memory_cluster(1)))
@@ -201,7 +201,7 @@ def test_a_call_from_another_event_loop_of_the_same_thread_is_refused() -> None:
 
         for _ in range(2):
             assert [type(told) for told in other.run_until_complete(everything())] == [RuntimeError] * 5
-            for number in range(4):  # alone, each after the one before: such a write takes its turn at once
+            for number in range(4):  # after several sequential writes, the node handles the next write at once
                 own.run_until_complete(raft.client_write(Put("b", str(number).encode())))
         own.run_until_complete(manager.__aexit__(None, None, None))
     finally:

@@ -32,7 +32,8 @@ HEARTBEAT = 0.1
 
 
 class Gate:
-    """What a plugin hangs in; ``resists`` swallows cancellation, as a careless one would. Opened by the test."""
+    """Makes a plugin hang until the test opens the gate. With ``resists`` it swallows cancellation, as a careless
+    plugin would."""
 
     def __init__(self, *, resists: bool = False) -> None:
         self._opened = asyncio.Event()
@@ -276,7 +277,7 @@ async def test_a_transport_that_ignores_deadlines_does_not_block_the_node(resist
                 told = await asyncio.gather(*(ends(call, within + 3 * HEARTBEAT) for _, call, within in calls))
                 assert isinstance(told[0], RaftError)
             await asyncio.sleep(5)
-            hang.closed = False  # the calls under way never end; new ones do
+            hang.closed = False  # calls in progress still hang, but new calls finish
             again = await cluster.leader(timeout=20)
             await again.write(Put("after", b"1"), timeout=20)
             await cluster.applied(again.metrics().value.last_log_index or 0, timeout=20)

@@ -314,7 +314,8 @@ async def test_a_snapshot_with_an_older_state_than_announced_is_refused() -> Non
 
 
 async def test_a_write_proposed_inside_apply_is_applied_afterwards() -> None:
-    """Nobody's turn is under way when a batch that had to be awaited is done and the next one is applied."""
+    """The write is proposed outside an iteration of the node's loop: its batch is applied right after an awaited batch
+    has finished."""
     applied: list[int] = []
 
     class Proposing(KvStateMachine):
@@ -341,6 +342,6 @@ async def test_a_write_proposed_inside_apply_is_applied_afterwards() -> None:
             calls.append(raft.client_write_ff(Put(key, b"1"), timeout=0.1))
             await asyncio.sleep(0.2)
         assert all(isinstance(call.exception(), OutcomeUnknown) for call in calls)
-        raft._core._writes._alone = 2  # as after writes that came alone: the next one has its turn at once
+        raft._core._writes._alone = 2  # as after sequential writes, so that the next write is handled at once
         done = await raft.wait(5).applied_index_at_least(4)
         assert (done.running, applied) == (True, [2, 3, 4])

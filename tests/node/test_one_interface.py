@@ -67,7 +67,8 @@ def parameters(kind: type, name: str) -> tuple[list[tuple[str, Any]], dict[str, 
     extras = [each for each in found if each.name in EXTRAS.get(name, ())]
     assert all(each.default is not each.empty for each in extras)
     names = {each.name: each.name for each in found}
-    if name in ("read", "watch_query") and kind in (Raft, SyncRaft):  # released with these names in these positions
+    # These parameter names were released and must stay.
+    if name in ("read", "watch_query") and kind in (Raft, SyncRaft):
         names |= {"fn_or_query": "query", "policy": "consistency", "consistency": "policy"}
     shared = [(each, names[each.name], None if each.name == "timeout" else each.default) for each in found]
     shared = [each for each in shared if each[0] not in extras]
@@ -86,7 +87,7 @@ def parameters(kind: type, name: str) -> tuple[list[tuple[str, Any]], dict[str, 
     ],
     ids=["handles", "sessions", "admins"],
 )
-def test_signatures_agree(kinds: tuple[type, ...], names: str) -> None:
+def test_nodes_and_clients_have_the_same_method_signatures(kinds: tuple[type, ...], names: str) -> None:
     for name in names.split():
         for kind in kinds[1:]:
             assert parameters(kind, name) == parameters(kinds[0], name), f"{kind.__name__}.{name}"
@@ -373,7 +374,7 @@ async def test_a_replicated_class_returns_values_that_json_would_change(kind: ty
         assert repr(await grid.set(1, 2, math.nan)) == repr(await grid.all()) == "{(1, 2): nan}"
         for value in ODD_VALUES:
             assert repr(await grid.same(value)) == repr(await grid.echo(value)) == repr(value)
-        large = [math.inf, bytes(300_000)]  # a client sends it by POST
+        large = [math.inf, bytes(300_000)]  # so large that a client sends the query by POST
         assert await grid.echo(large) == large
         watch = grid.all().watch()
         assert repr(await anext(watch) if kind in (Raft, Client) else next(watch)) == "{(1, 2): nan}"
@@ -385,7 +386,7 @@ async def test_a_replicated_class_returns_values_that_json_would_change(kind: ty
 
 
 async def test_without_the_header_results_stay_json(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As between an older client and a new node, or a new client and an older node."""
+    """The header is missing between an older client and a new node, and between a new client and an older node."""
     monkeypatch.setattr(exchange, "RESULTS_HEADER", "Other")
 
     async def program(client: Client) -> None:
@@ -402,7 +403,7 @@ async def test_without_the_header_results_stay_json(monkeypatch: pytest.MonkeyPa
     await run_on(Client, program, Grid)
 
 
-def test_the_session_of_a_blocking_node_keeps_its_released_uses() -> None:
+def test_the_session_of_a_blocking_node_can_still_be_used_as_in_earlier_releases() -> None:
     opening = open_raft("n1", storage="memory:", network="memory:released-session")
     with opening as raft:
         raft.initialize({"n1": Node("memory:released-session/n1")})

@@ -353,7 +353,7 @@ async def test_an_invalid_initial_cluster_is_refused_at_once(members: Any) -> No
 
 
 @pytest.mark.virtual_time
-async def test_a_bootstrap_that_waits_ends_with_its_node() -> None:
+async def test_a_node_can_shut_down_while_it_waits_for_the_other_initial_members() -> None:
     async with virtual("n1", "alone", initial_cluster=three("alone")) as raft:
         await asyncio.sleep(0.5)
         assert raft.is_pristine

@@ -98,7 +98,7 @@ async def test_a_forwarded_command_that_is_nested_too_deeply_is_refused() -> Non
         leader = await cluster.leader()
         follower = cluster.raft(others(leader)[0])
         for levels in (MAX_COMMAND_DEPTH + 1, 950):
-            # Its codec has no limit.
+            # The state machine's codec does not limit the nesting depth itself.
             told = await outcome(follower.call(Write(b"\x91" * levels + b"\x00"), timeout=1.0))
             assert (told.code, told.outcome) == ("BAD_COMMAND", "not_applied")
         assert (await follower.write([0])).data == 1
@@ -194,7 +194,7 @@ async def test_without_a_cluster_the_error_says_how_to_make_one() -> None:
             assert "raftkit status" in str(refused.value.hint)
 
 
-async def test_writes_that_wait_for_a_leader_cost_the_loop_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_writes_that_wait_for_a_leader_do_not_keep_the_event_loop_busy(monkeypatch: pytest.MonkeyPatch) -> None:
     run, steps = asyncio.Handle._run, 0
 
     def counting(handle: asyncio.Handle) -> None:

@@ -42,7 +42,7 @@ class SlowStorage(MemoryLogStorage):
 
 async def adopt_and_give_up(identity: Identity) -> None:
     with pytest.raises(TimeoutError):
-        async with asyncio.timeout(0.25):  # as a served hello is given up
+        async with asyncio.timeout(0.25):  # like a peer's hello that times out while it is handled
             await identity.adopt_cluster("c1")
 
 

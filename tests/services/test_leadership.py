@@ -114,7 +114,7 @@ async def test_cancelling_the_caller_is_not_taken_for_a_lost_lease() -> None:
 
 
 async def _lose(cluster: MemoryCluster, leader: Raft) -> None:
-    """Have another node lead in a second."""
+    """Wait one second, then transfer leadership to another node."""
     target = next(raft for raft in cluster.rafts.values() if raft is not leader)
     await asyncio.sleep(1)
     await leader.transfer_leader(target.id)

@@ -74,7 +74,7 @@ async def test_without_a_target_a_voter_that_answers_is_chosen() -> None:
         leader = await cluster.leader()
         await leader.client_write(Put("a", b"1"))
         await cluster.applied(2)
-        alive, dead = others(leader)  # alike but for their names
+        alive, dead = others(leader)  # both followers are equally up to date
         await cluster.kill(dead)
         await asyncio.sleep(60)
         started = asyncio.get_running_loop().time()

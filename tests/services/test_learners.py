@@ -142,8 +142,10 @@ async def test_adding_a_node_that_does_not_run_names_that_node(asked: str) -> No
 
 
 @pytest.mark.parametrize("timeout", [0.9, 4.5, 7.0])
-async def test_a_silent_new_node_is_named_before_the_deadline(timeout: float, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise the caller could not tell whether the node was added."""
+async def test_adding_a_silent_node_fails_before_the_deadline_and_names_the_node(
+    timeout: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After the deadline, the caller could not tell whether the node was added."""
 
     async def silent(self: MemoryNetwork, timeout: float) -> HelloResponse:
         await asyncio.sleep(timeout)

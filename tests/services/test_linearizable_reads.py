@@ -190,7 +190,7 @@ async def test_a_deposed_leader_serves_no_read_after_a_pause() -> None:
         leader = await cluster.leader()
         await leader.client_write(Put("a", b"old"))
         cluster.hub.isolate(leader.id)
-        leader.runtime_config().tick(False)  # it notices nothing by itself, like a paused process
+        leader.runtime_config().tick(False)  # without ticks the leader notices no timeout, like a paused process
         new_leader = await cluster.leader(*others(leader))
         await new_leader.client_write(Put("a", b"new"))
         assert leader.metrics().value.state is ServerState.LEADER

@@ -98,7 +98,7 @@ async def test_a_wiped_node_cannot_initialize_while_its_cluster_runs() -> None:
 async def test_wiped_nodes_learn_of_their_cluster_from_each_other() -> None:
     async with memory_cluster(3) as cluster:
         await lose(cluster, "n1", "n2")
-        await hears_of_its_cluster(cluster, "n2")  # n3 cannot lead, but asks for its vote
+        await hears_of_its_cluster(cluster, "n2")  # n3 cannot win an election, but it asks n2 for a vote
         await cluster.kill("n3")
         await lose(cluster, "n1")
         with pytest.raises(NeedsRejoin, match="n2 must not begin a cluster"):
@@ -129,7 +129,7 @@ async def test_a_wiped_node_remembers_its_cluster_over_a_restart_until_it_joins_
 
 
 async def test_a_node_that_was_only_asked_for_its_identity_may_begin_a_cluster() -> None:
-    """For example, because adding it to another cluster failed."""
+    """A node is only asked for its identity if, for example, adding it to another cluster failed."""
     async with memory_cluster(1) as cluster:
         free = await cluster.start("n2")
         request = Inside(cluster.raft("n1")).service.local_hello("n2")
@@ -157,7 +157,7 @@ async def test_a_member_without_a_recorded_store_joins_with_any_store() -> None:
 
 
 async def test_a_node_that_missed_the_replacement_of_a_store_follows_its_new_leader() -> None:
-    """It knows the old store of n2, until it has caught up."""
+    """Until the lagging node has caught up, its membership names the old store of the replaced node."""
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
         await cluster.start("n4")

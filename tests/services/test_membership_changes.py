@@ -149,7 +149,7 @@ async def test_a_change_ends_in_the_new_voters_with_a_leader_among_them(
         assert (new_leader.metrics().value.current_term > term) == (leader.id not in new)
         await new_leader.wait(5).voter_ids(new)
         removed = old - new
-        await asyncio.sleep(3)  # streams of removed nodes are over
+        await asyncio.sleep(3)  # until the leader has stopped replicating to the removed nodes
         ends = {node_id: len(cluster.log(node_id)) for node_id in removed}
         last = 0
         for number in range(10):

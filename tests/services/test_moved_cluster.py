@@ -53,7 +53,7 @@ class Places:
         addresses in ``initial_cluster``: ``old`` or ``new``."""
         node_id = place.partition("-")[0]
         stop = self._stops[place] = await self._stack.enter_async_context(AsyncExitStack())
-        raft: Raft = await open_raft(  # a block around it would end when the node stops
+        raft: Raft = await open_raft(  # not `async with`: that block would be cancelled when the node stops
             node_id,
             storage=f"disk:{disk or node_id}",
             network=f"place:{place}",
@@ -79,7 +79,7 @@ class Places:
 
 
 class Listener(MemoryNetworkFactory):
-    """Has a separate address for clients."""
+    """A network that has a separate address for clients."""
 
     def advertised(self) -> Node:
         return Node(f"memory:places/{self.node_id}", client=f"clients:{self.node_id}")
@@ -110,7 +110,7 @@ async def stopped_cluster() -> AsyncIterator[Places]:
 
 
 async def test_one_node_that_is_told_the_new_addresses_is_enough() -> None:
-    """The others may be of an older release, or started without them."""
+    """The other nodes may run an older release, or may have been started without the new addresses."""
     async with stopped_cluster() as places:
         first = await places.start("n1-new", given="new")
         await asyncio.sleep(6)
@@ -170,7 +170,7 @@ async def test_a_cloned_cluster_does_not_begin_beside_a_member_of_the_original()
 
 
 async def test_a_cloned_cluster_that_was_cut_off_and_the_original_never_mix() -> None:
-    """The clone of n3 is missing: its cluster must not take the original instead."""
+    """The clone of n3 is missing. The cloned cluster must not use the original n3 instead."""
     async with stopped_cluster() as places:
         places.copy_disks()
         rafts = [await places.start(f"{node_id}-old", given="old") for node_id in ALL]

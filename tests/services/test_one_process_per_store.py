@@ -108,7 +108,7 @@ async def test_a_replaced_container_that_comes_back_neither_gives_nor_gets_a_vot
         nodes = {"n1": cluster.raft("n1"), "old": cluster.raft("n2")}
         await make_leader(cluster, "n3")
         cluster.hub.cut("n3", "n2")
-        await asyncio.sleep(2)  # n2 asks n1 for votes: it is at its address then
+        await asyncio.sleep(2)  # n2 asks n1 for a vote, and n1 finds this process at the address of n2
         cluster.hub.heal()
         for node_id in ("n2", "n1", "n3"):  # everybody has connections to everybody
             await put(await make_leader(cluster, node_id), node_id)
@@ -152,7 +152,7 @@ async def test_a_process_that_has_lost_its_store_stops_instead_of_answering_for_
     async with memory_cluster(3) as cluster:
         await make_leader(cluster, "n1")
         old, disk = cluster.raft("n2"), cluster.disk("n2")
-        disk.crash()  # taken over: whoever had it open may not write any more
+        disk.crash()  # simulates a takeover: the process that had the disk open may no longer write
         new = await start_beside(cluster, "n2", "new", disk)
         assert new.fatal is None
         assert isinstance(old.fatal, StorageError)

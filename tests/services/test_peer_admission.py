@@ -78,7 +78,7 @@ async def test_a_new_node_with_another_cluster_name_is_told_how_to_join() -> Non
 
 
 @pytest.mark.claim("api-append-entries-req", "api-vote-req")
-async def test_votes_need_a_cluster_and_the_store_of_a_member() -> None:
+async def test_a_vote_request_is_refused_without_a_cluster_or_from_an_unknown_store() -> None:
     async with memory_cluster(3, initialize=False) as cluster:
         raft = cluster.raft("n2")
         vote = Vote(LeaderId(7, "n1"))
@@ -112,7 +112,7 @@ async def test_unknown_nodes_are_admitted_only_while_there_is_no_leader() -> Non
         for node_id in [name for name in cluster.rafts if name != follower.id]:
             await cluster.kill(node_id)
         await asyncio.sleep(1)
-        # Perhaps it only lags, and who leads now was added meanwhile.
+        # The follower may only be lagging, and the unknown node may be a leader that was added meanwhile.
         assert Inside(follower).service.admits("n9")
 
 

@@ -23,7 +23,7 @@ def at(index: int) -> LogId:
 
 
 class Leader:
-    """Takes the position when a call arrives, and responds when the test releases it."""
+    """A fake leader. It takes the read position when a call arrives, and responds when the test allows it."""
 
     def __init__(self) -> None:
         self.committed = 1
@@ -52,7 +52,7 @@ async def test_a_read_is_never_answered_by_a_call_that_left_before_it_began(poli
     leader = Leader()
     early = leader.read(policy)
     await settle()
-    leader.committed = 2  # a write is acknowledged: what begins from now on must see it
+    leader.committed = 2  # a write is acknowledged: every read that begins from now on must see it
     late = [leader.read(policy) for _ in range(3)]
     await settle()
     assert [call[:2] for call in leader.calls] == [(policy, 1)], "the next call waits for the one under way"
@@ -132,7 +132,7 @@ async def test_an_unexpected_exception_is_raised_to_every_reader() -> None:
             await read
 
 
-async def test_a_reader_s_deadline_is_its_own() -> None:
+async def test_a_read_that_times_out_does_not_fail_others_that_share_its_call() -> None:
     leader = Leader()
     patient, hasty = leader.read(), asyncio.ensure_future(leader.shared.position(ReadPolicy.READ_INDEX, 0.5))
     await asyncio.sleep(1)

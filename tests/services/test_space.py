@@ -62,7 +62,7 @@ async def state_of(cluster):
     return verdict(ClusterStatus(answers["n1"], answers, {}))
 
 
-async def test_full_disks_refuse_only_what_takes_space_and_writes_resume(disks):
+async def test_full_disks_refuse_only_writes_that_need_space_until_space_is_freed(disks):
     async with memory_cluster(3, snapshots=disks.snapshots) as cluster:
         leader = await cluster.leader()
         follower = next(raft for raft in cluster.rafts.values() if raft is not leader)
@@ -106,7 +106,7 @@ async def test_a_full_minority_refuses_nothing_until_it_is_needed_for_the_quorum
             await leader.write(Put("k", b"v"))
 
 
-async def test_a_new_leader_refuses_from_its_first_moment(disks):
+async def test_a_new_leader_refuses_writes_at_once_if_the_disks_are_full(disks):
     async with memory_cluster(3, snapshots=disks.snapshots) as cluster:
         await disks.fill("n1", "n2", "n3")
         successor = cluster.raft(await (await cluster.leader()).transfer_leader())

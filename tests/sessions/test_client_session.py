@@ -34,7 +34,8 @@ REF = SessionRef("5a" * 16, 7)
 
 
 class Fake(ClientSession):
-    """``answers`` says what becomes of a write; ``alive`` what becomes of a keep-alive."""
+    """A session without a cluster. ``answer`` gives the outcome of each write; ``alive`` is the error that keep-alives
+    raise, or None."""
 
     def __init__(self, ttl_ms: int = 3000) -> None:
         self.sent: list[SessionSerial] = []
@@ -186,8 +187,8 @@ async def test_keep_alives_are_sent_three_times_per_ttl_and_faster_without_a_res
 async def test_the_ttl_counts_from_sending_a_keep_alive_not_from_its_response() -> None:
     async with Fake(ttl_ms=10_000) as session:
         session.delay = 2.0
-        await asyncio.sleep(3.0)  # sent at 3.0
-        await asyncio.sleep(2.001)  # answered at 5.0
+        await asyncio.sleep(3.0)  # the keep-alive is sent at 3.0
+        await asyncio.sleep(2.001)  # the keep-alive is answered at 5.0
         assert session.kept == [3.0]
         assert session.seconds_left == pytest.approx(3.0 + 9.0 - 5.001)
 
@@ -210,7 +211,7 @@ async def test_waiting_for_the_write_window_ends_with_the_session() -> None:
 
 @pytest.mark.virtual_time
 async def test_an_idle_session_resends_only_a_write_that_has_its_result() -> None:
-    """A refused one was never carried out, and must not be later."""
+    """A refused write was never applied, and resending it must not apply it later."""
 
     class Together(Fake):
         async def _send_write(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> Any:

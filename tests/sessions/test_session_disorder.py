@@ -30,7 +30,7 @@ class Mark(msgspec.Struct, frozen=True, tag="mark"):
 
 
 class Ledger(SimpleStateMachine):
-    """Which marks were made, and how often: a second effect shows."""
+    """Counts how often each mark was written, so that a write that is applied twice is noticed."""
 
     name = "ledger/1"
     command_type = Mark

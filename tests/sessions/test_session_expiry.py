@@ -154,7 +154,7 @@ async def test_an_expiry_that_does_not_commit_is_void_under_the_next_leader() ->
 
 @pytest.mark.claim("rule-after-leader-s")
 async def test_a_new_leader_answers_no_keep_alive_before_its_first_entry_is_applied() -> None:
-    """Else it could keep a session whose expiry it inherited and has not applied yet."""
+    """Otherwise the new leader could renew a session whose expiry is in its log but not applied yet."""
     async with counters() as cluster:
         leader = await cluster.leader()
         ref = await opened(leader, ttl_ms=1500)
@@ -196,7 +196,7 @@ async def test_after_a_pause_a_single_voter_restarts_the_ttl_of_every_session() 
         leader = await cluster.leader()
         ref = await opened(leader, ttl_ms=2000)
         await asyncio.sleep(0.1)
-        leader.runtime_config().tick(False)  # as in a process that is stopped: nothing is looked at
+        leader.runtime_config().tick(False)  # like a paused process, the leader checks no timeouts
         await asyncio.sleep(3.0)
         leader.runtime_config().tick(True)
         await asyncio.sleep(1.5)

@@ -65,7 +65,8 @@ async def test_snapshots_contain_sessions() -> None:
 
 
 async def test_a_write_superseded_by_a_snapshot_gets_its_remembered_result() -> None:
-    """The old leader learns the fate of its entry by a snapshot: unknown, so the session asks again."""
+    """The old leader gets a snapshot that covers its entry, so the outcome is unknown and the session retries the
+    write."""
     config = Config(snapshot_policy=SnapshotPolicy.Never(), max_in_snapshot_log_to_keep=0, purge_batch_size=1)
     async with counters(config=config) as cluster:
         leader = await cluster.leader()
@@ -110,7 +111,8 @@ async def test_a_node_that_shuts_down_ends_its_sessions_tasks_and_the_cluster_fo
 
 
 async def test_a_session_write_that_was_replaced_is_sent_again() -> None:
-    """Another entry took the place of the first attempt: definite for that entry, and the write is sent again."""
+    """Another entry replaced the first attempt in the log. That attempt was definitely not applied, so the write is
+    sent again."""
     async with counters() as cluster:
         leader = await cluster.leader()
         ref = await opened(leader, ttl_ms=60_000)

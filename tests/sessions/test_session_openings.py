@@ -57,7 +57,8 @@ async def test_after_a_session_is_closed_the_same_request_opens_a_new_one() -> N
 
 
 async def test_repeating_an_open_request_restarts_the_ttl() -> None:
-    """A client counts from the request that was answered: a session that ended by the first one would end under it."""
+    """The client counts the time to live from the request that was answered. If the cluster counted from the first
+    request, the session would expire earlier than the client expects."""
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
         opening = OpenSession(2000, "n")
@@ -76,7 +77,7 @@ async def test_an_isolated_leader_does_not_answer_repeated_open_requests() -> No
         opening = OpenSession(30_000, "n")
         await leader.call(opening, timeout=5)
         cluster.hub.isolate(leader.id)
-        await asyncio.sleep(0.6)  # longer than the lease, shorter than until it steps down
+        await asyncio.sleep(0.6)  # the lease has expired, but the leader has not stepped down yet
         assert leader.metrics().value.current_leader == leader.id
         told = await outcome(leader.call(opening, timeout=0.2))
         assert isinstance(told, QuorumNotEnough | ForwardToLeader | WaitTimeout), told

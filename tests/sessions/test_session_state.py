@@ -53,7 +53,7 @@ class Applying:
         return self.index
 
     def push(self, session: int, serial: int, floor: int = 0, command: Any = None, result: Any = None) -> int:
-        """A write in the batch that is being made; gives its index."""
+        """Add a write to the current batch and return its log index."""
         self.index += 1
         content = msgspec.msgpack.encode([serial if command is None else command])
         seen = self.sessions.admit(
@@ -289,7 +289,7 @@ _STEPS = st.lists(
 @settings(max_examples=60)
 @given(_STEPS, st.lists(st.integers(1, 60), max_size=12))
 def test_results_and_records_do_not_depend_on_batch_boundaries(steps: list[Step], cuts: list[int]) -> None:
-    """Nodes cut the log differently, also across a restart from records in between."""
+    """Nodes split the log into different batches, and may restart from their stored records between two batches."""
     limits = Limits(sessions=3, results=4, total_results=7, session_bytes=400, total_bytes=700)
 
     def play(cut_at: set[int], restart: bool) -> tuple[list[Any], list[Any], dict[bytes, bytes]]:
@@ -336,7 +336,7 @@ def _filled() -> SystemMachine:
     return system
 
 
-def test_the_golden_snapshot_section_of_sessions() -> None:
+def test_the_snapshot_section_of_sessions_matches_the_golden_file() -> None:
     assert _filled().encode().hex() == GOLDEN.read_text().strip()
     restored = SystemMachine()
     restored.restore(bytes.fromhex(GOLDEN.read_text().strip()))

@@ -20,7 +20,7 @@ def cancelling() -> int:
 
 
 async def in_a_task(work: Coroutine[Any, Any, Any]) -> Any:
-    """Its result, or "cancelled"."""
+    """Run ``work`` in a task. Return its result, or "cancelled" if it was cancelled."""
     task = asyncio.ensure_future(work)
     await asyncio.wait([task])
     return "cancelled" if task.cancelled() else task.result()

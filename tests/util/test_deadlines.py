@@ -17,7 +17,7 @@ class Waits:
 
 
 def put(deadlines: Deadlines, pending: dict[int, Waits], key: int, due: float) -> None:
-    """As every owner does it."""
+    """Add a deadline in the way that users of ``Deadlines`` do."""
     pending[key] = Waits(due)
     if due < deadlines.timer_at:
         deadlines.arm(due, asyncio.get_running_loop())
@@ -36,7 +36,7 @@ async def test_deadlines_expire_on_time_in_any_insertion_order() -> None:
     deadlines = Deadlines(expired, pending)
     for key, seconds in ((1, 2.0), (2, 1.0), (3, 3.0), (4, 2.5)):
         put(deadlines, pending, key, began + seconds)
-    del pending[4]  # answered
+    del pending[4]  # this call was answered before its deadline
     await asyncio.sleep(10)
     assert ended == [(2, 1.0), (1, 2.0), (3, 3.0)]
     put(deadlines, pending, 5, loop.time() + 1)

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.virtual_time
 
 
 async def test_an_error_at_the_moment_of_cancellation_causes_no_warning() -> None:
-    """Found by simulation: the error reached nobody, and the event loop said so when it was collected."""
+    """The cancelled caller never retrieves the error, so asyncio would log a warning when the future is collected."""
     answer: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     caller = asyncio.ensure_future(within(answer, 1.0, "a call"))
     await asyncio.sleep(0)
@@ -23,4 +23,4 @@ async def test_an_error_at_the_moment_of_cancellation_causes_no_warning() -> Non
     with suppress(asyncio.CancelledError):
         await caller
     assert caller.cancelled()
-    del answer  # the harness fails a test whose loop heard of an error nobody asked for
+    del answer  # collect the future now; the harness fails the test if asyncio reports an unretrieved error

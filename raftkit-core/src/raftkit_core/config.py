@@ -127,11 +127,11 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     max_in_snapshot_log_bytes_to_keep: int = 16 * MIB
     """Maximum size of the log entries kept although a snapshot covers them."""
     purge_batch_size: int = 256
-    """Entries that a snapshot covers are deleted once this many can go, or once they exceed
+    """Entries that a snapshot covers are deleted once there are this many of them, or once they exceed
     ``max_in_snapshot_log_bytes_to_keep``."""
     disk_reserve_bytes: int = 64 * MIB
     """Disk space kept free in addition to the space for the next snapshot, at most a quarter of the disk. Writes are
-    refused if a majority lacks it; 0 never refuses."""
+    refused if a majority of the nodes has less free space. With 0, no write is refused for lack of disk space."""
     max_state_bytes: int = 0
     """Quota for the size of ``kv``: above it, writes other than deletes are refused. 0 is no quota."""
     replication_lag_threshold: int = 5000
@@ -150,7 +150,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """While any member has this setting, no feature level rises, so that a downgrade stays possible."""
     on_divergence: str = "auto"
     """What a node does if its state differs from the others'. ``auto``: with ``kv`` or a replicated class, it stops
-    serving its state if a majority agrees on another one. ``isolate``: it always stops. ``alarm``: it continues."""
+    serving its state if a majority agrees on a different state. ``isolate``: it always stops. ``alarm``: it
+    continues."""
     accept_replay: str = ""
     """Allows changed code to give acknowledged commands a different outcome on replay. Use the value from the
     ``REPLAY_DIFFERS`` error; it is valid for that version of the code only."""

@@ -75,7 +75,7 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
         try:
             values |= raft_values(overrides or {})
             if overrides and "cluster" in overrides:
-                Config(cluster=values["cluster"])  # an invalid name must not be blamed on [raft]
+                Config(cluster=values["cluster"])  # check the name here, so that its error does not name [raft]
         except ConfigError as error:
             raise ConfigError(f"override {error.message}", hint=error.hint) from None
         try:
@@ -362,7 +362,7 @@ def raft_text(key: str, value: Any) -> str:
 
 
 def parse_snapshot_policy(text: object) -> AnySnapshotPolicy:
-    """``never``, ``logs:5000`` or ``bytes:64MiB``.
+    """Parse ``never``, ``logs:5000`` or ``bytes:64MiB``. Raises: ValueError for any other form.
 
     Raises:
         ValueError: none of these.

@@ -27,9 +27,9 @@ class ErrorInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     leader: str | None = None
     leader_node: Node | None = None
     oldest: int | None = None
-    """Only for ``COMPACTED``."""
+    """The oldest revision from which a watch can start. Set only for ``COMPACTED``."""
     raised: str | None = None
-    """Only for ``COMMAND_REJECTED``."""
+    """Type of the exception that a method of a replicated class raised. Set only for ``COMMAND_REJECTED``."""
 
 
 class RaftError(Exception):
@@ -342,8 +342,8 @@ class NotInMembers(InitializeError):
 
 
 def rejoin_hint(node_id: str = "ID") -> str:
-    """Advice for a store that its node can no longer use. Says first where the data must be, since an empty folder
-    alone could start a second cluster."""
+    """Return advice for a node that can no longer use its store. The advice first says where the data must be, because
+    starting with an empty folder could create a second cluster."""
     return (
         f"keep the files; if a majority of the others has the data, start {node_id} with an empty folder, then: raftkit"
         f" member rejoin {node_id}; if not, restore a backup: raftkit storage restore"
@@ -582,7 +582,8 @@ ERRORS_BY_CODE: dict[str, type[RaftError]] = _all_errors(RaftError)
 
 
 def to_info(error: BaseException) -> ErrorInfo:
-    """Convert an error for the network: without traceback, and for errors of other libraries only the type."""
+    """Convert an error for the network. The traceback is left out, and for an error of another library only its type is
+    sent."""
     if isinstance(error, RaftError):
         return ErrorInfo(
             code=error.code,
@@ -619,7 +620,7 @@ def from_info(info: ErrorInfo) -> RaftError:
         error.oldest = info.oldest or 0
     elif isinstance(error, CommandRejected):
         error.raised = info.raised
-        error.outcome = "not_applied"  # older nodes, and the records of sessions, say "applied"
+        error.outcome = "not_applied"  # older nodes and stored session results report "applied" for a rejection
     elif isinstance(error, PayloadTooLarge):
         error.entries_hint = 1
     elif isinstance(error, RemoteError):

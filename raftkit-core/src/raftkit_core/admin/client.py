@@ -89,8 +89,8 @@ class ClusterClient(LockClient, ABC):
     async def move_member(
         self, node_id: str, node: Node, *, address: str | None = None, if_membership: str | None = None
     ) -> MembershipResult:
-        """Change a member's address; its store and vote stay the same. ``address``: ask only this node, for a leader
-        that the other members cannot reach yet.
+        """Change a member's address; its store and vote stay the same. With ``address``, only the node at that address
+        is asked; use it for a leader that the other members cannot reach yet.
 
         Raises: ConfigError if this client does not support it.
         """
@@ -129,7 +129,8 @@ class ClusterClient(LockClient, ABC):
 
     @abstractmethod
     async def kv_put(self, key: str, value: bytes, *, if_revision: int | None = None) -> WriteResult:
-        """``if_revision`` must be the key's revision (0: it must not exist). Raises: PreconditionFailed."""
+        """Set a key. If ``if_revision`` is given, it must equal the key's revision; 0 means that the key must not
+        exist. Raises: PreconditionFailed."""
 
     @abstractmethod
     async def kv_delete(self, key: str, *, if_revision: int | None = None) -> WriteResult: ...
@@ -139,9 +140,9 @@ class ClusterClient(LockClient, ABC):
         """Set ``value`` if the key holds ``expected`` (None: does not exist). Raises: PreconditionFailed."""
 
     async def kv_transaction(self, commands: Sequence[KvCommand]) -> list[WriteResult]:
-        """Apply all of ``commands`` or none: 1 to 128, each for another key. Returns their results.
+        """Apply all of ``commands`` or none: 1 to 128, each for a different key. Returns their results.
 
-        Raises: PreconditionFailed; LevelTooLow while a member has no transactions.
+        Raises: PreconditionFailed; LevelTooLow while a member does not support transactions.
         """
         raise ConfigError(f"{type(self).__name__} has no transactions", hint="talk to the cluster over http")
 

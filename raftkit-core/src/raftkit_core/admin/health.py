@@ -12,7 +12,7 @@ from raftkit_core.admin.status import MemberStatus, NodeStatus, OtherCluster
 from raftkit_core.types.divergence import DIGEST, REPLAY, Divergence, one_for_each_node
 
 CONTACT_MS = 1000
-"""A node counts as running if another one had contact within this time."""
+"""A node counts as running if another node had contact with it within this time."""
 OTHER_CLUSTER_MS = 10_000
 """How long a node keeps reporting another cluster of the same name after the last contact with it."""
 
@@ -45,8 +45,7 @@ class ClusterStatus:
     def leader(self) -> str | None:
         """The leader named in the newest term; None if there is none.
 
-        It counts only if it confirms that it leads or is unreachable, since a follower may still name a former
-        leader.
+        A named node is skipped if it answers that it does not lead, since a follower may still name a former leader.
         """
         for node in sorted(self.reachable, key=lambda status: status.term, reverse=True):
             if node.leader is None:
@@ -92,7 +91,7 @@ class ClusterStatus:
         return is_working(self.answers.get(node_id)) and node_id not in self.strangers
 
     def works_unseen(self, node_id: str) -> bool:
-        """Whether a member that denied access to its status works, according to the others."""
+        """Whether a member denied access to its status but works, according to the other nodes."""
         heard_ms = contact_ms(self, node_id)
         if heard_ms is None:
             return node_id in self.refusing and self.leader_status is None
@@ -130,8 +129,8 @@ class ClusterStatus:
         return sorted(set(found), key=lambda other: (other.cluster_id, other.node))
 
     def _has_come_back(self, node_id: str, reporter: NodeStatus) -> bool:
-        """Whether ``node_id`` has just restarted, in this cluster or none. If it has run for longer, ``reporter`` has
-        met a second node with that id."""
+        """Whether ``node_id`` has just restarted, as a member of this cluster or of no cluster. If it has run for
+        longer, then the node that ``reporter`` met in another cluster is a second node with the same id."""
         node = self.answers.get(node_id)
         return node is not None and node is not reporter and node.uptime_ms < OTHER_CLUSTER_MS
 
@@ -165,7 +164,8 @@ def is_working(node: NodeStatus | None) -> bool:
 
 
 def doubt_about(status: NodeStatus) -> str | None:
-    """Why the view of this node may not be that of its cluster; None if it is in contact with a leader or a quorum."""
+    """Return why this node's status may not reflect its cluster; None if the node is in contact with a leader or a
+    quorum."""
     if not status.members:
         return f"{status.id} belongs to no cluster"
     if not is_working(status):

@@ -37,7 +37,8 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 class LevelStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Feature level of a state machine. ``level`` is the cluster's, as applied on this node; ``newest`` is the highest
-    its code knows, and ``fingerprint`` belongs to that. ``held``: the node keeps the level from rising."""
+    its code knows, and ``fingerprint`` identifies the definition of that newest level. ``held`` is True if the node
+    keeps the level from rising."""
 
     level: int
     newest: int
@@ -155,8 +156,9 @@ class LineStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PlacesStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """Locks, semaphores, elections and registrations, as far as ``node`` has applied the log. The numbers count all
-    names; ``lines`` may have fewer: those with the most waiters first, then by name."""
+    """Locks, semaphores, elections and registrations, as far as ``node`` has applied the log. The totals cover all lock
+    names, but ``lines`` may list only some of them. It is sorted by the number of waiters, highest first, and then by
+    name."""
 
     node: str
     names: int

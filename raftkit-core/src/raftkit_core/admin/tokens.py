@@ -39,11 +39,13 @@ FILE_BYTES_MAX = 1024 * 1024
 SECRET_CHARS_MAX = 512
 """Longer secrets are refused without hashing."""
 NO_TOKENS = "# no tokens: nobody has access\n"
-"""Written when the last token is revoked. An empty file counts as a truncated copy."""
+"""Written when the last token is revoked. The file must not be left empty, because an empty file is taken for a
+truncated copy."""
 LOCK_SECONDS = 10.0
 """Maximum time to wait for other processes that change the file."""
 LOCK_POLL_SECONDS = 0.02
-"""Interval between attempts, since flock has no timeout. Only commands wait here, never a node's event loop."""
+"""Interval between attempts to lock the file, since flock has no timeout. Only CLI commands wait here, never a node's
+event loop."""
 
 _LINE = re.compile(
     r"(?P<name>[A-Za-z0-9][A-Za-z0-9._-]{0,62})\s+(?P<role>read|write|admin)\s+sha256:(?P<hash>[0-9a-f]{64})"

@@ -76,7 +76,7 @@ class BlockingSession(SyncWriteCalls):
     """A blocking session. The thread of its node or client keeps it alive; ``with`` closes it."""
 
     def __init__(self, owner: Blocking, thread: LoopThread, session: ClientSession) -> None:
-        self._owner = owner  # a client closes its connection once nothing refers to it
+        self._owner = owner  # keeps the client alive; it would close its connection once nothing refers to it
         self._thread = thread
         self._session = session
         self.ref = session.ref

@@ -19,7 +19,8 @@ _TYPE_HINT = "name the type that the state machine returns"
 
 
 class WriteCalls:
-    """The writes of nodes, clients and sessions. ``timeout`` is in seconds; None is the default of the object."""
+    """The writes of nodes, clients and sessions. ``timeout`` is in seconds; None selects the default timeout of the
+    node, client or session."""
 
     async def _execute(self, command: Any, timeout: float | None) -> Any:
         """Write ``command`` and return the machine's result, as an object or as plain data."""
@@ -40,13 +41,15 @@ class WriteCalls:
     async def kv_put(
         self, key: str, value: bytes, *, if_revision: int | None = None, timeout: float | None = None
     ) -> WriteResult:
-        """Set a key. ``if_revision`` must be its revision (0: it must not exist). Raises: PreconditionFailed."""
+        """Set a key. ``if_revision`` (if given) must equal the key's revision; 0 means that the key must not exist.
+        Raises: PreconditionFailed."""
         if isinstance(value, str):  # type: ignore[unreachable, unused-ignore]
             raise BadCommand("a value must be bytes, not str", hint="pass value.encode()")
         return kv_result(await self._execute(Put(key, value, if_revision), timeout), WriteResult)
 
     async def kv_delete(self, key: str, *, if_revision: int | None = None, timeout: float | None = None) -> WriteResult:
-        """Remove a key, if it exists. ``if_revision`` must be its revision. Raises: PreconditionFailed."""
+        """Remove a key, if it exists. ``if_revision`` (if given) must equal the key's revision. Raises:
+        PreconditionFailed."""
         return kv_result(await self._execute(Delete(key, if_revision), timeout), WriteResult)
 
     async def kv_cas(
@@ -56,7 +59,7 @@ class WriteCalls:
         return kv_result(await self._execute(CompareAndSet(key, expected, value), timeout), WriteResult)
 
     async def kv_transaction(self, commands: Sequence[KvCommand], *, timeout: float | None = None) -> list[WriteResult]:
-        """Apply all of ``commands`` or none: 1 to 128, each for another key. Returns their results.
+        """Apply all of ``commands`` or none: 1 to 128, each for a different key. Returns their results.
 
         Raises: PreconditionFailed; LevelTooLow while a member does not support transactions.
         """
@@ -107,8 +110,8 @@ class ClusterAdmin(Protocol):
     async def change_membership(
         self, voters: list[str], *, retain: bool = False, force: bool = False, if_membership: str | None = None
     ) -> MembershipResult:
-        """Make exactly ``voters`` the voters. ``retain`` keeps removed voters as learners; ``force`` allows a change
-        whose voters mostly do not respond now."""
+        """Make exactly ``voters`` the voters. ``retain`` keeps removed voters as learners; ``force`` allows the change
+        even if a majority of the new voters does not respond now."""
 
     async def remove_nodes(self, node_ids: list[str], *, if_membership: str | None = None) -> MembershipResult:
         """Remove learners; ids that are not members are ignored. Voters leave through :meth:`change_membership`."""

@@ -44,9 +44,11 @@ UseT = TypeVar("UseT", bound=Use)
 
 
 def use_of(uses: Iterable[UseT], caller: object, *, is_block: bool) -> UseT | None:
-    """Return the granted request of ``caller``, or else the oldest: a task or thread may release what another acquired.
+    """Return the granted request of ``caller``, or else the oldest: a task or thread may release a lock that another
+    one acquired.
 
-    ``is_block`` selects the requests of ``with`` blocks, so that ``release()`` never ends one of those."""
+    ``is_block`` selects the requests of ``with`` blocks, so that ``release()`` never ends one of those.
+    """
     granted = [
         use for use in list(uses) if use.is_block == is_block and use.held is not None and use.process == os.getpid()
     ]
@@ -92,7 +94,7 @@ class Requests:
             schedule(self._end, use)
 
     def _end(self, use: Use) -> bool:
-        """Start the release. Returns True if the block was cancelled because the lock was lost, and by nobody else."""
+        """Start the release. Returns True if the block was cancelled only because the lock was lost."""
         self._keeper.release(use)
         self._uses.pop(use, None)
         use.guard = None
@@ -139,7 +141,8 @@ class Lock(Requests):
     @overload
     async def acquire(self, blocking: bool, timeout: float | None = ...) -> Held | None: ...
     async def acquire(self, blocking: bool = True, timeout: float | None = None) -> Held | None:
-        """Acquire without a block. A loss cancels nothing then: call ``held.raise_if_lost()`` before each step.
+        """Acquire the lock without ``async with``. Nothing is cancelled if the lock is lost, so call
+        ``held.raise_if_lost()`` before each step.
 
         ``timeout`` replaces the lock's ``wait``. ``blocking=False`` tries once, and returns None if the lock is taken.
 
@@ -192,8 +195,8 @@ class LockClient:
         return Lock(self._place_keeper(), _enter(LOCK, name), wait)
 
     def semaphore(self, name: str, limit: int, *, wait: float | None = None) -> Lock:
-        """As :meth:`lock` for at most ``limit`` holders. If clients give different limits, the smallest one of those
-        that hold it counts. ``held.slot`` is a number below ``limit`` that no other holder has."""
+        """As :meth:`lock` for at most ``limit`` holders. If clients give different limits, the smallest limit among the
+        holders applies. ``held.slot`` is a number below ``limit`` that no other holder has."""
         if type(limit) is not int or not 1 <= limit <= MAX_CAPACITY:
             raise BadRequest(f"a semaphore has a limit of 1 to {MAX_CAPACITY}, not {limit!r}")
         return Lock(self._place_keeper(), _enter(SEMAPHORE, name, capacity=limit), wait)

@@ -47,13 +47,13 @@ class SyncHeld:
 
     @property
     def seconds_left(self) -> float:
-        """For how long it is certainly held if the cluster cannot be reached from now on; 0 if it is lost. A forked
-        process holds nothing."""
+        """Seconds for which the lock is certainly held, even without contact to the cluster; 0 if it is lost. Always 0
+        in a forked child process."""
         return 0.0 if self._thread.is_stopped else self._held.seconds_left
 
     @property
     def is_valid(self) -> bool:
-        """Whether it is certainly still held."""
+        """Whether the lock is certainly still held."""
         return self.seconds_left > 0
 
     def raise_if_lost(self) -> None:
@@ -77,8 +77,8 @@ class _SyncUse(Use):
         self.thread = thread
         self.made = made
         made._uses[self] = None
-        # A thread of a pool may hold a lock for one request while it waits for another. One that runs an event loop
-        # cannot: it would block the task that holds it.
+        # A pool thread may hold a lock for one job and wait for the same lock in another job. That is refused only in a
+        # thread that runs an event loop, where waiting would block the task that holds the lock.
         self.checks_caller = self.checks_caller and asyncio._get_running_loop() is not None
 
     def check_reentry(self) -> None:
@@ -94,7 +94,8 @@ _in_context: ContextVar[tuple[_SyncUse, ...]] = ContextVar("locks", default=())
 
 
 class _SyncRequests(ContextDecorator):
-    """Makes and releases the requests of a blocking lock or registration. A signal handler may raise anywhere."""
+    """Makes and releases the requests of a blocking lock or registration. Every step must be safe against an exception
+    from a signal handler."""
 
     def __init__(
         self,
@@ -146,7 +147,7 @@ class _SyncRequests(ContextDecorator):
             return False
         try:
             self._uses.pop(use, None)
-            with suppress(LoopEnded):  # closing has marked the lock as lost
+            with suppress(LoopEnded):  # closing the client has already marked the lock as lost
                 use.thread.run(use.keeper.leave(use))
         finally:
             self._end(use)

@@ -152,7 +152,8 @@ class Held:
 
 class LockRequest:
     """One acquisition, from the request to the release. It exists before anything is sent, so that it can be released
-    wherever its caller is interrupted. A request with capacity 0 is a registration, which comes back after a loss."""
+    wherever its caller is interrupted. A request with capacity 0 is a registration, which is requested again if its
+    session is lost."""
 
     def __init__(self, keeper: LockKeeper, enter: Enter, wait: float | None, caller: object) -> None:
         self.keeper = keeper
@@ -250,8 +251,9 @@ class LockKeeper:
     async def enter(self, request: LockRequest) -> Held:
         """Wait until ``request`` is granted. The caller must :meth:`release` it, also after an error.
 
-        If the session ends meanwhile, it queues again, at the end. It retries through outages for as long as it may
-        wait; without a limit only if this client has had a session before, so that a wrong address is reported.
+        If the session ends meanwhile, the request joins the end of the queue again. During an outage it is retried for
+        as long as it may wait. A request without a time limit is retried forever only if this client has had a session
+        before, so that a wrong address is reported.
 
         Raises: WaitTimeout, LockHeld, TooManyPlaces, TooManySessions, LevelTooLow, Unreachable, Stopped.
         """
@@ -285,7 +287,7 @@ class LockKeeper:
         raise Stopped(f"the request for {enter.name} was withdrawn", outcome="not_applied")
 
     def _admit(self, request: LockRequest) -> None:
-        """Raises: LockHeld."""
+        """Record the request. Raises: LockHeld if its task or thread already holds or waits for the same lock."""
         if request.is_ended:
             return
         if request.checks_caller:
@@ -380,7 +382,8 @@ class LockKeeper:
 
     async def _leave(self, session: ClientSession, place: int, last_write: int = 0) -> None:
         """Retry the release until it is confirmed or the session ends: a leftover request would block the queue."""
-        # The floor makes the cluster refuse a write of the holder that arrives after this. Each write has a timeout.
+        # Wait until the holder's writes have finished or timed out. The floor sent with the release then covers them,
+        # so the cluster refuses any of them that arrives late.
         while session.acknowledged_floor < last_write and not session.is_closed:  # noqa: ASYNC110
             await asyncio.sleep(SETTLE_SECONDS)
         while not session.is_closed and not session.is_expired:
@@ -400,11 +403,11 @@ class LockKeeper:
             await asyncio.sleep(PAUSE_SECONDS)
 
     async def close(self, waits_for: Callable[[object], bool] | None = None) -> None:
-        """Tell all blocks of their loss, wait until they have ended, then close the session. If one does not end within
-        ``CLOSE_SECONDS``, the session expires instead.
+        """Notify all ``with`` blocks that their locks are lost, wait until they have ended, then close the session. If
+        a block does not end within ``CLOSE_SECONDS``, the session expires instead.
 
-        ``waits_for`` says whether the block of a task or thread can end meanwhile; by default, all but the current
-        task's can.
+        ``waits_for(caller)`` returns whether to wait for the block of that task or thread. By default, every block
+        except that of the current task is waited for.
         """
         closer = asyncio.current_task()
         self._is_closed = True
@@ -416,7 +419,7 @@ class LockKeeper:
             elif request.caller is not closer if waits_for is None else waits_for(request.caller):
                 awaited.append(request)
             elif isinstance(request.caller, asyncio.Task):
-                request.on_lost = lambda: None  # it would cancel this call
+                request.on_lost = lambda: None  # the usual callback would cancel the task that runs close()
         if self._opening is not None:
             self._opening.cancel()
         if self._session is not None:
@@ -528,7 +531,8 @@ class LockKeeper:
         return task
 
     def _forget(self, task: asyncio.Task[Any]) -> None:
-        """Drop a finished task. If it failed, as by a signal, retire the session: it may not have released its lock."""
+        """Drop a finished task. If it failed, for example because a signal handler raised, retire the session, because
+        the task may not have released its lock."""
         del self._tasks[task]
         if not task.cancelled() and (error := task.exception()) is not None:
             if not isinstance(error, SystemExit | KeyboardInterrupt):

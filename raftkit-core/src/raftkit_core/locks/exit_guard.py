@@ -36,13 +36,14 @@ def guarded_exit(method: F) -> F:
 
 
 def guard(manager: object, use: object, ended: Callable[[], None]) -> object:
-    """Call first in ``__enter__``. The statement passes ``use`` to its ``__exit__``, and calls ``ended`` at its end if
-    the returned object still exists. Has no effect without a statement, as in an ``ExitStack``."""
+    """Call this first in ``__enter__``. The ``with`` statement then passes ``use`` to ``__exit__``. When the statement
+    ends, ``ended`` is called if the returned object still exists. Has no effect without a ``with`` statement, as in an
+    ``ExitStack``."""
     found = _looked_up.get()
     _looked_up.set(None)
     if found is None or (bound := found()) is None or bound.args[0] is not manager:
         return None
     bound.keywords["use"] = use
     watching = ref(bound, lambda _: ended())
-    del bound  # a traceback would keep it
+    del bound  # a traceback that includes this frame would keep the object alive
     return watching

@@ -27,7 +27,8 @@ LockRequestId = tuple[int, int]
 
 
 class Limits(msgspec.Struct, frozen=True):
-    """Part of ``system/1``: they must be the same on all nodes. Tests use lower ones."""
+    """Limits of the lock table. They are part of the definition of ``system/1`` and must be the same on all nodes.
+    Tests use lower limits."""
 
     session_requests: int = MAX_SESSION_LOCK_REQUESTS
     places: int = MAX_LOCK_REQUESTS
@@ -56,9 +57,9 @@ class Line:
     def __init__(self) -> None:
         self.waiting: OrderedDict[LockRequestId, LockRecord] = OrderedDict()
         self.held: OrderedDict[LockRequestId, LockRecord] = OrderedDict()
-        """In the order in which they were granted."""
+        """The granted requests, in the order in which they were granted."""
         self.capacities: Counter[int] = Counter()
-        """How many holders asked for each capacity, without 0."""
+        """Number of holders for each requested capacity. Holders with capacity 0 (no limit) are not counted."""
         self.free_slots: list[int] = []
         """Min-heap of released slot numbers. Together with the slots in use they form a range from 0."""
 
@@ -237,7 +238,7 @@ class LockTable:
         return changes
 
     def drop_changes(self) -> None:
-        """Forget which records changed, if no durable machine stores them."""
+        """Forget which records have changed. Used when no durable state machine stores the changes."""
         self._changed.clear()
 
     def records(self) -> dict[bytes, bytes]:
@@ -268,7 +269,7 @@ class LockTable:
 
 
 def _encode(record: LockRecord) -> bytes:
-    """Omits an unknown time, so that the bytes are the same as on older nodes."""
+    """Encode a record. An unknown time is omitted, so that the bytes are the same as on older nodes."""
     return _encoder.encode(record if record.wall_ms else msgspec.structs.astuple(record)[:-1])
 
 

@@ -88,8 +88,8 @@ class RaftAdmin(RaftObserver):
         timeout: float = MEMBERSHIP_TIMEOUT,
     ) -> ClientWriteResponse:
         """Leader only: change voters or nodes, through a joint configuration if needed. A plain collection of ids
-        replaces all voters. ``retain`` keeps removed voters as learners; ``force`` allows a change whose voters mostly
-        do not answer now. A leader that loses its vote transfers its leadership.
+        replaces all voters. ``retain`` keeps removed voters as learners; ``force`` allows the change even if a majority
+        of the new voters does not answer now. A leader that is no longer a voter transfers its leadership.
 
         With ``if_membership``, the change is made only if that is the log id of the current membership:
         ``metrics().value.membership.log_id``, or ``log_id`` in the result of the previous change.
@@ -121,8 +121,8 @@ class RaftAdmin(RaftObserver):
         return await self._members.set_members(goal, if_membership=if_membership, timeout=timeout, on_step=on_step)
 
     async def transfer_leader(self, to: NodeId | None = None, *, timeout: float = WRITE_TIMEOUT) -> NodeId:
-        """Leader only: transfer leadership to ``to``; None: to the most up-to-date voter that answers, then to the next
-        one if it does not take over. Returns the new leader's id.
+        """Leader only: transfer leadership to ``to``. If ``to`` is None, try the voters that answer, the most
+        up-to-date first, until one takes over. Returns the new leader's id.
 
         Raises: ForwardToLeader; TransferFailed (this node keeps leading).
         """

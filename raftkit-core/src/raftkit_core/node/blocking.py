@@ -38,7 +38,8 @@ class SyncNodeSession(BlockingSession):
     if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> Any:
-            """Releases before 0.1.14 returned the async session itself, so its other members stay reachable."""
+            """Forward other attributes to the async session, because releases before 0.1.14 returned that session
+            itself."""
             if name.startswith("_"):
                 raise AttributeError(name)
             return getattr(self._session, name)
@@ -86,7 +87,8 @@ class SyncRaft(SyncCalls):
     def _run(self, call: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
         return self.run(call)
 
-    if TYPE_CHECKING:  # blocking() cannot carry overloads, and here a session may be a blocking one
+    # Declared by hand for type checkers: blocking() loses overloads, and these methods also accept a blocking session.
+    if TYPE_CHECKING:
 
         @overload
         def write(
@@ -153,7 +155,7 @@ class SyncRaft(SyncCalls):
 
     def leadership(self, *, timeout: float = 365 * 86400.0) -> AbstractContextManager[LeadershipTerm]:
         """As :meth:`Raft.leadership`, but a thread cannot be cancelled: call ``term.raise_if_lost()`` in the block
-        before each step. ``LeadershipLost`` is raised at its end, too."""
+        before each step. If the leadership was lost, the end of the block also raises ``LeadershipLost``."""
         return self._thread.entered(lambda: self._raft.leadership(timeout=timeout))
 
     def open_session(self, ttl: float = DEFAULT_TTL_MS / 1000, *, timeout: float = WRITE_TIMEOUT) -> SyncNodeSession:

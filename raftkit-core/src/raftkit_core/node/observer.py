@@ -102,7 +102,8 @@ class RaftObserver:
         self._core.check_readable()
 
     async def stopped(self) -> BaseException:
-        """Wait until this node has stopped, and return why: ``Stopped`` after a shutdown, else what has failed."""
+        """Wait until this node has stopped, and return why: ``Stopped`` after a shutdown, otherwise the error that
+        stopped it."""
         await self._has_stopped.wait()
         assert self.fatal is not None, "a node stops for a reason"
         return self.fatal
@@ -211,7 +212,8 @@ class RaftObserver:
         return await sessions_status(self.id, self._core.worker.system, after, limit, self._core.clock.wall())
 
     def check_contact(self) -> None:
-        """For transports. Raises: QuorumNotEnough if this node has heard no leader for so long that watches end."""
+        """Raise ``QuorumNotEnough`` if this node has not heard from a leader for too long. Transports call this to end
+        their watches."""
         self._core.contact.check()
 
     async def report(self, events_after: int = 0) -> NodeReport:

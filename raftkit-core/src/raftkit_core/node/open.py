@@ -66,9 +66,10 @@ async def open_raft(
     your own objects and classes. ``config_file`` is a ``raftkit.toml``. Its values, and then the defaults of
     ``raftkit node run``, are used for whatever is not given here. By default snapshots are kept by the storage, or as
     files in ``data_dir`` (default ``raftkit-data/ID``). With a pristine store, the lowest id of ``initial_cluster``
-    initializes the cluster and the others wait for it; later it is read only if all nodes have moved, see
-    :meth:`Raft.find_members`. ``plugins`` are further plugin objects, or an already loaded set. ``security`` names
-    certificates and tokens. ``lock_ttl`` is the number of seconds for which this program's locks outlive it.
+    initializes the cluster and the others wait for it; later ``initial_cluster`` is used only if all nodes have moved,
+    see :meth:`Raft.find_members`. ``plugins`` are further plugin objects, or an already loaded set. ``security`` names
+    certificates and tokens. ``lock_ttl`` is the number of seconds for which the cluster keeps this program's locks
+    after the program has died.
 
     Raises, when it is started: ConfigError, PluginError, StorageError, IdentityError, NeedsRejoin, AddressInUse.
     """
@@ -76,7 +77,7 @@ async def open_raft(
     node_id = node_id or file.node_id
     storage = _first(storage, file.storage)
     network = _first(network, file.network)
-    if config_file is not None:  # as for raftkit node run -c
+    if config_file is not None:  # with a file, use the same defaults as `raftkit node run -c`
         storage, network = _first(storage, DEFAULT_STORAGE), _first(network, DEFAULT_NETWORK)
     if node_id is None or storage is None or network is None:
         missing = [
@@ -143,12 +144,14 @@ async def open_raft(
 
 
 def _first(*choices: Any) -> Any:
-    """Return the first choice that is given. An adapter object may be false, such as an empty collection."""
+    """Return the first choice that is neither None nor an empty string. A truth test would not do, because an adapter
+    object may be falsy."""
     return next((choice for choice in choices if choice is not None and choice != ""), None)
 
 
 def _check_members(node_id: NodeId, members: object) -> None:
-    """Raises: ConfigError if it is no mapping of ids to nodes, or misses this node, which would then wait forever."""
+    """Raise ``ConfigError`` unless ``members`` maps ids to nodes and includes this node. A node that is not listed
+    would wait forever."""
     if not isinstance(members, Mapping) or not all(isinstance(node, Node) for node in members.values()):
         raise ConfigError(
             f"initial_cluster must map ids to nodes, not {members!r}",

@@ -114,7 +114,8 @@ class _Block:
         self._cancel_scope.request()
 
     async def leave(self, error: BaseException | None) -> None:
-        """Shut the node down. Raises: Fatal or SystemExit if its failure or SIGTERM has cancelled the block."""
+        """Shut the node down. Raises: Fatal if the node's failure has cancelled the block; SystemExit if SIGTERM
+        has."""
         is_ours = self._cancel_scope.withdraw() and isinstance(error, asyncio.CancelledError)
         with self._sigterm:
             await self._raft.shutdown()

@@ -63,14 +63,15 @@ class Adapters:
     owns_network: bool
 
     def answer_probes(self, node_id: NodeId) -> AbstractAsyncContextManager[None]:
-        """See ``RaftNetworkFactory.answer_probes``. A transport that is no subclass may lack the method."""
+        """See ``RaftNetworkFactory.answer_probes``. Does nothing for a transport that lacks this method because it does
+        not inherit from that class."""
         return self.network.answer_probes(node_id) if hasattr(self.network, "answer_probes") else nullcontext()
 
     async def open(
         self, context: AdapterContext, config: Config, entropy: Random, closers: AsyncExitStack
     ) -> StoreIdentity:
-        """Open all adapters except the network, which opens when it serves. Registers their close functions in
-        ``closers``, before each opens.
+        """Open all adapters except the network, which opens when it serves. Each adapter's close function is added to
+        ``closers`` before the adapter is opened.
 
         Raises: as open_identity; PluginError.
         """

@@ -249,8 +249,8 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         return await self._writes.write_many(commands, serials, timeout)
 
     def decode_command(self, body: bytes) -> Any:
-        """Decode a command that a client has encoded. Raises: BadCommand; during an upgrade it says that newer nodes
-        may know more."""
+        """Decode a command that a client has encoded. Raises: BadCommand; during an upgrade its message adds that newer
+        nodes may support the command."""
         return self._levels.decode(body)
 
     @overload
@@ -292,10 +292,10 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         session: ClientSession | SessionSerial | None = None,
         timeout: float | None = None,
     ) -> list[WriteResult]:
-        """Apply all of ``commands`` or none, from any node: 1 to 128, each for another key. Returns their results.
+        """Apply all of ``commands`` or none, from any node: 1 to 128, each for a different key. Returns their results.
 
-        Raises: PreconditionFailed; LevelTooLow while a member has no transactions; CommandRejected for another machine
-        than ``kv/1``; as :meth:`write`.
+        Raises: PreconditionFailed; LevelTooLow while a member does not support transactions; CommandRejected for
+        another machine than ``kv/1``; as :meth:`write`.
         """
         self._require_kv("use raft.write(command)")
         return list((await self.write(Transaction(commands), session=session, timeout=_or_default(timeout))).data)
@@ -491,7 +491,8 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
     # --- locks, elections, registries (see LockClient) --------------------------------------------------------------
 
     def _place_keeper(self) -> LockKeeper:
-        if self._core.fatal is not None:  # a blocking lock is made outside the event loop
+        # Check_running() needs the event loop, and blocking locks are created outside it.
+        if self._core.fatal is not None:
             self._core.check_running()
         return self._places
 
@@ -502,14 +503,14 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         return evicted.ttl_ms / 1000
 
     async def granted_places(self, session: SessionRef, *, after: int = 0, timeout: float) -> list[Granted]:
-        """For transports: a session's granted lock requests with a token above ``after``, as soon as there is one;
-        none after ``timeout``. Works on any node. Raises: SessionExpired, QuorumNotEnough."""
+        """For transports: wait until the session has granted lock requests with a token above ``after``, and return
+        them. Returns an empty list after ``timeout``. Works on any node. Raises: SessionExpired, QuorumNotEnough."""
         self._core.check_running()
         return await self._lock_service.granted(session, after, timeout)
 
     async def line(self, name: str, *, after: int | None = None, timeout: float = WRITE_TIMEOUT) -> Line:
-        """For transports: who holds ``name`` and how many wait; with ``after``, once the wait queue's revision is
-        greater, or as it is after ``timeout``. Works on any node. Raises: QuorumNotEnough."""
+        """For transports: return the holders and the number of waiters of the lock ``name``. With ``after``, first wait
+        up to ``timeout`` for the lock's revision to exceed ``after``. Works on any node. Raises: QuorumNotEnough."""
         self._core.check_running()
         return await self._lock_service.line(name, after, timeout)
 
@@ -530,7 +531,8 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
     async def survey(
         self, events_after: dict[NodeId, int] | None = None, *, timeout: float = SURVEY_SECONDS
     ) -> list[NodeReport]:
-        """Reports of all members, requested over peer connections; for one that does not answer, the error."""
+        """Request the reports of all members over peer connections. If a member does not answer, its report holds the
+        error."""
         self._core.check_running()
         return await self._status_collector.survey(events_after or {}, timeout)
 

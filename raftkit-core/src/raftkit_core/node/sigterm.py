@@ -21,21 +21,23 @@ EXIT_STATUS = 128 + signal.SIGTERM
 LIMIT_SECONDS = 20.0
 """The process ends at the latest this long after SIGTERM."""
 THREADS_SECONDS = 2.0
-"""Time for other threads, once the main thread has ended and all nodes are closed."""
+"""Seconds that other threads get to finish after the main thread has ended and all nodes are closed."""
 
 
 class _Sigterm:
-    """The handler of this process."""
+    """The SIGTERM handler of this process."""
 
     def __init__(self) -> None:
         self._ends: list[Callable[[], object] | None] = []
         self._is_received = False
         self._process = os.getpid()
-        """A forked child has none of the nodes: SIGTERM ends it at once."""
+        """Id of the process that opened the nodes. A forked child runs none of them, so SIGTERM ends the child at
+        once."""
 
     @contextmanager
     def handled_by(self, end: Callable[[], object] | None) -> Iterator[None]:
-        """Within the block SIGTERM calls ``end`` in the main thread, or raises SystemExit there if all are None."""
+        """Within the block, SIGTERM calls ``end`` in the main thread. If every active block has passed None, SIGTERM
+        raises SystemExit in the main thread instead."""
         if self._process != os.getpid():  # a forked child opens a node of its own
             self._process, self._ends, self._is_received = os.getpid(), [], False
         if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
@@ -50,7 +52,7 @@ class _Sigterm:
                 self._restore()
 
     def exit_if_last(self) -> None:
-        """End the program if nothing else handles SIGTERM: other nodes may still shut down. Raises: SystemExit."""
+        """Raise ``SystemExit``, unless another node still handles SIGTERM and may need time to shut down."""
         if not any(self._ends):
             sys.exit(EXIT_STATUS)
 
@@ -60,7 +62,8 @@ class _Sigterm:
             signal.raise_signal(signal.SIGTERM)
         self._is_received = True
         _end_after(LIMIT_SECONDS)
-        if not threading.main_thread().is_alive():  # Python waits for the other threads
+        # The main thread has ended, and Python is waiting for the other threads.
+        if not threading.main_thread().is_alive():
             self.main_thread_ended()
             return
         for end in list(self._ends):
@@ -102,7 +105,8 @@ def _end() -> None:
 
 
 def _end_after(seconds: float) -> bool:
-    """Returns False if no timer can be started, as in Python 3.12.0 to 3.12.2 once the main thread has ended."""
+    """Start a timer that ends the process after ``seconds``. Returns False if the timer cannot be started, as in Python
+    3.12.0 to 3.12.2 once the main thread has ended."""
     timer = threading.Timer(seconds, _end)
     timer.daemon = True
     try:

@@ -1,4 +1,5 @@
-"""Adds this node's client address to the membership if it has none, as in clusters initialized with peer addresses."""
+"""Adds this node's client address to the membership if it is missing there, as in a cluster that was initialized with
+peer addresses only."""
 
 from __future__ import annotations
 
@@ -13,7 +14,8 @@ from raftkit_core.types.operations import SetClientAddress
 log = logging.getLogger("raftkit.runtime")
 
 ASK_SECONDS = 5.0
-"""Timeout of a request to the leader, and pause after a refusal: leaders of older releases do not support it."""
+"""Timeout of a request to the leader. It is also the pause after a refusal, which comes from a leader whose release
+does not support the request."""
 
 
 class ClientAddress:
@@ -50,7 +52,7 @@ class ClientAddress:
                         *(node_id, known, address, node_id, address),
                     )
                 logged = known
-                await asyncio.sleep(ASK_SECONDS)  # a member that moves may lose the address
+                await asyncio.sleep(ASK_SECONDS)  # check again later: moving a member may remove its client address
         except Fatal:
             pass  # the node has stopped
         except Exception as error:
@@ -62,7 +64,8 @@ class ClientAddress:
         return None if node is None else node.client
 
     async def _ask(self, address: str) -> float:
-        """Ask the leader, if this node is a member. Returns the seconds until the next attempt."""
+        """Ask the leader to record ``address``, if this node is a member. Returns the seconds until the next
+        attempt."""
         engine = self._core.engine
         if engine.known_leader is not None and engine.config.id in engine.effective.nodes:
             try:

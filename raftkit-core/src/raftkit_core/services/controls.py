@@ -45,7 +45,7 @@ class Trigger:
         self._core = core
 
     def elect(self) -> None:
-        """Campaign. Has no effect on a leader, a learner, or while votes are withheld."""
+        """Start an election. Has no effect on a leader, on a learner, or while this node withholds its votes."""
         self._core.call(self._core.engine.handle_elect)
 
     def heartbeat(self) -> None:
@@ -55,7 +55,8 @@ class Trigger:
         self._core.call(lambda now: self._core.engine.handle_trigger_snapshot())
 
     def purge_log(self, upto: int) -> None:
-        """Purge up to index ``upto``, never beyond the snapshot, or what a durable machine has applied."""
+        """Delete log entries up to index ``upto``. Only entries that the snapshot covers, or that a durable state
+        machine has applied, are deleted."""
         self._core.call(self._core.engine.handle_trigger_purge, upto)
 
     def transfer_leader(self, to: NodeId | None = None) -> None:
@@ -69,7 +70,7 @@ class RuntimeConfig:
         self._core = core
 
     def tick(self, on: bool) -> None:
-        """If off, no elections and no heartbeats."""
+        """Switch the node's timer on or off. While it is off, the node starts no elections and sends no heartbeats."""
         self._core.check_running()
         self._core.tick_enabled = on
 
@@ -78,13 +79,14 @@ class RuntimeConfig:
         self._core.engine.config.enable_heartbeat = on
 
     def elect(self, on: bool) -> None:
-        """Does not affect ``initialize`` and ``trigger().elect()``."""
+        """Switch automatic elections on or off. ``initialize`` and ``trigger().elect()`` start an election either
+        way."""
         self._core.check_running()
         self._core.engine.config.enable_elect = on
 
 
 class ReadsAndWrites(Protocol):
-    """What a held leadership needs of its :class:`~raftkit_core.node.raft.Raft`."""
+    """The methods of :class:`~raftkit_core.node.raft.Raft` that a :class:`LeadershipTerm` calls."""
 
     @property
     def client_write(self) -> Callable[..., Awaitable[ClientWriteResponse]]: ...
@@ -94,8 +96,8 @@ class ReadsAndWrites(Protocol):
 
 
 class LeadershipTerm:
-    """One leadership of this node. ``token`` is a fencing token that grows with every leadership of the cluster: send
-    it with each request to other systems and let them refuse smaller ones."""
+    """One period in which this node leads. ``token`` is a fencing token that grows with every new leadership in the
+    cluster. Send it with each request to other systems, and let them refuse smaller tokens."""
 
     __slots__ = ("_core", "_raft", "_session", "condition", "leader_id", "term", "token")
 
@@ -139,9 +141,11 @@ class LeadershipTerm:
     @overload
     async def write(self, command: Any, *, timeout: float = ...) -> ClientWriteResponse: ...
     async def write(self, command: Any, *, timeout: float = WRITE_TIMEOUT) -> ClientWriteResponse:
-        """Write ``command`` within this leadership: no other leader has decided anything since it began.
+        """Write ``command`` only if this leadership still lasts, so that no other leader can have written anything
+        since it began.
 
-        Raises: LeadershipLost if it is over, and nothing was written; else as ``Raft.client_write``.
+        Raises: LeadershipLost if the leadership is over (nothing was written); otherwise the errors of
+        ``Raft.client_write``.
         """
         try:
             return await self._raft.client_write(command, timeout=timeout, condition=self.condition)
@@ -262,7 +266,8 @@ class FullSnapshots:
     async def published(self) -> SnapshotSource | None:
         self._core.check_running()
         held = self._core.engine.state.snapshot
-        seconds = seconds_for_bytes(OPEN_TIMEOUT, 0 if held is None else held.size_bytes)  # opening reads it completely
+        # Opening a snapshot reads all of it, so the timeout grows with its size.
+        seconds = seconds_for_bytes(OPEN_TIMEOUT, 0 if held is None else held.size_bytes)
         try:
             return await within(self._snapshots.source(), seconds, "opening the snapshot")
         except TimeoutError as error:

@@ -135,7 +135,8 @@ class OperationRunner:
         engine = self._core.engine
         if not engine.is_leader:
             raise ForwardToLeader(f"{engine.config.id} does not lead", leader=engine.known_leader)
-        self._envelopes.encode(self._envelopes.decode(operation.body))  # checks the feature version
+        # Encoding raises if the cluster's feature version is too low.
+        self._envelopes.encode(self._envelopes.decode(operation.body))
         return LevelReached(self._core.worker.system.raised_at(self._machine.name))
 
     async def _write(self, operation: Write, timeout: float) -> WriteDone:

@@ -116,7 +116,7 @@ ATTEMPT_SECONDS = 1.0
 """Timeout of the first attempt at an operation that is safe to retry; it doubles with each retry."""
 ATTEMPT_SECONDS_MAX = 4.0
 OPERATION_SHARE = 1 / 64
-"""The share of one event loop iteration that sending an operation is charged at a ``checkpoint``."""
+"""The fraction of one event loop iteration's time budget that sending an operation uses; passed to ``checkpoint``."""
 PAUSE_SECONDS_MAX = 0.4
 """Longest pause before the same leader is asked again."""
 
@@ -127,7 +127,8 @@ class LeaderWatch:
     def __init__(self, core: RaftCore) -> None:
         self._core = core
         self._waiting: dict[Vote | None, asyncio.Future[None]] = {}
-        """A future for the operations that wait, by the vote of the leader that they asked last."""
+        """The futures that waiting operations share. The key is the vote of the leader that those operations asked
+        last."""
         self._count = 0
         self._seen: Vote | None = None
         self._is_polling = False
@@ -139,7 +140,8 @@ class LeaderWatch:
         return engine.vote if can_lead else None
 
     async def changed(self, asked: Vote | None, seconds: float) -> None:
-        """Wait until another leader than ``asked`` can be asked, or that one again; at most ``seconds``."""
+        """Wait at most ``seconds`` until a leader other than ``asked`` is available, or until ``asked`` is available
+        again after a time without a leader."""
         loop = asyncio.get_running_loop()
         future = self._waiting.get(asked)
         if future is None:
@@ -169,8 +171,8 @@ class LeaderWatch:
 
 
 class Pauses:
-    """Back-off between attempts at one operation. Each attempt costs an encoding, so none is made while there is no
-    leader, and the pause before asking the same leader again doubles. A new leader ends a pause."""
+    """Back-off between attempts at one operation. Each attempt encodes the operation again, so no attempt is made while
+    there is no leader, and the pause before asking the same leader again doubles. A new leader ends a pause."""
 
     def __init__(self, core: RaftCore, leaders: LeaderWatch, deadline: float) -> None:
         self._core = core
@@ -199,7 +201,7 @@ class Pauses:
                 self._asked, min(seconds, PAUSE_SECONDS_MAX) if can_fail_over.get() else seconds
             )
         self._seconds = RETRY_SECONDS if leader != self._asked else min(2 * self._seconds, PAUSE_SECONDS_MAX)
-        await checkpoint(OPERATION_SHARE)  # thousands may have waited for the same leader
+        await checkpoint(OPERATION_SHARE)  # thousands of operations may resume at once; do not block the event loop
 
 
 class Forwarder:
@@ -243,15 +245,17 @@ class Forwarder:
                 try:
                     return await self._once(operation, max(deadline - began, 0.001), self._run)
                 except (ForwardToLeader, QuorumNotEnough, Unreachable) as error:
-                    # Nothing entered a log, and a new leader may be elected soon. Retry only if an attempt of the same
-                    # length fits: one cut off by the deadline would make the outcome unknown.
+                    # Nothing entered a log, and a new leader may be elected soon. Retry only if there is time for
+                    # another attempt as long as this one: if the deadline cut an attempt off, its outcome would be
+                    # unknown.
                     if 2 * loop.time() - began + RETRY_SECONDS >= deadline or self._core.contact.should_fail_over:
                         raise self._no_leader(error) from error
                 await pauses.wait()
 
     @contextmanager
     def _reserve_bytes(self, operation: Operation) -> Iterator[None]:
-        """Count the bytes of a write that is held here. Raises: Overloaded, before anything is sent."""
+        """Count the bytes of a write against this node's limit while the write waits here. Raises: Overloaded, before
+        anything is sent."""
         size_bytes = len(operation.body) if isinstance(operation, Write) else 0
         most = self._core.config.max_uncommitted_bytes
         if size_bytes and self._held_bytes and self._held_bytes + size_bytes > most:
@@ -321,7 +325,7 @@ class Forwarder:
 
     def _no_leader(self, error: RaftError) -> RaftError:
         if isinstance(error, QuorumNotEnough) or (isinstance(error, Unreachable) and error.hint is not None):
-            return error  # a hint means that the unreachable node is a new member, not the leader
+            return error  # only the error about an unreachable new member has a hint; it is not about the leader
         nodes = self._core.engine.effective
         if not nodes.configs:
             return ForwardToLeader(

@@ -51,7 +51,7 @@ class LevelRaising:
         self._found = core.engine.state.committed
         """Commit index at the start of this process."""
         self._known_since: dict[str, float] = {}
-        """Since when this leader knows that the level of a built-in machine may rise."""
+        """For each built-in machine, the time at which this leader first saw that its level may rise."""
         self._asked = 0
         """Log index of the last ``RaiseLevel`` entry for which a snapshot was requested."""
 
@@ -63,7 +63,7 @@ class LevelRaising:
             self._task.cancel()
 
     async def _run(self) -> None:
-        """Check once per heartbeat until done."""
+        """Once per heartbeat interval, take the next step of raising the levels, until no step is left."""
         try:
             while True:
                 if await self._is_done():
@@ -83,7 +83,7 @@ class LevelRaising:
             for name, level in levels.stored(stored).items():
                 levels.needed.discard(name)
                 if not self._core.worker.system.raised_at(name):
-                    continue  # the cluster began at it
+                    continue  # the cluster was created at this level, so there is no rise to report
                 text = f"{name} has risen to level {level}; older releases no longer start on this data"
                 log.warning("node %s: %s", engine.config.id, text)
                 self._events.add("level", f"sees that {text}")
@@ -99,9 +99,9 @@ class LevelRaising:
         return {name: level for name, level in raised.items() if name not in settling}
 
     async def reach_locks(self, timeout: float, level: int = LOCKS_LEVEL) -> None:
-        """Leader only: raise the system machine to ``level``, unless it is there.
+        """Leader only: raise the feature version of the system machine to ``level``, if it is lower.
 
-        Raises: LevelTooLow if a member does not know it, or ``timeout`` is over.
+        Raises: LevelTooLow if a member does not support that level, or the level is not reached within ``timeout``.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout

@@ -23,10 +23,10 @@ TOKENS_PER_SECOND = 2**20
 """Fencing tokens for each second of wall time. A cluster restored from a backup takes its token base from the clock, so
 its tokens are above any that the former cluster can have issued since."""
 WITHOUT_CLOCK = 2**40
-"""The base of tokens rises by this much if the wall clock is behind the former base."""
+"""If the wall clock is behind the previous base of fencing tokens, the base rises by this much instead."""
 MAX_BASE = 2**52
 CONFIRM_SECONDS = 5.0
-"""Time to confirm that this node belongs to the cluster's majority side."""
+"""Timeout for confirming with the leader that this node's state is current, before it reports on locks."""
 
 
 class LockService:
@@ -64,9 +64,9 @@ class LockService:
         return Entered(None) if done.data is None else Entered(*done.data)
 
     def _former_holders_seconds(self) -> float:
-        """For how long clients of the cluster that this one was restored or recovered from may still hold locks that
-        its data lacks. If the wall clock is wrong, this is one session time to live from the first request at this
-        node."""
+        """After a restore or recovery, return the seconds for which clients of the former cluster may still hold locks
+        that the restored data does not show. Even if the wall clock is wrong, this period ends one session time to live
+        after the first lock request at this node."""
         clock, began = self._core.clock, jumped_at(self._core.worker.applied_index)
         if began is None:
             return 0.0
@@ -75,8 +75,8 @@ class LockService:
         return SESSION_SECONDS - max(clock.wall() - began, clock.monotonic() - self._first_request_at)
 
     async def _prepare(self, deadline: float) -> None:
-        """Raise the feature version to the one with locks, and the fencing tokens above those of earlier clusters with
-        this data."""
+        """Prepare the cluster for locks: raise its feature version if needed, and raise the fencing tokens above those
+        of any cluster that it was restored from."""
         if not self._are_tokens_raised():
             await self._reach(LOCKS_LEVEL, deadline)
             await self.raise_tokens(self._left(deadline))
@@ -94,7 +94,8 @@ class LockService:
         await self._reach_locks(self._left(deadline), level)
 
     async def evict(self, operation: Evict, timeout: float) -> Evicted:
-        """Raises: BadRequest, NotFound, LevelTooLow, and what a write raises."""
+        """Evict a session, so that it cannot be renewed. Raises: BadRequest, NotFound, LevelTooLow, and what a write
+        raises."""
         if type(operation.session) is not int or not 1 <= operation.session <= MAX_SERIAL:
             raise BadRequest(f"the id of a session is a positive integer, not {operation.session!r}")
         deadline = asyncio.get_running_loop().time() + timeout
@@ -131,8 +132,8 @@ class LockService:
         return LockReleased(bool(done.data[0]))
 
     async def granted(self, session: SessionRef, after: int, timeout: float) -> list[Granted]:
-        """Return the session's granted lock requests with a token above ``after``, as soon as there is one; none after
-        ``timeout``.
+        """Wait until the session has granted lock requests with a token above ``after``, and return them. Returns an
+        empty list after ``timeout``.
 
         Raises: SessionExpired, QuorumNotEnough.
         """
@@ -156,8 +157,8 @@ class LockService:
             await worker.lock_waiters.changed(session.id, left)
 
     async def line(self, name: str, after: int | None, timeout: float) -> Line:
-        """Return the holders and the number of waiters of the lock ``name``; with ``after``, once its revision is
-        greater, or as it is after ``timeout``.
+        """Return the holders and the number of waiters of the lock ``name``. With ``after``, first wait up to
+        ``timeout`` for the lock's revision to exceed ``after``.
 
         Raises: QuorumNotEnough.
         """

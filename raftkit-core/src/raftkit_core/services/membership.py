@@ -202,7 +202,7 @@ class MembershipChanges:
         if bind and (known is None or known.store_id is None):
             store_ids[node_id] = (await self._ask_hello(node_id, node, timeout)).store_id
             if known is not None:
-                change = SetNodes({node_id: node})  # it may have moved meanwhile
+                change = SetNodes({node_id: node})  # the known node may have a new address by now
         done = await self._change(
             change, retain=True, force=False, timeout=timeout, store_ids=store_ids, after=if_membership
         )
@@ -274,13 +274,15 @@ class MembershipChanges:
     async def _leave_joint(
         self, done: ClientWriteResponse, change: ChangeMembers, *, retain: bool, force: bool, timeout: float
     ) -> ClientWriteResponse:
-        """Second step of a change, if the first led to a joint configuration. A leader also leaves that by itself,
-        after an election timeout; then only the removed voters, kept as learners, are left to remove."""
+        """Run the second step of a change, if the first step led to a joint configuration. The leader also leaves a
+        joint configuration by itself after an election timeout. It then keeps the removed voters as learners, and this
+        step only has to remove those learners."""
         joint = done.membership
         if joint is None or not joint.is_joint:
             return done
         try:
-            # The target is computed from the last configuration, so the same change now gives the uniform one.
+            # Applying the same change to the joint configuration gives the final one, because the target is computed
+            # from its newer voter set.
             return await self._change(change, retain=retain, force=force, timeout=timeout, after=done.log_id)
         except ChangeMembershipError:
             if self._core.engine.state.membership.effective.log_id == done.log_id:
@@ -358,7 +360,8 @@ class MembershipChanges:
         remove the rest.
 
         Can be repeated after a failure at any step. ``on_step`` gets a description of each step. ``timeout`` is for
-        each step. Raises: ChangeMembershipError if ``goal`` has another address for a member; this call changes none.
+        each step. Raises: ChangeMembershipError if ``goal`` has another address for a member; this call never changes
+        addresses.
         """
         _check_condition(if_membership)
         report_step = (lambda _: None) if on_step is None else on_step
@@ -406,8 +409,8 @@ class MembershipChanges:
             await self._change(change, retain=True, force=False, timeout=timeout, store_ids={})
 
     async def transfer_leader(self, to: NodeId | None = None, *, timeout: float) -> NodeId:
-        """Leader only: transfer leadership to ``to``. None: to the most up-to-date voter that answers, and to the next
-        one if it does not take over. Returns the new leader's id.
+        """Leader only: transfer leadership to ``to``. If ``to`` is None, try the voters that answer, the most
+        up-to-date first, until one takes over. Returns the new leader's id.
 
         Raises: ForwardToLeader, TransferFailed (this node accepts writes again).
         """
@@ -461,7 +464,7 @@ def _check_addresses(node_id: NodeId, given: Node, known: Node) -> None:
 
 
 def new_cluster_id(cluster: str, membership: Membership, levels: Mapping[str, int] | None = None) -> str:
-    """The first 128 bits of sha256 over the canonical bytes of the cluster name and all that entry 0 holds:
-    founders that would write different first entries must not share a cluster."""
+    """Compute the cluster id: the first 128 bits of the SHA-256 of the cluster name and the whole content of log entry
+    0. Nodes that would write different first entries thus get different cluster ids."""
     canonical = msgspec.msgpack.encode([cluster, membership, *([levels] if levels else [])], order="deterministic")
     return hashlib.sha256(canonical).hexdigest()[:32]

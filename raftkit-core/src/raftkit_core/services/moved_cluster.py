@@ -2,8 +2,8 @@
 with.
 
 The addresses in the membership take precedence. All of them are replaced together, or none is. So a copy of a whole
-cluster never calls a member of the original, and an old address in somebody's settings never stands in for a member
-that is down: an outdated copy of its store may still run there.
+cluster never calls a member of the original, and a member that is down is never called at an old address from a node's
+settings, where an outdated copy of its store may still run.
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ class MovedCluster:
         self._canonical = canonical
 
     async def find(self, given: Mapping[NodeId, Node]) -> None:
-        """Return when the membership has the members' addresses: its own, those of a leader, or those of ``given``.
+        """Return once the membership has the members' current addresses. They may have been there already, arrive from
+        a leader, or be taken from ``given``.
 
         Raises: StoreInUse if another process of this store answers at this node's former address; StorageError; Fatal.
         """
@@ -46,7 +47,8 @@ class MovedCluster:
             await asyncio.sleep(self._core.config.election_timeout_max_ms / 1000)
 
     def _names_new_addresses(self, given: Mapping[NodeId, Node]) -> bool:
-        """Whether ``given`` has another address for every member. A sole voter needs none: it leads by itself."""
+        """Whether ``given`` has a new address for every member. Always False for a sole voter, which can lead without
+        reaching anybody."""
         members = self._core.engine.effective
         return len(members.voter_ids) > 1 and all(
             node_id in given and given[node_id].peer != self._canonical(node).peer
@@ -54,8 +56,8 @@ class MovedCluster:
         )
 
     async def _try_move(self, given: Mapping[NodeId, Node]) -> bool:
-        """Switch to the given addresses if this node and a quorum respond there, and no member at the former ones.
-        Returns whether the search is over."""
+        """Switch to the given addresses if this node and a quorum respond there, and no member responds at its former
+        address. Returns whether the search is over."""
         config = self._core.engine.config
         held = self._core.engine.state.membership.effective
         members = held.membership

@@ -69,16 +69,16 @@ class _Reception:
     def __init__(self, vote: Vote) -> None:
         self.vote = vote
         self.is_reading = True
-        """False when all bytes are here; from then on the engine decides."""
+        """False once all bytes have arrived. From then on :meth:`displace` has no effect."""
         self._cancel_scope = CancelScope()
 
     def displace(self) -> None:
-        """Cancel the reception; the received bytes are kept to resume."""
+        """Cancel the reception. The bytes received so far are kept, so that the transfer can resume."""
         if self.is_reading:
             self._cancel_scope.request()
 
     def end(self) -> bool:
-        """Return whether only :meth:`displace` has cancelled it."""
+        """End the reception. Returns True if :meth:`displace`, and nothing else, has cancelled it."""
         return self._cancel_scope.withdraw()
 
 
@@ -174,7 +174,7 @@ class PeerService:
         if self._core is not None:
             self._core.check_running()
             if request.store_id == me.store_id and request.start != self._identity.start:
-                # A process that has lost its store must not answer for it.
+                # If another process has taken over the store, this process must not answer with the store's id.
                 await self._core.writer.in_turn(self._identity.check_claim)
         if request.target_node_id != me.node_id:
             raise IdentityError(
@@ -221,8 +221,8 @@ class PeerService:
             await core.writer.in_turn(lambda: self._identity.save_skipped(ahead))
 
     def _hear_levels(self, peer: NodeId, theirs: Mapping[str, CodeLevels]) -> None:
-        """Record the peer's levels. Raises: LevelMismatch if its code cannot work with this node's; the one that does
-        not fit the cluster also stops."""
+        """Record the peer's levels. Raises: LevelMismatch if its code cannot work with this node's; this node also
+        stops if it is the one whose code does not fit the cluster."""
         if peer == self._identity.current.node_id:
             return
         try:

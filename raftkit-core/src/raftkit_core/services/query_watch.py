@@ -60,7 +60,7 @@ class QueryWatch:
         raise StopAsyncIteration
 
     async def aclose(self) -> None:
-        """End the iteration, as for the watch of a remote client."""
+        """End the iteration. The watch of a remote client has the same method."""
         self._is_closed = True
 
     async def take(self, limit: int = 1, *, timeout: float | None = None) -> list[QueryAnswer]:

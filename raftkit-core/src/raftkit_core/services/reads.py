@@ -41,7 +41,8 @@ class SharedReadIndex:
         self._tasks: dict[asyncio.Task[None], None] = {}
 
     async def position(self, policy: ReadPolicy, timeout: float) -> LogId | RaftError | None:
-        """A position that the leader took after this call began, or the error, which all reads sharing the call get.
+        """Return a read position that the leader determined after this call began. If the request to the leader fails,
+        every read that shares it gets the error as its return value.
 
         Raises: RPCTimeout after ``timeout``.
         """
@@ -73,7 +74,7 @@ class SharedReadIndex:
         for request_id in joined:
             self._waiting.respond(
                 request_id, (found,)
-            )  # as a value: raising one error in many tasks would grow its traceback
+            )  # the error is passed as a value: raising it in many tasks would grow its traceback
 
     async def close(self) -> None:
         """Cancel the calls in progress. The node has already answered the waiting reads."""
@@ -195,6 +196,6 @@ class LinearizableReads:
     async def serve_read_index(self, request: ReadIndexRequest) -> ReadIndexResponse:
         policy = ReadPolicy.LEASE if request.policy == ReadPolicy.LEASE.value else ReadPolicy.READ_INDEX
         read_log_id, _ = await self.read_log_id(policy, request.timeout_ms / 1000)
-        if policy is ReadPolicy.LEASE:  # no heartbeat round has sent the follower the commit index it needs
+        if policy is ReadPolicy.LEASE:  # a lease read sends no heartbeats, so send the follower the commit index now
             self._core.notify(self._core.engine.handle_tell_committed)
         return ReadIndexResponse(read_log_id)

@@ -39,7 +39,8 @@ class SessionService:
         self._openings: dict[tuple[int, OpenSession], asyncio.Future[SessionOpened]] = {}
 
     def check(self, ref: SessionRef) -> None:
-        """Raises: SessionExpired for a session of another cluster, whose number may belong to another client here."""
+        """Raise ``SessionExpired`` for a session of another cluster, because its id may belong to another client in
+        this cluster."""
         own = self._cluster_id()
         if own is not None and ref.cluster_id != own:
             raise SessionExpired(f"the session {ref.token} is not of this cluster, {own}")
@@ -118,8 +119,8 @@ class SessionService:
         return SessionOpened(SessionRef(cluster_id, done.data), operation.ttl_ms)
 
     async def keep(self, operation: KeepSession, timeout: float) -> SessionKept:
-        """Renew a session. The leader must be confirmed by a lease or a quorum, and no expiry of the session may be in
-        the log, so that no other leader has ended it and this one is not about to.
+        """Renew a session. A lease or a quorum must confirm this leader, which shows that no other leader has ended the
+        session. The log must also hold no pending expiry of the session.
 
         Raises: SessionExpired, QuorumNotEnough, WaitTimeout.
         """

@@ -36,9 +36,9 @@ COMPACT_SECONDS = 2.0
 """Least time between two compactions; it grows with the snapshot."""
 RELEASE_SECONDS = 60.0
 RESERVE_SHARE_MAX = 1 / 4
-"""On a small disk the reserve is at most this share of it."""
+"""On a small disk, the reserved free space is at most this fraction of the disk's size."""
 WORTH_SHARE = 0.02
-"""A disk that runs short is compacted early if that frees this share of it."""
+"""When disk space runs short, the node compacts its data early if that frees at least this fraction of the disk."""
 WORTH_BYTES = 1024 * 1024
 """A durable machine's snapshot is built again if the state has become this much smaller."""
 
@@ -141,7 +141,8 @@ class SpaceMonitor:
         return not lacks
 
     def _free_space(self) -> None:
-        """Compact if that frees a good part of the disk or the largest write would be refused; shrink the files."""
+        """Compact the data if that frees more than ``WORTH_SHARE`` of the disk, or if a write of the maximum size would
+        be refused. Then shrink the storage's files."""
         core, space = self._core, self.latest
         outdated_bytes = 0 if space.state_bytes is None else max(self._snapshot_bytes - space.state_bytes, 0)
         is_worth_it = core.engine.state.log_sizes.held + outdated_bytes > (space.total_bytes or 0) * WORTH_SHARE
@@ -200,8 +201,8 @@ class SpaceMonitor:
                 return
 
     async def _update(self, forwarder: Forwarder) -> None:
-        """Set the write limit after each report, so that a slow node delays nothing. A follower takes its own limit,
-        for the first moments of a leadership."""
+        """Ask the voters for their space, and update the write limit after each report, so that a slow node delays
+        nothing. A follower sets the limit from its own space, so that it has a limit as soon as it becomes leader."""
         core = self._core
         voters = [node for node in core.in_contact() if core.engine.effective.is_voter(node) or node == self._id]
 
@@ -218,7 +219,7 @@ class SpaceMonitor:
         try:
             report: SpaceReport = await forwarder.ask(node, MeasureSpace(), 2 * MEASURE_SECONDS)
         except Exception as error:
-            # A node that is slow keeps its last limit. One of an earlier release refuses the call, and has none.
+            # A slow node keeps its last limit. A node of an earlier release refuses the call and counts as unlimited.
             return self._limits[node] if getattr(error, "outcome", None) == "unknown" else NO_LIMIT
         return self._core.write_limit.limit_of(node, report)
 

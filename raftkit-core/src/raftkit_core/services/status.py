@@ -237,7 +237,7 @@ async def node_status(
             finally:
                 digesting.release()
         except (TimeoutError, RaftError):
-            digest = False  # shown without one
+            digest = False  # return the status without a digest
     if not digest:
         m, snapshot, time_ms = read_state()
     membership = m.membership.membership

@@ -57,7 +57,8 @@ class Identity:
         await self._change(lambda current: msgspec.structs.replace(current, needs_rejoin=reason))
 
     async def save_lease(self, lease_ms: int) -> None:
-        """Save the largest lease acknowledged so far; must happen before it is acknowledged."""
+        """Save the longest leader lease that this node has acknowledged. Call this before acknowledging a longer
+        lease."""
         await self._change(
             lambda current: msgspec.structs.replace(current, largest_lease_ms=max(lease_ms, current.largest_lease_ms))
         )
@@ -141,7 +142,7 @@ class MemberProcesses:
     def __init__(self, core: RaftCore) -> None:
         self._core = core
         self._hello_timeout = core.config.election_timeout_min_ms / 2000
-        """Half the time that a candidate waits for a vote."""
+        """Timeout of a hello that checks who answers at an address: half the time that a candidate waits for a vote."""
         self._heartbeat_gap_max = core.config.leader_lease_ms / 1000
         self._rivalry_min = core.config.election_timeout_min_ms / 1000
         """Seconds for which a leader's heartbeats must continue while another process of the same member asks for
@@ -165,7 +166,7 @@ class MemberProcesses:
     def heard_leader(self, vote: Vote, peer: PeerIdentity) -> None:
         """Record a heartbeat."""
         if vote != self._core.engine.vote:
-            return  # from a former leader, or the first from a new one
+            return  # ignore heartbeats of a former leader, and the first heartbeat of a new leader
         now = self._core.clock.monotonic()
         leader = self._leader
         if leader is None or leader.peer.start != peer.start or now - leader.last_heard > self._heartbeat_gap_max:

@@ -1,6 +1,7 @@
 """Lets a watch continue after a restart, which empties the node's ring buffer of recent changes.
 
-The log has the commands, but not their results. It can only show that no command named a watched key.
+The log has the commands, but not their results. So missed changes cannot be rebuilt, and a watch can continue only if
+no command in the log named a watched key.
 """
 
 from __future__ import annotations

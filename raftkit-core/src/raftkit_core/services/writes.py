@@ -1,4 +1,4 @@
-"""Client writes beyond the plain one: several in one append, from any node, in a session.
+"""Batched writes, writes from any node, and writes in a session.
 
 The plain write on the leader is ``Raft.client_write``; :mod:`.sessions` is the leader's part of sessions.
 """
@@ -89,15 +89,15 @@ class Envelopes:
         return self._short_heads[size] + body if size <= self._short_bytes else self.around(body), decoded
 
     def encode_once(self, command: Any) -> bytes:
-        """Encode a session command. Older and newer code must give the same bytes, since a retry is recognised by them.
-        Raises: BadCommand, LevelTooLow."""
+        """Encode a session command. Older and newer code must give the same bytes, since a retry is recognised by its
+        bytes. Raises: BadCommand, LevelTooLow."""
         body, _ = self.encode(command)
         plain = self._levels.without_defaults(command)
         return body if plain is command else self.encode(plain)[0]
 
     def as_read_here(self, body: bytes, command: Any, *, is_once: bool) -> bytes:
-        """Re-encode a command from another program without the fields that this node does not know; a member with newer
-        code would apply them. Raises: BadCommand, LevelTooLow."""
+        """Re-encode a command from another program without the fields that this node does not know. Otherwise a member
+        with newer code would apply those fields, and the states would differ. Raises: BadCommand, LevelTooLow."""
         own = self.encode_once(command) if is_once else self.encode(command)[0]
         return own if len(own) < len(body) and self._levels.is_typed else body
 
@@ -128,8 +128,9 @@ class Writes:
         self._forwarder = forwarder
 
     async def reach_transactions(self, timeout: float) -> float:
-        """Let the leader raise the feature version for transactions now, if it only waits for its settling time. Waits
-        half of ``timeout`` at most, and returns the time left. Raises: BadCommand, LevelTooLow, QuorumNotEnough."""
+        """Ask the leader to raise the feature version for transactions now, without waiting for the settling time to
+        pass. Takes at most half of ``timeout``, and returns the time left. Raises: BadCommand, LevelTooLow,
+        QuorumNotEnough."""
         try:
             self._envelopes.encode(_ANY_TRANSACTION)
         except LevelTooLow as error:
@@ -237,9 +238,10 @@ class Writes:
     async def _encoded(
         self, commands: Sequence[Any], once: Sequence[SessionSerial | None]
     ) -> list[tuple[bytes, Any] | RaftError]:
-        """The payload and the decoded command of each, or why it is refused.
+        """Return the payload and the decoded command for each of ``commands``, or the error that refuses the command.
 
-        Encoded in steps. Each is as large as what a client may send at once, so that such writes keep their order.
+        Yields to the event loop between steps. One step covers as much as a client may send in one request, so that no
+        other write overtakes the writes of that request.
         """
         step_bytes = STEP_BYTES + 2 * self._core.config.max_entry_bytes
         made: list[tuple[bytes, Any] | RaftError] = []

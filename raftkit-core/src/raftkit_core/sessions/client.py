@@ -37,17 +37,18 @@ WINDOW = 512
 WRITE_TIMEOUT = 5.0
 RETRY_SECONDS = 0.1
 LATE_SECONDS = 0.5
-"""A keep-alive that takes longer has probably met a node that is silent or cut off."""
+"""If a keep-alive takes longer than this, it was probably sent to a node that is silent or cut off."""
 BEATS = 32
 """A periodic timer may fire early by at most 1/BEATS of its interval: see :meth:`ClientSession.coalesced`."""
 RESULTS_LEFT = 8
-"""Unacknowledged results that an idle session may leave. A cluster keeps 100,000 results for 10,000 sessions."""
+"""Number of results that an idle session may leave unacknowledged. It is small because a cluster keeps at most 100,000
+results for up to 10,000 sessions."""
 IDLE_SECONDS = 1.0
 """A session without a write for this long is idle."""
 
 
 def this_process() -> Owner:
-    """The owner of sessions that are opened here."""
+    """Describe this process as the owner of the sessions that it opens."""
     return Owner(socket.gethostname().encode(errors="replace").decode()[:MAX_HOST_CHARS], os.getpid())
 
 
@@ -58,7 +59,7 @@ class Serials:
         self._last = 0
         self._settled: set[int] = set()
         self.floor = 0
-        """All writes up to this one are finished; their results are no longer needed."""
+        """All writes up to this serial are finished; their results are no longer needed."""
 
     @property
     def ahead(self) -> int:
@@ -70,7 +71,7 @@ class Serials:
         return self._last
 
     def settle(self, serial: int) -> None:
-        """The write is finished; its result is no longer needed."""
+        """Mark the write ``serial`` as finished; its result is no longer needed."""
         self._settled.add(serial)
         while self.floor + 1 in self._settled:
             self.floor += 1
@@ -96,12 +97,14 @@ class ClientSession(ABC):
         self._acknowledged = 0
         """The highest floor sent to the cluster."""
         self._last_done: tuple[int, Any] | None = None
-        """The finished write with the highest serial, if the cluster remembers too many results; else None."""
+        """Serial and command of the newest finished write, kept so that it can be resent as an acknowledgement. None
+        while at most ``RESULTS_LEFT`` results are unacknowledged."""
         self._acknowledging: asyncio.Task[None] | None = None
         self._ended: RaftError | None = None
         self._is_closed = False
         self.is_close_pending = False
-        """Whether the cluster could not be told of the close; see :meth:`send_close`."""
+        """True if the session is closed here, but the close request has not reached the cluster; see
+        :meth:`send_close`."""
         self._keeping = asyncio.get_running_loop().create_task(self._keep_alive(), name=f"session {ref.id}")
 
     # --- for subclasses -----------------------------------------------------------------------------------------------
@@ -205,7 +208,8 @@ class ClientSession(ABC):
                 self._done(serial, command, floor)
             raise
         finally:
-            # Even if the outcome is unknown: late copies of the write are refused from now on.
+            # Mark the write as finished even if its outcome is unknown, so that the cluster will refuse late copies of
+            # it.
             self._serials.settle(serial)
             self._wake()
 

@@ -33,10 +33,11 @@ MAX_SESSIONS = 10_000
 MAX_RESULTS = 1024
 """Limit of results remembered for a session; further writes are refused until the client acknowledges earlier ones."""
 MAX_TOTAL_RESULTS = 100_000
-"""Limit for all sessions together."""
+"""Limit of results remembered for all sessions together."""
 MAX_SESSION_BYTES = 1024 * 1024
 MAX_TOTAL_BYTES = 32 * 1024 * 1024
-"""Above this size only the fact that a write was applied is remembered, not its result."""
+"""Once all remembered results together exceed this size, only the fact that a write was applied is remembered, not its
+result."""
 RESULT_BYTES = 64
 """Overhead counted for each remembered result."""
 
@@ -50,7 +51,8 @@ Change = tuple[bytes, bytes | None]
 
 
 class Limits(msgspec.Struct, frozen=True):
-    """Part of ``system/1``: they must be the same on all nodes. Tests use lower ones."""
+    """Limits of the session table. They are part of the definition of ``system/1`` and must be the same on all nodes.
+    Tests use lower limits."""
 
     sessions: int = MAX_SESSIONS
     results: int = MAX_RESULTS
@@ -84,7 +86,8 @@ class Remembered(msgspec.Struct, array_like=True):
 
 
 class Details(msgspec.Struct, frozen=True, array_like=True):
-    """Who opened a session, when by the leader's wall clock (0: unknown), and whether it is evicted."""
+    """The owner of a session, the time of its opening by the leader's wall clock (0 if unknown), and whether it is
+    evicted."""
 
     owner: Owner = Owner()
     wall_ms: int = 0
@@ -332,7 +335,7 @@ class Sessions:
         return changes
 
     def drop_changes(self) -> None:
-        """Forget which records changed, if no durable machine stores them."""
+        """Forget which records have changed. Used when no durable state machine stores the changes."""
         self._changed_sessions.clear()
         self._changed_results.clear()
 

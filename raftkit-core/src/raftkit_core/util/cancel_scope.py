@@ -9,8 +9,8 @@ INSIST_SECONDS = 0.05
 
 
 class CancelScope:
-    """Cancels the task that created it, within a block. As in ``asyncio.timeout``, cancellations by others are kept
-    apart."""
+    """Cancels the task that created it, within a block. As in ``asyncio.timeout``, its own cancellation is told apart
+    from cancellations by other code."""
 
     def __init__(self) -> None:
         task = asyncio.current_task()
@@ -26,13 +26,14 @@ class CancelScope:
         if asyncio.current_task() is not self._task:
             self._cancel()
         elif self._soon is None:
-            # Before Python 3.13 a task that cancelled itself cannot undo it.
+            # Cancel from a callback, because before Python 3.13 a task cannot undo a cancellation that it has requested
+            # itself.
             self._soon = asyncio.get_running_loop().call_soon(self._cancel)
 
     def _cancel(self) -> None:
-        """Cancel the task, and again if the block undoes it (``uncancel``). aiohttp does that if its own timeout is due
-        at the same moment, as after a pause; a block that retries would then continue without its lock or
-        leadership."""
+        """Cancel the task, and cancel it again if the block undoes that with ``uncancel``. aiohttp does so if its own
+        timeout is due at the same moment, for example after the process was paused. A block that retries would then
+        continue without its lock or leadership."""
         if self._soon is not None:
             self._soon.cancel()
         if not self._is_requested or self._task.cancelling() <= self._cancelled_before:

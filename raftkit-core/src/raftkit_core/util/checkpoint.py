@@ -52,7 +52,7 @@ class _Scheduler:
             share, waiter = steps.popleft()
             if steps:
                 self._waiting[line] = steps
-            if not waiter.done():  # else its caller was cancelled
+            if not waiter.done():  # a waiter is already done if its caller was cancelled
                 self._left -= share
                 waiter.set_result(None)
                 self._has_woken = True

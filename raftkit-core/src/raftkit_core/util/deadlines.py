@@ -53,7 +53,7 @@ class Deadlines:
             for _, key in due:
                 if key in pending:
                     self._expired(key)
-        finally:  # even after an error: the others must expire too
+        finally:  # set the timer even if a callback raised, so that the other items still expire
             if pending:
                 first = min(waits.due for waits in pending.values())
                 if first < self.timer_at:

@@ -1,4 +1,4 @@
-"""Makes the texts of applications' exceptions writable as UTF-8, which a lone surrogate is not."""
+"""Escapes lone surrogates in the text of an application's exception, so that the text can be written as UTF-8."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def escaped(text: str) -> str:
 def escape_traceback(record: logging.LogRecord) -> bool:
     """A logging filter that escapes the traceback of ``record`` if a handler could not write it as UTF-8."""
     if record.exc_info:
-        with suppress(Exception):  # the handler then fails likewise, and reports it
+        with suppress(Exception):  # if formatting fails here, it also fails in the handler, which reports it
             text = logging.Formatter().formatException(record.exc_info)
             if escaped(text) != text:
                 record.exc_text = escaped(text)

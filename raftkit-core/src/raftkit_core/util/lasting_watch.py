@@ -31,7 +31,8 @@ class LastingWatch(AsyncGenerator[T, None]):
             if self._reading is None:
                 self._batches = self._batches or self._resume()
                 self._reading = asyncio.ensure_future(anext(self._batches))
-                self._reading.add_done_callback(lambda done: done.cancelled() or done.exception())  # mark it as seen
+                # Retrieve the task's exception, so that asyncio logs no warning about it.
+                self._reading.add_done_callback(lambda done: done.cancelled() or done.exception())
             reading = self._reading
             await asyncio.wait([reading])
             if self._reading is reading:

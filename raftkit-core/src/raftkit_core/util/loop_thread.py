@@ -32,7 +32,8 @@ class LoopEnded(Stopped):
 
 
 class LastingExecutor(ThreadPoolExecutor):
-    """A thread pool that also works after the main thread has ended, when Python's own refuses all work."""
+    """A thread pool that also works after the main thread has ended, when a plain ``ThreadPoolExecutor`` refuses all
+    work."""
 
     _is_closed = False
     _last: Future[Any] | None = None
@@ -109,8 +110,8 @@ class _Wakeup:
 class LoopThread:
     """Runs coroutines for threads that wait for their results.
 
-    Ends with :meth:`stop`. If the program ends before, ``close`` is called, which must stop it. A forked child process
-    has no such thread: there every call raises ``LoopEnded``. ``owner`` names its user in messages.
+    Ends with :meth:`stop`. If the program ends first, ``close`` is called, and must stop the thread. A forked child
+    process has no such thread: there every call raises ``LoopEnded``. ``owner`` names its user in messages.
     """
 
     def __init__(self, owner: str, close: Callable[[], object]) -> None:
@@ -206,7 +207,7 @@ class LoopThread:
 
         def ended(task: asyncio.Task[T]) -> None:
             if not task.cancelled():
-                task.exception()  # mark it as seen: the caller may have given up
+                task.exception()  # retrieve it, so that asyncio logs no warning if the caller has given up
             self._wake(call)
 
         try:
@@ -233,8 +234,8 @@ class LoopThread:
 
     @contextmanager
     def entered(self, make: Callable[[], AbstractAsyncContextManager[T]]) -> Iterator[T]:
-        """``async with make()`` for a thread. One task enters and leaves it. If it ends the block early, that error is
-        raised at the end of the block."""
+        """The blocking form of ``async with make()``. One task in the event loop enters and leaves the context manager.
+        If the context manager fails early, its error is raised at the end of the caller's block."""
         leaving = asyncio.Event()
 
         async def hold(entering: asyncio.Future[T]) -> None:
@@ -252,7 +253,7 @@ class LoopThread:
                 holding.cancel()
                 raise
             if not entering.done():
-                await holding  # raises why it was not entered
+                await holding  # raises the error that prevented entering the context manager
             return holding, entering.result()
 
         async def leave(holding: asyncio.Task[None]) -> None:
@@ -268,7 +269,7 @@ class LoopThread:
                 if os.getpid() == process:
                     self.run(leave(holding))
         finally:
-            self.call_soon(leaving.set)  # the caller may have been interrupted just as it was entered
+            self.call_soon(leaving.set)  # leave the context manager even if the caller was interrupted while entering
 
     def iterated(self, make: Callable[[], AsyncIterator[T]]) -> Generator[T, None, None]:
         """``async for item in make()`` for a thread."""
@@ -363,7 +364,8 @@ class BlockingIterator(Generator[T, None, None]):
     def close(self) -> None:
         self._is_closed = True
         close, self._items = getattr(self._items, "aclose", None), None
-        # The garbage collector may call this in the loop's thread. The items then end because they are dropped.
+        # The garbage collector may call this in the loop's thread, which must not wait for itself. The async iterator
+        # is then closed by dropping the reference to it.
         if close is not None and self._thread is not None and not self._thread.is_current:
             with suppress(LoopEnded):
                 self._thread.run(close())
@@ -413,7 +415,8 @@ def do_other_threads_run() -> bool:
 
 
 def _close_in_worker() -> None:
-    """A worker of ``multiprocessing`` may skip atexit, so it closes when its only thread ends."""
+    """Close all clients and nodes when the only thread of a ``multiprocessing`` worker ends, because such a worker may
+    skip atexit handlers."""
     multiprocessing = sys.modules.get("multiprocessing")
     if multiprocessing is not None and multiprocessing.parent_process() is not None and not do_other_threads_run():
         close_all()

@@ -5,8 +5,8 @@
     "module:old": "other.module:new"        reading and patching the old name reach the new one
     "package:*": "package.module"           a module has become a package, which has all of its names
 
-A name's row has today's path of the module that it was in. This module is imported with every package, so it imports
-next to nothing itself.
+In the row of a name, "module" is the current path of the module that used to define the name. This module is imported
+with every package, so it imports next to nothing itself.
 """
 
 from __future__ import annotations
@@ -93,7 +93,8 @@ class _Forwarding(ModuleType):
             setattr(*home, value)
 
     def __delattr__(self, name: str) -> None:
-        """Tools that patch a name delete it afterwards if the module had not defined it: that undoes the patch."""
+        """Undo a patch of an old name. Patching tools end a patch by deleting the name if the module had not defined
+        it."""
         home = self._home_of(name)
         if home is None or (self.__name__, name) not in _replaced:
             super().__delattr__(name)

@@ -36,7 +36,8 @@ def load_own(context: ssl.SSLContext, cert: Path, key: Path | None) -> None:
 
     Raises: ValueError with the file and its problem.
     """
-    files = [(cert, _content_of(cert)), (key or cert, _content_of(key or cert))]  # OpenSSL has no limit of its own
+    # Read the files here first, because OpenSSL does not limit their size.
+    files = [(cert, _content_of(cert)), (key or cert, _content_of(key or cert))]
     try:
         context.load_cert_chain(cert, key, password=_no_password)
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError; its text contains no secrets
@@ -44,7 +45,7 @@ def load_own(context: ssl.SSLContext, cert: Path, key: Path | None) -> None:
 
 
 def _content_of(path: Path) -> bytes:
-    """Raises: ValueError."""
+    """Read the file. Raises: ValueError if it cannot be read or is too large."""
     try:
         return read_bytes(path)
     except (OSError, TooLarge) as error:

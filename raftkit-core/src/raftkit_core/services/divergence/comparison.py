@@ -84,10 +84,10 @@ class Comparison:
         engine, nodes = self._core.engine, self._core.in_contact()
         if len(nodes) == 1 and not self._member.alarms:
             return
-        # No node has applied more than the leader's log, so all can stop at its end for the digest.
+        # No node has applied entries beyond the leader's last one, so every node can take its digest at that index.
         digest_index = engine.state.log.last_index if self._member.is_digest_due or self._needs_digest else None
         reports = await self._ask_all(nodes, CompareState(self._core.worker.applied_index, digest_index))
-        # Take each node's alarms about itself from its own report: it may have got them from an earlier leader.
+        # Take the alarms about a node from that node's own report too, because an earlier leader may have raised them.
         known = [each for node, report in reports.items() for each in report.alarms if node in (self._id, each.node)]
         alarms = {(each.node, each.check): each for each in known if each.node in engine.effective.nodes}
         alarms = self._judge_digests(await self._judge_outcomes(alarms, reports), reports)
@@ -110,7 +110,8 @@ class Comparison:
         return alarms
 
     async def _narrowed(self, alarm: Divergence, other: NodeId) -> Divergence:
-        """Search for the first entry at which the node differs from ``other``, as far back as both remember."""
+        """Search for the first entry whose outcome differs between the node of ``alarm`` and ``other``, as far back as
+        both have kept their hashes."""
         low, high = -1, alarm.last_index
         with suppress(TimeoutError):
             async with asyncio.timeout(SEARCH_SECONDS):
@@ -136,15 +137,15 @@ class Comparison:
             elif (node, DIGEST) in alarms.keys() - before.keys():
                 first = min(self._equal_digests.get(node, -1) + 1, index)
                 alarms[node, DIGEST] = replace(alarms[node, DIGEST], first_index=first)
-        # Ask for digests again in the next round if a node with a digest alarm sent none: after a restart or
-        # replacement its alarm should end soon.
+        # Ask for digests again in the next round if a node with a digest alarm sent no digest. The node may have been
+        # restarted or replaced, and its alarm should then end soon.
         is_waited_for = any((node, DIGEST) in alarms and node not in digests for node in reports)
         self._needs_digest = is_waited_for and self._id in digests
         return alarms
 
     async def _transfer_leadership(self) -> None:
-        """Transfer leadership to a voter without an alarm. An isolated node still campaigns, because it may have the
-        longest log, so it may have to do this again."""
+        """Transfer leadership to a voter without an alarm. A diverged node still starts elections, because it may have
+        the longest log. So it may be elected again, and must then repeat the transfer."""
         engine, named = self._core.engine, {each.node for each in self._member.alarms}
         for node in self._core.in_contact():
             if engine.is_leader and engine.effective.is_voter(node) and node not in named:

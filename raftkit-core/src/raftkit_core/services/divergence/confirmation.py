@@ -1,5 +1,5 @@
-"""Withholds a refusal that may be a fault of this node alone, such as an ``OSError``, until a majority has had the same
-outcomes."""
+"""Delays the error of a refused command until a majority of the nodes report the same outcomes. This is for errors that
+a fault of this node alone may have caused, such as an ``OSError``."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ class Confirmation:
         self._task: asyncio.Task[None] | None = None
 
     def hold(self, future: asyncio.Future[Any], refusal: RaftError, deadline: float) -> None:
-        """Give ``future`` the refusal of an applied entry once a majority agrees; else OutcomeUnknown."""
+        """Complete ``future`` with ``refusal`` once a majority reports the same outcomes as this node. If no majority
+        does by ``deadline``, the caller gets ``OutcomeUnknown`` instead."""
         if len(self._held) >= HELD_MAX:
             _resolve(future, refusal, False)
             return
@@ -58,7 +59,8 @@ class Confirmation:
         self._release(len(self._held), False)
 
     async def _majority_agrees(self) -> bool | None:
-        """Whether a majority has this node's hash at its applied index; None while too few have answered."""
+        """Whether a majority reports the same hash of outcomes as this node, at this node's applied index; None while
+        too few nodes have answered."""
         core = self._core
         core.check_running()
         index, membership, own_id = core.worker.applied_index, core.engine.effective, core.engine.config.id

@@ -14,7 +14,7 @@ Alarms: TypeAlias = dict[tuple[NodeId, str], Divergence]
 
 
 def majority_value(values: Mapping[NodeId, object], membership: Membership) -> object:
-    """The value that a quorum has; None if there is none."""
+    """Return the value that a quorum of the members has reported; None if no quorum agrees."""
     for value in values.values():
         if all(2 * sum(values.get(voter) == value for voter in config) > len(config) for config in membership.configs):
             return value
