@@ -81,7 +81,7 @@ def native_wheel(folder: Path) -> Wheel:
 
 @pytest.fixture(scope="session")
 def native_python(folder: Path, native_wheel: Wheel) -> Path:
-    """The Python of an environment with the wheel, and with the tools of this one."""
+    """Create an environment with the compiled wheel and the same test tools as this one. Return its Python."""
     place = folder / "environment"
     python = place / "bin" / "python"
     run("uv", "venv", "-q", "--python", sys.executable, place)

@@ -100,7 +100,7 @@ def test_the_engine_tests_pass_on_the_compiled_wheel(native_python: Path) -> Non
 
 @pytest.mark.parametrize("suite", ["network", "state_machine", "runtime"])
 def test_the_other_tests_pass_on_the_compiled_wheel(native_python: Path, suite: str) -> None:
-    """Except for tests that patch compiled code, which are marked ``interpreted``."""
+    """Tests marked ``interpreted`` are left out, because they patch engine code and compiled code cannot be patched."""
     words = ("-m", "pytest", "-q", "-n", "2", "-p", "no:cacheprovider", "-m", f"not interpreted and {DEFAULT}")
     assert " passed" in run(native_python, *words, f"tests/{suite}")
 
@@ -112,5 +112,5 @@ def test_a_seed_gives_the_same_trace_compiled_and_interpreted(native_python: Pat
     assert all(violation == "None" for _, violation, _ in native.values())
 
 
-def test_planted_bugs_refuse_a_compiled_engine(native_python: Path, tmp_path: Path) -> None:
+def test_planting_a_bug_in_a_compiled_engine_is_an_error(native_python: Path, tmp_path: Path) -> None:
     assert "pure" in run(native_python, "-c", MUTANT, cwd=tmp_path)

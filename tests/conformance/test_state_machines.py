@@ -111,10 +111,10 @@ class TestSqliteKv(StateMachineConformance):
 
 
 class _Promised(list[Any], NoneRefused[Any]):
-    """A list that says that nothing in it is a refusal."""
+    """A list of results marked as containing no refusal, whether or not that is true."""
 
 
-async def test_the_kit_rejects_a_refusal_in_results_marked_none_refused() -> None:
+async def test_the_kit_rejects_a_refusal_in_results_that_claim_to_contain_none() -> None:
     class Careless(KvStateMachine):
         def apply(self, batch: ApplyBatch) -> Sequence[Any]:
             return _Promised(super().apply(batch))

@@ -80,7 +80,9 @@ SPLICES = (
 
 
 def mutated(random: Random, valid: bytes) -> bytes:
-    """A few edits of ``valid``: bits, bytes, slices cut, doubled, moved, or replaced by something hostile."""
+    """Return ``valid`` with a few random edits: bits and bytes change, and slices are cut, doubled, moved
+    or replaced.
+    """
     data = bytearray(valid)
     for _ in range(random.choice((1, 1, 1, 2, 3, 6))):
         at = random.randrange(len(data) + 1)
@@ -109,7 +111,7 @@ def mutated(random: Random, valid: bytes) -> bytes:
 
 
 def warped(random: Random, tree: Any) -> Any:
-    """``tree`` (as MessagePack or JSON give it) with one value somewhere replaced, doubled or taken out."""
+    """Return the decoded MessagePack or JSON ``tree`` with one value replaced, doubled or removed."""
     if isinstance(tree, list) and tree and random.randrange(3):
         place = random.randrange(len(tree))
         if random.randrange(5):
@@ -160,7 +162,7 @@ def nested(depth: int) -> Any:
 
 
 def packed(random: Random, valid: bytes) -> bytes:
-    """``valid`` MessagePack with its tree warped, then sometimes its bytes too."""
+    """Change one value in the MessagePack document ``valid``, and sometimes also edit the encoded bytes."""
     try:
         data = msgspec.msgpack.encode(warped(random, msgspec.msgpack.decode(valid)))
     except (msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError):
@@ -169,7 +171,10 @@ def packed(random: Random, valid: bytes) -> bytes:
 
 
 def written(random: Random, valid: bytes) -> bytes:
-    """``valid`` JSON with its tree warped, written so that NaN, doubled names and odd numbers are in it too."""
+    """Change one value in the JSON document ``valid``, and sometimes also edit the encoded bytes.
+
+    The result may contain NaN, duplicate keys and unusual numbers.
+    """
     try:
         text = json.dumps(warped(random, json.loads(valid)), default=lambda value: value.hex())
     except (ValueError, TypeError, RecursionError):

@@ -72,7 +72,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Target:
-    """One decoder. ``decode`` gets bytes; whatever it raises must be of ``allowed``."""
+    """One decoder to fuzz. ``decode`` takes bytes, and may raise only the error types in ``allowed``."""
 
     def __init__(
         self,
@@ -133,7 +133,10 @@ def _sample_field(field: Any) -> Any:
 
 
 def with_checksum(body_of: Callable[[bytes], bytes], decode: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
-    """Usually repair the checksum, so that the decoder behind it is reached; sometimes leave it wrong."""
+    """Wrap ``decode`` so that most inputs get a valid checksum from ``body_of`` and reach the code behind that check.
+
+    One input in 16 is passed on unchanged.
+    """
 
     def decoded(data: bytes) -> Any:
         return decode(data if zlib.crc32(data) % 16 == 0 else body_of(data))
@@ -284,7 +287,7 @@ def _snapshot(data: bytes) -> object:
 
 
 def _applied_kv(data: bytes) -> object:
-    """Whatever can be decoded can be applied, and a refusal changes nothing."""
+    """Apply a decoded key-value command. This must not raise, and a refused command must not change the state."""
     machine = KvStateMachine()
     [result] = machine.apply(batch_of(1, machine.codec.decode_commands([data])))
     assert not (isinstance(result, Exception) and len(machine))

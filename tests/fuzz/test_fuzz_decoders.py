@@ -1,7 +1,7 @@
 """Decoders raise only their typed error, whatever the input. Accepted input survives a round trip.
 
-A share of the inputs runs with every test run; ``-m fuzz`` runs more than a million (CONTRIBUTING). One input again:
-``RAFTKIT_FUZZ=TARGET:NUMBER``.
+A share of the inputs runs with every test run; ``-m fuzz`` runs more than a million (CONTRIBUTING). To rerun one input,
+set ``RAFTKIT_FUZZ=TARGET:NUMBER``.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ SHARE = 400
 MANY = 25_000
 """Number of inputs per target in the long run; more than a million for all targets together."""
 SLOW_SECONDS = 1.0
-"""No input may take longer than that: a small one that does is an attack by itself."""
+"""Time limit for one input. A small input that takes longer would allow a denial-of-service attack."""
 
 
 def run(name: str, target: Target, numbers: range) -> tuple[int, int]:
@@ -128,7 +128,7 @@ def test_every_decoder_of_the_sources_is_fuzzed_or_named_here() -> None:
 
 
 class Canary:
-    """What a pickle would run if anybody loaded it."""
+    """An object whose pickle creates a folder when it is loaded, so that a test can detect unpickling."""
 
     def __reduce__(self) -> tuple[object, tuple[str]]:
         import os

@@ -38,7 +38,10 @@ def _made(client: str, kind: Any, called: float, returned: float, **more: Any) -
 
 
 def fits(operation: Operation, value: str | None) -> tuple[bool, str | None]:
-    """Whether a register holding ``value`` could have answered so, and what it holds then. By values alone."""
+    """Return whether a register holding ``value`` could give this operation's result, and its value afterwards.
+
+    Revisions are ignored.
+    """
     if operation.kind == "get":
         return operation.found == value, value
     if operation.kind == "put":
@@ -53,7 +56,10 @@ def fits(operation: Operation, value: str | None) -> tuple[bool, str | None]:
 
 
 def brute_force(operations: Sequence[Operation]) -> bool:
-    """Whether any order of any choice of the unknown ones, with all others, explains the history of one key."""
+    """Whether the history of one key is linearizable, found by trying every order.
+
+    Every subset of the writes of unknown outcome is tried together with the completed operations.
+    """
     known = [o for o in operations if o.outcome in ("ok", "refused")]
     unknown = [o for o in operations if o.outcome == "unknown" and o.kind != "get"]
     for choice in range(1 << len(unknown)):
@@ -91,10 +97,10 @@ def random_history(
     witness: bool = False,
     log: list[DurableWrite] | None = None,
 ) -> list[Operation]:
-    """What a real register would answer to ``clients`` at random moments; with ``lie`` some answers are spoilt.
+    """Generate the history of a correct register that ``clients`` call at random moments.
 
-    ``values``: how many different ones are written (0: all are unique). ``witness``: revisions are given as well.
-    ``log`` takes every change in its order.
+    With ``lie``, some responses are falsified. ``values`` is the number of different values written (0 means that all
+    are unique). With ``witness``, operations include revisions. Every change is appended to ``log`` in order.
     """
     free_at = [0.0] * clients
     calls: list[tuple[float, float, float, int, str, str, str | None]] = []
@@ -127,7 +133,7 @@ def _answered(
         if kind in ("put", "cas"):
             operation = replace(operation, value=new)
         if kind == "cas":
-            # Usually what is there, so that comparisons succeed.
+            # Usually expect the current value, so that the compare-and-set succeeds.
             guess = value if chance.random() < 0.6 else guess
             operation = replace(operation, expected=guess)
         if is_dropped:

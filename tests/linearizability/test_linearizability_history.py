@@ -35,14 +35,14 @@ def test_a_history_records_the_outcome_of_every_call() -> None:
         ("cas", "refused"),
         ("put", "failed"),
         ("delete", "unknown"),
-        ("put", "unknown"),  # never ended
+        ("put", "unknown"),  # no outcome was recorded for this call
     ]
     absent = recorded().operations[2]
     assert (absent.found, absent.revision) == (None, 0)
     assert judge(recorded()).is_pass
 
 
-def test_a_call_ends_once() -> None:
+def test_recording_a_second_outcome_for_a_call_is_an_error() -> None:
     history = History()
     call = history.call("a", "put", "k", now=0, value="1")
     call.ok(1)

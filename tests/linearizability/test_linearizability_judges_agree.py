@@ -90,7 +90,7 @@ def test_the_order_of_the_log_explains_what_a_real_register_did(kinds: str) -> N
         log: list[DurableWrite] = []
         history = random_history(Random(seed), 60, clients=6, kinds=KINDS[kinds], witness=True, unknown=0.3, log=log)
         explained += explains(settle(history, log), log)
-    # A delete of unknown outcome may be taken for another one; everything else is told apart.
+    # Deletes have no unique value, so one of unknown outcome may be matched to the wrong log entry.
     assert explained == 100 or ("delete" in KINDS[kinds] and explained >= 90)
 
 

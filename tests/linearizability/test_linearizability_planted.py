@@ -199,7 +199,7 @@ def test_the_zone_check_rejects_a_wrong_history_without_revisions(name: str) -> 
 
 @pytest.mark.parametrize("name", [name for name, planted in PLANTED.items() if not planted.is_visible])
 def test_a_history_that_is_wrong_only_in_its_revisions_passes_without_them(name: str) -> None:
-    """Otherwise the case would not show that the witness check is needed."""
+    """If the history also failed without revisions, it would not show that the check of revisions is needed."""
     assert search(without_revisions(PLANTED[name].operations))[0] == []
 
 
@@ -274,7 +274,7 @@ def test_a_session_retry_may_be_in_the_log_twice_but_takes_effect_once() -> None
     assert judge([first, other]).verdict == "violation"
 
 
-def test_one_serial_is_one_command() -> None:
+def test_two_commands_with_the_same_session_and_serial_are_a_violation() -> None:
     one = put("a", "1", 0, 1, session=9, serial=1)
     other = put("a", "2", 2, 3, session=9, serial=1)
     assert "is two commands" in check_sessions([one, other])[0].message

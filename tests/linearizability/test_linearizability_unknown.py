@@ -13,8 +13,8 @@ def is_legal(*operations: Operation) -> bool:
     return not findings
 
 
-def test_absent_is_not_unknown() -> None:
-    """A read that found nothing is an observation; a read without a response is none."""
+def test_an_absent_key_is_distinguished_from_an_unknown_outcome() -> None:
+    """A read that found no key constrains the history. A read that got no response does not."""
     written = put("a", "1", 0, 1)
     assert not is_legal(written, get("b", None, 2, 3))
     assert is_legal(written, Operation(client="b", kind="get", key="k", called=2, returned=3, outcome="unknown"))
@@ -45,14 +45,14 @@ def test_an_unknown_write_explains_a_refusal() -> None:
 
 
 def test_a_chain_of_unknown_writes_can_explain_a_read() -> None:
-    """b's comparison can only have happened behind a's write, and together they explain what c saw."""
+    """The compare-and-set of b can only have happened after the write of a. Together they explain what c read."""
     chain = [put("a", "1", 0, 1, outcome="unknown"), cas("b", "1", "2", 0, 1, outcome="unknown")]
     assert is_legal(*chain, get("c", "2", 5, 6))
     assert not is_legal(chain[1], get("c", "2", 5, 6))
     assert not is_legal(*chain, get("c", "2", 5, 6), get("c", "1", 7, 8))
 
 
-def test_an_unknown_write_that_nothing_can_need_is_left_out() -> None:
+def test_the_search_drops_unknown_writes_that_no_operation_depends_on() -> None:
     lost = [put("b", f"lost{n}", 0, 1, outcome="unknown") for n in range(30)]
     definite, unknown = compile_moves(
         settle([put("a", "1", 0, 1), *lost, get("c", "1", 2, 3), get("c", "lost7", 4, 5)])
@@ -82,7 +82,7 @@ def test_an_unknown_write_in_the_log_precedes_responses_with_later_indexes() -> 
         get("c", "3", 4, 5),
         get("c", "2", 8, 9),
     ]
-    assert judge(operations).is_pass  # it may still have been under way
+    assert judge(operations).is_pass  # without the final log, the write may still have been in progress
     assert judge(operations, durable=[DurableWrite(index=3, kind="put", key="k", value="1"), *log]).findings
     assert check_zones(settle(operations, log))
 

@@ -81,7 +81,7 @@ async def test_a_healthy_cluster_is_linearizable_and_every_kind_is_answered() ->
 async def test_the_workload_ends_after_its_operations() -> None:
     async with memory_cluster() as cluster:
         history = await recorded(cluster, Workload(prefix="p/", operations=50, keys=2))
-    assert len(history) == 52  # each of both keys was read at the end
+    assert len(history) == 52  # includes one final read of each of the two keys
     assert {operation.client for operation in history.operations[-2:]} == {"final"}
 
 

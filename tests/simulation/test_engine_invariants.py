@@ -1,5 +1,6 @@
-"""The rules of the engine harness do not depend on what an engine reports. The tests change the harness's own
-records.
+"""The checks of the engine harness do not depend on what an engine reports.
+
+To show this, the tests corrupt the harness's own records and leave the engines unchanged.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ def test_a_follower_commits_only_what_a_leader_has_committed(harness: EngineHarn
         harness.invariants.committing(follower, follower.committed, extra.log_id)
 
 
-def test_a_leader_that_lacks_what_is_committed_is_found_by_its_log(harness: EngineHarness) -> None:
+def test_a_leader_whose_log_lacks_a_committed_entry_is_a_violation(harness: EngineHarness) -> None:
     leader = leader_of(harness)
     assert leader.engine is not None
     harness.invariants.established(leader, leader.engine.vote)

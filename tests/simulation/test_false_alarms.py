@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftkit_core.testing.simulation.runtime_run import run_seed
 
 
-def test_a_copy_may_be_retired_for_what_its_stopped_original_lacked() -> None:
+def test_retiring_a_copied_store_whose_stopped_original_lacked_entries_is_no_violation() -> None:
     assert run_seed(912269, "stores").violation is None
 
 

@@ -117,7 +117,7 @@ async def test_v9_a_removed_node_that_goes_on_does_not_stop_writes() -> None:
         sim.heal()
         for node in sim.ids:
             if node not in (removed, leader):
-                sim.cut(node, removed)  # it may never learn of its removal, and campaigns
+                sim.cut(node, removed)  # the removed node may never learn of its removal, and campaigns
         sim.cut(leader, removed)
         acknowledged: list[float] = []
         writer = asyncio.ensure_future(keep_writing(sim, "w", acknowledged, leader))
@@ -177,7 +177,7 @@ async def test_v12_a_quick_restart_causes_at_most_one_election(who: str) -> None
 
 
 def test_v3_a_quorum_serves_while_the_other_nodes_stay_broken() -> None:
-    """Seeds whose ending is ``core_dead``, ``core_mute`` or ``core_deaf``."""
+    """Runs seeds in which the nodes outside one quorum stay down, cannot send, or cannot receive."""
     from raftkit_core.testing.simulation.runtime_run import run
     from raftkit_core.testing.simulation.runtime_scenario import plan
 

@@ -52,7 +52,7 @@ def meta(at: LogId | None) -> SnapshotMeta:
 
 
 class World:
-    """Three disks with the same log of three entries of n1, the leader in term 1."""
+    """An oracle and three disks. Each disk holds the same three entries from n1, the leader in term 1."""
 
     def __init__(self, *, single_term: bool = False) -> None:
         self.disks: dict[str, SimDisk] = {}
@@ -318,7 +318,7 @@ def a_leader_counts_itself_outside(world: World) -> None:
     world.write("n1", ("entry", entry(1, 4, encode_membership(outside), kind=MEMBERSHIP)))
     world.write("n2", ("entry", entry(1, 4, encode_membership(outside), kind=MEMBERSHIP)))
     world.disks["n1"].memberships[-1] = (log_id(1, 4), outside)
-    world.oracle.breaches.clear()  # this test is not about the change itself
+    world.oracle.breaches.clear()  # ignore violations caused by the membership change itself
     world.leads("n1", 1, commit=log_id(1, 4))
 
 

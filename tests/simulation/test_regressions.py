@@ -14,7 +14,7 @@ pytestmark = pytest.mark.virtual_time
 
 
 async def test_a_follower_that_was_busy_once_is_asked_again_without_a_new_write() -> None:
-    """The leader never repeated a probe that was answered with ``Busy``."""
+    """Regression test: the leader used to send no further probe after a follower had answered one with ``Busy``."""
     async with Simulation(seed=1, nodes=3) as sim:
         leader = await sim.settle()
         follower = next(node for node in sim.ids if node != leader)

@@ -1,4 +1,4 @@
-"""Every rule is checked by the modules that its entry in the list names."""
+"""Each rule in ``rules.py`` is really checked by the harnesses that its ``by`` field names."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ RAISED = re.compile(r'(?<!")f?"([SV]\d+)\b')
 IN_THE_RUNTIME_HARNESS = ("oracle*.py", "system_rules.py", "lock_rules.py", "sim_*.py")
 IN_THE_ENGINE_HARNESS = ("engine_*.py", "invariants.py")
 UNDER_ANOTHER_NAME = {"V3", "V4"}
-"""V3 and V4 are the convergence and service checks (V1, V2) with only a quorum, or without a write."""
+"""Violations of V3 and V4 are reported as V1 (convergence) or V2 (service).
+
+V3 runs those checks with only a quorum, and V4 runs them without a new write.
+"""
 
 
 def raised(patterns: tuple[str, ...]) -> set[str]:
@@ -32,7 +35,7 @@ def test_engine_harness_checks_its_rules() -> None:
 
 
 def test_oracle_checks_its_rules() -> None:
-    of_judges = {"S21"}  # a finding about a history, not a check of the oracle
+    of_judges = {"S21"}  # checked on the client history, not by the oracle
     assert claimed("oracle") - of_judges == raised(IN_THE_RUNTIME_HARNESS) - of_judges
 
 

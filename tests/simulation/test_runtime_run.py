@@ -1,4 +1,4 @@
-"""Runs of the runtime harness: they are deterministic and find nothing in the product."""
+"""Runs of the runtime harness are deterministic and find no violation in the unchanged product."""
 
 from __future__ import annotations
 
@@ -51,7 +51,9 @@ def test_a_saved_scenario_can_be_run_again() -> None:
 
 
 def test_a_membership_that_its_leader_still_writes_is_committed_by_its_own_quorum() -> None:
-    """The leader of this seed commits it, and begins the next change, before its own disk has the entry."""
+    """In this seed the leader commits a membership entry and starts the next change before its own disk has
+    the entry.
+    """
     whole = plan(seed=104, profile="members", seconds=10.0)
     actions = [action for action in whole.actions if action.at_s < 2.7]
     assert run(msgspec.structs.replace(whole, seconds=2.7, ends_early=True, actions=actions)).violation is None

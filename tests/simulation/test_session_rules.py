@@ -89,7 +89,7 @@ def test_duplicates_and_ended_sessions_must_not_reach_the_machine(what: object) 
     assert log.applied(entry, True) == ["S23"]
 
 
-def test_an_overtaken_serial_is_new() -> None:
+def test_a_write_that_arrives_after_a_higher_serial_is_not_a_duplicate() -> None:
     log = Log()
     log.write(2)
     assert log.applied(log.write(1), True) == []
@@ -126,7 +126,7 @@ def test_an_ended_session_must_not_be_renewed() -> None:
 
 
 @pytest.mark.virtual_time
-async def test_simulated_sessions_are_kept_alive_left_and_expire() -> None:
+async def test_a_simulated_session_is_kept_alive_and_expires_once_abandoned() -> None:
     async with Simulation(seed=3, nodes=3) as sim:
         sim.session_ttl_ms = 1000
         await sim.settle()

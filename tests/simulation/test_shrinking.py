@@ -54,7 +54,7 @@ def test_the_best_scenario_so_far_is_returned_at_the_deadline() -> None:
 
 
 @pytest.mark.parametrize("ring", sorted(HARNESSES))
-def test_a_scenario_survives_as_text(ring: str) -> None:
+def test_a_scenario_saved_as_text_loads_and_replays_unchanged(ring: str) -> None:
     given = HARNESSES[ring].plan(5, seconds=2.0)
     text = to_text(given)
     assert msgspec.json.decode(text, type=HARNESSES[ring].scenario) == given

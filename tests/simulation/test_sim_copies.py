@@ -33,7 +33,9 @@ async def test_a_copy_does_not_start_while_its_original_answers() -> None:
 
 @pytest.mark.claim("rule-one-process-speaks", "fault-D20")
 @pytest.mark.parametrize(("fault", "takes_address"), [("pause", False), ("isolate", False), ("isolate", True)])
-async def test_a_returning_node_or_its_copy_stops(fault: str, takes_address: bool) -> None:
+async def test_only_one_process_remains_when_a_node_returns_while_its_copy_runs(
+    fault: str, takes_address: bool
+) -> None:
     async with Simulation(seed=2) as sim:
         leader, node = await with_a_follower(sim)
         getattr(sim, fault)(node)

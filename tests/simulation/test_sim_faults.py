@@ -28,7 +28,7 @@ async def opened(disk: SimDisk) -> SimLogStorage:
 
 
 async def crashed_in_a_write(*, atomic: bool) -> set[tuple[int, int]]:
-    """Term of the vote and length of the log after many crashes during a write."""
+    """Crash a disk during a write with 60 seeds. Return each (term of the vote, log length) that was left."""
     found = set()
     for number in range(60):
         disk = SimDisk("n1", Simulation(seed=number).stream("disk"))
@@ -56,7 +56,7 @@ async def test_a_crash_keeps_any_prefix_of_a_write_or_all_or_nothing() -> None:
     assert await crashed_in_a_write(atomic=True) == {(0, 0), (2, 3)}
 
 
-async def test_a_hung_disk_finishes_nothing_and_its_leader_gives_way() -> None:
+async def test_a_leader_with_a_hung_disk_is_replaced() -> None:
     async with Simulation(seed=1, nodes=3) as sim:
         first = await sim.settle()
         sim.disk(first).hung = True
@@ -105,7 +105,7 @@ async def test_a_damaged_entry_is_detected_when_read_and_never_applied() -> None
 
 
 @pytest.mark.claim("fault-D7", "fault-D8", "fault-D9")
-async def test_a_node_with_a_changed_bit_refuses_to_start_or_lacks_nothing() -> None:
+async def test_a_node_with_a_flipped_bit_on_disk_refuses_to_start_or_has_all_its_data() -> None:
     async with Simulation(seed=11, nodes=3, machine_on=DurableKv) as sim:
         leader = await sim.settle()
         node = next(node for node in sim.ids if node != leader)
@@ -247,10 +247,10 @@ async def test_a_wait_timeout_describes_the_cluster() -> None:
             await sim.leader(timeout=1)
 
 
-async def test_frames_that_come_together_are_dealt_with_in_order() -> None:
+async def test_writes_succeed_when_frames_arrive_in_bursts() -> None:
     async with Simulation(seed=8, nodes=3) as sim:
         leader = await sim.settle()
-        other = next(node for node in sim.ids if node != leader)  # each write is one frame to the leader
+        other = next(node for node in sim.ids if node != leader)  # a follower, which forwards each write in one frame
         sim.hub.weather.bursts = 0.5
         await asyncio.gather(*(sim.client(f"c{n}").put(f"k{n}", "v", node=other) for n in range(40)))
         for n in range(40):

@@ -13,7 +13,7 @@ from raftkit_core.types.kv import KeyValue
 pytestmark = pytest.mark.virtual_time
 
 
-async def test_a_cluster_elects_serves_and_survives() -> None:
+async def test_a_cluster_keeps_its_data_when_leaders_are_isolated_and_crash() -> None:
     async with Simulation(seed=1, nodes=5) as sim:
         client = sim.client("c1")
         first = await sim.leader()
@@ -67,7 +67,7 @@ async def test_the_minority_side_of_a_partition_writes_nothing() -> None:
         sim.check()
 
 
-async def test_a_cut_goes_one_way() -> None:
+async def test_a_one_way_cut_from_the_leader_to_a_follower_causes_no_election() -> None:
     async with Simulation(seed=4, nodes=3) as sim:
         leader = await sim.leader()
         follower = next(node for node in sim.ids if node != leader)

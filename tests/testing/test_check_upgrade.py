@@ -25,12 +25,12 @@ def test_a_declared_upgrade_passes() -> None:
     check_upgrade(Release1, Release2, COMMANDS)
 
 
-def test_an_undeclared_change_is_named_with_its_declaration() -> None:
+def test_the_error_for_an_undeclared_change_shows_the_declaration_to_add() -> None:
     with pytest.raises(AssertionError, match=r"times is new; say so in the newer code: new_in = \{2"):
         check_upgrade(Release1, Undeclared, COMMANDS)
 
 
-def test_new_behaviour_below_its_level_is_named_by_the_command() -> None:
+def test_the_error_for_changed_behaviour_at_the_old_level_names_the_command() -> None:
     with pytest.raises(AssertionError, match=r"Sell\(item='a', count=1\) gives 1, and 2 with the newer code"):
         check_upgrade(Release1, Hasty, COMMANDS)
 

@@ -35,7 +35,7 @@ def test_a_stall_advances_the_loop_and_node_clocks_only_a_little() -> None:
     on_patient_loop(program)
 
 
-def test_waiting_counts_in_full_and_time_never_goes_back() -> None:
+def test_loop_time_advances_while_sleeping_and_never_goes_back() -> None:
     async def program() -> None:
         loop = asyncio.get_running_loop()
         began, real = loop.time(), time.monotonic()
@@ -50,7 +50,7 @@ def test_waiting_counts_in_full_and_time_never_goes_back() -> None:
 
 
 def test_data_that_arrives_during_a_stall_is_handled_before_its_timeout() -> None:
-    """It takes two loop iterations: one reads the bytes, the next wakes the task that waits for them."""
+    """Handling the data takes two loop iterations: one reads the bytes, and the next wakes the waiting task."""
 
     async def program() -> None:
         loop = asyncio.get_running_loop()
@@ -71,7 +71,7 @@ def test_data_that_arrives_during_a_stall_is_handled_before_its_timeout() -> Non
 def test_clocks_show_real_time_outside_a_patient_loop() -> None:
     assert PatientLoop.current is None
     first = SystemClock().monotonic()
-    time.sleep(2 * TURN_SECONDS_MAX)  # more than the patient loop would count
+    time.sleep(2 * TURN_SECONDS_MAX)  # longer than the patient loop counts for one iteration
     assert SystemClock().monotonic() - first >= 2 * TURN_SECONDS_MAX
 
 

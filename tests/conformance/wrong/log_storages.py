@@ -1,6 +1,7 @@
 """Log storages that are wrong on purpose, each in one way, and the case of the kit that must notice.
 
-Each is :class:`MemoryLogStorage` with one fault. A fault that was in a real project says so.
+Each is :class:`MemoryLogStorage` with one fault. If a real project had the same fault, the docstring names that
+project.
 """
 
 from __future__ import annotations
@@ -117,7 +118,7 @@ class CommittedFlagLost(Right):
 
 
 class PurgeForgets(Right):
-    """Removes entries, but does not remember up to where."""
+    """Removes purged entries, but does not record the last purged log id."""
 
     def _purge(self, upto: LogId) -> None:
         super()._purge(upto)
@@ -191,7 +192,7 @@ class OneFlushBehind(Right):
 
 
 class CommittedAhead(Right):
-    """Stores any committed, and keeps it when the log is truncated below it."""
+    """Stores any commit index unchecked, and keeps it when the log is truncated below it."""
 
     def write(self, batch: LogBatch) -> None:
         super().write(msgspec.structs.replace(batch, committed=None))
@@ -257,7 +258,7 @@ class NothingFitsTheLimit(Right):
 
 
 class HoleOnRead(Right):
-    """Skips what is too large and goes on behind it."""
+    """Skips entries that exceed the size limit and returns later ones, which leaves a hole in the result."""
 
     async def read(self, start: int, stop: int, max_bytes: int) -> list[Entry]:
         found = await super().read(start, stop, 1 << 40)
@@ -450,7 +451,7 @@ WRONG: dict[type[Right], str] = {
     PayloadsAsText: "test_l2_entries_are_read_back_whole_in_every_field",
     SilentInfo: "test_info_says_which_adapter_where_and_what_durable_means",
 }
-"""Each wrong storage and the case that names its fault."""
+"""Each faulty storage, with the case of the kit that must detect its fault."""
 
 
 class WrongLogStorage(LogStorageConformance):

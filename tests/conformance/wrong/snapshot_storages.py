@@ -17,7 +17,7 @@ from raftkit_core.types.snapshot import SnapshotMeta, SnapshotSource
 
 
 class SnapshotDisk(MemoryDisk):
-    """``synced`` is what a power loss leaves."""
+    """A disk on which only the state in ``synced`` survives a power loss."""
 
     synced: tuple[SnapshotMeta, bytes] | None = None
     frozen: tuple[SnapshotMeta, bytes] | None = None
@@ -60,7 +60,7 @@ class NotSynced(RightSnapshots):
 
 
 class NotMonotonic(RightSnapshots):
-    """The last one published is current, however old it is."""
+    """Makes the last published snapshot the current one, even if it is older than the previous one."""
 
     class sink_type(RightSink):  # noqa: N801
         async def publish(self, meta: SnapshotMeta) -> SnapshotMeta:
@@ -80,7 +80,7 @@ class NotChecked(RightSnapshots):
 
 
 class DigestNotCompared(RightSnapshots):
-    """Checks the structure, not what the sender announced."""
+    """Checks the structure of a snapshot, but not the digest that the sender announced."""
 
     class sink_type(RightSink):  # noqa: N801
         async def publish(self, meta: SnapshotMeta) -> SnapshotMeta:
@@ -98,7 +98,7 @@ class ReceiveForgotten(RightSnapshots):
 
 
 class AnyReceiveResumed(RightSnapshots):
-    """Goes on with whatever was kept, of whichever snapshot."""
+    """Resumes an interrupted download even if the kept bytes belong to another snapshot."""
 
     async def sink(self, snapshot_id: str, *, resume: bool = False) -> SnapshotSink:
         if resume and self.disk.kept is not None:
@@ -148,7 +148,7 @@ WRONG_SNAPSHOTS: dict[type[RightSnapshots], str] = {
     UnfinishedIsCurrent: "test_n1_an_unfinished_snapshot_is_never_current",
     OffsetIgnored: "test_n1_a_source_reads_from_any_offset_in_chunks_of_any_size",
 }
-"""Each wrong storage and the case that names its fault."""
+"""Each faulty storage, with the case of the kit that must detect its fault."""
 
 
 class WrongSnapshots(SnapshotStorageConformance):

@@ -1,7 +1,8 @@
 """Test helpers: the conformance kit for adapters, an event loop with virtual time, a file layer that loses unsynced
 data, and a service that records what a transport delivers.
 
-Names are resolved on first use (PEP 562): the pytest plugin of this package must cost nothing where it is not used.
+Names are resolved on first use (PEP 562): pytest imports this package in every run, to load its plugin, so the import
+must be cheap.
 """
 
 from __future__ import annotations

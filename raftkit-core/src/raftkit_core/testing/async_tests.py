@@ -22,7 +22,7 @@ def in_a_loop(
 ) -> Callable[..., None]:
     """Wrap ``test`` in a plain function that runs it on ``new_loop``, or in virtual time if ``virtual`` is set.
 
-    Raises: what the test raises, else LeftBehind.
+    Raises: any error of the test; LeftBehind if it passes but leaks a task or an unhandled error.
     """
 
     @wraps(test)

@@ -83,7 +83,7 @@ def stored(members: Membership, at: LogId | None = None) -> StoredMembership:
 
 
 def log_ids(*ids: LogId, purged: LogId | None = None) -> LogIdList:
-    """Build a log in which each leader's entries begin at one of ``ids``. The last id is the last entry.
+    """Build a log from the id of each leader's first entry. The last of ``ids`` is the end of the log.
 
     Without ids, the log is empty after ``purged``.
     """
@@ -130,8 +130,8 @@ def engine_with(
 ) -> Engine:
     """Build an engine that started at ``now`` with this state on disk. The commands from its start are discarded.
 
-    ``members`` is the membership of index 0, committed if anything is; ``applied`` defaults to ``committed``.
-    ``entropy`` 0.0 means that every election timeout is the minimum.
+    ``members`` is the membership at index 0. ``applied`` defaults to ``committed``. ``entropy`` 0.0 means that every
+    election timeout is the minimum.
     """
     config = Config(**dict(settings or {}))
     if memberships is None:

@@ -190,7 +190,7 @@ async def memory_cluster(
     initialize: bool = True,
     **options: Any,
 ) -> AsyncIterator[MemoryCluster]:
-    """A running cluster of ``voters`` (a number: n1, n2, …) with a leader, and ``learners`` added to it.
+    """Start a cluster of ``voters`` (a number means n1, n2, …), wait for a leader, and add ``learners``.
 
     ``initialize=False`` starts the nodes and leaves them uninitialized; ``options`` go to :class:`MemoryCluster`.
     """

@@ -43,7 +43,7 @@ class Inside:
 
     @property
     def alarms(self) -> list[Divergence]:
-        """The divergence alarms (about nodes whose states differ) that this node knows."""
+        """The alarms that this node has recorded about nodes whose state differs from that of the others."""
         return self._raft._member.alarms
 
     @property
@@ -53,7 +53,7 @@ class Inside:
 
     @property
     def queued(self) -> list[int]:
-        """The size of each message in the inbox: writes that arrive together share one."""
+        """The number of requests in each message of the inbox. Writes that arrive together share one message."""
         return [message.count() if isinstance(message, ClientWrite) else 1 for message in self._core.inbox]
 
     @property
@@ -72,7 +72,9 @@ class Inside:
         return len(self._core.waiting) + len(self._core.waiting._requests)
 
     def overdue_sessions(self, now: float) -> list[int]:
-        """The sessions whose time to live is over, if this node leads."""
+        """Return the ids of the sessions whose time to live is over. The list is empty unless this node is
+        the leader.
+        """
         keeper = self._core.sessions
         is_counting = keeper._is_granted and keeper._leadership == self.engine.session
         return [known for known, at in keeper._deadlines.items() if at <= now] if is_counting else []

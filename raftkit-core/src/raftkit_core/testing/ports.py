@@ -35,7 +35,7 @@ def free_ports(count: int) -> list[int]:
 
 def _is_free(port: int) -> bool:
     with socket.socket() as probe:
-        if os.name == "posix":  # as servers do, so that a port in TIME_WAIT counts as free
+        if os.name == "posix":  # servers set this option too; with it, a port in TIME_WAIT counts as free
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((LOCAL, port))
@@ -45,5 +45,5 @@ def _is_free(port: int) -> bool:
 
 
 def free_urls(count: int) -> list[str]:
-    """As :func:`free_ports`, as ``http:`` URLs."""
+    """Like :func:`free_ports`, but return an ``http:`` URL for each port."""
     return [f"http://{LOCAL}:{port}" for port in free_ports(count)]

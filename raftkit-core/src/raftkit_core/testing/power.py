@@ -19,7 +19,7 @@ from typing import Any
 
 
 class UnsyncedFiles:
-    """Watch ``folder``; what is in it when the watch begins counts as durable. One watch at a time."""
+    """Records what is synced in ``folder``. Its initial contents count as durable. Only one watch may be active."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -77,8 +77,8 @@ class UnsyncedFiles:
         return watched
 
     def _remember(self, descriptor: int) -> None:
-        """Record the current content of this file or folder as durable. It stays open, so that its inode is not
-        reused.
+        """Record the current content of this file or folder as durable. Keep it open, so that its inode is
+        not reused.
         """
         self._kept_open.append(descriptor)
         found = os.fstat(descriptor)

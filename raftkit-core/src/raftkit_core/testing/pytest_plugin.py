@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-# explicit, so that it also works in an editable install
+# Registered explicitly, so that asserts are also rewritten in an editable install.
 pytest.register_assert_rewrite("raftkit_core.testing.conformance")
 
 
@@ -38,8 +38,8 @@ def raftkit_cluster(request: pytest.FixtureRequest) -> Any:
     unless the marker ``raftkit_cluster(nodes=5, seed=7, machine=…)`` says otherwise. It starts when it is first
     awaited; when the test is over its rules are checked (``sim.check()``) and everything is taken down.
 
-    A parameter of the fixture (``indirect=True``) is the seed. Heartbeats are every 250 ms, which is quick to simulate;
-    pass ``config=`` for others.
+    If the fixture is parametrized (``indirect=True``), the parameter is the seed. Heartbeats are every 250 ms, which is
+    quick to simulate; pass ``config=`` for other settings.
     """
     from raftkit_core.config import Config
     from raftkit_core.testing.simulation.simulation import Simulation

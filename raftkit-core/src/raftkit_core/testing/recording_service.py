@@ -71,7 +71,7 @@ class RecordingService:
         """Do nothing: this service does not batch calls."""
 
     def uncork(self) -> None:
-        """See :meth:`cork`."""
+        """Do nothing: this service does not batch calls."""
 
     def admits(self, node_id: NodeId) -> bool:
         return node_id not in self.shut_out

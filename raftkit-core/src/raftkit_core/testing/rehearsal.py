@@ -54,7 +54,9 @@ class Rehearsal:
         self._other = self._copy()
 
     def write(self, command: MethodCall, *, timeout: float = 0.0) -> Any:
-        """Raises: CommandRejected, AssertionError."""
+        """Run ``command`` on both copies of the state and return its result. Raises: CommandRejected,
+        AssertionError.
+        """
         name = f"{self._name}.{type(command).__name__}()"
         body = self.machine.codec.encode_command(command)
         self.commands.append(command)
@@ -73,7 +75,7 @@ class Rehearsal:
         return result
 
     def read(self, query: MethodCall, policy: ReadPolicy = ReadPolicy.READ_INDEX, *, timeout: float = 0.0) -> Any:
-        """Raises: CommandRejected, AssertionError."""
+        """Run ``query`` and return its result. Raises: CommandRejected, AssertionError."""
         try:
             return self.machine.query(query)
         except _QueryChanged:
@@ -97,7 +99,7 @@ class Rehearsal:
 
 
 def _keys(machine: ReplicatedMachine) -> list[list[Any]]:
-    """The keys of the dicts in their order, which a digest ignores."""
+    """Return the keys of each dict field of the state, in iteration order. The state's digest ignores this order."""
     return [list(each) for each in msgspec.structs.astuple(machine.get_state()) if isinstance(each, dict)]
 
 
@@ -114,7 +116,7 @@ _MODULES = dict.fromkeys(("posix", "nt", "_io", "io", "_socket", "socket", "_sql
 _BUILTINS = {"open": _IO, "input": _IO, "id": "depends on an address in memory", "hash": "depends on a hash"}
 _TIMELESS = frozenset(("strftime", "strptime", "gmtime"))
 _ON_TEXT = frozenset(("fspath", "_path_normpath", "_path_splitroot", "_path_splitroot_ex"))
-"""Functions of the operating system's module that ``os.path`` uses to work on text."""
+"""Built-in functions that ``os.path`` calls only to process strings. They do no I/O, so commands may call them."""
 
 
 def _verdict(function: Any, caller: FrameType) -> str | None:
@@ -135,7 +137,7 @@ def _verdict(function: Any, caller: FrameType) -> str | None:
 
 
 def _is_bookkeeping(caller: FrameType) -> bool:
-    """Whether ``id`` and ``hash`` only serve to find objects here, as in ``copy.deepcopy`` or for the key of a dict."""
+    """Whether ``caller`` uses ``id`` or ``hash`` harmlessly: in ``__hash__``, ``__repr__`` or the standard library."""
     return caller.f_code.co_name in ("__hash__", "__repr__") or _package_of(caller) in sys.stdlib_module_names
 
 
@@ -188,8 +190,10 @@ class _AnySet(type):
 
 
 class _Ordered(set[Any]):
-    """A set with a fixed iteration order, which sets computed from it inherit. The two copies of the state have
-    opposite orders. Python's own order would not do for one of them: by chance it can equal the other.
+    """A set with a fixed iteration order. Sets that are computed from it have the same order.
+
+    One copy of the state iterates its sets forwards and the other backwards, to expose code that depends on the order.
+    Neither copy uses plain sets, because their order could match that of the other copy by chance.
     """
 
     __slots__ = ()

@@ -52,7 +52,8 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 
     def freeze(self, owner: str) -> None:
         """Stop everything whose context has :data:`OWNER` ``owner``, as SIGSTOP stops a process: no callback and no
-        timer of it runs until :meth:`thaw`. What is in the middle of a step finishes that step."""
+        timer of it runs until :meth:`thaw`. A callback that is already running finishes first.
+        """
         if owner in self._frozen:
             return
         kept = self._frozen[owner] = []

@@ -1,4 +1,7 @@
-"""What all conformance kits share: a folder per case, the contract's clauses, and a check against replaced cases."""
+"""The base of all conformance kits.
+
+It gives each test case a folder, looks up the clauses of the contract, and detects cases that a subclass overrides.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +72,8 @@ class ConformanceKit:
     def new_place(self, url: str) -> tuple[str, AdapterContext]:
         """Return the URL and context of a new, empty store.
 
-        Each call uses another ``data_dir`` (the first one uses ``folder``) and another name for ``{case}`` in the URL.
+        The first call uses ``folder`` as the ``data_dir``, and each later call uses a new subfolder. If the URL
+        contains the placeholder ``{case}``, each call replaces it with a different name.
         """
         self._places += 1
         context = self.context()
@@ -89,7 +93,7 @@ class ConformanceKit:
         return UnsyncedFiles(self.folder)
 
     def test_no_case_of_the_kit_is_replaced_without_a_reason(self) -> None:
-        """An adapter that replaces a case proves nothing: mark it ``xfail(reason=…)`` instead."""
+        """An overridden case no longer checks the contract, so it must be marked ``xfail(reason=…)``."""
         for name, kit in _cases(type(self)):
             for cls in type(self).__mro__:
                 if cls is kit:

@@ -41,7 +41,10 @@ class LogBatchCases(LogStorageCase):
             assert await read_all(storage, 3, 9) == entries(1, 3, 6) + entries(2, 6, 9, b"new")
 
     async def test_l3_truncate_and_purge_in_one_batch_leave_only_what_is_between(self) -> None:
-        """As after installing a snapshot that is ahead of the log: all entries go, and the log continues after it."""
+        """This happens when a node installs a snapshot that is ahead of its log.
+
+        All entries are removed, and the log continues after the snapshot.
+        """
         opener = self.opener()
         async with opened(opener) as storage:
             await write(storage, LogBatch(entries=entries(1, 0, 10)))

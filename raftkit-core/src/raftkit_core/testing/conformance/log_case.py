@@ -56,7 +56,9 @@ def identity(node_id: str = NODE, group: str = "default") -> StoreIdentity:
 
 
 async def write(storage: RaftLogStorage, batch: LogBatch) -> None:
-    """Write and wait, whether the adapter finishes at once or later."""
+    """Write ``batch`` and wait until it is durable. The adapter's ``write`` may finish at once or return an
+    awaitable.
+    """
     pending = storage.write(batch)
     if pending is not None:
         await pending
@@ -78,7 +80,7 @@ async def read_all(storage: RaftLogStorage, start: int, stop: int, max_bytes: in
 
 @asynccontextmanager
 async def opened(opener: Opener, at: AdapterContext | None = None) -> AsyncIterator[RaftLogStorage]:
-    """Open a handle, and always close it. A new store gets an identity, as in the runtime."""
+    """Open a store handle, and close it when the block ends. A new store gets an identity, as in the runtime."""
     storage = opener()
     where = context() if at is None else at
     found = await storage.open(where)
@@ -91,16 +93,19 @@ async def opened(opener: Opener, at: AdapterContext | None = None) -> AsyncItera
 
 
 class LogStorageCase(ConformanceKit):
-    """Hooks for the author of a log storage. Set ``url`` or override :meth:`opener`; the others enable more cases."""
+    """Hooks for the author of a log storage.
+
+    Set ``url`` or override :meth:`opener`. Overriding the other hooks enables more cases.
+    """
 
     interface = RaftLogStorage
     url: str | None = None
-    """The adapter URL of an installed plugin, as in ``--storage``; a relative path is below the case's own folder."""
+    """The adapter URL of an installed plugin, as in ``--storage``. A relative path is resolved in ``folder``."""
 
     @contextmanager
     def in_folder(self, folder: Path) -> Iterator[None]:
         with super().in_folder(folder):
-            # open the handle with the data_dir that it was created with
+            # A store given by ``url`` is created with ``folder`` as its data_dir, so it must be opened with that too.
             token = _data_dir.set(None if self.url is None else folder)
             try:
                 yield

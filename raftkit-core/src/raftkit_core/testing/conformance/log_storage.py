@@ -67,7 +67,10 @@ __all__ = [
 
 
 class LogStorageConformance(LogBatchCases, LogDurabilityCases, LogShapeCases, LogStorageCase):
-    """Give ``url`` or ``opener()``; see :class:`~raftkit_core.testing.conformance.log_case.LogStorageCase`."""
+    """The kit for log storages. A subclass sets ``url`` or overrides ``opener()``.
+
+    :class:`~raftkit_core.testing.conformance.log_case.LogStorageCase` describes all hooks.
+    """
 
     # --- L1: exclusive open, and the identity of the store ----------------------------------------------------------
 
@@ -92,7 +95,7 @@ class LogStorageConformance(LogBatchCases, LogDurabilityCases, LogShapeCases, Lo
             assert time.monotonic() - started < AT_ONCE_S
             assert NODE in refused.value.message
             await second.close()
-            await write(storage, LogBatch(vote=vote(1), entries=entries(1, 0, 3)))  # the holder is not disturbed
+            await write(storage, LogBatch(vote=vote(1), entries=entries(1, 0, 3)))  # the first handle still works
             assert len(await read_all(storage, 0, 3)) == 3
 
     async def test_l1_a_closed_store_can_be_opened_again(self) -> None:
@@ -275,7 +278,10 @@ class LogStorageConformance(LogBatchCases, LogDurabilityCases, LogShapeCases, Lo
 
     @pytest.mark.parametrize("start", [0, 3, 10, 4000])
     async def test_l8_a_read_that_starts_at_a_purged_or_absent_entry_is_an_error(self, start: int) -> None:
-        """An empty result would be taken as "nothing to send" (cases 20 and 23 of openraft's storage suite)."""
+        """The leader would take an empty result as "nothing to send", so the read must raise an error.
+
+        Corresponds to cases 20 and 23 of openraft's storage suite.
+        """
         async with opened(self.opener()) as storage:
             await write(storage, LogBatch(entries=entries(1, 0, 10)))
             await write(storage, LogBatch(purge_upto=log_id(1, 3)))

@@ -73,7 +73,7 @@ def meta_at(index: int, membership: StoredMembership | None = None) -> SnapshotM
 
 
 async def apply(machine: RaftStateMachine, batch: MadeBatch) -> Sequence[Any]:
-    """Apply and wait, whether the machine finishes at once or later."""
+    """Apply ``batch`` and return its results. The machine's ``apply`` may return them at once or as an awaitable."""
     results = machine.apply(batch)
     done: Sequence[Any] = await results if isinstance(results, Awaitable) else results
     if isinstance(done, NoneRefused):
@@ -111,11 +111,14 @@ async def stream(chunks: Iterable[bytes], error: Exception | None = None) -> Asy
 
 
 class StateMachineCase(ConformanceKit):
-    """Hooks for the author of a state machine: ``url`` or :meth:`opener`, and :meth:`commands` unless it is kv/1."""
+    """Hooks for the author of a state machine.
+
+    Set ``url`` or override :meth:`opener`. Unless the machine is ``kv/1``, also override :meth:`commands`.
+    """
 
     interface = RaftStateMachine
     url: str | None = None
-    """Name or URL of an installed plugin's machine, as in ``--state-machine``; a relative path is below ``folder``."""
+    """Name or URL of a plugin's machine, as in ``--state-machine``. A relative path is resolved in ``folder``."""
 
     def opener(self) -> Opener:
         """Return a function that creates handles on one new, empty state machine."""
@@ -159,7 +162,7 @@ class StateMachineCase(ConformanceKit):
 
     @asynccontextmanager
     async def opened(self, opener: Opener, at: AdapterContext | None = None) -> AsyncIterator[RaftStateMachine]:
-        """Open a handle, and always close it."""
+        """Open a handle on the state machine, and close it when the block ends."""
         machine = opener()
         await machine.open(self.context_of(opener) if at is None else at)
         try:

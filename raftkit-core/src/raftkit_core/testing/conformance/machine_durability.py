@@ -189,7 +189,7 @@ class MachineDurabilityCases(StateMachineCase):
             await second.open(self.context_of(opener))
         await second.close()
         assert refused.value.hint
-        await apply(machine, batch_of(1, self.commands(3)))  # the holder is not disturbed
+        await apply(machine, batch_of(1, self.commands(3)))  # the first handle still works
         await machine.close()
         async with self.opened(opener) as again:
             assert index_of((await again.applied_state()).applied) == 3

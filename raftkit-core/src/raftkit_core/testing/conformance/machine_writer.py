@@ -1,8 +1,8 @@
 """``python -m raftkit_core.testing.conformance.machine_writer URL FOLDER``: apply until killed, printing the progress.
 
 The batch at index N puts key ``count`` to N, sets record ``count`` to N, deletes record ``r(N-1)`` and sets ``r(N)``;
-every third one carries a membership of index N. ``N`` is printed once ``apply`` returned. A line that was cut short by
-the kill promises nothing.
+every third one carries a membership of index N. ``N`` is printed once ``apply`` returned. If the kill cuts the last
+line short, the reader must ignore that line.
 """
 
 from __future__ import annotations

@@ -118,7 +118,7 @@ class Pair:
 
 
 class NetworkConformance(ConformanceKit):
-    """Give ``url`` or :meth:`factory`."""
+    """The kit for transports. A subclass sets ``url`` or overrides :meth:`factory`."""
 
     interface = RaftNetwork
     url: str | None = None

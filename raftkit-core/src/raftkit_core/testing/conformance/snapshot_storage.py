@@ -276,7 +276,9 @@ class SnapshotStorageConformance(ConformanceKit):
             assert await published(storage, snapshot_meta(None, "cc-00")) == second
 
     async def test_n2_the_same_position_may_be_published_again(self) -> None:
-        """After a restart a node may build the same snapshot again. ``publish`` returns the one that is current."""
+        """After a restart a node may build the same snapshot again. ``publish`` returns the metadata of the current
+        snapshot.
+        """
         async with self.opened(self.opener()) as storage:
             await published(storage, snapshot_meta(5, "aa-05"))
             answer = await published(storage, snapshot_meta(5, "bb-05"))

@@ -12,7 +12,7 @@
         def refusal(self):
             return [Add(amount=1)], Add(amount=-5)
 
-M5, which is about durable machines, is in ``machine_durability``.
+The cases for clause M5 (durable machines) are in ``machine_durability``.
 """
 
 from __future__ import annotations
@@ -47,7 +47,10 @@ VOLUME = 10_000
 
 
 class StateMachineConformance(MachineDurabilityCases):
-    """Give ``url`` or :meth:`opener`, and :meth:`commands` and :meth:`refusal` unless the machine is ``kv/1``."""
+    """The kit for state machines. A subclass sets ``url`` or overrides :meth:`opener`.
+
+    Unless the machine is ``kv/1``, the subclass also overrides :meth:`commands` and :meth:`refusal`.
+    """
 
     # --- M1: deterministic ------------------------------------------------------------------------------------------
 
@@ -212,7 +215,7 @@ class StateMachineConformance(MachineDurabilityCases):
     async def test_m3_snapshots_that_nobody_reads_to_the_end_cost_nothing_later(self) -> None:
         async with self.opened(self.opener()) as machine, self.opened(self.opener()) as other:
             for number, batch in enumerate(batches_of(self.commands(400), 10)):
-                view = machine.snapshot()  # it is left unread, left half read, or closed half read
+                view = machine.snapshot()  # the snapshot is left unread, left half read, or closed half read
                 if number % 3:
                     await anext(view, None)
                 close = getattr(view, "aclose", None)

@@ -1,7 +1,7 @@
 """Compares a history with the final log.
 
-No acknowledged write is missing, no definitely failed write is present, no write is there twice, and a write under a
-session takes effect once.
+Every acknowledged write must be in the log, and no definitely failed write may be. A write may occur only once, except
+for retries under a session, which must take effect only once.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ def _shown(entry: DurableWrite) -> str:
 
 
 def check_sessions(operations: Sequence[Operation], durable: Sequence[DurableWrite] | None = None) -> list[Finding]:
-    """Check that each (session, serial) is one command with one result, however often it was sent."""
+    """Check that all requests with the same session and serial number have the same command and the same result."""
     findings = []
     first: dict[tuple[int, int], Operation] = {}
     for operation in operations:

@@ -36,7 +36,7 @@ class Report(msgspec.Struct, kw_only=True):
     outcomes: dict[str, int] = {}
     keys: int = 0
     decided_by: dict[str, int] = {}
-    """How many keys each check decided."""
+    """The number of keys whose verdict each checker gave, by the name of the checker."""
     steps: int = 0
     """Total number of search steps."""
 

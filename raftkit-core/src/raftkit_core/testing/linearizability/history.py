@@ -40,10 +40,12 @@ class Header(msgspec.Struct, frozen=True, kw_only=True, tag_field="line", tag="h
 
 
 class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, tag_field="line", tag="op"):
-    """One call of one client. Times are seconds of one clock; ``returned`` means nothing where ``outcome`` is unknown.
+    """One call of one client. All times are seconds on one clock. ``returned`` has no meaning if ``outcome`` is
+    unknown.
 
-    The witness is the order that the cluster reported, if it did: ``revision`` is the log index of a change, or for a
-    read of the change it saw (0: the key was absent); ``previous_revision`` is the key's revision before a change.
+    Two optional fields record the order that the cluster reported. For a change, ``revision`` is its log index. For a
+    read, it is the log index of the change that the read saw, or 0 if the key was absent. ``previous_revision`` is the
+    key's revision before a change.
     """
 
     client: str
@@ -91,7 +93,7 @@ _Line = Header | Operation | DurableWrite
 
 
 class Call:
-    """An operation under way. End it exactly once; one that is never ended has an unknown outcome."""
+    """An operation in progress. Record its outcome exactly once. If none is recorded, the outcome is unknown."""
 
     __slots__ = ("_history", "operation")
 

@@ -15,7 +15,7 @@ from raftkit_core.testing.linearizability.witness import check_witness
 from raftkit_core.testing.linearizability.zones import can_decide, check_zones
 
 SECOND_OPINION = 5_000
-"""Budget in steps for cross-checking, by search, a key that the log order has already shown to be linearizable."""
+"""Step limit of the search that double-checks a key which the order of the log has already proved linearizable."""
 
 
 def judge(
@@ -91,7 +91,8 @@ def _judge_key(
     report.steps += steps
     if not is_explained:
         decided["search"] += 1
-    # The zone check uses only values, so the search may find more. If it finds less, one of them has a bug.
+    # The zone check uses only values, so the search may find violations that the zone check misses. If only the zone
+    # check finds a violation, one of the two checkers has a bug.
     if zoned and not searched:
         return [*zoned, finding("judge", key, "the zone check and the search disagree: one of them has a bug")]
     if searched and is_explained:

@@ -100,8 +100,8 @@ def _has_log_index(operation: Operation) -> bool:
 def _agrees_with_time(versions: list[_Version], of_absence: list[Operation]) -> bool:
     """Whether the order of ``versions`` fits real time, with each change at its earliest possible moment.
 
-    ``of_absence`` are the reads that found the key absent. Each is assigned to the first absent version where it delays
-    no later operation too much.
+    ``of_absence`` are the reads that found the key absent. Each of them is assigned to the first version in which the
+    key is absent, provided that the read was called before any operation on a later version returned.
     """
     limits = [INFINITY] * (len(versions) + 1)
     """For each version, the earliest return time of an operation on it or on a later version."""

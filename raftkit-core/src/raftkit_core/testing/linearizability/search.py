@@ -37,7 +37,11 @@ class _Budget:
 
 
 class Move:
-    """An operation in the search. ``admits``: the versions it can run on (None: all); ``target``: the version after."""
+    """An operation as the search sees it.
+
+    ``admits`` holds the versions of the key on which it can run (None means all). ``target`` is the version it
+    produces.
+    """
 
     __slots__ = ("admits", "called", "operation", "returned", "target")
 
@@ -61,7 +65,7 @@ def search(operations: Sequence[Operation], *, budget: int = DEFAULT_BUDGET) -> 
     seen: set[tuple[int, int, int]] = set()
     furthest = 0
     entered = {ABSENT}
-    """What the key could hold before the furthest segment that was reached."""
+    """The versions that the key could have at the start of the furthest segment that the search reached."""
     frames = [_end_states(segments[0], unknown, ABSENT, 0, left)]
     while frames:
         way = next(frames[-1], None)
@@ -90,7 +94,10 @@ def search(operations: Sequence[Operation], *, budget: int = DEFAULT_BUDGET) -> 
 
 
 class _Versions:
-    """Every version the key can have: absent, or a value with the revision that made it (UNSET: not known)."""
+    """All versions that the key can have.
+
+    A version is either "absent" or a value with the revision that wrote it. The revision is UNSET if it is not known.
+    """
 
     def __init__(self) -> None:
         self.values: list[str | None] = [None]
@@ -125,7 +132,11 @@ class _Versions:
 
 
 def compile_moves(operations: Sequence[Operation]) -> tuple[list[Move], list[Move]]:
-    """Return the moves that must be placed, and the moves of unknown outcome that another move could depend on."""
+    """Convert operations into two lists of moves.
+
+    The first list holds the moves that certainly happened. The second holds the writes of unknown outcome that another
+    move could depend on.
+    """
     return _compile(operations)[:2]
 
 
@@ -187,7 +198,10 @@ def _both(one: frozenset[int] | None, other: frozenset[int]) -> frozenset[int]:
 
 
 def _needed(definite: list[Move], unknown: list[Move]) -> list[Move]:
-    """Keep only the unknown writes that another move could depend on. Repeats, as dropping one can free another."""
+    """Keep only the writes of unknown outcome that another move could depend on.
+
+    The filter runs until nothing changes, because dropping one write can make another write unnecessary.
+    """
     while True:
         kept = [
             move
@@ -207,7 +221,10 @@ def _needed(definite: list[Move], unknown: list[Move]) -> list[Move]:
 
 
 def _segments(moves: list[Move]) -> list[list[Move]]:
-    """Split the moves wherever none is in progress. Unknown writes never end, so they are not part of any segment."""
+    """Split the moves into segments at each moment when no move is in progress.
+
+    Writes of unknown outcome never end, so they are not part of any segment.
+    """
     segments: list[list[Move]] = []
     last_return = float("-inf")
     for move in sorted(moves, key=lambda move: move.called):
@@ -310,7 +327,10 @@ def _first_return(followers: list[int], is_return: list[bool], entry: int, moves
 def _unknown_chains(
     unknown: list[Move], fits: frozenset[int], version: int, used: int, limit: float
 ) -> list[tuple[int, int]]:
-    """Find chains of unused unknown writes, called by time ``limit``, that turn ``version`` into one in ``fits``."""
+    """Find sequences of unused writes of unknown outcome that turn ``version`` into one of the versions in ``fits``.
+
+    Only writes that were called by the time ``limit`` are considered.
+    """
     ways = []
     for number, move in enumerate(unknown):
         bit = 1 << number

@@ -20,10 +20,11 @@ Signature = tuple[str, str, str | UnsetType]
 
 
 def settle(operations: Iterable[Operation], durable: Sequence[DurableWrite] | None = None) -> list[Operation]:
-    """Return the operations that a search must place. Only writes can still have an unknown outcome among them.
+    """Return the operations that a search must put in order. Among them, only writes can have an unknown outcome.
 
-    With the final log, an unknown put that is not in it is dropped, and one that is in it has happened, by the time
-    anybody saw a later position: it becomes ``ok`` with the revision the log gives it.
+    If the final log is given, a write of unknown outcome that is not in the log is dropped. A put that matches exactly
+    one log entry becomes ``ok``, with the index of that entry as its revision. It counts as finished by the time any
+    client saw a later revision.
     """
     kept = [
         operation
@@ -78,12 +79,15 @@ def each_once(durable: Iterable[DurableWrite]) -> Iterator[DurableWrite]:
 
 
 def _rank(operation: Operation) -> tuple[int, float]:
-    """Sort key that prefers attempts with a response. One attempt's definite failure says nothing about the others."""
+    """Sort key for the attempts of one write: attempts with a response come first.
+
+    Definite failures come last, because another attempt of the same write may still have taken effect.
+    """
     return (["ok", "refused", "unknown", "failed"].index(operation.outcome), operation.returned)
 
 
 def signature(operation: Operation | DurableWrite) -> Signature:
-    """Return (kind, key, value), which matches a log entry to its operation, as the log does not name the client."""
+    """Return (kind, key, value). Log entries are matched to operations by this, because they do not name the client."""
     return (operation.kind, operation.key, operation.value)
 
 
@@ -102,12 +106,15 @@ def _at(operation: Operation, index: int, bounds: _Bounds) -> Operation:
     if operation.kind == "put" and operation.if_revision is UNSET and returned is not None:
         returned = max(returned, operation.called)
         return msgspec.structs.replace(operation, outcome="ok", revision=index, returned=returned)
-    # its condition may have failed, so the outcome stays unknown
+    # The write's condition may have failed, so the outcome stays unknown.
     return msgspec.structs.replace(operation, revision=index)
 
 
 class _Bounds:
-    """Upper bounds on when a log index was applied: the time of the first response that shows it or a later one."""
+    """Gives the latest time by which a log index must have been applied.
+
+    That is the time of the first response that shows this index or a later one.
+    """
 
     def __init__(self, operations: Iterable[Operation]) -> None:
         seen = sorted(

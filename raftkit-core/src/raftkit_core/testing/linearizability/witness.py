@@ -188,7 +188,10 @@ class _KeyCheck:
 
 
 def _is_vague(operation: Operation) -> bool:
-    """Whether the operation may have taken effect at an unknown revision, that is, any that no other one claims."""
+    """Whether the operation may have taken effect without reporting its revision.
+
+    It can then explain any revision that no other operation reported.
+    """
     return operation.outcome == "unknown" or (operation.outcome == "ok" and operation.revision is UNSET)
 
 

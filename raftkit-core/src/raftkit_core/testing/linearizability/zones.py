@@ -1,8 +1,8 @@
 """The zone check: decides in O(n log n) whether reads and writes of unique values are linearizable.
 
 Gibbons and Korach: a write and the reads of its value form a *cluster*. ``first_end`` is when the first of them had
-ended, ``last_start`` when the last of them began. Cluster A must come before B if something of A had ended before
-something of B began: ``A.first_end < B.last_start``. A history is linearizable if and only if no read precedes its own
+ended, ``last_start`` when the last of them began. Cluster A must come before B if an operation of A had ended before an
+operation of B began: ``A.first_end < B.last_start``. A history is linearizable if and only if no read precedes its own
 write and no two clusters must each come before the other. A cluster with ``first_end < last_start`` is a *forward zone*
 (the register held the value all that time), else it is a *backward* one; two forward zones may not overlap, and no
 backward zone may lie inside a forward one.

@@ -2,7 +2,8 @@
 
 There are two simulation harnesses (:mod:`.harnesses`); options and reports call them rings. The engine harness runs
 engines without an event loop: :mod:`.engine_harness`. The runtime harness runs whole nodes in virtual time:
-:mod:`.simulation`. In both a seed gives a scenario (``*_scenario``), a run plays it (``*_run``) and returns a
-:mod:`.report`. The rules that every run must keep are in :mod:`.rules`; :mod:`.invariants` checks them in the engine
-harness, :mod:`.oracle` in the runtime harness. :mod:`.mutants` are planted bugs that must be found.
+:mod:`.simulation`. In both harnesses, a ``*_scenario`` module makes a scenario from a seed, and a ``*_run`` module
+plays it and returns a :mod:`.report`. The rules that every run must keep are in :mod:`.rules`; :mod:`.invariants`
+checks them in the engine harness, :mod:`.oracle` in the runtime harness. :mod:`.mutants` are planted bugs that must be
+found.
 """

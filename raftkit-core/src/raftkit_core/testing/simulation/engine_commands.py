@@ -56,7 +56,7 @@ class HarnessCommands:
         self._machines = HarnessMachines(harness)
 
     def check_committed(self, each: HarnessNode, engine: Engine) -> None:
-        """Check a newly committed position. Entries that are not durable here are not applied yet."""
+        """If the engine's commit index has advanced, check the new value against the invariants and record it."""
         committed = engine.state.committed
         if committed is not None and committed.index > index_of(each.committed):
             self.harness.invariants.committing(each, each.committed, committed)

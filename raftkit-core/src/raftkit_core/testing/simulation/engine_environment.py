@@ -22,7 +22,7 @@ MAX_STEPS = 100_000
 
 
 class HarnessEnvironment(ABC):
-    """An event queue and the state it acts on. Each purpose has its own random stream."""
+    """The event queue of a simulation, and the state that the events act on."""
 
     def __init__(self, scenario: EngineScenario) -> None:
         self.scenario = scenario
@@ -61,7 +61,9 @@ class HarnessEnvironment(ABC):
 
     @abstractmethod
     def spring(self, kind: EngineActionKind, each: HarnessNode) -> None:
-        """Trigger the ambush (a fault timed to an event) that waits for ``kind``, which just happened to ``each``."""
+        """Report that the event ``kind`` happened to the node ``each``. This triggers an ambush (a fault that waits for
+        an event) of that kind.
+        """
 
     def stream(self, name: str) -> random.Random:
         """The random stream for one purpose. Draws from it do not affect other streams."""

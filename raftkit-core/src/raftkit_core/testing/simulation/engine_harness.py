@@ -67,7 +67,7 @@ class EngineHarness(HarnessEnvironment):
         return self._trace.hexdigest()
 
     def _initialize(self, each: HarnessNode) -> None:
-        """Initialize the cluster, again if a crash removed the first attempt."""
+        """Initialize the cluster. Do so again if a crash has lost the first attempt."""
         if each.engine is not None and each.engine.state.is_pristine and each.id == "n1":
             each.engine.handle_initialize(self._members, self.clock(each))
             self.carry_out(each)
@@ -257,7 +257,11 @@ def perform(harness: EngineHarness, action: EngineAction) -> None:
 
 
 def _part(harness: EngineHarness, draw: random.Random, node_id: str, count: int, until: float) -> None:
-    """Partition ``node_id`` with ``count`` nodes in its group, or two random groups if it is empty."""
+    """Cut a group of nodes off from the rest until the time ``until``.
+
+    The group holds the nodes named in ``node_id`` (joined by "+") and is filled up with random nodes to ``count``. If
+    ``node_id`` is empty, the whole group is random.
+    """
     ids = sorted(harness.nodes)
     if len(ids) < 2:
         return
@@ -312,7 +316,11 @@ def _ask_leader(harness: EngineHarness, each: HarnessNode, engine: Engine, actio
 
 
 def _change(harness: EngineHarness, engine: Engine, action: EngineAction, now: float) -> None:
-    """Add a missing node, else choose random voters. A joint membership is left first."""
+    """Propose a membership change.
+
+    If the membership is joint, finish that change. Otherwise add a node that is not a member yet, or, if all nodes are
+    members, choose random voters.
+    """
     draw = random.Random(action.pick)
     members = engine.effective
     change: AddNodes | ReplaceAllVoters
@@ -330,7 +338,7 @@ def _change(harness: EngineHarness, engine: Engine, action: EngineAction, now: f
 
 
 def join(harness: EngineHarness, leader: Engine) -> None:
-    """One step towards a membership in which every node votes."""
+    """Propose the next membership change on the way to a membership in which every node is a voter."""
     each = harness.nodes[leader.config.id]
     missing = [other for other in harness.nodes if other not in leader.effective.nodes]
     change = AddNodes({missing[0]: node(missing[0])}) if missing else ReplaceAllVoters(tuple(sorted(harness.nodes)))

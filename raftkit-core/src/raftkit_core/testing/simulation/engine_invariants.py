@@ -31,7 +31,7 @@ class WatchedNode(Watched, Protocol):
 
 
 class HarnessInvariants(Invariants):
-    """``seen`` counts what has happened, for coverage."""
+    """Checks the rules of the engine harness. ``seen`` counts events for the coverage report."""
 
     def __init__(self, nodes: Mapping[NodeId, WatchedNode], *, single_term_leader: bool = False) -> None:
         super().__init__(nodes, single_term_leader=single_term_leader)
@@ -54,7 +54,9 @@ class HarnessInvariants(Invariants):
         """Committed memberships by index."""
         self._positions: dict[NodeId, tuple[int, Vote, int, int]] = {}
         self._needed_since: dict[NodeId, tuple[LeaderId, LogId | None, float]] = {}
-        """Since when a leader needs its current quorum."""
+        """For each leading node: its leader id, the log id of its membership, and the time since which both are
+        unchanged.
+        """
 
     def broken(self, name: str, node: Watched, detail: str) -> None:
         raise InvariantBroken(f"{name} at {node.id}: {detail}")
@@ -101,14 +103,16 @@ class HarnessInvariants(Invariants):
         self.durable_votes[node.id] = vote
 
     def refusing(self, node: Watched, request: VoteRequest, asked: Asked) -> None:
-        """A node refuses a vote. S3: it must not adopt the candidate's vote."""
+        """Check a node that refuses a vote. S3: it must not adopt the candidate's vote."""
         assert node.engine is not None
         if node.engine.vote == request.vote != asked.vote:
             self.broken("S3", node, f"refuses {request.vote} and takes it over from {asked.vote}")
 
     def granting(self, node: Watched, request: VoteRequest, asked: Asked) -> None:
         """A node grants a vote. S3: the candidate's log is not shorter than the voter's was on arrival. S15: that log
-        is durable. S22: no acknowledged lease is valid, unless its leader started a transfer to the candidate."""
+        is durable. S22: the voter is not bound by a leader's lease, unless that leader is transferring leadership to
+        the candidate.
+        """
         assert node.engine is not None
         held, local_now = asked.held, asked.arrived_at
         self.granted(node, request.vote)
@@ -124,13 +128,14 @@ class HarnessInvariants(Invariants):
             self.broken("S22", node, f"grants {request.vote} {self.holds[node.id] - local_now:.3f} s within a lease")
 
     def willing(self, node: Watched, request: VoteRequest, held: LogId | None) -> None:
-        """A node grants a pre-vote. S3: the candidate's log is not shorter."""
+        """Check a node that grants a pre-vote. S3: the candidate's log is not shorter than the node's own log."""
         if log_id_lt(request.last_log_id, held):
             self.broken("S3", node, f"would vote for {request.vote} with {request.last_log_id}; it holds {held}")
 
     def campaigning(self, node: Watched, request: VoteRequest, local_now: float) -> None:
-        """A node asks for votes. S19: it is a voter. S15: its own vote is durable. S22: it has acknowledged no valid
-        lease."""
+        """A node asks for votes. S19: it is a voter. S15: its own vote is durable. S22: it is not bound by a leader's
+        lease.
+        """
         engine = node.engine
         assert engine is not None
         vote = request.vote
@@ -176,8 +181,10 @@ class HarnessInvariants(Invariants):
         self.transferred.add(node.engine.vote.leader_id)
 
     def truncating(self, node: Watched, since: int) -> None:
-        """Check a truncation. S11: no committed entry is removed. S17: acknowledged ones only under a greater
-        leader.
+        """Check a truncation of the log.
+
+        S11: no committed entry is removed. S17: entries that the node acknowledged to a leader are removed only for a
+        greater leader.
         """
         super().truncating(node, since)
         disk = node.disk
@@ -188,8 +195,11 @@ class HarnessInvariants(Invariants):
                 self.broken("S17", node, f"removes {since}.., acknowledged up to {index} to {leader_id}")
 
     def appending(self, node: Watched, entries: Sequence[Entry]) -> None:
-        """Entries are appended in memory. S10: they replace no others. S18: a leader changes the membership only after
-        it has committed an entry of its own."""
+        """Check entries that are appended to the log in memory.
+
+        S10: they do not overwrite other entries. S18: a leader changes the membership only after it has committed an
+        entry of its own.
+        """
         engine = node.engine
         assert engine is not None
         if engine.is_leader:
@@ -211,7 +221,7 @@ class HarnessInvariants(Invariants):
 
     def check_membership(self, node: Watched) -> None:
         """S18: the effective membership is the last in the log. A leader has at most one uncommitted membership.
-        Consecutive memberships share a configuration.
+        Consecutive memberships have one set of voters in common.
         """
         engine = node.engine
         assert engine is not None
@@ -248,8 +258,11 @@ class HarnessInvariants(Invariants):
             self.broken("S18", node, f"publishes {last} with the membership of {meta.membership.log_id}")
 
     def ticked(self, node: Watched, now: float, limit_s: float) -> None:
-        """S20: a leader whose removal is committed and applied steps down by the next tick. V14: so does a leader that
-        no quorum has followed for ``limit_s`` seconds."""
+        """Check that a leader steps down when it must.
+
+        S20: it steps down by the next tick after its own removal is committed and applied. V14: it steps down if no
+        quorum has followed it for ``limit_s`` seconds.
+        """
         engine = node.engine
         if engine is None or not engine.is_leader:
             return
@@ -276,8 +289,11 @@ class HarnessInvariants(Invariants):
         self.told = max(self.told, index)
 
     def read(self, node: Watched, at: LogId, asked: AskedRead, clocks: Mapping[NodeId, float]) -> None:
-        """S21, or S22 for a read by lease: a read sees every write that was answered before it began. A quorum has
-        confirmed the leader since then, or is still bound by its lease. ``clocks`` are the nodes' own."""
+        """Check a read against S21 (linearizable reads) or, for a read by lease, against S22.
+
+        The read must see every write that was answered before the read began. A quorum must have confirmed the leader
+        since then, or must still be bound by the leader's lease. ``clocks`` holds the time on each node's own clock.
+        """
         engine = node.engine
         assert engine is not None
         name = "S22" if asked.by_lease else "S21"

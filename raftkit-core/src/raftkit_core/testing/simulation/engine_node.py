@@ -35,7 +35,7 @@ class Asked(NamedTuple):
 
 
 class AskedRead(NamedTuple):
-    """A client's read. It must see all entries up to ``floor``."""
+    """A client's read. Its result must include all entries up to the index ``floor``."""
 
     floor: int
     by_lease: bool

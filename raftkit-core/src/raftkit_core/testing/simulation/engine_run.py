@@ -85,7 +85,7 @@ def play(harness: EngineHarness) -> None:
 
 
 def _transfer_to_a_deaf_node(harness: EngineHarness) -> None:
-    """A leadership transfer to a node that does not answer must end."""
+    """Check that a leadership transfer ends even if its target does not answer."""
     leader = harness.leader()
     assert leader is not None
     others = [voter for voter in leader.effective.voter_ids if voter != leader.config.id]
@@ -134,7 +134,7 @@ def _purge_everything(harness: EngineHarness) -> None:
 
 
 def _let_everybody_vote(harness: EngineHarness) -> None:
-    """V7: the membership can be changed until every node votes, and is not joint then."""
+    """Check V7: membership changes lead to a membership that is not joint and in which every node votes."""
     everybody = tuple(sorted(harness.nodes))
     for _ in range(8):
         leader = harness.settle()
@@ -153,7 +153,7 @@ def _end(harness: EngineHarness) -> frozenset[NodeId]:
     harness.heal()
     ending = harness.scenario.ending
     if ending == "all" or not harness.invariants.committed:
-        return frozenset()  # if nothing is committed, only one node may know the membership
+        return frozenset()  # if nothing is committed, perhaps only one node knows the membership
     outside = frozenset(harness.nodes) - _core(harness)
     for node_id in sorted(outside):
         if ending == "core_dead":
@@ -167,7 +167,7 @@ def _end(harness: EngineHarness) -> frozenset[NodeId]:
 
 
 def _core(harness: EngineHarness) -> frozenset[NodeId]:
-    """Nodes that are a quorum of every membership that any node may follow."""
+    """Return a set of nodes that is a quorum in the effective and the committed membership of every running node."""
     memberships = []
     for each in harness.nodes.values():
         if each.engine is not None:

@@ -28,7 +28,7 @@ class EngineScenario(Scenario, frozen=True, kw_only=True):
     single_term: bool = False
     pre_vote: bool = True
     clock_drift: float = 0.0
-    """The largest share by which a clock runs fast or slow."""
+    """The largest fraction by which a node's clock runs fast or slow (0.01 is 1 %)."""
     clock_extremes: bool = False
     """If true, every clock has the largest drift, either fast or slow."""
     in_step: bool = False
@@ -40,7 +40,7 @@ class EngineScenario(Scenario, frozen=True, kw_only=True):
 
 
 _RATES: dict[str, dict[str, float]] = {
-    # rates per second and node; actions for the leader: per second
+    # Rates are per second and per node. Rates of actions that go to the leader are per second.
     "mild": {
         "write": 6.0, "read": 0.5, "lease_read": 0.5, "change": 0.15, "transfer": 0.1, "elect": 0.02, "snapshot": 0.02,
         "purge": 0.02, "crash": 0.1, "pause": 0.03, "cut": 0.06, "mute": 0.02, "deafen": 0.02, "part": 0.05,
@@ -78,7 +78,9 @@ _OF_THE_LEADER = {"write", "read", "lease_read", "change", "transfer"}
 PROFILES = ("mild", "harsh", "swarm", "storm", "lag", "members", "quiet", "staged", "mixed")
 """``staged`` plays difficult scenes (engine_scenes.py). The other profiles draw faults at random: ``lag`` has nodes
 that fall behind and slow state machines, ``quiet`` has leases and few writes, ``storm`` has many campaigns. ``swarm``
-omits half of the kinds of faults and draws the rates of the rest. ``mixed`` alternates."""
+omits half of the kinds of faults and draws the rates of the rest. ``mixed`` picks one of the other profiles by the
+seed.
+"""
 _ROTATION = (
     "staged", "harsh", "staged", "lag", "staged", "storm", "staged", "members",
     "staged", "quiet", "staged", "swarm", "staged", "swarm", "staged", "mild",
@@ -114,7 +116,8 @@ def plan(seed: int, profile: str = "mixed", *, seconds: float = 15.0) -> EngineS
     in_step = draw.random() < (0.25 if kind == "staged" else 0.35)
     endings: list[Any] = ["all", "all", "core_dead", "core_mute"]
     if pre_vote:
-        # Without pre-votes, a deaf node with the longest log could win every vote and never notice.
+        # This ending needs pre-votes. Without them, a node that receives nothing but has the longest log could win
+        # every vote and never learn that it has won.
         endings.append("core_deaf")
     return EngineScenario(
         seed=seed,
@@ -137,7 +140,10 @@ def plan(seed: int, profile: str = "mixed", *, seconds: float = 15.0) -> EngineS
 
 
 def _swarm(draw: random.Random) -> tuple[dict[str, float], Faults]:
-    """Omit half of the kinds of faults, and draw the rates of the rest. Uniform rates hide bugs."""
+    """Omit half of the kinds of faults, and draw random rates for the rest.
+
+    Some bugs show only if certain faults are absent, so using the same rates in every run would hide them.
+    """
     rates = {}
     for name, rate in _RATES["harsh"].items():
         if name == "write" or draw.random() < 0.5:

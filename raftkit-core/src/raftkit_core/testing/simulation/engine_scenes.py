@@ -22,12 +22,12 @@ class EngineStage(Stage[EngineAction]):
     def some(
         self, times: int, begin: float, end: float, kind: EngineActionKind, node: str = "", *, most: int = 0
     ) -> None:
-        """``times`` actions at random times between ``begin`` and ``end``."""
+        """Add ``times`` actions at random times between ``begin`` and ``end``."""
         for _ in range(times):
             self.do(self.draw.uniform(begin, end), kind, node, count=self.draw.randint(1, most) if most else 0)
 
     def read_at_lease_end(self, cut_at: float) -> None:
-        """Many reads by lease around the time when the lease of a leader that was cut off at ``cut_at`` ends."""
+        """Add many lease reads around the end of the leader's lease. The leader was cut off at ``cut_at``."""
         at = cut_at + self.draw.uniform(0.36, 0.42)
         for _ in range(16):
             self.do(at, "lease_read")
@@ -35,12 +35,12 @@ class EngineStage(Stage[EngineAction]):
 
     @property
     def minority(self) -> int:
-        """The largest number of nodes that can be cut off, at least one."""
+        """The size of the largest minority of the nodes, but at least 1."""
         return max(1, (len(self.ids) - 1) // 2)
 
 
 def staged(draw: Random, ids: list[str], seconds: float) -> list[EngineAction]:
-    """Two to four kinds of scenes for ``seconds``, with a few writes and reads in between."""
+    """Return ``seconds`` of actions: scenes of two to four kinds, with a few writes and reads in between."""
     stage = EngineStage(draw, ids)
     kinds = draw.sample(SCENES, draw.choice((2, 3, 3, 4)))
     stage.some(int(2 * seconds), 0.3, seconds, "write", most=5)
@@ -50,7 +50,7 @@ def staged(draw: Random, ids: list[str], seconds: float) -> list[EngineAction]:
 
 
 def faults_of(draw: Random) -> Faults:
-    """Conditions between the scenes. They are often good, so that scenes play as intended."""
+    """Draw the background faults of network and disks. They are often mild, so that the scenes play as intended."""
     return Faults(
         loss=draw.choice((0.0, 0.0, 0.05, 0.15)),
         repeat=draw.choice((0.0, 0.05, 0.2)),
@@ -66,13 +66,16 @@ def faults_of(draw: Random) -> Faults:
 
 
 def _deposed(stage: EngineStage) -> float:
-    """A leader loses its quorum while it has entries that only its side holds. The next leader goes on, perhaps to a
-    snapshot."""
+    """A leader is cut off from the majority while it has entries that the majority lacks.
+
+    The majority elects a new leader, which sometimes builds a snapshot and purges its log.
+    """
     draw = stage.draw
     lasts = draw.uniform(0.9, 2.4)
     deaf = draw.choice((0.0, 0.0, 0.05, 0.2))
     if deaf:
-        stage.do(0.0, "deafen", LEADER, for_s=deaf + 0.02)  # its messages arrive, the responses do not
+        # The leader's messages arrive, but the responses to it are lost.
+        stage.do(0.0, "deafen", LEADER, for_s=deaf + 0.02)
         stage.some(2, 0.0, deaf, "write", most=9)
     elif stage.chance(0.4):
         deaf = 0.6
@@ -114,7 +117,7 @@ def _moving_sides(stage: EngineStage) -> float:
 
 
 def _left_behind(stage: EngineStage) -> float:
-    """Voters return after the leader has purged its log. They install a snapshot slowly, with faults."""
+    """Voters return after the leader has purged its log, and install a snapshot slowly while more faults happen."""
     draw = stage.draw
     behind = draw.sample(stage.ids, min(len(stage.ids), draw.choice((1, 1, 2))))
     if stage.chance(0.6):
@@ -139,12 +142,15 @@ def _left_behind(stage: EngineStage) -> float:
 
 
 def _two_behind(stage: EngineStage) -> float:
-    """Two voters return after a purge. One installs a snapshot, the other receives nothing. Then these two are
-    partitioned from the rest and the other campaigns, perhaps during the installation."""
+    """Two voters return after the leader has purged its log. The first installs a snapshot, and the second receives
+    nothing.
+
+    Then both are partitioned from the rest. The second voter campaigns, perhaps while the first is still installing.
+    """
     draw = stage.draw
     one, other = draw.sample(stage.ids, 2)
     lasts = draw.uniform(0.9, 1.6)
-    in_the_middle = len(stage.ids) > 4 and stage.chance(0.7)  # the others must be able to commit
+    in_the_middle = len(stage.ids) > 4 and stage.chance(0.7)  # the other nodes must be a quorum
     stage.do(0.0, "crash" if in_the_middle else "cut", one, for_s=lasts + 0.3)
     stage.some(1, 0.0, 0.25, "write", most=3)
     stage.do(0.3, "cut", other, for_s=lasts + (1.2 if in_the_middle else 0.6))
@@ -161,7 +167,10 @@ def _two_behind(stage: EngineStage) -> float:
 
 
 def _one_term(stage: EngineStage) -> float:
-    """Two leaders in one term: a node that did not hear of the first one campaigns after it is lost."""
+    """Two leaders are elected in one term.
+
+    A node misses the election of the first leader, and campaigns in the same term after that leader has failed.
+    """
     draw = stage.draw
     first, second = sorted(draw.sample(stage.ids, 2))
     stage.do(0.0, "part", LEADER, count=1, for_s=2.2)
@@ -235,7 +244,7 @@ def _lease(stage: EngineStage) -> float:
 
 
 def _transfers(stage: EngineStage) -> float:
-    """Leadership moves from node to node. Responses to a leader arrive when it leads again."""
+    """Leadership moves from node to node, so that late responses reach a former leader when it leads again."""
     draw = stage.draw
     at = 0.0
     for _ in range(draw.randint(3, 7)):

@@ -23,7 +23,7 @@ from raftkit_core.types.snapshot import SnapshotMeta
 
 
 class HarnessDisks:
-    """Writes some of the queued log commands at a time, and reports them to the engine."""
+    """The simulated disks. They write queued log commands in batches and report finished writes to the engine."""
 
     def __init__(self, harness: HarnessEnvironment) -> None:
         self.harness = harness
@@ -80,7 +80,7 @@ class HarnessDisks:
 
 
 class HarnessMachines:
-    """Applies entries at once. Snapshots take time."""
+    """The simulated state machines. They apply entries at once, but take time to build or restore a snapshot."""
 
     def __init__(self, harness: HarnessEnvironment) -> None:
         self.harness = harness
@@ -93,7 +93,8 @@ class HarnessMachines:
             raise InvariantBroken(f"S12 at {each.id}: applies {since} after {each.applied}")
         for index in range(since, command.upto.index + 1):
             entry = each.log[index]
-            self.harness.invariants.acknowledged(each, each.disk.vote, entry.log_id)  # S15: it must be durable here
+            # S15: a node applies only entries that are durable on its own disk.
+            self.harness.invariants.acknowledged(each, each.disk.vote, entry.log_id)
             each.digest = crc32(entry.payload, crc32(str(entry.log_id).encode(), each.digest))
             self.harness.invariants.applied(each, index, each.digest)
             if entry.kind == MEMBERSHIP and not decode_membership(entry.payload).is_joint:

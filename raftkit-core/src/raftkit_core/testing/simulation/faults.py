@@ -20,12 +20,12 @@ from raftkit_core.testing.simulation.sim_operator import SimOperator
 from raftkit_core.types.ids import NodeId
 
 WALL_JUMPS = (-10 * 365 * 86_400.0, -3600.0, 3600.0, 10 * 365 * 86_400.0)
-"""Steps by which a wall clock is set, in seconds."""
+"""The amounts, in seconds, by which a fault moves a node's wall clock."""
 _BETWEEN_NODES = frozenset({"partition", "isolate", "cut", "hold", "flap"})
 BESIDES = frozenset({"crash", "power_loss", "elect", "transfer", "snapshot", "purge", "set_wall"})
 """Faults that other nodes may have while a second process runs on a copy of one node's disk."""
 ELECTION_SECONDS = 1.5
-"""Seconds that a node and its copy both run at least, so that a leader can be elected."""
+"""The minimum time in seconds that a node and its copy run together. It is long enough for a leader election."""
 CALM_SECONDS = 3.0
 """If there is no leader after this many seconds, the copy of a node is not started."""
 
@@ -219,7 +219,7 @@ class FaultPlayer(SimOperator):
         self._later(action, lambda: self.start(node))
 
     async def _start_damaged(self, node: NodeId) -> None:
-        """Start a node with a damaged disk. It rejoins unless it has repaired all damage."""
+        """Start a node whose disk is damaged. If it stops or damage remains, wipe its store and let it rejoin."""
         if node in self.sim.processes:
             self.sim.crash(node)
         await self.start(node)
@@ -230,7 +230,7 @@ class FaultPlayer(SimOperator):
             await self.rejoin(node)
 
     def _may_lose(self, node: NodeId) -> bool:
-        """Whether ``node`` may lose its store. A quorum of intact stores must remain."""
+        """Whether ``node`` may lose its store while a quorum of intact stores remains. If so, record it as lost."""
         if node in self.lost or len(self.lost) >= (len(self.sim.voters) - 1) // 2:
             return False
         # The membership may have changed since the start.
@@ -275,8 +275,9 @@ class CopyScenes:
     """Plays the fault *copy*: a second process runs on a copy of a node's disk until one of the two has stopped.
 
     Voters tell the two apart by calling the member's address. That cannot work if a voter cannot reach the original
-    while others can, or if the original is away and the copy lacks its last writes. So all voters can reach the
-    original once it is back, and a copy that starts in its absence has all its writes. Disks have no faults meanwhile.
+    while others can, or if the original is away and the copy lacks its last writes. The scenes avoid both cases: all
+    voters can reach the original once it is back, and a copy that starts while the original is away has all of the
+    original's writes. Disks have no faults during a scene.
     """
 
     def __init__(self, player: FaultPlayer) -> None:
@@ -285,7 +286,7 @@ class CopyScenes:
         self._task: asyncio.Task[None] | None = None
 
     def allows(self, kind: str, node: NodeId) -> bool:
-        """Whether a fault is allowed while the copy runs."""
+        """Whether the fault ``kind`` may hit ``node`` now. Few faults are allowed while a node has a second process."""
         return self._player.copied is None or (kind in BESIDES and node != self._player.copied)
 
     def begin(self, node: NodeId, lasts: float, random: Random) -> None:
@@ -319,8 +320,8 @@ class CopyScenes:
     async def _two(self, node: NodeId, leader: NodeId, lasts: float, random: Random) -> None:
         """Run the node and its copy side by side.
 
-        Some voters do not hear the leader. Together with the copy they would be a majority that lacks acknowledged
-        writes. Then the leader usually crashes, so that another node must be elected.
+        Some voters are cut off from the leader's messages. Together with the copy they would be a majority that lacks
+        acknowledged writes. Then the leader usually crashes, so that another node must be elected.
         """
         sim = self._sim
         others = [voter for voter in sim.inside(leader).engine.effective.voter_ids if voter not in (node, leader)]

@@ -1,4 +1,4 @@
-"""The two harnesses with the same interface, and the events that must occur in enough seeds."""
+"""A common interface for the two harnesses, and the events that their runs must cover."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Plan(Protocol):
 class Harness:
     """One simulation harness. ``seconds`` is the default length of a scenario.
 
-    The ``important`` events must each occur at least once in ``judged_from`` seeds.
+    If at least ``judged_from`` seeds are run, each of the ``important`` events must occur at least once.
     """
 
     def __init__(
@@ -42,7 +42,7 @@ class Harness:
         self.important = important
 
     def missing(self, coverage: dict[str, int], profiles: Set[str] = frozenset()) -> list[str]:
-        """The important events that did not occur in seeds of ``profiles``."""
+        """Return the important events for ``profiles`` that never occurred according to ``coverage``."""
         important = _IMPORTANT_IN_PROFILE.get(frozenset(profiles), self.important)
         return [name for name in important if not coverage.get(name)]
 
@@ -156,7 +156,7 @@ _IMPORTANT_WITH_LOCKS = (
     "action.partition",
     "healed",
 )
-"""The profile ``locks`` has no faults of disks and no changes of members."""
+"""The profile ``locks`` needs its own list, because it has no disk faults and no membership changes."""
 _IMPORTANT_WITH_REJOINS = (
     "members.rejoined",
     "missed_rejoin.none",

@@ -47,7 +47,7 @@ class Disk:
         """Whether the entry is here, or covered by a published snapshot or a purge."""
         snapshot = None if self.snapshot is None else self.snapshot.last_log_id
         if snapshot == log_id:
-            return True  # a restart prefers the snapshot to the log
+            return True  # a restarted node uses the snapshot even if its log disagrees
         entry = self.entries.get(log_id.index)
         if entry is not None:
             return entry.log_id == log_id
@@ -198,7 +198,7 @@ class Invariants:
         return [other.id for other in self._nodes.values() if other.disk.holds(log_id)]
 
     def _was_committed(self, node: Watched, upto: LogId) -> bool:
-        """Whether ``node`` committed it as leader in the same step in which it stepped down."""
+        """Whether ``node`` committed ``upto`` as the leader, although it stepped down within the same step."""
         if self.leaders.get(upto.leader_id) != node.id:
             return False
         return self.members_of(node).is_quorum(self._holders(upto))
@@ -209,7 +209,9 @@ class Invariants:
         self._require(first == digest, "S12", node, f"its state at {index} differs from that of another node")
 
     def check_pointers(self, node: Watched) -> None:
-        """S13: purged ≤ snapshot ≤ committed in memory, and purged ≤ snapshot on the disk."""
+        """Check S13 (log positions are in order): purged ≤ snapshot ≤ committed in memory, purged ≤
+        snapshot on disk.
+        """
         engine, disk = node.engine, node.disk
         if engine is not None:
             engine.state.check()

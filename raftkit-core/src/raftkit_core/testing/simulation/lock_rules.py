@@ -29,7 +29,7 @@ class _Request(msgspec.Struct):
 
 
 class LockRules:
-    """All lock requests as of ``index``, in the order of their log entries."""
+    """The model's lock requests after the log entry ``index``, in the order of their log entries."""
 
     def __init__(self, trace: Trace, breach: Callable[[str, NodeId, str], None]) -> None:
         self._trace = trace

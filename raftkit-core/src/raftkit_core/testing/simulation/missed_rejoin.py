@@ -1,4 +1,4 @@
-"""The scene *miss_rejoin*: a voter is down while others get new stores, and then they need its vote."""
+"""The scene *miss_rejoin*: a voter is down while other voters get new stores, and later they need its vote."""
 
 from __future__ import annotations
 
@@ -16,14 +16,15 @@ from raftkit_core.types.log_id import index_of
 VOTERS = 5
 """With fewer voters, no store can be replaced while another voter is down."""
 ELECTS_WITHIN = 20
-"""V17: the majority commits within this many times lease + largest election timeout."""
+"""Limit for V17: the majority must commit within this multiple of (lease + largest election timeout)."""
 
 
 class MissedRejoin:
-    """Of five voters, one is *late*: it is down while two others are *renewed* (get new stores), one after the other.
+    """Plays the scene on five voters.
 
-    Then the last two fail and the late one returns. Before the three must elect a leader, the old stores of the renewed
-    nodes may run again, or a copy of a new one.
+    One voter, called *late*, is down while two others, called *renewed*, get new stores one after the other. Then the
+    remaining two voters fail and the late voter returns, so the late and the renewed voters must elect a leader. Before
+    that election, a process may run on an old store of a renewed voter, or on a copy of its new store.
     """
 
     def __init__(self, operator: SimOperator) -> None:
@@ -75,7 +76,10 @@ class MissedRejoin:
             await operator.start(node)
 
     async def _run_old_stores(self, images: dict[NodeId, dict[str, Any]], random: Random) -> None:
-        """Run old stores beside the new ones or in their place. The late voter takes them for the right ones."""
+        """Run processes on the old stores of the renewed nodes, beside the new stores or in their place.
+
+        The late voter missed the rejoins, so its membership still names the old stores.
+        """
         sim = self._sim
         nodes = random.sample(sorted(images), random.randint(1, len(images)))
         for node in nodes:

@@ -1,4 +1,5 @@
-"""Checks a simulated cluster from outside: what is durable, what a node sends, what it applies. Engines are not asked.
+"""Checks a simulated cluster from outside: what is durable, what a node sends, what it applies. The checks do not rely
+on the internal state of engines.
 
 Each check names its rule (see :mod:`.rules`) and looks only at what one step changed. Votes and acknowledgements are
 remembered for the whole run, across crashes.
@@ -101,7 +102,7 @@ class DiskRules(CommitRules, DiskObserver):
         self._trace.event("disk", disk.node_id, at, f"{at}{stamp}")
 
     def _membership_appended(self, disk: SimDisk, entry: Entry) -> None:
-        """S18: memberships change one at a time, and consecutive ones share a configuration."""
+        """S18: memberships change one at a time, and consecutive memberships have one set of voters in common."""
         before_id, before = self._last_membership(disk)
         if not before.configs:
             return
@@ -118,7 +119,9 @@ class DiskRules(CommitRules, DiskObserver):
             self._trace.seen("membership.joint_left")
 
     def _is_committed(self, log_id: LogId, members: Membership) -> bool:
-        """Whether the entry is committed, or its leader may know that because a quorum of ``members`` holds it."""
+        """Whether the entry counts as committed: its commit was observed, or a quorum of ``members`` holds
+        it on disk.
+        """
         if log_id.index in self.committed:
             return True
         return members.is_quorum(self._members_that(lambda _, disk: disk.holds(log_id)))
@@ -163,11 +166,16 @@ class DiskRules(CommitRules, DiskObserver):
             self.on_moment("install", disk.node_id)
 
     def disk_overlap(self, disk: SimDisk) -> None:
-        """S16: one write at a time."""
+        """Report that a log write began before the previous one had finished. This violates S16 (one write
+        at a time).
+        """
         self.breach("S16", disk.node_id, "a write begins while another is under way")
 
     def check_pointers(self, node: NodeId) -> None:
-        """S13: on the disk, the purged index is not beyond the snapshot (or durable state machine), nor the log."""
+        """Check S13 on the disk: only entries covered by a snapshot or a durable state machine are purged.
+
+        The purged index must also not be beyond the end of the log.
+        """
         disk = self._disks[node]
         covered = index_of(disk.snapshot_last)
         if disk.machine is not None:
@@ -217,7 +225,8 @@ class WireRules(CommitRules):
         known = [members for _, members in disk.memberships]
         if disk.snapshot is not None:
             known.append(disk.snapshot[0].membership.membership)
-        # A membership without this node may have arrived while the request waited for a connection.
+        # Earlier memberships count too: one that removes this node may have arrived while the vote request waited for a
+        # connection.
         me = member_of(src)
         if not self._effective(src).is_voter(me) and not any(members.is_voter(me) for members in known):
             self.breach("S19", src, "campaigns without being a voter")
@@ -271,7 +280,7 @@ class WireRules(CommitRules):
             self.breach("S15", src, f"grants {vote}, its disk holds {durable}")
         if durable.leader_id == vote.leader_id:
             for last in (disk.last_log_id, disk.snapshot_last):
-                # Newer entries of the candidate may be written together with the vote.
+                # Entries from the candidate itself are exempt, because the voter may write them together with the vote.
                 if log_id_lt(request.last_log_id, last) and last is not None and last.leader_id != vote.leader_id:
                     self.breach("S3", src, f"grants {vote} whose log ends at {request.last_log_id}, its own at {last}")
         self._check_alive(src, disk, "grants a vote")

@@ -1,7 +1,7 @@
 """What the oracle records of a run, and its checks of committed and applied entries.
 
 Disks, connections and state machines are identified by process. A copy of a node is a second process of the same
-member: its acknowledgements count for that process alone, its votes and entries count once for the member.
+member: acknowledgements are tracked for each process, but votes and entries of both processes count only once.
 """
 
 from __future__ import annotations
@@ -66,8 +66,10 @@ class OracleRecords:
         self.chain: dict[LogId, tuple[LogId | None, int]] = {}
         self.committed: dict[int, Entry] = {}
         self.committed_under: dict[int, LeaderId] = {}
-        """The leader that was followed where an index was first seen as committed. The index was committed by this
-        leader or an earlier one."""
+        """For each index, the leader of the node on which the index was first seen as committed.
+
+        The index was committed by this leader or an earlier one.
+        """
         self.committed_index = -1
         self.digests: dict[int, int] = {}
         self.states: dict[int, str] = {}
@@ -93,12 +95,14 @@ class OracleRecords:
         self.on_breach()
 
     def copied(self, node: NodeId, copy: str) -> None:
-        """``copy`` starts on a copy of the disk of ``node``."""
+        """Record that the process ``copy`` starts on a copy of the disk of ``node``."""
         last = index_of(self._disks[copy].last_log_id)
         self.acks[copy] = {leader_id: min(acked, last) for leader_id, acked in self.acks.get(node, {}).items()}
 
     def moved(self, copy: str, node: NodeId) -> None:
-        """``node`` continues on the disk of ``copy`` and takes over its acknowledgements."""
+        """Record that ``node`` continues on the disk of the process ``copy``, and inherits that process's
+        acknowledgements.
+        """
         self.acks[node] = self.acks.pop(copy, {})
         for leader_id, leader in self.leaders.items():
             if leader == copy:
@@ -110,8 +114,10 @@ class OracleRecords:
         return [member_of(process) for process, disk in self._disks.items() if holds(process, disk)]
 
     def _effective(self, node: NodeId) -> Membership:
-        """The membership that ``node`` must follow: the last one on its disk. The node is asked only for one that is
-        not written yet."""
+        """Return the membership that ``node`` must follow, which is the last one on its disk.
+
+        The membership that the node itself reports is used only if its entry is not on the disk yet.
+        """
         disk = self._disks[node]
         told = self._told_of(node)
         if index_of(told.log_id) > index_of(disk.last_log_id) and index_of(told.log_id) > index_of(disk.snapshot_last):
@@ -131,7 +137,7 @@ class OracleRecords:
 
 
 class CommitRules(OracleRecords):
-    """Learns what is committed from leaders, and from nodes that save or apply it."""
+    """Tracks which entries are committed, from the commit indexes that leaders send and that nodes save or apply."""
 
     def _commit_told(self, leader: NodeId, vote: Vote, commit: LogId) -> None:
         """A leader sends its commit index. S5: a quorum holds the entry. S6: no other entry was committed there."""
@@ -151,8 +157,8 @@ class CommitRules(OracleRecords):
         if commit.leader_id != leader_id:
             if not self._committed_by_its_own(commit, leader):
                 self.breach("S5", leader, f"{leader_id} commits {commit} of another leader")
-            # The entry's own leader needs a quorum of holders. A store that has acknowledged it counts, even if it is
-            # lost since.
+            # A leader may commit its own entry only if a quorum holds it. A store that acknowledged the entry counts
+            # even if the store was lost afterwards.
         elif not self._is_held(leader, commit, self._holders(leader, commit)):
             holders = self._holders(leader, commit)
             members = self._effective(leader)
@@ -176,22 +182,28 @@ class CommitRules(OracleRecords):
         )
 
     def _is_held(self, leader: NodeId, commit: LogId, holders: list[NodeId]) -> bool:
-        """Whether ``holders`` are a quorum, now or when the entry was committed."""
+        """Whether ``holders`` are a quorum of the leader's current membership, or of the one in effect at
+        ``commit``.
+        """
         own = self._disks[leader]
-        # The leader may still be writing the entry, which may be a membership itself: look where it is durable.
+        # The entry may itself change the membership, and the leader may still be writing it. So read the membership
+        # from a disk that already holds the entry.
         disk = next((disk for disk in (own, *self._disks.values()) if disk.holds(commit)), own)
         governing = self._governing(disk, commit.index)
         return self._effective(leader).is_quorum(holders) or (governing is not None and governing.is_quorum(holders))
 
     def _takes_for_committed(self, node: NodeId, upto: LogId) -> None:
-        """``node`` treats ``upto`` as committed before any leader has sent that. S5: only a node that leads, or led
-        before a restart, may do so."""
+        """Check a ``node`` that treats ``upto`` as committed.
+
+        S5: if no leader has sent that commit index yet, the node must have committed it itself, as the leader now or
+        before a restart.
+        """
         if upto.index <= self._told_index:
             return
         me = member_of(node)  # a copy of the node may hold what the original committed
         led = [leader_id for leader_id, leader in self.leaders.items() if member_of(leader) == me]
         if upto.leader_id.node_id == me and upto.leader_id not in self.leaders:
-            led.append(upto.leader_id)  # a single voter sends no messages
+            led.append(upto.leader_id)  # a single voter sends no messages, so it was never recorded as leader
         for leader_id in led:
             for own in self._ends_of(leader_id, upto):
                 if self._is_held(node, own, self._holders(node, own)):
@@ -199,8 +211,9 @@ class CommitRules(OracleRecords):
         self.breach("S5", node, f"takes {upto} for committed, which no leader told it, nor a quorum if it led itself")
 
     def _ends_of(self, leader_id: LeaderId, since: LogId) -> Iterator[LogId]:
-        """Yield the candidates for an entry by which ``leader_id`` committed ``since``: ``since`` itself if it is that
-        leader's, and the leader's last entry on each disk.
+        """Yield the entries of ``leader_id`` whose commit would also have committed the entry ``since``.
+
+        These are ``since`` itself, if that leader proposed it, and the leader's last later entry on each disk.
         """
         if since.leader_id == leader_id:
             yield since
@@ -213,8 +226,10 @@ class CommitRules(OracleRecords):
                     break
 
     def _committed_by_its_own(self, commit: LogId, leader: NodeId) -> bool:
-        """Whether a quorum acknowledged ``commit`` to the leader that proposed it. That leader may have had no time to
-        tell others."""
+        """Whether a quorum acknowledged ``commit`` to the leader that proposed it.
+
+        If so, the entry is committed, even if that leader failed before it could announce the commit.
+        """
         proposer = commit.leader_id
         sayers = self._members_that(lambda node, _: self.said.get((member_of(node), proposer), -1) >= commit.index)
         members = self._governing(self._disks[leader], commit.index)

@@ -1,7 +1,7 @@
 """Seeds that once failed. Every change is tested with them.
 
-A changed plan gives a seed another scenario. Then the entry is just one more fixed seed. Bugs that must stay covered
-have a test or a planted bug as well.
+If the code that plans scenarios changes, a seed gives a different scenario and may no longer reproduce its bug. Bugs
+that must stay covered have a test or a planted bug as well.
 """
 
 from __future__ import annotations

@@ -10,8 +10,11 @@ _CHECK = re.compile(r"([SV]\d+)\b")
 
 
 class Violation(msgspec.Struct, frozen=True):
-    """``check`` is the violated rule (S8, V1), ``assert`` (a node stopped itself), ``crash`` (any other exception) or
-    ``linearizable``."""
+    """Why a run failed.
+
+    ``check`` is the code of the violated rule (such as S8 or V1), ``assert`` (a node stopped itself), ``crash`` (any
+    other exception) or ``linearizable`` (the client history is not linearizable).
+    """
 
     check: str
     message: str
@@ -34,8 +37,11 @@ class Violation(msgspec.Struct, frozen=True):
 
 
 class SeedReport(msgspec.Struct):
-    """One run. ``operations`` is the number of checked client operations. A run with ``undecided`` ones has not
-    passed."""
+    """The result of one run.
+
+    ``operations`` is the number of checked client operations. If ``undecided`` is not zero, the linearizability
+    check did not finish, and the run has not passed.
+    """
 
     ring: str
     seed: int

@@ -6,8 +6,8 @@ import msgspec
 
 
 class Rule(msgspec.Struct, frozen=True):
-    """``by`` names the checks: ``oracle`` (runtime harness), ``ring`` (engine harness), ``history`` (client histories),
-    ``ending`` (recovery after the faults), or a test file.
+    """One rule. ``by`` names where it is checked: ``oracle`` (runtime harness), ``ring`` (engine harness), ``history``
+    (client histories), ``ending`` (recovery after the faults), or a test file.
     """
 
     id: str

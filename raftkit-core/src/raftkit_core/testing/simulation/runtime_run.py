@@ -34,7 +34,7 @@ OPERATIONS = frozenset(
     {"put", "put_once", "get", "lease_get", "cas", "delete", "abandon", "put_counted", "count", "lock", "evict"}
 )
 CALM_SECONDS = 2.5
-"""How long a scenario without recovery runs after its faults."""
+"""Seconds that a scenario without a recovery phase keeps running after its faults have ended."""
 RAISE_SECONDS = 10.0
 """Seconds within which the level (feature version) must rise after the last upgrade (rule V15)."""
 NOTICE_SECONDS = 5.0
@@ -42,9 +42,9 @@ NOTICE_SECONDS = 5.0
 TAIL_SECONDS = 300.0
 """Seconds after its last fault within which a run must end (rule V10)."""
 SHORT_TTL_MS = 2000
-"""Only sessions with at most this time to live are waited for at the end."""
+"""At the end of a run, the check for session expiry waits only for sessions with at most this time to live."""
 HEAL_TIMEOUTS = 30
-"""V1: all members converge within this many times lease + largest election timeout."""
+"""Limit for V1: all members must converge within this multiple of (lease + largest election timeout)."""
 
 
 class RuntimeRun:
@@ -69,10 +69,10 @@ class RuntimeRun:
     # --- the run ----------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Raises: AssertionError for a violation."""
+        """Play the scenario and check the cluster. Raises: AssertionError for a violation."""
         sim = self.sim
         work = sim.loop.create_task(self._play(), name="scenario")
-        # After the first violation nothing else is meaningful.
+        # Cancel the run at the first violation, because later ones may be mere consequences of it.
         sim.oracle.on_breach = lambda: _later(work.cancel)
         try:
             await asyncio.wait([work])
@@ -90,7 +90,8 @@ class RuntimeRun:
         await sim.leader()
         await sim.eventually(lambda: sim.agreed(), "the first calm")
         if any(action.kind == "lock" for action in self.scenario.actions):
-            # The first lock raises the level of the system machine, for which every member must answer.
+            # Take one lock before any fault. The first lock raises the level (feature version) of the system state
+            # machine, which is possible only while every member responds.
             await sim.clients.locks.count(sim.client("first"), "k0", 0.0)
         self.player.weather = self.scenario.weather
         self.player.set_weather()
@@ -176,7 +177,7 @@ class RuntimeRun:
                 self._values[action.key] = None if found is None else found.decode()
 
     def _asked(self, action: RuntimeAction) -> NodeId:
-        """The node that a client asks: any node, or one that believes it leads."""
+        """Choose the node that a client sends ``action`` to: any node, or for ``LEADER`` one that believes it leads."""
         copies = self.sim.copies.up
         ids = self.sim.ids + copies
         if action.node == LEADER:
@@ -231,7 +232,7 @@ class RuntimeRun:
         if self.scenario.session_ttl_ms <= SHORT_TTL_MS:
             await self._abandoned_sessions_end()
         if player.releases.all and len(core) == len(sim.ids) and not player.lost:
-            sim.check_states()  # while nodes still run different releases
+            sim.check_states()  # compare the states while nodes still run different releases
             await self._upgrade_everybody()
             await sim.eventually(sim.agreed, "V1 everybody holds the same", limit)
 
@@ -305,7 +306,7 @@ class RuntimeRun:
             raise AssertionError(f"V13 {error}") from None
 
     async def _core(self) -> list[NodeId]:
-        """The nodes that take part in the recovery. The others stay down, mute or deaf."""
+        """Return the nodes that take part in the recovery. The others stay down, cannot send, or cannot receive."""
         sim = self.sim
         ending = self.scenario.ending
         if ending == "all" or self.player.lost:
@@ -359,7 +360,7 @@ class RuntimeRun:
             try:
                 if leader is None:
                     raise WaitTimeout("nobody leads")
-                # A leader that was just removed may never answer: ask again in time.
+                # A leader that was just removed may never answer, so use a short timeout that leaves time to retry.
                 await client.put("last", f"l{done}.{sim.now:.3f}", node=leader, timeout=limit / 5)
                 await client.get("last", node=leader, timeout=limit / 5)
                 done += 1
@@ -434,7 +435,9 @@ def _described(context: dict[str, Any]) -> str:
 
 @contextmanager
 def _quiet() -> Iterator[None]:
-    """Disable garbage collection, because its moment is random, and log messages about intended faults."""
+    """Disable garbage collection, whose timing is not deterministic. Also silence log messages about
+    injected faults.
+    """
     logs = [logging.getLogger(name) for name in ("raftkit", "raftkit_core")]
     levels = [log.level for log in logs]
     for log in logs:

@@ -30,7 +30,7 @@ class RuntimeScenario(Scenario, frozen=True, kw_only=True, omit_defaults=True):
     weather: Weather = Weather()
     disks: Disks = Disks()
     machine: Literal["kv", "durable-kv", "releases", "durable-releases"] = "kv"
-    """With ``releases``, *upgrade* and *rollback* change the release that a node runs."""
+    """The state machine to run. With ``releases``, the actions *upgrade* and *rollback* change a node's release."""
     config: dict[str, Any] = msgspec.field(default_factory=dict)
     """Settings that differ from the defaults."""
     patience_s: float = 1.5
@@ -64,17 +64,19 @@ PROFILES = (
     "rejoins",
 )
 """``swarm`` omits half of the kinds of faults and draws the rates of the rest. ``staged`` plays difficult scenes
-(runtime_scenes.py). ``mixed`` alternates; so does ``bursts``, where several frames arrive at a time. In ``stores``
-disks are copied and damaged. In ``upgrades`` nodes change the release of the state machine. In ``locks``
-clients count under locks, while holders are evicted and leadership is transferred. In ``rejoins`` a voter misses
-that two others get new stores, and then has to elect one of them (missed_rejoin.py)."""
+(runtime_scenes.py). ``mixed`` rotates through other profiles by the seed. ``bursts`` does too, and also delivers
+several frames at a time. In ``stores`` disks are copied and damaged. In ``upgrades`` nodes change the release of the
+state machine. In ``locks`` clients increment counters under locks, while holders are evicted and leadership is
+transferred. In ``rejoins`` a voter misses that two others get new stores, and then has to elect one of them
+(missed_rejoin.py).
+"""
 
 _ROTATION = ("swarm", "staged", "network", "staged", "disk", "staged", "swarm", "staged", "members")
 _BURST_ROTATION = ("swarm", "network", "staged", "swarm", "members", "disk")
 _OPERATIONS: dict[str, float] = {"put": 8.0, "put_once": 3.0, "get": 8.0, "lease_get": 2.0, "cas": 4.0, "delete": 1.0}
 """Rates per second, for all clients together."""
 ABANDONED = 0.1
-"""Rate per second at which a client leaves its session."""
+"""Rate per second at which a client abandons its session and opens a new one."""
 _NETWORK = {"partition": 0.15, "isolate": 0.1, "cut": 0.2, "hold": 0.15, "flap": 0.05, "storm": 0.1}
 _PROCESS = {"crash": 0.25, "power_loss": 0.1, "pause": 0.12}
 _DISK = {"slow_disk": 0.15, "hang_disk": 0.08, "full_disk": 0.04, "failing_disk": 0.05, "rot": 0.02, "wipe": 0.02}
@@ -93,9 +95,9 @@ _RATES: dict[str, dict[str, float]] = {
     "rejoins": {"transfer": 0.2, "elect": 0.3, "snapshot": 0.3, "purge": 0.2},
 }
 _NEWER = {"put_counted": 2.0, "count": 1.0}
-"""Rates per second of commands of newer programs, in ``upgrades``."""
+"""Rates per second of the commands that only newer releases understand, in the profile ``upgrades``."""
 _LOCKS = {"put": 1.0, "lock": 6.0, "evict": 0.3}
-"""Rates per second in ``locks``."""
+"""Rates per second of client operations in the profile ``locks``."""
 
 
 def plan(seed: int, profile: str = "mixed", *, seconds: float = 10.0) -> RuntimeScenario:
@@ -135,7 +137,7 @@ def plan(seed: int, profile: str = "mixed", *, seconds: float = 10.0) -> Runtime
         "max_payload_entries": draw.choice((1, 7, 4096)),
         "max_inflight": draw.choice((1, 4, 16)),
     }
-    if kind == "rejoins" and seed % 3 == 0:  # without a snapshot, a restarted node may know of no commit
+    if kind == "rejoins" and seed % 3 == 0:  # without snapshots, a restarted node may not know any commit index
         config["snapshot_every"] = 10_000
         actions = [action for action in actions if action.kind != "snapshot"]
     if kind == "upgrades":
@@ -254,7 +256,10 @@ def _operations(draw: Random, seconds: float, rates: dict[str, float], busy: flo
 
 
 def _with_contention(action: RuntimeAction) -> RuntimeAction:
-    """Map a lock action to one of two locks, so that clients contend. Some hold it longer than a session's lease."""
+    """Map a lock action to one of two locks, so that clients contend.
+
+    Some clients hold the lock for longer than the lease of their session.
+    """
     if action.kind != "lock":
         return action
     longest = 3000 if action.pick % 7 == 0 else 200
@@ -262,7 +267,7 @@ def _with_contention(action: RuntimeAction) -> RuntimeAction:
 
 
 def _rollouts(draw: Random, ids: list[str], seconds: float) -> list[RuntimeAction]:
-    """Nodes get a newer or older release one by one, sometimes not all of them."""
+    """Draw actions that upgrade or roll back nodes one by one. Sometimes a rollout skips some nodes."""
     found = []
     at = draw.uniform(0.3, 0.8)
     while at < seconds:
@@ -276,8 +281,10 @@ def _rollouts(draw: Random, ids: list[str], seconds: float) -> list[RuntimeActio
 
 
 def _wall_jumps(draw: Random, ids: list[str], seconds: float) -> list[RuntimeAction]:
-    """Changes of wall clocks, by hours and years. They have a random stream of their own, so that nothing else
-    changes."""
+    """Draw actions that move wall clocks by hours or years.
+
+    ``draw`` is a separate random stream, so these actions do not change the rest of the scenario.
+    """
     return [
         RuntimeAction(round(draw.uniform(0.1, seconds), 3), "set_wall", draw.choice(ids), pick=draw.randrange(1 << 30))
         for _ in range(draw.choice((0, 1, 2)))
@@ -285,7 +292,10 @@ def _wall_jumps(draw: Random, ids: list[str], seconds: float) -> list[RuntimeAct
 
 
 def _sessions(draw: Random, actions: list[RuntimeAction], seconds: float) -> tuple[int, list[RuntimeAction]]:
-    """The time to live of sessions, and when clients leave one. They have a random stream of their own."""
+    """Draw the time to live of sessions, and the actions in which clients abandon their session.
+
+    ``draw`` is a separate random stream, so these choices do not change the rest of the scenario.
+    """
     clients = sorted({action.client for action in actions if action.client})
     return draw.choice((1000, 1000, 1000, 2000, DEFAULT_TTL_MS)), [
         RuntimeAction(round(draw.uniform(0.1, seconds), 3), "abandon", client=client, pick=draw.randrange(1 << 30))

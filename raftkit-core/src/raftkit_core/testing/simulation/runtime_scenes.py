@@ -23,7 +23,7 @@ class RuntimeStage(Stage[RuntimeAction]):
         self.actions.append(RuntimeAction(round(self.begin + at, 3), kind, node, round(for_s, 3), pick))
 
     def puts(self, times: int, begin: float, end: float) -> None:
-        """``times`` writes to nodes that believe they lead."""
+        """Add ``times`` writes between ``begin`` and ``end``, sent to nodes that believe they lead."""
         for _ in range(times):
             self._values += 1
             self.actions.append(
@@ -40,7 +40,7 @@ class RuntimeStage(Stage[RuntimeAction]):
 
 
 def staged(draw: Random, ids: list[str], seconds: float) -> list[RuntimeAction]:
-    """One to three kinds of scenes for ``seconds``."""
+    """Return ``seconds`` of actions, made of scenes of one to three kinds."""
     stage = RuntimeStage(draw, ids)
     kinds = draw.sample(SCENES, draw.choice((1, 2, 2, 3)))
     stage.begin = draw.uniform(0.3, 0.8)
@@ -51,12 +51,16 @@ def staged(draw: Random, ids: list[str], seconds: float) -> list[RuntimeAction]:
 
 
 def _deposed(stage: RuntimeStage) -> float:
-    """A leader loses its quorum while clients wait for writes that only its side holds. The next leader goes on."""
+    """A leader is cut off from the majority while clients wait for writes that the majority lacks.
+
+    The majority elects a new leader and continues.
+    """
     draw = stage.draw
     lasts = draw.uniform(0.9, 1.9)
     deaf = draw.choice((0.0, 0.0, 0.1, 0.25))
     if deaf:
-        stage.do(0.0, "deafen", LEADER, for_s=deaf + 0.02)  # its messages arrive, the responses do not
+        # The leader's messages arrive, but the responses to it are lost.
+        stage.do(0.0, "deafen", LEADER, for_s=deaf + 0.02)
         stage.puts(2, 0.0, deaf)
     stage.do(deaf, "depose", LEADER, for_s=lasts)
     stage.puts(draw.randint(2, CLIENTS - 2), deaf + 0.005, deaf + 0.4)

@@ -15,7 +15,7 @@ import msgspec
 LEADER = "@leader"
 """Stands for the node that leads at the time of the action."""
 FOLLOWER = "@follower"
-"""Stands for any other node."""
+"""Stands for a node that is not the leader at the time of the action."""
 Ending = Literal["all", "core_dead", "core_mute", "core_deaf"]
 """Who takes part in the recovery: all nodes, or only a quorum. The other nodes are down for ever, or their messages are
 lost, or they receive nothing."""
@@ -31,7 +31,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
     seed: int
     voters: int
     spares: int = 0
-    """Nodes that are no members at first."""
+    """Number of additional nodes that are not members at the start."""
     profile: str = ""
     ending: Ending = "all"
     ends_early: bool = False
@@ -51,10 +51,10 @@ EngineActionKind = Literal[
 
 
 class EngineAction(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One action on the engine harness. ``pick`` seeds all choices that are left open, such as the node.
+    """One action on the engine harness. ``pick`` is the seed for its random choices, such as the node.
 
     An ambush waits up to ``for_s`` for an election or a snapshot installation, and then causes a fault at that moment.
-    A ``part`` with a ``node`` puts it into a group of ``count`` nodes.
+    A ``part`` action with a ``node`` cuts off a group of ``count`` nodes that includes this node.
     """
 
     at_s: float
@@ -95,7 +95,7 @@ RuntimeActionKind = Literal[
 
 
 class RuntimeAction(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One action on the runtime harness, undone after ``for_s``. ``pick`` seeds all choices that are left open.
+    """One action on the runtime harness, undone after ``for_s``. ``pick`` is the seed for its random choices.
 
     An ambush waits up to ``for_s`` for an election or a snapshot installation, and then causes a fault at that moment.
     """
@@ -111,7 +111,7 @@ class RuntimeAction(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Weather(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Normal conditions of the network in the runtime harness: shares of frames, times in seconds."""
+    """Normal conditions of the network in the runtime harness. Values are probabilities per frame, or seconds."""
 
     latency: tuple[float, float] = (0.0005, 0.003)
     tail: float = 0.0
@@ -125,8 +125,9 @@ class Weather(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Disks(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Normal conditions of disks in the runtime harness. ``at_once`` is the share of writes that are durable on
-    return.
+    """Normal conditions of disks in the runtime harness.
+
+    ``at_once`` is the fraction of writes that are already durable when ``write`` returns.
     """
 
     at_once: float = 0.5
@@ -170,7 +171,7 @@ class Stage(ABC, Generic[A]):
         self.do(at + self.draw.uniform(0.1, 0.4), "purge", LEADER)
 
     def play(self, scenes: Sequence[Callable[[Self], float]], seconds: float, pauses: Sequence[float]) -> list[A]:
-        """Random ``scenes`` for ``seconds``, with one of ``pauses`` after each."""
+        """Play randomly chosen ``scenes`` for ``seconds``, each followed by one of ``pauses``. Return the actions."""
         while self.begin < seconds:
             lasts = self.draw.choice(scenes)(self)
             self.begin += lasts + self.draw.choice(pauses)

@@ -3,7 +3,7 @@
 The largest savings are tried first: the recovery, the time after the violation, all keys but one, whole kinds of
 actions, clients and nodes. Then come ever smaller windows of time (delta debugging), single actions, and settings.
 
-A shorter scenario counts if ``fails`` is true for it. Results are remembered; ``width`` candidates run at a time.
+A shorter scenario is kept if ``fails`` returns true for it. Results are cached, and ``width`` candidates run at a time.
 """
 
 from __future__ import annotations
@@ -145,7 +145,7 @@ class _Shrinking:
             pass
 
     def _simplify_struct(self, field: str) -> None:
-        """Reset a whole struct, or else its fields one by one."""
+        """Reset the struct in ``field`` to its defaults. If the scenario then passes, reset its fields one by one."""
         held = getattr(self._best, field)
         plain = type(held)()
         if self._try(**{field: plain}):
@@ -156,7 +156,7 @@ class _Shrinking:
                 self._try(**{field: msgspec.structs.replace(held, **{name: value})})
 
     def _reachable(self, change: int) -> list[Any]:
-        """The actions without those of the removed node."""
+        """Return the actions that remain when the last node is removed from the cluster (``change`` is -1)."""
         ids = set(self._best.node_ids[:change])
         return [action for action in self._best.actions if action.node in ids or action.node not in self._best.node_ids]
 
@@ -182,7 +182,7 @@ class _Shrinking:
                 self._try(actions=kept)
 
     def _drop_windows(self) -> None:
-        """Remove ever smaller windows, down to single actions."""
+        """Remove runs of consecutive actions, halving their length down to single actions."""
         size = max(1, len(self._best.actions) // 2)
         while self._best.actions:
             dropped, start = False, 0
@@ -190,7 +190,7 @@ class _Shrinking:
                 actions = self._best.actions
                 if self._first(self._without(actions, start, size)):
                     dropped = True
-                    # All windows before the first difference are needed.
+                    # Continue where actions were removed. Removing earlier ones was already tried and did not work.
                     kept = self._best.actions
                     start = next((at for at, action in enumerate(kept) if action != actions[at]), len(kept))
                 else:
@@ -205,7 +205,10 @@ class _Shrinking:
 
 
 def _side_by_side(fails: Callable[[Any], bool], scenarios: list[Any]) -> list[bool]:
-    """Run all scenarios but the first in forked processes, if the platform has them."""
+    """Return ``fails`` for each scenario. The first runs in this process, the others in parallel in forked ones.
+
+    On a platform without ``fork``, all scenarios run here one after the other.
+    """
     if len(scenarios) == 1 or not hasattr(os, "fork"):
         return [fails(scenario) for scenario in scenarios]
     children = [_fork(fails, scenario) for scenario in scenarios[1:]]
@@ -220,7 +223,7 @@ def _side_by_side(fails: Callable[[Any], bool], scenarios: list[Any]) -> list[bo
 
 
 def _fork(fails: Callable[[Any], bool], scenario: Any) -> tuple[int, int]:
-    """Returns the process id and a pipe that will contain 1 or 0."""
+    """Run ``fails(scenario)`` in a child process. Returns its id and a pipe that yields 1 (fails) or 0 (passes)."""
     reader, writer = os.pipe()
     process = os.fork()
     if process:

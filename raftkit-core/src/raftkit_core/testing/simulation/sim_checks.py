@@ -55,8 +55,10 @@ def judged(sim: SimCluster, history: History, *, first_only: bool = False) -> Re
 
 
 def final_log(sim: SimCluster) -> list[DurableWrite]:
-    """The committed key-value commands that had an effect. Duplicates under a session, and writes after its end, had
-    none."""
+    """Return the committed key-value commands that had an effect.
+
+    Retries under a session, and writes under a session that had ended, are left out.
+    """
     found = []
     reaches = sim.oracle.sessions.reaches
     for index, entry in sorted(sim.oracle.committed.items()):
@@ -96,7 +98,7 @@ SAMPLE_SECONDS = 0.05
 OVERDUE_SECONDS = 1.0
 """V10: how long a call may wait after its deadline."""
 JOBS_BESIDES = 16
-"""Allowance for state machine jobs that no client waits for, such as snapshots."""
+"""How many state machine jobs, such as snapshots, may be queued beyond the limit for waiting callers."""
 
 
 class PeriodicChecks:
@@ -125,7 +127,8 @@ class PeriodicChecks:
                 holders.append(node_id)
                 self.sim.oracle.sessions.check_deadlines(node_id, inside.overdue_sessions(now))
             self.sim.oracle.sessions.check_applied(index_of(inside.applied), inside.sessions.__contains__)
-            if life.machine.is_at(index_of(inside.applied)):  # else the system machine may be ahead
+            # Compare only between batches. During a batch, the lock table may be ahead of the applied index.
+            if life.machine.is_at(index_of(inside.applied)):
                 self.sim.oracle.sessions.locks.check_table(node_id, index_of(inside.applied), inside.places)
             for alarm in inside.alarms:
                 if self.sim.oracle.diverged is None or (alarm.is_minority and alarm.node != self.sim.oracle.diverged):

@@ -69,7 +69,7 @@ class SimSession(ClientSession):
         self.attempt_timeout_s = 1.5
         """Per-attempt timeout in seconds: how long to wait for one node before asking another."""
         self.on_late_response: Callable[[], None] | None = None
-        """Called after the next keep-alive, whose response is then late."""
+        """If set, the response to the next keep-alive is delayed, and this function is called."""
         self._is_given_back = False
         self._chance = sim.stream(f"late/{self.id}")
         sim.oracle.sessions.promised(self.id, lambda: self.is_counted_on)
@@ -124,7 +124,7 @@ class SimSession(ClientSession):
             except RaftError as error:
                 if error.outcome == "unknown":
                     self._duplicate_later(command, serial)
-                # Another node may still be up.
+                # A stopped node that did not apply the write is no reason to give up: another node may be up.
                 is_gone = isinstance(error, Fatal) and error.outcome == "not_applied"
                 told = None if is_gone else attempts.failed(error)
                 if told is error:
@@ -141,12 +141,12 @@ class SimSession(ClientSession):
             try:
                 return await self._node().call(AcquireLock(command, serial), timeout=timeout)
             except asyncio.CancelledError:
-                self._duplicate_later(command, serial)  # the request may be on its way
+                self._duplicate_later(command, serial)  # the original request may still be in transit
                 raise
         return await self._node().write(command, session=serial, timeout=timeout)
 
     def _is_bad_weather(self) -> bool:
-        """Whether to misbehave now: as likely as duplicates, lost responses and delays between nodes."""
+        """Decide at random whether to delay or duplicate a message now. The worse the network, the likelier this is."""
         weather = self._sim.hub.weather
         return self._chance.random() < max(weather.duplicate, weather.answer_loss, 10 * weather.tail)
 
@@ -203,11 +203,11 @@ class SimClient:
         """Clients with the same name share a session."""
 
     async def put(self, key: str, value: bytes | str, *, node: NodeId | None = None, timeout: float = TIMEOUT) -> Any:
-        """Raises: RaftError."""
+        """Set ``key`` to ``value``. Raises: RaftError."""
         return await self._call("put", key, Put(key, _bytes(value)), node, timeout, value=_bytes(value))
 
     async def put_once(self, key: str, value: bytes | str, *, timeout: float = TIMEOUT, attempts: int = 4) -> Any:
-        """A put under a session. It is repeated while its outcome is unknown, for ``attempts`` times ``timeout``.
+        """A put under a session. It is retried while its outcome is unknown, for up to ``attempts * timeout`` seconds.
 
         Raises: RaftError.
         """
@@ -236,7 +236,7 @@ class SimClient:
         return done.data
 
     async def put_counted(self, key: str, value: str, *, node: NodeId | None = None, timeout: float = TIMEOUT) -> Any:
-        """A put with a field of the newest release. Raises: LevelTooLow, RaftError."""
+        """Send a put with a field that only the newest release knows. Raises: LevelTooLow, RaftError."""
         write = _write_of(CountedPut(key, _bytes(value), count=1))
         return await self._call("put", key, write, node, timeout, value=_bytes(value))
 
@@ -258,7 +258,7 @@ class SimClient:
         return await self._open_session(timeout)
 
     async def new_session(self, name: str, timeout: float) -> SimSession:
-        """Open a session that counts time by the clock ``name``. Raises: RaftError."""
+        """Open a session that measures its lease on the simulated clock for ``name``. Raises: RaftError."""
         sim = self._sim
         clock = sim.clock_of(f"session/{name}")
         sent_at = clock.monotonic()
@@ -329,7 +329,7 @@ class SimClient:
         node: NodeId | None = None,
         timeout: float = TIMEOUT,
     ) -> bytes | None:
-        """The value, or None. Raises: RaftError."""
+        """Return the value of ``key``, or None if the key is absent. Raises: RaftError."""
         found: KeyValue | None = await self._call("get", key, Get(key), node, timeout, policy=policy)
         return None if found is None else found.value
 

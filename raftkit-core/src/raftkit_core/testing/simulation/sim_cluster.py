@@ -29,7 +29,9 @@ from raftkit_core.types.session import DEFAULT_TTL_MS
 POLL_SECONDS = 0.02
 """Interval in virtual seconds at which :meth:`SimCluster.eventually` checks its condition."""
 STOPS_WITHIN = 10
-"""S32: of two processes on one store, one stops within this many times lease + largest election timeout."""
+"""Limit for S32: if two processes run on copies of one store, one of them must stop within this multiple of (lease +
+largest election timeout).
+"""
 
 
 class SimCluster(SimEnvironment):
@@ -80,7 +82,7 @@ class SimCluster(SimEnvironment):
         return [node_id for node_id in self.ids if self.is_up(node_id)]
 
     def is_up(self, process: str) -> bool:
-        """Whether a node is up, or a copy by the name of its process."""
+        """Whether ``process`` is running. It is a node id, or the process name of a node's copy."""
         life = self.processes.get(process)
         return life is not None and life.is_up
 
@@ -245,13 +247,13 @@ class SimCluster(SimEnvironment):
         return "; ".join(lines)
 
     def require_unbroken(self) -> None:
-        """Raises: InvariantBroken with the first violated rule."""
+        """Raise InvariantBroken for the first violated rule, if any rule was violated."""
         if self.oracle.breaches:
             raise InvariantBroken(f"{self.oracle.breaches[0]} (seed {self.seed})")
 
 
 class SimCopies:
-    """Second processes on copied disks, at most one per node."""
+    """Manages copies of nodes. A copy is a second process on a copy of a node's disk. Each node has at most one."""
 
     def __init__(self, sim: SimCluster) -> None:
         self._sim = sim
@@ -267,7 +269,7 @@ class SimCopies:
         return [copy_of(node_id) for node_id in self._sim.ids if self._sim.is_up(copy_of(node_id))]
 
     async def start(self, node_id: NodeId, image: dict[str, Any] | None, *, takes_address: bool) -> Raft:
-        """Raises: the errors of :meth:`Raft.start`. The copy is removed then."""
+        """Start a copy of ``node_id``. Raises: the errors of :meth:`Raft.start`, after removing the copy again."""
         sim, process = self._sim, copy_of(node_id)
         assert process not in sim.disks, f"{node_id} has a copy already"
         sim.trace.event("fault", node_id, ("copy", takes_address))
@@ -298,7 +300,7 @@ class SimCopies:
             await sim.eventually(lambda: not (sim.is_up(copy) and sim.is_up(node_id)), "one process", limit)
         except WaitTimeout:
             if not sim.effective(node_id).membership.is_voter(node_id):
-                await self.keep(node_id)  # it was removed, so no node checks its processes
+                await self.keep(node_id)  # the node is not a voter, so no peer detects its second process
                 return True
             sim.oracle.breach("S32", node_id, f"two processes of it are still at work after {limit:g} s")
             return True
@@ -317,8 +319,11 @@ class SimCopies:
         return True
 
     def _is_about_to_be_retired(self, node_id: NodeId) -> bool:
-        """Whether the survivor lacks entries that the other process has acknowledged, or a leader has seen
-        that the other process lacked some."""
+        """Whether the cluster will retire the store, given that only one of the node and its copy still runs.
+
+        It will if the surviving process lacks entries that the stopped process acknowledged, or if a leader has already
+        noticed that this member's log went backwards.
+        """
         sim, copy = self._sim, copy_of(node_id)
         left, other = (copy, node_id) if sim.is_up(copy) else (node_id, copy)
         acknowledged = max(sim.oracle.acks.get(other, {}).values(), default=-1)
@@ -327,8 +332,10 @@ class SimCopies:
         return sim.is_up(left) and (is_reverted or index_of(sim.disk(left).last_log_id) < acknowledged)
 
     async def keep(self, process: str) -> None:
-        """Remove the other process of the same member. If ``process`` is the copy, the node is restarted on its
-        disk."""
+        """Keep ``process`` and remove the other process of the same member.
+
+        If ``process`` is the copy, the node is restarted on the copy's disk.
+        """
         sim, node_id = self._sim, member_of(process)
         had_address, copy = node_id in self._sim.redirected, copy_of(node_id)
         sim.trace.event("fault", node_id, ("keep", process))

@@ -73,7 +73,7 @@ class Pending:
 
 
 class SimDisk(MemoryDisk):
-    """The disk of one process. Faults are attributes that can be set at any time. ``random`` decides the rest."""
+    """The disk of one process. Its attributes switch faults on and off at any time. Random choices use ``random``."""
 
     def __init__(
         self, node_id: NodeId = "", random: Random | None = None, observer: DiskObserver | None = None
@@ -84,9 +84,9 @@ class SimDisk(MemoryDisk):
         self.random = Random(0) if random is None else random
         self.observer: DiskObserver = DiskObserver() if observer is None else observer
         self.at_once = 1.0
-        """Share of writes that are durable on return."""
+        """Fraction of writes that are already durable when ``write`` returns."""
         self.latency = (0.0, 0.0)
-        """Range of seconds that the other writes take."""
+        """Minimum and maximum duration, in seconds, of the writes that do not finish at once."""
         self.atomic = False
         """If true, a crash keeps all or nothing of a write, like a store with transactions."""
         self.hung = False
@@ -94,13 +94,13 @@ class SimDisk(MemoryDisk):
         self.full = False
         """While this is true, every write fails with ``StorageFull``."""
         self.failing = 0.0
-        """Share of writes that fail with an I/O error. Any prefix of them may be durable."""
+        """Fraction of writes that fail with an I/O error. Any prefix of a failed write may be durable."""
         self.rotten: dict[int | str, None] = {}
         """Records with a wrong checksum, which cannot be read: entries by index, other records by name."""
         self.failed: StorageError | None = None
         """The first error of a write since the log was opened."""
         self.failed_at = 0.0
-        """Time of that error. The node learns of it later."""
+        """Time of the error in ``failed``. The node learns of the error later."""
         self.memberships: list[tuple[LogId | None, Membership]] = []
         """Membership entries in the log, in order."""
         self.machine: Any = None
@@ -145,7 +145,7 @@ class SimDisk(MemoryDisk):
     def holds(self, log_id: LogId) -> bool:
         """Whether the entry is durable here, or covered by a published snapshot or a purge."""
         if self.snapshot_last == log_id:
-            return True  # a restart prefers the snapshot to the log
+            return True  # a restarted node uses the snapshot even if its log disagrees
         entry = self.entry_at(log_id.index)
         if entry is not None:
             return entry.log_id == log_id
@@ -197,7 +197,7 @@ class SimDisk(MemoryDisk):
             return
         if pending.error is not None:
             pending.future.set_exception(pending.error)
-            pending.future.exception()  # marks it as retrieved, because the caller may be cancelled
+            pending.future.exception()  # mark the exception as retrieved; the caller may be cancelled
         else:
             pending.future.set_result(None)
 

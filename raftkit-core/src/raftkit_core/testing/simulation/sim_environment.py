@@ -57,7 +57,7 @@ class SimEnvironment(ABC):
         self.wiped: dict[NodeId, None] = {}
         """Nodes that have ever lost their store. Only these may stop with ``NeedsRejoin``."""
         self.redirected: dict[NodeId, None] = {}
-        """Nodes whose address leads to the copy."""
+        """Nodes whose address now leads to their copy (a second process on a copy of the node's disk)."""
         self.on_end: Callable[[NodeId], None] = lambda node_id: None
         """Called with each node that stops by itself."""
         self._loop: VirtualTimeLoop | None = None
@@ -101,11 +101,11 @@ class SimEnvironment(ABC):
         return Node(f"memory:{self.hub.name}/{node_id}")
 
     def has_address(self, process: str) -> bool:
-        """Whether ``process`` is a copy that its member's address leads to."""
+        """Whether ``process`` is a copy of a node and has taken over that node's address."""
         return member_of(process) != process and member_of(process) in self.redirected
 
     def disk(self, node_id: NodeId) -> SimDisk:
-        """The disk of a node, or of a copy by the name of its process."""
+        """Return the disk of a process. ``node_id`` is a node id, or the process name of a node's copy."""
         found = self.disks.get(node_id)
         if found is None:
             found = self.disks[node_id] = SimDisk(node_id, self.stream(f"disk/{node_id}"), self.oracle)

@@ -20,7 +20,7 @@ ATTEMPT_SECONDS = 1.0
 LOCK_SECONDS = 5.0
 """How long a client waits for a lock."""
 CAPACITIES = {"k1": 2}
-"""Names that are semaphores. Each of their slots has a counter of its own."""
+"""The locks that are semaphores, with their number of slots. Each slot protects a counter of its own."""
 
 
 class Client(Protocol):
@@ -58,21 +58,23 @@ class SimLockCalls(LockCalls):
 
 
 class Counter:
-    """A resource with a fence: it refuses tokens below the greatest it has seen."""
+    """A counter protected by fencing tokens: it refuses any token below the greatest one it has seen."""
 
     def __init__(self) -> None:
         self.value = 0
         self._fence = 0
 
     def read(self, token: int) -> int:
-        """Raise the fence before reading, so that no earlier holder can write after this. Raises: LockLost."""
+        """Return the value. Record ``token`` first, so that no earlier holder can write afterwards. Raises:
+        LockLost.
+        """
         if token < self._fence:
             raise LockLost("the resource has seen a greater token")
         self._fence = token
         return self.value
 
     def write(self, token: int, value: int) -> None:
-        """Raises: LockLost."""
+        """Set the value. Raises: LockLost if a greater token was seen."""
         self.read(token)
         self.value = value
 
@@ -96,7 +98,8 @@ class SimLocks:
     async def count(self, client: Client, name: str, seconds: float, *, wait: float = LOCK_SECONDS) -> None:
         """Add one to the counter ``name`` under its lock. Raises: RaftError.
 
-        S35: no other client believes to hold the slot, its tokens grow, and no update is lost.
+        S35: no other client believes that it holds the same slot, the slot's fencing tokens increase, and no update is
+        lost.
         """
         sim = self._sim
         keeper = self._keepers.get(client.name)
@@ -132,7 +135,7 @@ class SimLocks:
             self._sim.oracle.breach("S35", "", f"the counter {name} lost an update before {held!r}")
 
     async def evict(self, client: Client, pick: int) -> None:
-        """Evict a present or recent holder. Raises: RaftError."""
+        """Evict the session of a current or recent lock holder. Raises: RaftError."""
         if sessions := list(self._sessions.values()):
             await client.at_a_node(
                 lambda raft: raft.evict_session(sessions[pick % len(sessions)], timeout=ATTEMPT_SECONDS)

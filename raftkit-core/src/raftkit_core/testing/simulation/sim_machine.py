@@ -1,4 +1,8 @@
-"""State machines of a simulated cluster: observed, durable on a simulated disk, and in three releases."""
+"""State machines for a simulated cluster.
+
+The module has a wrapper that observes a machine, a mixin that makes a machine durable on a simulated disk, and three
+releases of one machine for upgrade scenarios.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,7 @@ class WatchedMachine:
         self.node = node
         self.machine = machine
         self.index = -1
-        """The last index observed here."""
+        """The last index that this observer saw the state machine apply."""
         self._under_way = False
         self._observer = observer
         self._levels = Levels.of(machine)
@@ -79,7 +83,7 @@ class WatchedMachine:
         self.index = log[-1].log_id.index
 
     def _as_bytes(self, result: Any) -> Any:
-        """``result`` in a form that is equal for older and newer releases."""
+        """Encode ``result`` as of the cluster's level (feature version), so that all releases give the same bytes."""
         if isinstance(result, Exception):
             return result
         try:
@@ -339,7 +343,7 @@ class DurableRelease3(ReleaseOnDisk, Release3):
 
 
 NEWEST = Release3
-"""The release of the programs that write to the cluster."""
+"""The release whose commands the simulated clients send."""
 MakeOn: TypeAlias = Callable[[SimDisk], RaftStateMachine]
 RELEASES: dict[str, tuple[MakeOn, ...]] = {
     "releases": tuple(lambda disk, make=make: make() for make in (Release1, Release2, Release3)),  # type: ignore[misc]

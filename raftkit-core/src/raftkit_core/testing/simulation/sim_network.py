@@ -1,4 +1,4 @@
-"""A network with faults below the real frames and connections of the in-process transport.
+"""A simulated network that injects faults into the real frames and connections of the in-process transport.
 
 Each frame, request or response, can be lost, delayed, duplicated, reordered, damaged or held. So a response may be lost
 although its effect is durable. Frames of one connection keep their order unless ``reorder`` is set.
@@ -37,7 +37,9 @@ from raftkit_core.types.snapshot import SnapshotSource
 
 BURST_SECONDS = 0.002
 NEVER_TWICE = frozenset({Kind.HELLO})
-"""Frames that are never duplicated: a connection has one handshake. All others may be, including forwarded writes."""
+"""The handshake is never duplicated, because a connection has only one. Any other frame may be duplicated, including a
+forwarded write.
+"""
 
 
 class WireObserver(Protocol):
@@ -48,7 +50,7 @@ class WireObserver(Protocol):
 
 
 class Weather:
-    """Conditions of the network: shares of frames, times in seconds."""
+    """Conditions of the network. Values are probabilities per frame, or seconds."""
 
     def __init__(self) -> None:
         self.latency = (0.0005, 0.003)
@@ -144,7 +146,7 @@ class _Direction:
         for delay in hub.delays(self._src, self._dst, answer=self._answer, twice=twice):
             due = loop.time() + delay
             if not hub.weather.reorder or hub.random.random() >= hub.weather.reorder:
-                due = max(due, self._last + 1e-7)  # in order, as in a stream
+                due = max(due, self._last + 1e-7)  # frames keep their order, as in a TCP stream
                 self._last = due
             elif due < self._last:
                 hub.trace.seen("net.reorder")
@@ -217,7 +219,7 @@ class SimLink(_MemoryLink):
         super().abort()
 
     def _damaged(self, frame: bytes) -> bytes:
-        """``frame``, or a damaged copy of it. A reset breaks the connection instead."""
+        """Return ``frame``, or sometimes a damaged copy of it. A simulated reset breaks the connection instead."""
         hub = self._hub
         weather = hub.weather
         if weather.corrupt and hub.random.random() < weather.corrupt:
@@ -356,9 +358,9 @@ class _Damaging(SnapshotSource):
 
 
 class SimNetworkFactory(MemoryNetworkFactory):
-    """The transport of one process. ``dead`` after a crash: nothing is sent or delivered any more.
+    """The transport of one process. After a crash, ``dead`` is true and nothing is sent or delivered any more.
 
-    It serves under its name and, if given, at ``address``.
+    Peers reach it by the name of the process, and also at ``address`` if that is given.
     """
 
     def __init__(self, hub: SimHub, name: str, *, address: NodeId | None = None) -> None:

@@ -54,7 +54,7 @@ class Releases:
             await self._sim.restart(node, machine_on=self.all[-1])
 
     def replace(self, node: NodeId) -> None:
-        """``node`` was refused because of its release. It gets the newest."""
+        """Give ``node`` the newest release, after its own release was refused as too old."""
         self._sim.trace.seen("release.refused")
         self._of[node] = len(self.all) - 1
 
@@ -71,7 +71,10 @@ class SimOperator:
         self.lost: dict[NodeId, None] = {}
         """Nodes whose store was wiped or damaged, until they have rejoined."""
         self.copied: NodeId | None = None
-        """The node that has a copy, or is about to get one. Network and disks have no faults in that time."""
+        """The node for which a second process runs, or is about to run, on a copy of its disk.
+
+        While this is set, the network and the disks have no faults.
+        """
         self._delays = sim.stream("supervisor")
         self.supervise()
 
@@ -80,7 +83,10 @@ class SimOperator:
         self.sim.on_end = self._restart_soon
 
     def calm_disks(self) -> None:
-        """Restore the normal conditions of all disks, or perfect ones while there is a copy."""
+        """End all disk faults and restore the scenario's normal write latency.
+
+        While a second process runs on a copy of a node's disk, use disks without any latency instead.
+        """
         usual = self.disks if self.copied is None else Disks(atomic=self.disks.atomic)
         for disk in self.sim.disks.values():
             disk.at_once, disk.latency, disk.atomic = usual.at_once, usual.latency, usual.atomic
@@ -88,7 +94,10 @@ class SimOperator:
             disk.failing = 0.0
 
     def set_weather(self) -> None:
-        """Restore the normal conditions of the network, or perfect ones while there is a copy."""
+        """Restore the scenario's normal network conditions.
+
+        While a second process runs on a copy of a node's disk, use a network without faults instead.
+        """
         usual = self.weather if self.copied is None else Weather()
         for name in usual.__struct_fields__:
             setattr(self.sim.hub.weather, name, getattr(usual, name))
@@ -124,7 +133,7 @@ class SimOperator:
                 if node not in self.sim.processes:
                     self._restart_soon(node)
 
-        if member_of(node) != self.copied:  # of two processes on one store, one stops intentionally
+        if member_of(node) != self.copied:  # a node or its copy is meant to stop, so do not restart it
             self.spawn(restart(), f"restart {node}")
 
     async def replace_store(self, node: NodeId) -> None:
@@ -135,7 +144,7 @@ class SimOperator:
     async def rejoin(self, node: NodeId) -> None:
         """Follow the documented steps after a lost store: remove the node, start it empty, add it, promote it."""
         sim = self.sim
-        await self.start(node)  # it may not have noticed the damage yet
+        await self.start(node)  # the node may not have noticed the damage yet
         await asyncio.sleep(0.5)
         sim.wipe(node)
         await self.start(node)
@@ -155,7 +164,8 @@ class SimOperator:
                     if node not in Inside(raft).engine.effective.nodes:
                         await raft.add_learner(node, sim.address(node), timeout=3)
                     if not self._has_joined(raft, node):
-                        # A voter that does not know its own membership yet cannot vote. So wait before promoting it.
+                        # A node cannot vote until it has the membership entry with its new store id, so wait for that
+                        # entry before promoting the node.
                         sim.trace.seen("rejoin.waits")
                         await asyncio.sleep(0.3)
                         continue

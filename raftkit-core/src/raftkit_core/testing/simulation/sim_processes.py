@@ -204,8 +204,9 @@ class SimProcesses:
             self.sim.on_end(life.node)
 
     def _judge_fatal(self, life: Process, error: BaseException) -> None:
-        """Check why a process has ended. It may end because of its disk, a lost store, a copy, or a release that is too
-        old. Damage must be reported as such."""
+        """Check why a process has ended. The allowed reasons are a disk fault, a lost store, a second process on a copy
+        of its disk, and a release that is too old. If the disk is damaged, the error must say so.
+        """
         disk = self.sim.disk(life.node)
         while isinstance(error.__cause__, StorageError):
             error = error.__cause__

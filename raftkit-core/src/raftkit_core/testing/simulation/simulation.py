@@ -129,7 +129,8 @@ class Simulation(SimCluster):
     async def settle(self, timeout: float = 30.0) -> NodeId:
         """End every fault, start all nodes, and wait until all members have converged. Returns the leader.
 
-        Raises: WaitTimeout; LogReversion if a store with a copy was retired; the errors of :meth:`Raft.start`.
+        Raises: WaitTimeout; LogReversion if a node's disk was copied and the cluster has retired that store; the errors
+        of :meth:`Raft.start`.
         """
         await self.start()
         self.heal()

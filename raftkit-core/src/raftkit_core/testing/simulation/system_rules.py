@@ -34,7 +34,11 @@ Breach = Callable[[str, NodeId, str], None]
 
 
 class _Open:
-    """An open session: the acknowledged serial, and the greater ones that were applied."""
+    """An open session.
+
+    ``floor`` is the serial number up to which the client has acknowledged results. ``carried_out`` holds the greater
+    serial numbers that were applied.
+    """
 
     __slots__ = ("carried_out", "floor")
 
@@ -172,7 +176,9 @@ class SessionRules:
     # --- sessions that clients rely on ------------------------------------------------------------------------------
 
     def promised(self, session_id: int, counts_on_it: Callable[[], bool]) -> None:
-        """A client has opened the session. It relies on it while ``counts_on_it`` returns true."""
+        """Record that a client opened the session. The client relies on the session while
+        ``counts_on_it()`` is true.
+        """
         self._counted_on[session_id] = counts_on_it
 
     def check_applied(self, applied_index: int, has_session: Callable[[int], bool]) -> None:
@@ -238,13 +244,16 @@ class LevelRules:
         return self._runs.get(node, 1) < max([self.reached, *untold])
 
     def appended(self, node: NodeId, entry: Entry, members: Membership) -> None:
-        """``node`` is the first with ``entry`` in its log. S33: every member supports the new level."""
+        """Check ``entry`` when ``node`` is the first to append it.
+
+        S33: if the entry raises the level (feature version), every member supports the new level.
+        """
         if entry.kind != NORMAL or not raises_level(entry.payload):
             return
         command = decode_system_command(decode_envelope(entry.payload).body)
         assert isinstance(command, RaiseLevel)
         if command.machine == SYSTEM_MACHINE:
-            return  # every simulated node runs the same raftkit
+            return  # all simulated nodes run the same raftkit version, so all support its level
         self._raises[entry.log_id] = command.level
         self._trace.seen(f"level.raised_to_{command.level}")
         for member in members.nodes:

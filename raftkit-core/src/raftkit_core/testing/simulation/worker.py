@@ -28,13 +28,13 @@ class Job(msgspec.Struct):
     seed: int
     profile: str = "mixed"
     seconds: float = 0.0
-    """0 for the default of the harness."""
+    """Length of the scenario in seconds; 0 means the default of the harness."""
     mutant: str | None = None
     shrink_s: float = 0.0
     shrink_width: int = 1
     """Number of shorter scenarios to try at a time."""
     command: str = ""
-    """The command that runs the seed again, for the test file."""
+    """The shell command that runs this seed again. It is written into the generated test file."""
     scenario: Any = None
     """A scenario to run instead of the seed."""
 
@@ -62,7 +62,8 @@ def carry_out(job: Job) -> Done:
 
     def fails(shorter: Any) -> bool:
         found = run_one(job.ring, shorter, job.mutant).violation
-        return found is not None and found.is_of_safety is is_of_safety  # safety or liveness, as before
+        # A shorter scenario counts only if it violates the same kind of rule (safety or liveness) as the original.
+        return found is not None and found.is_of_safety is is_of_safety
 
     shrunk = shrink(scenario, fails, seconds=job.shrink_s, width=job.shrink_width)
     last = run_one(job.ring, shrunk.scenario, job.mutant)

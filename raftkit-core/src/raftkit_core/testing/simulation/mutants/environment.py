@@ -178,7 +178,7 @@ def _(patch: Patch) -> None:
 
 
 def _all_of(count: int) -> int:
-    """A ``pick`` with which a crash keeps all ``count`` queued writes."""
+    """Return a ``pick`` (seed of a crash) for which all ``count`` queued writes reach the disk."""
     return next(pick for pick in range(10_000) if random.Random(pick).randrange(count + 1) == count)
 
 

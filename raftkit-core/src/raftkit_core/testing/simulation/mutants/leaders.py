@@ -1,4 +1,4 @@
-"""Planted bugs in leaders: counting copies, committing, replicating."""
+"""Planted bugs in leaders: counting replicas of an entry, committing and replicating."""
 
 from __future__ import annotations
 
@@ -71,7 +71,9 @@ def _(patch: Patch) -> None:
     original = ReplicationHandler.try_commit
 
     def quorum(configs: Sequence[Sequence[str]], matching: Mapping[str, LogId | None]) -> LogId | None:
-        """One array per configuration. An item moves only if it crosses the commit index."""
+        """Keep a sorted array of match indexes for each set of voters, but move an item only if it crosses the commit
+        index.
+        """
         lowest: LogId | None = None
         kept = arrays.setdefault(1, {})
         for config in configs:
@@ -82,7 +84,7 @@ def _(patch: Patch) -> None:
                 old, item[1] = item[1], new
                 committed = array[majority][1] if position != majority else old
                 if index_of(new) <= index_of(committed) or index_of(old) > index_of(committed):
-                    continue  # wrong: an item above the commit index can still pass others
+                    continue  # wrong: an item above the commit index can still overtake other items
                 while position > 0 and index_of(array[position - 1][1]) < index_of(new):
                     array[position - 1], array[position] = array[position], array[position - 1]
                     position -= 1

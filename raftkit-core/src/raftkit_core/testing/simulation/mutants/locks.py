@@ -1,4 +1,4 @@
-"""Planted bugs in lock requests, on which locks, elections and registries are built."""
+"""Planted bugs in the handling of lock requests. Locks, elections and registries are all built on these requests."""
 
 from __future__ import annotations
 

@@ -148,7 +148,7 @@ def _(patch: Patch) -> None:
         elif index_of(self.committed.log_id) < index_of(membership.log_id):
             self.committed = membership
             if index_of(self.effective.log_id) < index_of(membership.log_id):
-                pass  # wrong: no log contains the effective membership any more
+                pass  # wrong: the node keeps an effective membership that is no longer in its log
 
     patch.set(MembershipState, "install", install)
     patch.set(MembershipState, "replace", replace)

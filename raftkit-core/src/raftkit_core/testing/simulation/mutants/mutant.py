@@ -41,8 +41,11 @@ class Patch:
 
 
 class Mutant:
-    """``what`` describes the bug. ``equivalent`` is the reason why no test can find it; such mutants are not counted.
-    ``profile`` is the profile of scenarios that finds it."""
+    """A planted bug, which ``what`` describes.
+
+    If the change has no observable effect, ``equivalent`` says why, and the mutant is left out of the score.
+    ``profile`` names the scenario profile that finds the bug.
+    """
 
     def __init__(
         self,

@@ -19,8 +19,10 @@ class Kill(msgspec.Struct, frozen=True):
 
 
 class Record(msgspec.Struct):
-    """``kills`` are the first of ``tried`` seeds that find the mutant. If none does, ``test`` names a test that
-    does.
+    """How one mutant is found.
+
+    ``tried`` seeds were run, and ``kills`` lists the first ones that found the mutant. If no seed found it, ``test``
+    names a test that finds it.
     """
 
     tried: int
@@ -30,7 +32,7 @@ class Record(msgspec.Struct):
 
 
 def load() -> dict[str, Record]:
-    """The recorded kills, by mutant."""
+    """Return the record of the seeds that find each mutant, by mutant id."""
     return msgspec.json.decode(RECORD.read_bytes(), type=dict[str, Record])
 
 

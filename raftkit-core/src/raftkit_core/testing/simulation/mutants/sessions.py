@@ -25,7 +25,7 @@ from raftkit_core.types.session import SessionRef, SessionSerial
 
 
 ELSE: Any = object()
-"""A judge of ``_judge_serials`` returns this to keep the original behaviour."""
+"""The ``judge`` function given to ``_judge_serials`` returns this value to keep the original behaviour."""
 
 
 def _judge_serials(patch: Patch, judge: Callable[[Any, int], Any]) -> None:
