@@ -38,7 +38,7 @@ T = TypeVar("T")
 
 
 def encode_entry(entry: Entry) -> bytes:
-    """Encode a checksum over index and content, then the entry."""
+    """Encode an entry, preceded by a checksum over its index and content."""
     body = _encoder.encode(entry)
     return zlib.crc32(body, zlib.crc32(entry.log_id.index.to_bytes(8, "big"))).to_bytes(_CRC_BYTES, "big") + body
 
@@ -62,7 +62,8 @@ def decode_entry(blob: bytes, index: int) -> Entry:
 
 
 def peek_log_id(blob: bytes) -> LogId | None:
-    """The log id of an entry whose index is unknown; None for no entry."""
+    """Return the log id of an encoded entry without verifying its checksum, for callers that do not know the entry's
+    index. Returns None if ``blob`` is empty."""
     return _entry_decoder(blob[_CRC_BYTES:]).log_id if blob else None
 
 
@@ -100,7 +101,8 @@ def decode_membership(blob: bytes) -> StoredMembership | None:
 
 
 def encode_cell(key: bytes, value: bytes, revision: int) -> bytes:
-    """Encode the revision (8 bytes), a checksum over key, revision and value, then the value."""
+    """Encode a cell, the stored form of a key's value: the revision (8 bytes), then a checksum over key, revision and
+    value, then the value."""
     head = revision.to_bytes(_REVISION_BYTES, "big")
     return head + zlib.crc32(value, zlib.crc32(key, zlib.crc32(head))).to_bytes(_CRC_BYTES, "big") + value
 
@@ -115,7 +117,8 @@ def decode_cell(key: bytes, blob: bytes) -> tuple[bytes, int]:
 
 
 def revision_of(blob: bytes) -> int:
-    """The revision from the first bytes of a cell. Not checked, since the checksum covers the value too."""
+    """Return the revision from the first bytes of a cell. The checksum is not verified, because that would need the
+    whole value."""
     return int.from_bytes(blob[:_REVISION_BYTES], "big")
 
 

@@ -94,7 +94,7 @@ class HighWaterMark:
         self._synced = self._writes
 
     def check(self, seen: Record | None, location: str) -> None:
-        """Compare with the current data in Redis (None: no data).
+        """Compare the high-water mark with ``seen``, the state found in Redis, which is None if Redis has no data.
 
         Raises: StoreLostWrites; IdentityError if this file belongs to another store.
         """

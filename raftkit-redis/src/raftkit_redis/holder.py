@@ -19,7 +19,8 @@ from raftkit_core.types.adapter import AdapterContext
 
 
 class Holder(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A handle that holds a store. ``since`` is wall time, for information. Unknown fields are empty.
+    """A handle that holds a store. ``since`` is wall time, for information. A field whose value could not be determined
+    is empty.
 
     ``process_start`` is in clock ticks since boot; ``pid_space`` distinguishes containers of one machine, in which
     equal pids are different processes.
@@ -34,7 +35,7 @@ class Holder(msgspec.Struct, frozen=True, omit_defaults=True):
     machine_id: str = ""
     pid_space: str = ""
     lock: str = ""
-    """The locked file of the process, see ``process_lock``."""
+    """The id of the file that the holder's process has locked; see ``process_lock``."""
 
     def __str__(self) -> str:
         return f"node {self.node}, process {self.pid} on {self.host}, since {self.since}"
@@ -61,7 +62,8 @@ def encode_holder(holder: Holder) -> bytes:
 
 
 def decode_holder(blob: bytes) -> Holder | None:
-    """Return None if it cannot be read, since it is only used for messages and checks."""
+    """Decode a holder. Returns None if ``blob`` is unreadable; that is not an error, because the holder is used only
+    for messages and to check whether its process has ended."""
     try:
         return msgspec.json.decode(blob, type=Holder)
     except (msgspec.DecodeError, ValueError, RecursionError):
@@ -91,7 +93,7 @@ def _is_running(pid: int) -> bool:
         return False
     except OSError:
         return True
-    return _process_state(pid) != "Z"  # a zombie has no connections
+    return _process_state(pid) != "Z"  # a zombie process has already exited
 
 
 def _stat_fields(pid: int) -> list[str]:

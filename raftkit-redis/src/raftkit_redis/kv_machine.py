@@ -43,7 +43,8 @@ T = TypeVar("T")
 
 
 class RedisKvStateMachine(KvMachineBase):
-    """Changes run one at a time, in their own tasks, so that a cancelled caller cannot interrupt them."""
+    """The key-value state machine in Redis. Changes run one at a time, in their own tasks, so that a cancelled caller
+    cannot interrupt them."""
 
     new_in = KV_NEW_IN
     durable = True
@@ -64,7 +65,7 @@ class RedisKvStateMachine(KvMachineBase):
         self._views: dict[int, int] = {}
         """Generation of every open view, by slot."""
         self._kept: set[int] = set()
-        """Slots that may have keys in Redis."""
+        """The view slots for which Redis may still contain saved cells."""
         self._abandoned: list[int] = []
 
     def __repr__(self) -> str:
@@ -161,7 +162,8 @@ class RedisKvStateMachine(KvMachineBase):
             return results
 
     async def _cells(self, keys: Mapping[str, bool]) -> dict[str, Cell | None]:
-        """Read the cells (value and revision) of ``keys``. Where the flag is False, the value is left empty."""
+        """Read the cells (value and revision) of ``keys``, which maps each key to whether its value is needed. For a
+        key that maps to False, only the revision is read, and the value is empty."""
         if not keys:
             return {}
         ordered = sorted(keys, key=keys.__getitem__, reverse=True)  # keys whose value is needed come first
@@ -177,7 +179,8 @@ class RedisKvStateMachine(KvMachineBase):
         return found
 
     async def _blobs(self, whole: int, keys: Sequence[bytes], generation: int | None = None) -> list[bytes] | None:
-        """The stored cells; None if the generation is no longer the current one."""
+        """Read the encoded cells of ``keys``: the first ``whole`` cells completely, the others only as far as their
+        revision. Returns None if ``generation`` is no longer the current one."""
         generation = self._generation if generation is None else generation
         arguments: list[Argument] = [generation, whole, *keys]
         response = await self._ask(kv_scripts.CELLS, [self._opened().names.cells(generation)[0]], arguments)
@@ -210,7 +213,7 @@ class RedisKvStateMachine(KvMachineBase):
         found = items_of(page)
         if page.next_first is None or is_enough(found, query):
             return cut(found, query)
-        view = self.snapshot()  # a consistent view of several pages
+        view = self.snapshot()  # a view keeps the list consistent across several pages
         try:
             return await view.list_keys(first, last, query)
         finally:
@@ -228,7 +231,8 @@ class RedisKvStateMachine(KvMachineBase):
     # --- Views ------------------------------------------------------------------------------------------------------
 
     def snapshot(self) -> View:
-        """Open a view of the current state. While it is open, every change first copies the old cells.
+        """Open a view of the current state. While it is open, every change first saves the old cells of its keys for
+        the view.
 
         Raises: StorageError if too many views are open.
         """

@@ -135,8 +135,9 @@ end
 return {'OK', held[4], rows, done, kept, kept_done}
 """,
 )
-"""KEYS: meta, data, keys, and those of a view. Returns the first rows of the range from each, and whether these are
-all; no rows if the generation is not the current one."""
+"""KEYS: meta, data, keys, and optionally the hash and zset of a view. Returns the first rows of the range from the
+generation and from the view, each with a flag that tells whether the range is complete. Returns no rows if the
+generation is not the current one."""
 
 APPLY = Script(
     "kv-apply",

@@ -16,9 +16,8 @@ from raftkit_redis.scripts import IDENTITY, Script
 from raftkit_redis.session import FencedSession, Seen
 
 VIEWS_MAX = 8
-"""Most views (snapshots, digests, long lists) open at once. Their keys have fixed names, so that none is left
-behind.
-"""
+"""Maximum number of views (snapshots, digests, long lists) that are open at once. Each view uses the fixed Redis key
+names of its slot, so that leftovers of a crash can be found and removed."""
 
 
 class KvKeys:
@@ -44,7 +43,8 @@ class KvKeys:
 class KvSession(FencedSession):
     """The connection of a ``redis-kv`` machine.
 
-    It needs no high-water mark: a state that has lost writes is merely behind the log, which replays them.
+    It needs no high-water mark: if Redis loses writes of the machine, the node applies those entries again from its
+    log.
     """
 
     peek = kv_scripts.PEEK
@@ -94,7 +94,7 @@ class KvSession(FencedSession):
         await self.commit(IDENTITY, [blob], subject="identity")
 
     async def change(self, script: Script, keys: Sequence[str], arguments: Sequence[Argument]) -> None:
-        """:meth:`commit` with other keys than those of the claim. Raises: StorageError or a subclass."""
+        """Like :meth:`commit`, but run ``script`` on the meta hash and ``keys``. Raises: StorageError or a subclass."""
         claimed = self.keys
         self.keys = (self.names.meta, *keys)
         try:

@@ -35,7 +35,7 @@ async def read_page(
     rows: int = PAGE_ROWS,
 ) -> Page | None:
     """Read a page. ``first`` and ``last`` are in the format of ``ZRANGEBYLEX``. Without ``slot`` it reads the current
-    state; None if ``generation`` is no longer the current one. Raises: StorageError or a subclass."""
+    state, and returns None if ``generation`` is no longer the current one. Raises: StorageError or a subclass."""
     keys = [connection.names.meta, *connection.names.cells(generation)]
     if slot is not None:
         keys += connection.names.view(slot)
@@ -46,7 +46,8 @@ async def read_page(
     _, _, flat, is_whole, kept_flat, is_kept_whole = response
     cells = dict(zip(flat[::2], flat[1::2], strict=True))
     kept = dict(zip(kept_flat[::2], kept_flat[1::2], strict=True))
-    # If a list was cut off, keys after its last one are unknown, so the page ends there.
+    # The rows of the generation or of the view may have been cut off. Keys after the cut are unknown, so the page ends
+    # at the earliest cut.
     ends = [flat[-2]] if not is_whole else []
     ends += [kept_flat[-2]] if not is_kept_whole else []
     end = min(ends, default=None)
@@ -102,7 +103,7 @@ class View(AsyncIterator[bytes]):
         raise StopAsyncIteration
 
     async def list_keys(self, first: str | bytes, last: str | bytes, query: ListKeys) -> list[KeyValue]:
-        """Return the result of ``query`` instead of the chunks."""
+        """Answer ``query`` from the state that this view shows."""
         found: list[KeyValue] = []
         at: str | bytes | None = first
         while at is not None:

@@ -129,7 +129,8 @@ class RedisLink:
         *,
         then: Sequence[Sequence[Argument]] = (),
     ) -> tuple[list[Any], list[Any]]:
-        """Run ``script`` and, in the same round trip, the commands ``then``. Returns the script's response, and theirs.
+        """Run ``script`` and, in the same round trip, the commands ``then``. Returns the response of the script and the
+        responses of those commands.
 
         Raises: the driver's exceptions. After an error reply the script has changed nothing.
         """

@@ -59,7 +59,8 @@ class RedisLogStorage(RaftLogStorage):
         self._connection = FencedSession(self._options, context, self._high_water_mark)
         self._reader = FencedReader(self._options, f"raftkit:{context.node_id}:read")
         try:
-            # Limited by the timeouts in the options. A cancelled caller must not leave a claim behind.
+            # Opening continues if the caller is cancelled, so that no claim is left behind in Redis. The timeouts in
+            # the options limit how long it takes.
             return await uncancelled(self._open(self._connection))
         except BaseException:
             self._connection.given_up = True
@@ -119,7 +120,8 @@ class RedisLogStorage(RaftLogStorage):
             arguments = self._encode(batch)
             response = await self._commit(scripts.WRITE, arguments, subject=subject)
             self._remember(batch, arguments, bytes(response[2]))
-            # A lost vote is the worst case, and votes are rare: always sync them.
+            # Always sync the high-water mark after a vote: an undetected lost vote is the worst case, and votes are
+            # rare.
             await self._save_high_water_mark(sync=batch.vote is not None)
 
     def _encode(self, batch: LogBatch) -> list[Argument]:
@@ -222,7 +224,8 @@ class RedisLogStorage(RaftLogStorage):
         return [codec.decode_entry(blob, start + offset) for offset, blob in enumerate(response[2:])]
 
     async def payload_bytes(self, start: int, stop: int) -> int:
-        """The memory of the whole list: an overestimate, but without reading any entry."""
+        """Return the memory that Redis uses for the whole log. This overestimates the payload, but transfers no
+        entry."""
         connection = self._opened()
         if self._reader is None:
             raise StorageError(f"{self!r} is not open", verb="read")
@@ -270,7 +273,8 @@ class RedisLogStorage(RaftLogStorage):
 
 
 def _last_blob(last: LogId | None, purged: LogId | None) -> bytes:
-    """The last log id in the list, encoded; empty if no entry is left, as in Redis."""
+    """Encode the log id of the last entry in the Redis list. Returns empty bytes if all entries are purged, because the
+    list is empty then."""
     if last is None or last.index < next_index(purged):
         return b""
     return codec.encode_log_id("last", last)

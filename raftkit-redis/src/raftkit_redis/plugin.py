@@ -1,4 +1,5 @@
-"""The plugin's entry point. Does not import redis-py, which takes a third of a second, as for `raftkit --help`."""
+"""The plugin's entry point. It does not import redis-py, because that would add a third of a second to every command,
+even ``raftkit --help``."""
 
 from __future__ import annotations
 

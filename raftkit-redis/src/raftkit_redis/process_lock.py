@@ -37,7 +37,8 @@ class ProcessLock:
         return f"{found.st_dev}:{found.st_ino}"
 
     def release(self) -> None:
-        """Release the lock. Idempotent. The file stays, since a new one would be another lock."""
+        """Release the lock. Idempotent. The file is not deleted, because a recreated file would have another id and
+        could not prove that a former holder has ended."""
         fd, self._fd = self._fd, -1
         if fd >= 0:
             os.close(fd)

@@ -51,8 +51,8 @@ local held = redis.call('HMGET', KEYS[1], 'owner', 'epoch', 'holder', 'seq', 'fi
 if not held[1] then return {'GONE'} end
 if held[1] ~= ARGV[1] then return {'FENCED', held[3] or ''} end
 """
-# Reads compare only the owner, because a write may be raising the epoch meanwhile. So does the release script, because
-# the response to the claim, which has the epoch, may have been lost.
+# Read scripts check only the owner, not the epoch, because a concurrent write may be raising the epoch. The release
+# script also checks only the owner: the epoch is unknown if the response to the claim was lost.
 
 _SHAPE = """
 local first, next = tonumber(held[5]), tonumber(held[6])
@@ -113,7 +113,7 @@ end
 """
     + TAKEN,
 )
-"""Takes the store from the given owner (``""``: from none). Returns epoch and seq."""
+"""Claims the store if the given owner still holds it (``""`` means that nobody holds it). Returns epoch and seq."""
 
 RENEW = Script(
     "renew",
@@ -248,5 +248,5 @@ if ARGV[6] ~= '' and entries == 0 then last = redis.call('LINDEX', KEYS[2], -1) 
 return {'OK', fields[2], last}
 """,
 )
-"""Writes one ``LogBatch``. Returns seq and, after a truncation without entries or for a repeated batch, the last entry
-left."""
+"""Writes one ``LogBatch`` and returns seq. If the batch truncated the log without adding entries, or had already been
+written, the script also returns the log's last entry."""

@@ -168,9 +168,12 @@ def check_server(facts: ServerFacts, options: RedisOptions) -> None:
 
 
 def check_pauses(facts: ServerFacts, options: RedisOptions, *, is_new_store: bool) -> None:
-    """Refuse a server that pauses its flushes for a new store, and warn of it for an existing one.
+    """Check for a server that does not flush during background saves. Such a server is refused if the store is new. If
+    the store exists, only a warning is logged.
 
-    ``WAITAOF`` keeps writes safe there, but a save that outlasts ``timeout_ms`` stops the node. Raises: StorageError.
+    ``WAITAOF`` keeps writes safe on such a server, but a save that outlasts ``timeout_ms`` stops the node.
+
+    Raises: StorageError.
     """
     if options.durability != "strict" or not facts.pauses_fsync:
         return
@@ -225,7 +228,8 @@ async def _has_waitaof(link: RedisLink) -> bool:
 
 
 async def _is_watched_by_sentinel(link: RedisLink) -> bool:
-    """Sentinels subscribe to this channel on the masters they watch; other masters do not have it."""
+    """Whether a Sentinel monitors this server. Sentinels subscribe to ``__sentinel__:hello`` on each master they
+    monitor."""
     try:
         response = await link.call("PUBSUB", "NUMSUB", "__sentinel__:hello")
     except driver.ResponseError:
@@ -235,7 +239,8 @@ async def _is_watched_by_sentinel(link: RedisLink) -> bool:
 
 
 async def _read_config(link: RedisLink, info: dict[str, str]) -> dict[str, str]:
-    """Settings from CONFIG GET; if that is refused, the few that INFO has."""
+    """Read the settings with CONFIG GET. If the server refuses that command, return the few settings that INFO
+    shows."""
     found: dict[str, str] = {}
     try:
         for name in _CONFIG_KEYS:

@@ -43,7 +43,8 @@ logger = logging.getLogger("raftkit.redis")
 _RECONNECT_PAUSE_S = 0.05
 
 _live_owners: set[str] = set()
-"""Owner ids of this process's open handles. A claim of this process with any other id is left from a failed close."""
+"""Owner ids of this process's open handles. If a claim names this process but has another owner id, it was left behind
+by a failed close."""
 
 
 class Seen(NamedTuple):
@@ -260,7 +261,8 @@ class FencedSession:
             except CONNECTION_ERRORS as error:
                 if not await self._reestablish(in_flight=True):
                     raise self._not_made(error, subject) from error
-                response, proof = await self._run(script, arguments)  # the change was made: this only gets its response
+                # The change was already made, so running the script again only fetches its response.
+                response, proof = await self._run(script, arguments)
             check_status(response, self.options, subject=subject, verb="write")
             self._check_proof(proof)
         except DRIVER_ERRORS as error:
@@ -328,8 +330,8 @@ class FencedSession:
         return [self.facts.read_file_settings, *([wait] if self.facts.can_wait_for_fsync else [])]
 
     def _check_proof(self, responses: list[Any]) -> None:
-        """Raises: StorageError unless the change is on disk. WAITAOF also answers after its timeout, so check its
-        *count*."""
+        """Raises: StorageError unless the change is on disk. WAITAOF also responds when it times out, so the number of
+        flushes in its response must be checked."""
         if not responses or self.facts is None:
             return
         settings, *waited = responses
@@ -354,7 +356,7 @@ class FencedSession:
 
 
 def check_status(response: list[Any], options: RedisOptions, *, subject: str, verb: str) -> None:
-    """Raises: the error for a script's status, unless that is ``OK``."""
+    """Raise the error that corresponds to a script's status. Does nothing if the status is ``OK``."""
     status = bytes(response[0]).decode()
     match status:
         case "OK":

@@ -115,7 +115,8 @@ def translate(error: BaseException, *, location: str, subject: str, verb: str) -
 
 
 def _is_reply_of(error: BaseException, prefix: str) -> bool:
-    """Whether ``error`` is a reply with this first word, which redis-py removes if it has a class for it."""
+    """Whether ``error`` is a Redis error reply that starts with the word ``prefix``. redis-py removes that word from
+    the message if it has an exception class for it."""
     classes: dict[str, type[BaseException]] = {
         "OOM": driver.OutOfMemoryError,
         "READONLY": driver.ReadOnlyError,

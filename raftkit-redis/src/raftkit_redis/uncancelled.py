@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 async def uncancelled(work: Coroutine[Any, Any, T]) -> T:
-    """Run ``work`` in its own task. If the caller is cancelled, it returns at once, and the work continues."""
+    """Run ``work`` in its own task. A cancelled caller stops waiting at once, but the work continues."""
     task = asyncio.create_task(work)
     task.add_done_callback(_retrieve_error)
     return await asyncio.shield(task)

@@ -1,4 +1,5 @@
-"""Runs jobs on one SQLite connection in aiosqlite's thread. A job needs one thread switch, whatever its statements.
+"""Runs jobs on one SQLite connection in aiosqlite's thread. A job needs only one thread switch, however many statements
+it runs.
 
 aiosqlite switches threads for each driver call, and a transaction with three switches takes up to 0.2 ms longer. So a
 job is queued first; then ``commit`` of our connection class, which aiosqlite calls in its thread, runs it. Tasks start
@@ -26,7 +27,8 @@ Job = Callable[["JobConnection"], None]
 
 
 class JobConnection(sqlite3.Connection):
-    """A connection whose ``commit`` runs the next queued job. Statements begin and end the transactions."""
+    """A connection whose ``commit`` method runs the next queued job instead of committing. Jobs begin and end their
+    transactions with SQL statements."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -38,7 +40,8 @@ class JobConnection(sqlite3.Connection):
         self.jobs.popleft()(self)
 
     def close(self) -> None:
-        # Release the lock here, so that it outlives the connection, whoever ends the thread.
+        # Release the store's lock here, after the connection has closed. The lock is then held as long as the
+        # connection is open, no matter which code ends the thread.
         try:
             with self.around_close():
                 super().close()
@@ -69,8 +72,8 @@ class Database:
             try:
                 connection = connect()
             except BaseException as error:
-                # After a failed start aiosqlite does not wait for its thread, which then fails too if the event loop
-                # closes first. So start with a dummy connection and close it properly.
+                # If connecting fails, aiosqlite does not wait for its thread, and that thread raises an error if the
+                # event loop closes first. So give aiosqlite a dummy connection, which is then closed in the normal way.
                 failures.append(error)
                 connection = sqlite3.connect(":memory:", factory=JobConnection)
             else:

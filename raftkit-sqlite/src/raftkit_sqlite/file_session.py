@@ -1,4 +1,5 @@
-"""The common part of all files: lock, creation, settings, checksummed ``meta`` rows, and write failures.
+"""Code shared by the log file and the key-value file: lock, creation, settings, checksummed ``meta`` rows, and write
+failures.
 
 Runs in the connection's thread; everything here blocks. Subclasses define the other tables.
 """
@@ -128,7 +129,11 @@ class FileSession(ABC):
 
     @contextmanager
     def _closing(self) -> Iterator[None]:
-        """SQLite checkpoints and removes the write-ahead log when it closes. If the disk fails, the log remains."""
+        """Keep the lock file's record correct while the connection closes.
+
+        SQLite checkpoints and removes the write-ahead log on close, so the next holder must not expect that file. After
+        a disk failure the file may remain; if it is still complete, it is recorded as expected again.
+        """
         was_expected, length = self.lock.expects_wal, self.lock.expected_length
         self.lock.expect_wal(False)
         yield
@@ -144,7 +149,8 @@ class FileSession(ABC):
         (busy, _, _) = connection.execute("PRAGMA wal_checkpoint(RESTART)").fetchone()
         if busy:
             return  # another program reads the file
-        self.lock.expect_wal(False)  # before the file is emptied, or a crash in between would look like a loss
+        # Record this first; otherwise a crash right after the truncation would look like lost writes.
+        self.lock.expect_wal(False)
         (busy, _, _) = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
         self._has_own_wal = not busy
 
@@ -168,14 +174,16 @@ class FileSession(ABC):
             )
 
     def _loss_of_wal(self) -> str | None:
-        """What the write-ahead log lacks; None if nothing. Raises: OSError."""
+        """Describe which confirmed data is missing from the write-ahead log; None if nothing is missing. Raises:
+        OSError."""
         if not self._wal.exists():
             return "is missing"
         found, expected = WalLength.of(self._wal), self.lock.expected_length
         return f"was cut from {expected.size} to {found.size} bytes" if found.is_cut_from(expected) else None
 
     def _expect_wal(self) -> None:
-        """Record that the write-ahead log has confirmed writes, and its length if that is synced and has changed."""
+        """Record in the lock file that the write-ahead log contains confirmed writes. If every commit is synced, also
+        record the log's length whenever it has changed."""
         self.lock.expect_wal(True, synced=self._syncs_every_commit and self._has_own_wal)
         if self._syncs_every_commit:
             with suppress(OSError):  # on an error, the length recorded earlier stays valid
@@ -264,7 +272,8 @@ class FileSession(ABC):
         return True
 
     def shrink(self, connection: sqlite3.Connection) -> bool:
-        """Return one step of unused space to the file system, the write-ahead log last. Returns whether more is left.
+        """Give a small amount of unused space back to the file system. The last step empties the write-ahead log.
+        Returns whether more steps are needed.
 
         Raises: StorageError, as :meth:`tidy`.
         """
@@ -289,7 +298,7 @@ class FileSession(ABC):
         self._written_bytes = 0
 
     def finish(self, connection: sqlite3.Connection) -> None:
-        """Remove the write-ahead log, unless a write failed: then leave the disk unchanged."""
+        """Empty the write-ahead log before closing. After a failed write, leave the files unchanged instead."""
         if self.failure is not None:
             return
         try:

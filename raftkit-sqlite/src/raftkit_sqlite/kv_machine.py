@@ -1,7 +1,8 @@
 """``sqlite-kv:``: the key-value machine ``kv/1``, durable in its own SQLite file.
 
-The contract is ``raftkit_core.state_machine.interface``. This module runs in the event loop and has no data. A batch is
-one transaction in the thread of the writing connection; queries and snapshots use other connections.
+The contract is ``raftkit_core.state_machine.interface``. This module runs in the event loop and keeps no keys or values
+in memory. A batch is one transaction in the thread of the writing connection; queries and snapshots use other
+connections.
 """
 
 from __future__ import annotations
@@ -95,7 +96,8 @@ class SqliteKvStateMachine(KvMachineBase):
         self._readers = self._store = self._database = self._key_connection = None
         try:
             if readers is not None:
-                await readers.close()  # first, because SQLite removes the write-ahead log with the last connection
+                # Close the readers first: SQLite removes the write-ahead log when the last connection closes.
+                await readers.close()
             if database is not None:
                 try:
                     if store is not None:
@@ -158,10 +160,12 @@ class SqliteKvStateMachine(KvMachineBase):
             await view.aclose()
 
     def snapshot(self) -> View:
-        """Chunks of at most 256 KiB. The write-ahead log cannot be truncated until the view is closed."""
+        """Return a view of the current state, which yields chunks of at most 256 KiB. The write-ahead log cannot be
+        truncated until the view is closed."""
         store, _ = self._opened()
         assert self._readers is not None, "opened with the store"
-        # A restore drops the old table only after this loop has seen the new generation, so the table exists.
+        # This generation's table still exists: a restore drops the old table only after the event loop has seen the new
+        # generation.
         return View(self._readers, store.position.generation)
 
     def digest(self) -> Awaitable[str]:

@@ -93,7 +93,8 @@ _NEIGHBOURS = (
     f"SELECT 1, * FROM ({_BESIDE.format('>= ?1 ORDER BY i.key LIMIT 1')}) UNION ALL "
     f"SELECT 0, * FROM ({_BESIDE.format('< ?1 ORDER BY i.key DESC LIMIT 1')})"
 )
-"""The keys after and before a position, each from the index and from its row."""
+"""A query for the nearest keys after and before a given key. It reads each of them twice, from the index and from the
+table row, so that the two copies can be compared."""
 
 _position_decoder = msgspec.msgpack.Decoder(Position)
 _store_decoder = msgspec.msgpack.Decoder(KvStore)
@@ -148,7 +149,7 @@ class KvSession(FileSession):
         self.drop_unused(connection)
 
     def _adopt(self, connection: sqlite3.Connection, store: KvStore) -> None:
-        """Refuse another node's state. A file that was never used is taken over."""
+        """Refuse a file that contains another node's state. A file that was never used is assigned to this node."""
         if store.machine != self._store.machine:
             raise IdentityError(f"{self._path} holds the machine {store.machine}, not {self._store.machine}")
         first = {key for (key,) in connection.execute("SELECT v FROM meta WHERE k = ?", (_POSITION,))}
@@ -255,7 +256,8 @@ class KvSession(FileSession):
         self.settle(connection)
         generation = self.position.generation + 1
         self._transaction(connection, lambda: connection.execute(_create_table(generation)), subject=_SUBJECT)
-        # An interrupted restore is discarded anyway; the switch at its end syncs everything.
+        # Turn off sync-on-commit during the restore. An interrupted restore is discarded anyway, and the transaction
+        # that completes a restore syncs everything.
         self._sync_every_commit(connection, False)
         self._loading = generation
 
@@ -288,7 +290,7 @@ class KvSession(FileSession):
         self.position, self._loading = after, None
 
     def settle(self, connection: sqlite3.Connection) -> None:
-        """Discard an unfinished restore, if there is one, and sync every transaction again."""
+        """If a restore is unfinished, turn sync-on-commit back on and drop the table that the restore was filling."""
         if self._loading is not None and self.failure is None:
             self._sync_every_commit(connection, True)
             self._loading = None
@@ -299,7 +301,9 @@ class KvSession(FileSession):
         connection.execute(f"PRAGMA synchronous={level}").fetchall()
         self._syncs_every_commit = wanted
         if not wanted:
-            self.lock.expect_wal(True)  # the log is no longer synced, so a bad frame may be an interrupted write
+            # Commits are no longer synced, so after a crash a bad frame in the write-ahead log must not be reported as
+            # damage.
+            self.lock.expect_wal(True)
 
     def drop_unused(self, connection: sqlite3.Connection) -> None:
         """Drop all generations except the current one. Open views of an older one stay readable."""
@@ -323,8 +327,9 @@ def check_row(path: Path, key: bytes, value: bytes, revision: int, crc: int) -> 
 def check_neighbours(connection: sqlite3.Connection, path: Path, table: str, key: bytes) -> None:
     """Check the index around ``key``.
 
-    If a key in the index is damaged, searches for it and some others fail. They all end next to the damaged key, which
-    differs from the key in its row or is out of order.
+    If a key in the index is damaged, searches for that key and for some other keys find nothing. Every such search ends
+    next to the damaged key. The damage is detected there, because that key differs from the key in its table row, or is
+    out of order.
 
     Raises: StorageCorrupt, sqlite3.Error.
     """
@@ -334,8 +339,8 @@ def check_neighbours(connection: sqlite3.Connection, path: Path, table: str, key
         for is_after, indexed, stored in found
     )
     if is_right and not any(not is_after for is_after, _, _ in found):
-        # No key is before this one, or SQLite stopped at one that is now read as NULL: check that the first key comes
-        # after.
+        # The query found no smaller key. Either there is none, or SQLite stopped at a damaged key that now reads as
+        # NULL. To distinguish the two cases, check that the table's first key is not smaller than `key`.
         first = connection.execute(f"SELECT key FROM {table} ORDER BY key LIMIT 1").fetchone()
         is_right = first is None or (type(first[0]) is bytes and first[0] >= key)
     if not is_right:

@@ -1,8 +1,8 @@
 """Read connections to the state of ``sqlite-kv``, which never wait for a write.
 
-A view is a connection with an open transaction, which SQLite keeps at the state of its start. Creating one takes a
-fraction of a millisecond and is done by the caller, so that it shows the moment of the call. All further reading is
-done in a separate thread.
+A view is a connection with an open transaction, which SQLite keeps at the state of its start. Creating a view takes a
+fraction of a millisecond and happens in the caller's thread, so that the view shows the state at the moment of the
+call. All further reading is done in a separate thread.
 """
 
 from __future__ import annotations
@@ -125,7 +125,7 @@ class View(AsyncIterator[bytes]):
         return chunk
 
     async def list_keys(self, query: ListKeys) -> list[KeyValue]:
-        """Return the result of ``query`` instead of the chunks."""
+        """Answer ``query`` from the state that this view shows."""
         return await self._readers.run(lambda: self._guarded(lambda: self._listed(query)))
 
     async def aclose(self) -> None:
@@ -133,7 +133,7 @@ class View(AsyncIterator[bytes]):
             await self._readers.run(self._release)
 
     def __del__(self) -> None:
-        self._release()  # safe: work in the thread keeps a reference to the view, so none is running
+        self._release()  # safe: work in the reader thread references the view, so no such work is running now
 
     def _release(self) -> None:
         connection, self._connection = self._connection, None
@@ -169,13 +169,15 @@ class View(AsyncIterator[bytes]):
         with closing(rows):  # an unfinished cursor would keep the transaction open
             items = (KeyValue(key=key.decode(), value=value, revision=revision) for key, value, revision in rows)
             found = cut(items, query)
-        # Because of a damaged key in the index, the search may have started at the wrong place or ended too early.
+        # Check the index at both ends of the result: a damaged key in the index could have made the search start at the
+        # wrong key or end too early.
         for boundary in (start, *(item.key.encode() + b"\0" for item in found[-1:])):
             check_neighbours(self._connection, self._readers.path, self._table, boundary)
         return found
 
 
-# These generators are not methods, because a reference to the view would keep an abandoned view open.
+# These generators are not methods of `View`. As methods they would form a reference cycle with the view, which would
+# keep an abandoned view and its transaction open.
 
 
 def _nothing() -> Generator[bytes, None, None]:

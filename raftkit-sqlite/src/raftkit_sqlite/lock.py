@@ -1,7 +1,7 @@
 """Locks a store with an OS lock on a small file beside it, which names the holder.
 
-The kernel releases the lock when the holder ends for any reason, so there are no stale locks. The file stays, unless
-the path was no store and the lock created it.
+The kernel releases the lock when the holder ends for any reason, so there are no stale locks. The lock file is not
+deleted on release, unless it was just created and the store then failed to open.
 """
 
 from __future__ import annotations
@@ -76,9 +76,10 @@ class FileLock:
         return WalLength() if self._holder is None else self._holder.length
 
     def expect_wal(self, expected: bool, *, synced: bool = False) -> None:
-        """Record durably which write-ahead log the next holder must find, even after a crash.
+        """Record durably whether the next holder must find a write-ahead log, even after a crash.
 
-        If the record cannot be written, nothing is expected, so that a healthy store is never refused.
+        If the record cannot be written, the next holder expects no write-ahead log, so that a healthy store is never
+        refused.
         """
         if self._fd is None or self._holder is None or (self._holder.wal, self._holder.synced) == (expected, synced):
             return
@@ -90,7 +91,8 @@ class FileLock:
     def expect_length(self, length: WalLength) -> None:
         """Record the synced length of the write-ahead log.
 
-        The record is not synced: after a power loss it may be an earlier one, which the log also satisfies.
+        The lock file is not synced here. After a power loss it may contain an earlier length, which is harmless,
+        because the write-ahead log passes the check against that length too.
         """
         if self._fd is not None and self._holder is not None:
             self._record(self._fd, msgspec.structs.replace(self._holder, length=length))
@@ -164,7 +166,8 @@ class FileLock:
             os.close(fd)
 
     def close_in_child(self) -> None:
-        """Only close the file: the child shares the lock, and unlocking would unlock the parent's store."""
+        """Close the lock file in a forked child, without unlocking it. The child shares the parent's lock, so unlocking
+        would unlock the parent's store."""
         fd, self._fd = self._fd, None
         if fd is not None:
             os.close(fd)
@@ -188,7 +191,8 @@ class FileLock:
                 hint=f"stop that process (kill {named})",
             )
         service = _service_of(holder.pid) if holder.pid in living else None
-        # a service shared with this process, such as a CI runner, is not the node's
+        # Do not suggest stopping a service that also runs this process, such as a CI runner: it is not the node's own
+        # service.
         is_own = service in (None, _service_of(os.getpid()))
         command = f"kill {holder.pid} on {holder.host}" if is_own else f"systemctl stop {service}"
         another = "" if holder.node == node_id else ", or give this node a data folder of its own"

@@ -1,7 +1,7 @@
 """``sqlite:``: the log, vote and identity of one node in one SQLite file.
 
-The contract is ``raftkit_core.storage.interface``. This module runs in the event loop and has no data; the data is in
-``Session``, the connection's state in aiosqlite's thread. A batch is one transaction.
+The contract is ``raftkit_core.storage.interface``. This module runs in the event loop and keeps no log state itself.
+That state is in ``Session``, which runs in aiosqlite's thread. A batch is one transaction.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ class Damaged(Exception):
 
 
 def place(node_id: NodeId, group: str) -> int:
-    """The initial checksum for all rows of one store."""
+    """Return the initial CRC value for all rows of one store, derived from its node id and group."""
     return crc32(f"raftkit-sqlite/1\0{node_id}\0{group}".encode())
 
 

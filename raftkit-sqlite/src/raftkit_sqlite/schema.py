@@ -139,10 +139,11 @@ def check_format(path: Path, found: int, form: FileForm = LOG) -> None:
 
 
 def meta_rows(node_id: NodeId, group: str) -> list[tuple[str, bytes, int]]:
-    """The ``meta`` rows of an empty store. All exist from the start, so a missing one is damage."""
+    """The ``meta`` rows of an empty store. All rows exist from the start, so a missing row means that the file is
+    damaged."""
     rows = {STORE: encode(StoreRecord(node_id, group)), VOTE: encode(None), BOUNDS: encode(Bounds())}
     start = place(node_id, group)
-    # The checksum of this row cannot depend on the owner, because the owner is read from it.
+    # The checksum of the `store` row cannot depend on the owning node, because the owner is read from that row.
     return [(key, value, meta_checksum(key, value, 0 if key == STORE else start)) for key, value in rows.items()]
 
 
@@ -151,7 +152,7 @@ def create(path: Path, form: FileForm, meta: Sequence[tuple[str, bytes, int]]) -
     scratch = path.with_name(path.name + SCRATCH_SUFFIX)
     for leftover in (scratch, *(scratch.with_name(scratch.name + end) for end in ("-wal", "-journal"))):
         leftover.unlink(missing_ok=True)
-    os.close(open_file(scratch, os.O_RDWR | os.O_CREAT | os.O_EXCL))  # SQLite gives the -wal the same mode
+    os.close(open_file(scratch, os.O_RDWR | os.O_CREAT | os.O_EXCL))  # SQLite gives the -wal file the same mode
     connection = sqlite3.connect(scratch, isolation_level=None)
     try:
         for pragma in (

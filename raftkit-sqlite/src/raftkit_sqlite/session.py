@@ -65,9 +65,8 @@ class Session(FileSession):
         self.identity, self.state = store.identity, state
 
     def _check_owner(self, connection: sqlite3.Connection, store: schema.StoreRecord) -> None:
-        """Refuse another node's store, or one of a newer format (clause L1). A file that was never used is taken
-        over.
-        """
+        """Refuse another node's store, or one of a newer format (clause L1). A file that was never used is assigned to
+        this node."""
         check_store_identity(store.identity, self._context, str(self._path))
         owner = (store.node_id, store.group)
         if owner == (self.node_id, self.group):
@@ -84,7 +83,8 @@ class Session(FileSession):
         connection.execute("COMMIT")
 
     def _check_ends(self, connection: sqlite3.Connection, state: LogState) -> None:
-        """Check the first and last entry against the saved bounds, since missing entries at the end are damage."""
+        """Check the first and last entry against the saved bounds, to detect entries that were lost at either end of
+        the log."""
         (lowest,) = connection.execute("SELECT min(idx) FROM log").fetchone()
         (highest,) = connection.execute("SELECT max(idx) FROM log").fetchone()
         first, last = next_index(state.last_purged), index_of(state.last_log_id)

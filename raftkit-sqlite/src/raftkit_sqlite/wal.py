@@ -45,7 +45,8 @@ class WalLength(msgspec.Struct, frozen=True):
             return cls(salts=file.read(_HEADER_BYTES)[16:24].hex(), size=file.seek(0, os.SEEK_END))
 
     def is_cut_from(self, earlier: WalLength) -> bool:
-        """Whether the log is shorter than SQLite itself can have made it since ``earlier``."""
+        """Whether the write-ahead log was cut short since ``earlier``. SQLite itself shortens the file only when it
+        restarts the log, which changes the salts, and never below :data:`KEPT_BYTES`."""
         return self.size < (earlier.size if self.salts == earlier.salts else min(earlier.size, KEPT_BYTES))
 
 
@@ -93,7 +94,8 @@ def _damage(file: BinaryIO) -> str | None:
             continue  # left over from an older log
         if is_committed:
             return f"frame {damaged} is damaged, and a later transaction follows"
-        # A sector that was not written may have the size of an older frame, while the next sector has the new salts.
+        # A nonzero size field marks a commit. Ignore it if a sector ends between that field and the salts: after a torn
+        # write, the size may be left from an older frame while the salts are new.
         is_committed = size != 0 and (offset + 8) % _SECTOR_BYTES != 0
     raise AssertionError("the file ends")
 
@@ -108,14 +110,16 @@ def _checksum(order: str, sums: Sums, data: bytes) -> Sums:
 
 
 def _had_size(order: str, before: Sums, content: bytes, wanted: Sums) -> bool:
-    """Whether the checksum ``wanted`` matches if only the database size, which marks a commit, was lost.
+    """Whether the frame is a commit frame whose database size field was zeroed by damage.
 
-    The checksum is linear in the size, so solve for it.
+    That is the case if some size makes the frame's checksum equal ``wanted``. The checksum is linear in the size, so
+    this function solves for the size.
     """
     zero = _checksum(order, before, content)
     one = _checksum(order, before, content[:4] + struct.pack(f"{order}I", 1) + content[8:])
     steps = [(b - a) & _MASK for a, b in zip(zero, one, strict=True)]
     missing = [(b - a) & _MASK for a, b in zip(zero, wanted, strict=True)]
-    odd = 0 if steps[0] & 1 else 1  # neighbours in a Fibonacci sequence are never both even
+    # Only an odd step has an inverse modulo 2**32; the steps are consecutive Fibonacci numbers, so one is odd.
+    odd = 0 if steps[0] & 1 else 1
     size = missing[odd] * pow(steps[odd], -1, _MASK + 1)
     return all((size * step - gap) & _MASK == 0 for step, gap in zip(steps, missing, strict=True))

@@ -60,9 +60,10 @@ TIMEOUT_MAX = 3600.0
 
 _ANSWER, _ERROR = int(Kind.ANSWER), int(Kind.ERROR)
 RAISED_AS_ITSELF = frozenset({Kind.FORWARD, Kind.READ_INDEX})
-"""Calls made for a client: the peer's error is passed on to the client unchanged."""
+"""Kinds of calls that are made on behalf of a client. The peer's error is passed on to that client unchanged."""
 AS_LONG_AS_CLIENTS_WAIT = RAISED_AS_ITSELF
-"""Calls whose timeout does not prove a dead connection: the client may allow little time, or there is no quorum."""
+"""Kinds of calls whose timeout does not prove that the connection is dead: the client may have set a short timeout, or
+the peer may be waiting for a quorum."""
 ABOUT_THE_PEER = (Fatal, StorageError)
 """Errors of the peer's own process or disk, which must not look like errors of this node."""
 
@@ -100,7 +101,8 @@ class Link(ABC):
 
 
 class Connection:
-    """One connection attempt of a channel; the transport's reader reports to it. Old attempts are ignored."""
+    """One connection attempt of a channel. The transport's reader reports frames and failures to this object. Reports
+    are ignored once the channel has given up the attempt."""
 
     def __init__(self, lane: CallLane) -> None:
         self._channel = lane
@@ -203,7 +205,8 @@ class CallLane:
         return self._connection is not None
 
     def call(self, kind: Kind, body: bytes, timeout: float) -> Reply[Any]:
-        """Send a request. The reply is the response or an RPCError; for a client's call also the peer's own error.
+        """Send a request. The reply completes with the response or fails with an RPCError. A call made on behalf of a
+        client may also fail with the peer's own error.
 
         If the message is too large, the reply fails; nothing is raised.
         """
@@ -296,7 +299,8 @@ class CallLane:
             task.result()
 
     def _stop_dialling_for_nobody(self) -> None:
-        """Stop dialling if no caller is left. The next call dials again, and so notices a healed network sooner."""
+        """Stop dialling if no caller is waiting. The next call starts a new dial, which notices a repaired network
+        sooner than the old dial would."""
         if self._dialling is not None and not self._calls and not self._hello_waiters:
             self._dialling.cancel()
 
@@ -355,7 +359,7 @@ class CallLane:
             call = self._calls.get(request_id)
             if call is None:
                 continue
-            if call.done():  # cancelled; a failed node must not send anything
+            if call.done():  # the call was cancelled, for example because the node has failed, so it must not be sent
                 self._forget(request_id)
                 continue
             call.sent_at = connection.heard_at
@@ -424,13 +428,14 @@ class CallLane:
             self._drop(NetworkError(f"the connection to {self.target} no longer answers"))
 
     def _probe(self, connection: Connection) -> None:
-        """Send a hello, which is answered at once, to test the connection before dropping other pending calls."""
+        """Test the connection with a hello, which a live peer answers at once. If the hello times out, the connection
+        is dropped and its pending calls fail."""
         if connection.is_probed:
             return
         connection.is_probed = True
 
         def answered(reply: Reply[HelloResponse], _: Any) -> None:
-            connection.is_probed = False  # a timeout has already dropped the connection
+            connection.is_probed = False  # if the hello timed out, that timeout has already dropped the connection
             if reply.failed:
                 return
             try:
@@ -451,7 +456,8 @@ class CallLane:
         if len(self._calls) >= CALLS_MAX or (self._calls and self._call_bytes + size > CALL_BYTES_MAX):
             return PeerBusy(f"{len(self._calls)} calls to {self.target} are pending already")
         if link is not None and (unsent := link.unsent_bytes) and unsent + size > CALL_BYTES_MAX:
-            # Includes calls that were given up: with a peer that reads slowly they would fill the memory.
+            # The unsent bytes include requests whose callers have given up. Without this limit, those requests would
+            # fill the memory when a peer reads slowly.
             return PeerBusy(f"{self.target} has not read {unsent} bytes yet")
         return None
 
@@ -474,7 +480,8 @@ class CallLane:
         if connection is not None and connection.link is not None:
             self._abort(connection.link)
         if connection is not None and isinstance(error, Unreachable):
-            # These calls were sent. "Unreachable" would mean that they were not, and a write would be sent twice.
+            # The pending calls were already sent. ``Unreachable`` means "not sent", so a caller would retry, and a
+            # write could run twice.
             error = NetworkError(error.message, hint=error.hint)
         self._fail_pending(error)
 
@@ -512,7 +519,7 @@ def remote_error(kind: Kind, target: NodeId, body: Any) -> RaftError:
     if kind in RAISED_AS_ITSELF:
         is_passed_on = not isinstance(typed, ABOUT_THE_PEER)
     else:
-        is_passed_on = isinstance(typed, PeerBusy | PayloadTooLarge)  # tells the caller what to do next
+        is_passed_on = isinstance(typed, PeerBusy | PayloadTooLarge)  # these errors tell the caller how to retry
     return typed if is_passed_on else RemoteError(f"{target}: {info.message}", info=info)
 
 

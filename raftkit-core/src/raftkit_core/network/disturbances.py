@@ -18,9 +18,9 @@ DROP = "drop"
 """Result of a hook: drop the message."""
 
 PreHook = Callable[[NodeId, NodeId, str, Any], float | str | None]
-"""Called with ``(src, dst, kind, message)`` for every request; ``kind`` is a lower-case ``Kind``. Returns None to
-deliver it, seconds to delay it and later messages on its channel, or :data:`DROP`. An ``RPCError`` is raised at the
-caller."""
+"""Called with ``(src, dst, kind, message)`` for every request; ``kind`` is a lower-case ``Kind``. The hook returns None
+to deliver the request, :data:`DROP` to drop it, or a number of seconds to delay it and all later messages on its
+channel. If the hook raises an ``RPCError``, the call fails with that error."""
 
 PostHook = Callable[[NodeId, NodeId, str], str | None]
 """Called with ``(src, dst, kind)`` for every response. Returns None to deliver it, or :data:`DROP`."""
@@ -92,7 +92,7 @@ class Disturbances:
 
     @property
     def post_hook(self) -> PostHook | None:
-        """Called for responses to requests that were sent after it was set."""
+        """The hook that is called for each response. It misses responses to requests sent before the hook was set."""
         return self._post_hook
 
     @post_hook.setter

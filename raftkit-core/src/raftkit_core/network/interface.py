@@ -33,8 +33,9 @@ from raftkit_core.types.snapshot import SnapshotSource
 class RaftService(Protocol):
     """One group of one node, as a transport serves it. Implemented by the runtime.
 
-    Every handler may raise a ``RaftError``, which the transport sends to the caller as an ``ErrorInfo``. After the
-    transport's timeout a coroutine is cancelled; a future continues, and its result is dropped.
+    Every handler may raise a ``RaftError``, which the transport sends to the caller as an ``ErrorInfo``. When the
+    transport's timeout expires, a handler that is a coroutine is cancelled. A future that a handler returned is not
+    cancelled, but its result is dropped.
 
     The handlers of single messages are ``async def``, or plain functions that return a future or a ``Reply`` and so
     need no task. All are called in the order of arrival.
@@ -136,8 +137,8 @@ class RaftNetwork(ABC):
     async def install_snapshot(
         self, request: InstallSnapshotRequest, source: SnapshotSource, timeout: float
     ) -> InstallSnapshotResponse:
-        """Send the snapshot, resuming where the peer is. ``timeout`` limits the time without progress, not the
-        whole."""
+        """Send the snapshot, starting after the bytes that the peer already has. ``timeout`` limits the time without
+        progress, not the duration of the whole transfer."""
 
     @abstractmethod
     def transfer_leader(self, request: TransferLeaderRequest, timeout: float) -> Awaitable[TransferLeaderResponse]: ...
@@ -161,11 +162,12 @@ class RaftNetwork(ABC):
 
 
 class RaftNetworkFactory(ABC):
-    """A node's transport: serves its groups and creates clients for peers. Several groups may share one."""
+    """A node's transport: serves the node's Raft groups and creates clients for peers. Several groups may share one
+    transport."""
 
     def answer_probes(self, node_id: NodeId) -> AbstractAsyncContextManager[None]:
-        """Entered while a node opens its adapters and replays its log, and left before ``attach``. Meanwhile a
-        transport may tell health probes that the node is alive. It must not serve peers yet."""
+        """Return a context manager that is entered while a node opens its adapters and replays its log, and left before
+        ``attach``. Meanwhile a transport may tell health probes that the node is alive. It must not serve peers yet."""
         return nullcontext()
 
     def attach(self, raft: object) -> None:
@@ -178,7 +180,7 @@ class RaftNetworkFactory(ABC):
 
     @abstractmethod
     def connect(self, target: NodeId, node: Node, service: RaftService) -> RaftNetwork:
-        """Return a client for ``target``, which says hello for ``service``. Does no IO.
+        """Return a client for ``target``, which sends the hello of ``service`` on each new connection. Does no IO.
 
         Raises: ConfigError if ``node.peer`` is no address of this transport.
         """
@@ -192,8 +194,8 @@ class RaftNetworkFactory(ABC):
         return
 
     def canonical(self, node: Node) -> Node:
-        """``node`` with its addresses in the form that memberships use, for transports with several spellings of an
-        address. Invalid addresses stay unchanged."""
+        """Return ``node`` with its addresses in the spelling that memberships store. This matters for transports that
+        accept several spellings of one address. Invalid addresses stay unchanged."""
         return node
 
     def reload(self) -> None:

@@ -31,7 +31,7 @@ from raftkit_core.types.messages import (
 from raftkit_core.types.snapshot import SnapshotSource
 
 _APPEND_ENTRIES = Kind.APPEND_ENTRIES
-"""A module constant, because enum members are slow in Python 3.11."""
+"""A module constant, because looking up an enum member is slow in Python 3.11."""
 
 
 class LaneNetwork(RaftNetwork):
@@ -108,7 +108,8 @@ class LaneNetwork(RaftNetwork):
         offer: SnapshotOffer,
         progressed: Callable[[], None],
     ) -> InstallSnapshotResponse:
-        """Send the bytes from ``offer.offset`` on and return the response; ``progressed`` extends the deadline."""
+        """Send the snapshot's bytes from ``offer.offset`` on and return the response. Call ``progressed`` after each
+        chunk, to extend the deadline."""
 
     async def _snapshot_offer(self, request: InstallSnapshotRequest, timeout: float) -> SnapshotOffer:
         """Ask for the offset where the stream may start, and for its ticket."""

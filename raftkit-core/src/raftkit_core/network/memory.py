@@ -40,7 +40,7 @@ from raftkit_core.types.messages import InstallSnapshotRequest, InstallSnapshotR
 from raftkit_core.types.snapshot import SnapshotSource
 
 DIAL_TIMEOUT = 0.25
-"""Timeout of a hello in seconds; short, so that a healed hub is noticed soon."""
+"""Timeout of a hello in seconds. It is short, so that nodes reconnect soon after a simulated network fault ends."""
 CHUNK_TIMEOUT = 60.0
 """Maximum time in seconds between two chunks of a snapshot."""
 KEEPALIVE_INTERVAL = 0.1
@@ -284,7 +284,8 @@ class _Stream:
         self.task.add_done_callback(self._done)
 
     async def put(self, item: bytes | RPCError | None) -> None:
-        """Pass on a chunk, the end (None) or a failure. Returns at once if the reader has ended."""
+        """Give the installing task a chunk, the end of the stream (None) or an error. Does nothing if that task has
+        ended."""
         if not self.task.done():
             await self._queue.put(item)
 
@@ -375,7 +376,7 @@ class MemoryNetwork(LaneNetwork):
         return self._response(stream.task)
 
     async def _passage(self) -> None:
-        """Return when both directions are open. Otherwise wait until they are, or fail."""
+        """Wait until no simulated fault blocks either direction. Raises: Unreachable if a fault refuses connections."""
         hub, src, dst = self._factory.hub, self._factory.node_id, self._address
         while (fault := hub.fault(src, dst) or hub.fault(dst, src)) is not None:
             if fault == "refused":

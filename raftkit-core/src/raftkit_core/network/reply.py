@@ -24,7 +24,7 @@ class Reply(Generic[T]):
     failed: bool = False
     """Whether ``outcome`` is an error."""
     outcome: Any = None
-    """The result or the error. For listeners; others call ``result()``."""
+    """The result or the error. Only listeners read this attribute; other code calls ``result()``."""
     seconds: float = 0.0
     """Duration of the call, if known."""
     _state: int = _PENDING

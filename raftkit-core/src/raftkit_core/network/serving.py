@@ -48,19 +48,21 @@ class Admission(Protocol):
 HANDLER_TIMEOUT = 60.0
 """Maximum time in seconds for a request handler, whatever the caller's timeout."""
 REQUESTS_MAX = CALLS_MAX + 1024
-"""Limit of requests in progress on a connection; reading pauses there. It is above a peer's limit of pending calls,
-because requests that the peer has given up may still run here, and a hello or an append must not wait for them."""
+"""Limit of requests in progress on a connection. At this limit the transport stops reading. The limit is higher than a
+peer's limit of pending calls, because requests that the peer has given up may still run here, and a hello or an append
+must not wait for them."""
 REQUEST_BYTES_MAX = CALL_BYTES_MAX + REQUESTS_MAX * FRAME_OVERHEAD_BYTES
 _HELLO, _FORWARD, _APPEND_ENTRIES = Kind.HELLO, Kind.FORWARD, Kind.APPEND_ENTRIES
 ADMITTED_AGAIN = frozenset({Kind.VOTE, Kind.PRE_VOTE, Kind.READ_INDEX, Kind.FORWARD})
-"""These requests check again that the peer is admitted: it may have been removed since its hello."""
+"""For these requests the peer's admission is checked again, because the peer may have been removed from the cluster
+since its hello."""
 OF_A_LEADER = frozenset({Kind.APPEND_ENTRIES, Kind.HEARTBEAT, Kind.TRANSFER_LEADER})
-"""These requests check the peer's admission only when its vote changes: a leader that removes itself must still
-replicate that change and transfer leadership."""
+"""For these requests the peer's admission is checked again only when the vote in the request changes. A leader that
+removes itself from the cluster must still be able to replicate that change and transfer leadership."""
 
 
 class _Running:
-    """A request in progress that is not a :class:`Reply`."""
+    """A request in progress whose handler returned a coroutine or a future, not a :class:`Reply`."""
 
     __slots__ = ("due", "future", "request_id", "size")
 
@@ -140,7 +142,8 @@ class ServedConnection:
         peer = self.peer
         if peer is None or kind is _HELLO:
             if kind is not _HELLO:
-                # Not decoded before a hello: a small frame can become many objects.
+                # Do not decode the body before a hello was accepted: a small frame from an unknown peer could expand
+                # into many objects.
                 raise FrameError(f"{kind.name} before hello" + (" was answered" if self._greeting else ""))
             self._greeting = peer is None
             greeting = decode_request(kind, frame.body)
@@ -167,8 +170,8 @@ class ServedConnection:
             self._start(response, frame.request_id, len(data), frame.timeout_ms)
 
     def _is_duplicate(self, request_id: int) -> bool:
-        """Whether this forwarded request is a duplicate, as from a faulty proxy. A forwarded write must not run twice;
-        other duplicates are harmless."""
+        """Whether this forwarded request has arrived before, for example through a faulty proxy. A forwarded write must
+        not run twice. Duplicates of other requests are harmless."""
         if request_id <= self._last_forward:
             who = "an unknown peer" if self.peer is None else self.peer.node_id
             logger.warning("a forwarded request of %s came twice: the second is ignored", who)
@@ -181,7 +184,8 @@ class ServedConnection:
         return len(self._running) + self._replying < REQUESTS_MAX and self._running_bytes < REQUEST_BYTES_MAX
 
     async def wait_for_room(self) -> None:
-        """Wait until another frame may be read. Ends because every request in progress has a deadline."""
+        """Wait until another frame may be read. The wait always ends, because every request in progress has a
+        deadline."""
         while not self.has_room and not self._closed:
             self._capacity_waiter = asyncio.get_running_loop().create_future()
             await self._capacity_waiter

@@ -1,4 +1,4 @@
-"""Transports that serve several groups: closed with the last node that uses them."""
+"""Transports that serve several groups. Each transport is closed when the last node that uses it stops."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ class SharedNetworks:
         self._by_address: dict[Hashable, RaftNetworkFactory] = {}
 
     def at(self, address: Hashable, make: Callable[[], RaftNetworkFactory]) -> RaftNetworkFactory:
-        """The transport that a running node uses at ``address``, else a new one."""
+        """Return the transport that a running node already uses at ``address``. If there is none, create one with
+        ``make``."""
         found = self._by_address.get(address)
         if found is None or found not in self._users:
             found = self._by_address[address] = make()

@@ -62,8 +62,8 @@ FrameBytes = bytes | memoryview
 FRAME_OVERHEAD_BYTES = 32
 """Upper limit for the size of a frame without its body."""
 JOINED_BYTES_MIN = 2048
-"""Bodies of at least this size are copied into their frame directly; msgspec's encoder would copy them several
-times."""
+"""Bodies of at least this size are concatenated with the frame's header directly, because msgspec's encoder would copy
+them several times."""
 TEXT_MAX = 4096
 """Maximum length of a name, address or message in a frame, in characters."""
 
@@ -293,7 +293,7 @@ class AppendEncoder:
         return self._body
 
     def clear(self) -> None:
-        """Release the memory."""
+        """Drop the cached request and its encoded body, to free their memory."""
         self._newest = None
         self._body = b""
 
@@ -309,7 +309,7 @@ def _guarded(decode: Callable[[Any], T], data: Any) -> T:
         raise FrameError(f"not a valid frame: {error}") from None
 
 
-_is_known_node_id = lru_cache(maxsize=1024)(is_node_id)  # few ids, in every message
+_is_known_node_id = lru_cache(maxsize=1024)(is_node_id)  # cached: every message repeats the same few node ids
 
 
 def _check_log_id(log_id: LogId | None) -> None:
@@ -318,7 +318,7 @@ def _check_log_id(log_id: LogId | None) -> None:
         _check_leader_id(log_id.leader_id)
 
 
-@lru_cache(maxsize=1024)  # few ids, in every message; errors are not cached
+@lru_cache(maxsize=1024)  # every message repeats the same few leader ids; errors are not cached
 def _check_leader_id(leader_id: LeaderId) -> None:
     if leader_id.node_id and not _is_known_node_id(leader_id.node_id):
         raise FrameError(f"{leader_id.node_id[:80]!r} is not a node id")
@@ -345,7 +345,7 @@ _QUICK_CHECKS: dict[type, Callable[[Any], None]] = {
     LeaderId: _check_leader_id,
     Vote: lambda vote: _check_leader_id(vote.leader_id),
 }
-"""Special checks for the messages of every write; the general check takes three times as long."""
+"""Faster checks for the message types that every write sends. The general :func:`_check` takes three times as long."""
 
 
 def _check(value: Any) -> None:

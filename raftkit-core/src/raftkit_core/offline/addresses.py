@@ -1,7 +1,8 @@
 """Sets new member addresses in each store of a stopped cluster.
 
-Needed if all nodes have moved: none finds another one, so no leader can be elected to change the membership. The log
-stays unchanged. The addresses are saved in the store's identity and used until the log has a newer membership.
+This is needed if the addresses of all nodes have changed: the nodes cannot reach each other, so no leader can be
+elected to change the membership. The log stays unchanged. The addresses are saved in the store's identity and used
+until the log has a newer membership.
 """
 
 from __future__ import annotations

@@ -132,7 +132,8 @@ class NewFile:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._handle is not None and not self._handle.closed:
-            with contextlib.suppress(OSError):  # on a full disk closing fails too, and the file must still go
+            # On a full disk closing fails too, and the temporary file must still be deleted.
+            with contextlib.suppress(OSError):
                 self._handle.close()
         with contextlib.suppress(FileNotFoundError):
             self._scratch.unlink()
@@ -156,7 +157,7 @@ class BackupWriter:
 
 
 class BackupFile:
-    """Reads a backup. Call :meth:`check` first; the other methods check less."""
+    """Reads a backup. Call :meth:`check` first, because only that method verifies the whole backup."""
 
     def __init__(self, path: Path) -> None:
         self.path = path

@@ -1,4 +1,5 @@
-"""Snapshots of a stopped node's durable state machine, for copies of stores whose log does not have the whole state."""
+"""Takes snapshots of a stopped node's durable state machine. A copy of a store needs such a snapshot if the log has
+been purged and no longer contains the whole state."""
 
 from __future__ import annotations
 
@@ -25,8 +26,8 @@ class Standing(msgspec.Struct, frozen=True):
 
 
 async def standing_of(store: OfflineStore, machine: RaftStateMachine, context: AdapterContext) -> Standing:
-    """Return the position that the node would start from: its durable machine's or its snapshot's, whichever is
-    newer."""
+    """Return the position that the node would start from: that of its durable state machine or that of its snapshot,
+    whichever is newer."""
     snapshot = await store.snapshots.current()
     found = Standing(None, StoredMembership())
     if snapshot is not None:
@@ -62,9 +63,10 @@ async def cover_purged(
     snapshot_id: str,
     progress: ProgressListener = no_progress,
 ) -> SnapshotMeta | None:
-    """Ensure that snapshot and log together have the whole state. A durable machine's log is purged up to its own
-    position, so publish a snapshot of the machine if there is none as new. Returns the published snapshot; None if none
-    is needed.
+    """Ensure that the snapshot and the log together contain the whole state.
+
+    With a durable state machine, the log may be purged beyond the newest snapshot. In that case, publish a new snapshot
+    of the machine. Returns the current snapshot, or None if there is none and the log was never purged.
 
     Raises: StorageError if part of the state is missing.
     """

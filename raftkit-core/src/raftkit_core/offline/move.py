@@ -100,7 +100,7 @@ async def back_up(
 
 
 def copied_of(backup: BackupFile, location: str) -> Copied:
-    """The result for a checked backup."""
+    """Return the :class:`Copied` result that describes a checked backup."""
     header = backup.header
     return Copied(
         identity=header.identity,
@@ -161,8 +161,8 @@ async def fill(
     chunks: Callable[[], AsyncIterator[bytes]],
     progress: ProgressListener,
 ) -> None:
-    """Copy a store, or continue an interrupted copy. The snapshot comes first, since the log is useless without it;
-    then vote, purge position and missing entries; ``committed`` last."""
+    """Copy a store, or continue an interrupted copy. The snapshot is copied first, because a purged log is useless
+    without it. The vote, the purge position and the missing entries follow, and ``committed`` is written last."""
     if snapshot is not None and await target.snapshots.current() != snapshot:
         sink = await target.snapshots.sink(snapshot.snapshot_id)
         try:
@@ -205,8 +205,8 @@ async def fill(
 
 
 async def _count_same(log: RaftLogStorage, batch: list[Entry], have: int) -> int:
-    """Number of entries at the start of ``batch`` that ``log`` already has, up to ``have``. They may differ if the
-    source has run since an interrupted copy."""
+    """Count the entries at the start of ``batch`` that ``log`` already contains unchanged, up to the index ``have``.
+    Entries may differ if the source's node has run since a copy was interrupted."""
     count = 0
     first, last = batch[0].index, min(batch[-1].index, have)
     async for held in walk_log(log, first, last):
@@ -239,8 +239,8 @@ async def migrate(
 ) -> Copied:
     """Move a store. ``copy_snapshots`` is False if both sides keep snapshots in the same place.
 
-    After a crash before the source is retired, the source is unchanged; after a later one, the same call finishes the
-    target. Until then the target is marked as unfinished.
+    A crash before the source is retired leaves the source unchanged. After a later crash, repeat the same call to
+    finish the target. Until then the target is marked as unfinished.
 
     Raises: IdentityError if the source is retired for another reason, or the target has another store; StorageError.
     """
@@ -302,7 +302,8 @@ def _not_again(old: OfflineStore) -> IdentityError:
 
 
 async def log_sha256(log: RaftLogStorage, first: int, last: int) -> str:
-    """Digest over every entry in order, as in :class:`~raftkit_core.offline.verify.StoreReport`."""
+    """Return the SHA-256 over all entries in order, the same digest as in
+    :class:`~raftkit_core.offline.verify.StoreReport`."""
     digest = hashlib.sha256()
     async for entries in walk_log(log, first, last):
         for entry in entries:

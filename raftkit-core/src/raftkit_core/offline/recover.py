@@ -58,7 +58,8 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
     missing_voters: tuple[NodeId, ...]
     """Voters whose stores were not given; data that only they had is lost."""
     had_quorum: bool
-    """Whether the given stores are a majority; then no acknowledged data is lost, and no recovery was needed."""
+    """Whether the given stores belong to a majority of the voters. If so, no acknowledged data is lost, and the cluster
+    could have been restarted without a recovery."""
 
 
 async def look(store: OfflineStore, standing: Standing) -> Candidate:
@@ -68,7 +69,7 @@ async def look(store: OfflineStore, standing: Standing) -> Candidate:
     end = await read_log_end(store.log, next_index(state.last_purged), state.last_log_id)
     last = state.last_log_id
     if snapshot is not None and not await _holds(store, state, snapshot.last_log_id):
-        last = snapshot.last_log_id  # as after the next start of the node
+        last = snapshot.last_log_id  # at its next start, the node would also continue from this snapshot
     return Candidate(
         node_id=store.identity.node_id,
         location=store.location,
@@ -93,8 +94,8 @@ async def _holds(store: OfflineStore, state: LogState, log_id: LogId | None) -> 
 
 
 def choose_survivor(candidates: list[Candidate]) -> Candidate:
-    """The store with the newest log, compared as for votes: by leader id, then index. An interrupted recovery takes
-    precedence.
+    """Return the store with the newest log. Logs are compared as in an election: by leader id, then by index. A store
+    whose recovery was interrupted is always chosen first.
 
     Raises: IdentityError if the stores belong to different clusters, or none is usable.
     """
@@ -132,8 +133,9 @@ def plan_recovery(candidates: list[Candidate], *, random_hex: str) -> RecoveryPl
     assert last is not None, "a survivor has a log"
     term = max(last.term, 0 if survivor.vote is None else survivor.vote.term) + 1
     leader_id = LeaderId(term, survivor.node_id)
-    # The others stay learners, bound to no store. So the survivor contacts them, they learn that their cluster exists,
-    # and none initializes a second one. Their old stores are refused because of the cluster id.
+    # The other nodes stay in the membership as learners without a store id. The survivor therefore contacts them, so
+    # they learn that their cluster exists and do not initialize a second cluster. Their old stores are refused because
+    # they have the old cluster id.
     nodes = {node_id: Node(other.peer, other.client, None, other.tags) for node_id, other in before.nodes.items()}
     nodes[survivor.node_id] = Node(node.peer, node.client, survivor.store_id, node.tags)
     membership = Membership.of([(survivor.node_id,)], nodes)
@@ -158,13 +160,15 @@ def plan_recovery(candidates: list[Candidate], *, random_hex: str) -> RecoveryPl
 
 
 def _is_store_of_member(candidate: Candidate, membership: Membership) -> bool:
-    """Whether this is the store named in the membership. A restored one is not, and may miss acknowledged entries."""
+    """Whether the candidate is the store that the membership names for its node. A store restored from a backup has
+    another store id, and may lack acknowledged entries."""
     node = membership.nodes.get(candidate.node_id)
     return node is not None and node.store_id in (None, candidate.store_id)
 
 
 async def apply_recovery(store: OfflineStore, plan: RecoveryPlan) -> None:
-    """Make the survivor's store the first of the new cluster. After a crash, repeat it with a new plan.
+    """Make the survivor's store the first store of the new cluster. After a crash, make a new plan and call this
+    function again.
 
     Raises: StorageError, also if the store has changed since the plan was made; it is then left unchanged.
     """

@@ -47,5 +47,5 @@ def _is_command(entry: Entry, machine: str) -> bool:
 
 
 async def skip(store: OfflineStore, entry: Entry) -> None:
-    """Record durably that ``entry`` is refused. Idempotent."""
+    """Record durably that the node must refuse ``entry`` instead of applying it. Idempotent."""
     await store.log.save_identity(store.identity.skipping([entry.log_id]))

@@ -87,12 +87,13 @@ async def open_target(
     shares_snapshots: bool = False,
     is_begun: bool = False,
 ) -> AsyncIterator[OfflineStore]:
-    """Open a store to fill, with an ``identity`` marked as unfinished in ``retired``: no node can start on it before
-    :func:`~raftkit_core.offline.move.finish`. If there is a store with the same mark, the interrupted copy continues.
+    """Open a store as the target of a copy. ``identity.retired`` must mark the store as unfinished, so that no node can
+    start on it before :func:`~raftkit_core.offline.move.finish`. If a store with the same mark exists, it is opened, so
+    that an interrupted copy can continue. Nothing is ever overwritten.
 
-    Never overwrites anything. Raises: IdentityError if there is another store, or an old snapshot (unless
-    ``shares_snapshots``). With ``is_begun`` also if there is no store: an earlier run had filled it, and it may have
-    been used since.
+    Raises: IdentityError if the location contains another store, or an old snapshot (unless ``shares_snapshots`` is
+    set). ``is_begun`` means that an earlier run has already filled a target. A missing store is then an IdentityError
+    too, because a node may have used that target since, which would make a second copy outdated.
     """
     assert identity.retired, "no node may start on an unfinished store"
     async with AsyncExitStack() as stack:
@@ -154,7 +155,7 @@ class LogEnd(msgspec.Struct, frozen=True):
 
 
 async def read_log_end(log: RaftLogStorage, first: int, last: LogId | None) -> LogEnd:
-    """Read the whole log, since memberships may be anywhere."""
+    """Return the :class:`LogEnd` of a log. Reads the whole log, because a membership entry may be at any index."""
     found: tuple[StoredMembership, ...] = ()
     time_ms = 0
     async for entries in walk_log(log, first, index_of(last)):

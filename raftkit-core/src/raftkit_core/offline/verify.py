@@ -30,8 +30,8 @@ class Finding(msgspec.Struct, frozen=True):
 
 
 class StoreReport(msgspec.Struct, kw_only=True):
-    """Contents of a store. ``log_sha256`` is over every entry in order: equal logs have the same one, on any
-    adapter."""
+    """Contents of a store. ``log_sha256`` is a digest over all entries in order, so equal logs have equal digests on
+    any adapter."""
 
     location: str = ""
     identity: StoreIdentity | None = None
@@ -58,7 +58,8 @@ async def verify_store(
     progress: ProgressListener = no_progress,
     report: StoreReport | None = None,
 ) -> StoreReport:
-    """Read and check a whole store. Opens and closes both storages. ``report`` can be watched meanwhile.
+    """Read and check a whole store. Opens and closes both storages. The caller may pass its own ``report`` and read it
+    while the check runs.
 
     Damage is reported, not raised. Raises: StorageLocked, IdentityError; StorageError if there is no store.
     """
@@ -134,7 +135,8 @@ async def _check_log(log: RaftLogStorage, state: LogState, report: StoreReport, 
 
 
 async def _read(log: RaftLogStorage, index: int, last: int, report: StoreReport) -> list[Entry]:
-    """Read a batch; if that fails, a single entry; if that fails too, report it and return nothing."""
+    """Read a batch of entries from ``index`` on. If that fails, read only the entry at ``index``. If that fails too,
+    add a finding to ``report`` and return an empty list."""
     try:
         return await log.read(index, last + 1, READ_BYTES)
     except StorageError:

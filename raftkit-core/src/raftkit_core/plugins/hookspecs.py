@@ -35,7 +35,7 @@ hookimpl = pluggy.HookimplMarker(PROJECT)
 
 @dataclass(frozen=True, slots=True)
 class DoctorFinding:
-    """One result of a check. ``hint`` says what to type or change."""
+    """One result of a check. ``hint`` tells the user which command to run or what to change."""
 
     level: Literal["ok", "warning", "error"]
     message: str
@@ -44,7 +44,8 @@ class DoctorFinding:
 
 @dataclass(frozen=True, slots=True)
 class DoctorCheck:
-    """A named check. ``run`` gets the node's ``data_dir`` (None: no node), may do IO and must end by itself."""
+    """A named check. ``run`` receives the node's ``data_dir``, or None if no node was given. It may do IO, but must not
+    block forever."""
 
     name: str
     run: Callable[[Path | None], Iterable[DoctorFinding]]
@@ -95,5 +96,6 @@ def raftkit_instruments(node_id: NodeId, config: Config) -> Instrument | Sequenc
 
 @hookspec
 def raftkit_doctor_checks() -> Iterable[DoctorCheck]:
-    """Return checks for ``raftkit doctor``. Called once per run of that command. The checks may do IO, the hook not."""
+    """Return checks for ``raftkit doctor``. Called once per run of that command. The checks may do IO, but the hook
+    itself must not."""
     return ()

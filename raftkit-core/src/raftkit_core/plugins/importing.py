@@ -17,12 +17,12 @@ if TYPE_CHECKING:
 
 
 def make_imported(url: AdapterUrl, context: AdapterContext, interface: type[Any]) -> Any:
-    """The adapter that ``url`` names; see :func:`make_given`. ``Attr`` may be dotted. Only a callable that takes
-    ``url`` can have options (``?limit=3``).
+    """The adapter that ``url`` names; see :func:`make_given`. The attribute in the URL may be a dotted path. Only a
+    callable that takes ``url`` can have options (``?limit=3``).
 
     Raises:
         BadAdapterUrl: the URL lacks the module or the attribute.
-        BrokenPlugin: the import fails, the attribute does not exist; as make_given.
+        BrokenPlugin: the import fails, the attribute does not exist, or :func:`make_given` raises it.
         UnknownOption: there are options, and the callable does not take ``url``.
     """
     module_name, separator, attribute = url.path.partition(":")
@@ -35,10 +35,11 @@ def make_imported(url: AdapterUrl, context: AdapterContext, interface: type[Any]
 
 
 def make_given(found: Any, name: str, arguments: Mapping[str, Any], interface: type[Any]) -> Any:
-    """``found`` itself if it is an ``interface``. Otherwise it must be callable (a class, a function) and return one;
-    it is called with those of the keyword ``arguments`` that it has as parameters.
+    """Return ``found`` if it is an instance of ``interface``. Otherwise ``found`` must be a class or function that
+    returns such an instance. It is called with only those keyword ``arguments`` that its signature names.
 
-    Raises: BrokenPlugin, with ``name``, if it is neither, or if the call fails; a RaftError of the call.
+    Raises: BrokenPlugin, which mentions ``name``, if ``found`` gives no such instance or the call fails. A RaftError
+    from the call is raised unchanged.
     """
     if interface is RaftStateMachine:
         from raftkit_core.replicated.machine import machine_maker

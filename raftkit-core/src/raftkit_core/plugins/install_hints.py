@@ -1,7 +1,7 @@
 """Hints that say how to install a package.
 
-They never name one of raftkit's packages to pip: the project owns no name on the package index, so pip could choose a
-stranger's package. They name folders of the source instead.
+The hints install raftkit's packages from source folders, never by name. The project owns no name on the package index,
+so pip could otherwise install a stranger's package.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ def install_hint(*distributions: str) -> str:
 
 
 def reinstall_hint(distribution: str) -> str:
-    """What to do about a broken package, raftkit's own or another's."""
+    """Return a hint on how to reinstall a broken package, which may be one of raftkit's or a third party's."""
     return install_hint(distribution) if distribution in _OURS else f"reinstall {distribution} from where you got it"
 
 
 def merged_install_hints(hints: list[str]) -> str | None:
-    """One hint for all, or None if one of them is not from :func:`install_hint`."""
+    """Merge ``hints`` into one install command. Returns None if any of them did not come from :func:`install_hint`."""
     if not all(hint.startswith(_PREFIX) and ";" not in hint for hint in hints):
         return None
     return install_hint(*(word.removeprefix("./") for hint in hints for word in hint.removeprefix(_PREFIX).split()))

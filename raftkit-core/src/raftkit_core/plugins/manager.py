@@ -116,7 +116,8 @@ class LoadedPlugins:
     def paired_snapshot_storage(
         self, storage_url: AdapterChoice[RaftLogStorage], context: AdapterContext
     ) -> RaftSnapshotStorage | None:
-        """The snapshot storage that belongs to a log storage, or None: then snapshots are files in ``data_dir``."""
+        """Create the snapshot storage that belongs to a log storage. Returns None if it has none; the node then keeps
+        snapshots as files in ``data_dir``."""
         if not isinstance(storage_url, str | AdapterUrl):
             return None
         parsed = _parsed(storage_url)
@@ -130,7 +131,8 @@ class LoadedPlugins:
         return self._adapter("network", url, context, RaftNetworkFactory)
 
     def state_machine(self, name: AdapterChoice[RaftStateMachine], context: AdapterContext) -> RaftStateMachine:
-        """``name`` alone (``kv``), or with an address and options: ``sqlite-kv:///path``, ``import:pkg.mod:Attr``."""
+        """Create a state machine from a name alone (``kv``), or from a URL with an address and options
+        (``sqlite-kv:///path``, ``import:pkg.mod:Attr``)."""
         return self._adapter("state_machine", name, context, RaftStateMachine)
 
     def client(self, endpoints: Sequence[str], options: Mapping[str, Any] | None = None) -> ClusterClient:
@@ -167,7 +169,8 @@ class LoadedPlugins:
     # --- Calling the other hooks ------------------------------------------------------------------------------------
 
     def instruments(self, node_id: NodeId, config: Config) -> Instruments:
-        """The observers of a node. Loads all plugins; one that fails gives none and is logged."""
+        """Return the observers of a node. Loads all plugins. A plugin that fails is logged and contributes no
+        observers."""
         found: list[Instrument] = []
         for _, given in self.call_each("raftkit_instruments", node_id=node_id, config=config):
             found += [given] if isinstance(given, Instrument) else given
@@ -228,8 +231,8 @@ class LoadedPlugins:
 
         ``load_others=False`` asks only the plugin of that name and those that are loaded already.
         """
-        # Load the plugin of that name even if another one provides the scheme already: whether there is a duplicate
-        # must not depend on what was asked for before.
+        # Load the plugin that is named after the scheme, even if another plugin already provides the scheme. Otherwise
+        # the detection of a duplicate would depend on which schemes were requested earlier.
         for plugin in self._plugins:
             if plugin.probably_provides(kind, scheme):
                 self._load(plugin)
@@ -290,7 +293,7 @@ class LoadedPlugins:
             with self._trace.step(str(plugin), f"import {plugin.module}"):
                 loaded = plugin.load()
             twin = next((known for known in self._plugins if known.state == "active" and known.loaded is loaded), None)
-            if twin is not None:  # installed, and also passed as an object
+            if twin is not None:  # the same plugin is installed and was also passed as an object
                 plugin.state, plugin.reason = "disabled", f"it is loaded already, as {twin}"
                 return
             self._register(plugin, loaded)
@@ -306,7 +309,8 @@ class LoadedPlugins:
 
     def _register(self, plugin: Plugin, loaded: Any) -> None:
         """Make the hooks of ``loaded`` known to pluggy. Raises: PluginError for a hook that would never be called."""
-        hash(loaded)  # pluggy keeps plugins in sets: fail here, not in a call of another plugin
+        # Pluggy keeps plugins in sets: an unhashable plugin must fail now, not during another plugin's hook.
+        hash(loaded)
         plugin.loaded = loaded
         plugin.check_api()
         self._pm.register(loaded, name=f"{plugin.distribution}:{plugin.name}:{id(plugin):x}")
@@ -388,12 +392,13 @@ def load_plugins(
     """A new set of the installed plugins and of ``extra`` (see :meth:`LoadedPlugins.add_plugin`).
 
     ``extra`` is loaded at once and always used, the others when they are needed. A plugin is named by its entry point
-    or its distribution. It is used if every allow list that is given contains it, and no disable list does; ``core``
-    needs no allowing.
+    or its distribution. It is used if every allow list that is given contains it, and no disable list does; the
+    built-in plugin ``core`` need not be in an allow list.
 
     Args:
         hookspecs: Modules with further hooks (the command line has one).
-        allow: Added to ``RAFTKIT_PLUGINS``, whose empty text allows none.
+        allow: An allow list. ``RAFTKIT_PLUGINS`` is a second allow list; if that variable is set but empty, it allows
+            only ``core``.
         disable: Added to ``RAFTKIT_DISABLE_PLUGINS``.
         strict: Load every plugin at once and raise if one is broken. Also ``RAFTKIT_STRICT_PLUGINS=1``.
         entry_points: Replaces the installed ones.
@@ -439,7 +444,7 @@ def _make(found: Registration, interface: Callable[..., T], *arguments: object) 
             f"{where} cannot make its {noun} {found.scheme!r}: {text_of(error)}",
             hint=None if found.distribution == APPLICATION else reinstall_hint(found.distribution),
         ) from error
-    wanted: Any = interface  # an abstract class: mypy takes it as a callable only
+    wanted: Any = interface  # mypy accepts an abstract class only as a callable, but isinstance needs a type
     if not isinstance(made, wanted):
         raise BrokenPlugin(
             f"{where} made a {type(made).__name__} for {noun} {found.scheme!r}: no {wanted.__name__}",

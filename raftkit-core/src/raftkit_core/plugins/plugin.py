@@ -27,7 +27,8 @@ CORE_DISTRIBUTION = "raftkit-core"
 CORE_MODULE = "raftkit_core.plugins.builtin"
 
 _UNPARSABLE = (TypeError, ValueError)
-"""What importlib raises for a line without ``=``, and from Python 3.15 for a value that names no object."""
+"""The errors that importlib raises for an entry-point line without ``=`` and, from Python 3.15 on, for an entry point
+whose value is not an object reference."""
 
 DISABLE_VARIABLE = "RAFTKIT_DISABLE_PLUGINS"
 
@@ -62,7 +63,8 @@ class PluginInfo(msgspec.Struct, frozen=True):
 
 @dataclass(eq=False, slots=True)
 class Plugin:
-    """A plugin and its state. ``load`` imports it; ``loaded`` and what follows are set once it has been imported."""
+    """A plugin and its state. ``load`` imports the plugin. ``loaded``, ``api``, ``hooks`` and ``registrations`` are set
+    after the import."""
 
     name: str
     distribution: str
@@ -134,18 +136,22 @@ class Plugin:
 def installed_plugins(entry_points: Iterable[EntryPoint] | None = None) -> list[Plugin]:
     """The plugin of raftkit-core, then the others by name. ``entry_points`` replaces the installed ones."""
     plugins = _discover() if entry_points is None else [from_entry_point(each) for each in entry_points]
-    if not any(plugin.module == CORE_MODULE for plugin in plugins):  # run from a bundle without metadata
+    # Raftkit runs from a bundle that has no package metadata.
+    if not any(plugin.module == CORE_MODULE for plugin in plugins):
         plugins.append(from_module(CORE_MODULE, name=CORE, distribution=CORE_DISTRIBUTION))
     return sorted(plugins, key=lambda plugin: (plugin.module != CORE_MODULE, plugin.name, plugin.distribution))
 
 
 def _discover() -> list[Plugin]:
-    """The plugins of all distributions. One whose entry points cannot be parsed does not hide the others."""
+    """Return the plugins of all installed distributions. A distribution with unparsable entry points does not hide the
+    plugins of the others."""
     from importlib import metadata
 
     with suppress(*_UNPARSABLE):
         return [from_entry_point(each) for each in metadata.entry_points(group=PROJECT)]
-    found: dict[str, list[Plugin]] = {}  # slower: reads each distribution's name; the first on the path wins
+    # Fall back to reading the distributions one by one, which is slower. Of two distributions with the same name, the
+    # first on the import path is used.
+    found: dict[str, list[Plugin]] = {}
     for distribution in metadata.distributions():
         with suppress(Exception):  # damaged metadata
             found.setdefault(distribution.name, _plugins_of(distribution))
@@ -213,7 +219,7 @@ def check_dependencies(distribution: str) -> None:
 def _required_by(distribution: str) -> list[str]:
     from importlib import metadata
 
-    with suppress(metadata.PackageNotFoundError):  # in a bundle without metadata
+    with suppress(metadata.PackageNotFoundError):  # a bundled application may have no package metadata
         return metadata.requires(distribution) or []
     return []
 
@@ -227,7 +233,7 @@ def _version_of(distribution: str) -> str | None:
 
 
 def _release(version: str) -> tuple[int, ...]:
-    """``(8, 2, 1)`` of ``8.2.1rc2``, without zeros at the end."""
+    """Return the numbers of a version, without trailing zeros: ``8.2.1rc2`` gives ``(8, 2, 1)``."""
     release = re.split(r"[^\d.]", version)[0].strip(".")
     return tuple(int(number) for number in re.sub(r"(\.0+)+$", "", release).split("."))
 

@@ -56,7 +56,8 @@ PUBLISHED: dict[Kind, dict[str, str]] = {
         "rediss-kv": "raftkit-redis",
     },
 }
-"""The schemes of raftkit's own packages: which distribution to load first, or to install."""
+"""The distribution of raftkit that provides each scheme. It is used to choose the plugin to load first, and to tell the
+user what to install."""
 
 APPLICATION = "application"
 """Placeholder distribution name for a plugin that the application passes in directly."""
@@ -78,7 +79,8 @@ _NAME = re.compile(r"[a-z][a-z0-9+._-]*\Z")
 
 @dataclass(frozen=True, slots=True)
 class Registration:
-    """One factory and the plugin it came from. ``paired``: snapshots that belong to the log storage of that scheme."""
+    """One factory and the plugin that registered it. ``paired`` marks a snapshot storage that belongs to the log
+    storage of the same scheme."""
 
     kind: Kind
     scheme: str
@@ -117,7 +119,8 @@ class StorageRegistry(AdapterRegistry):
     kind = "storage"
 
     def add(self, scheme: str, factory: LogStorageFactory, *, snapshots: SnapshotStorageFactory | None = None) -> None:
-        """Add a log storage. ``snapshots`` is used with it unless the user names another, and gets the same url.
+        """Add a log storage. ``snapshots`` creates its snapshot storage from the same URL, unless the user chooses
+        another snapshot storage.
 
         Raises: DuplicateScheme, PluginError (a scheme that no URL can have).
         """
@@ -160,7 +163,7 @@ class StateMachineRegistry(AdapterRegistry):
 
         Raises: DuplicateScheme, PluginError (the factory takes neither).
         """
-        given: Any = factory  # whatever a plugin passes
+        given: Any = factory  # a plugin may pass a value of any type
         if callable(given) and not _accepts(given, 2):
             if not _accepts(given, 1):
                 raise PluginError(

@@ -33,7 +33,8 @@ class TraceStep(msgspec.Struct):
 
 
 class Trace:
-    """Calls ``told`` with every step when it has ended; without ``told`` it does nothing."""
+    """Calls the listener ``told`` with each step after the step has ended. Without a listener, the trace does
+    nothing."""
 
     def __init__(self, told: Callable[[TraceStep], None] | None = None) -> None:
         self._told = told

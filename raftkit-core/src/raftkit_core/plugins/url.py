@@ -143,7 +143,7 @@ class AdapterUrl:
         return convert_options(self, options_type)
 
     def require_no_options(self) -> None:
-        """Raises: UnknownOption if there is any."""
+        """Raises: UnknownOption if the URL has any option."""
         _check_known(self, ())
 
 

@@ -44,7 +44,8 @@ _open_storages: WeakSet[FileSnapshotStorage] = WeakSet()
 
 
 class FileSnapshotStorage(RaftSnapshotStorage):
-    """Snapshots in ``folder`` (created with mode 0700 when opened). The node's log storage has the lock."""
+    """Snapshots in ``folder``, which is created with mode 0700 when opened. This class takes no file lock, because the
+    lock of the node's log storage already keeps other processes out."""
 
     def __init__(self, folder: Path | str) -> None:
         self.folder = Path(folder)
@@ -113,7 +114,8 @@ class FileSnapshotStorage(RaftSnapshotStorage):
             return await in_thread(self._open_source, undo=_FileSource.close_now)
 
     def _open_source(self) -> _FileSource:
-        """Open the published snapshot and check it again, so that no damage since the start is sent or restored."""
+        """Open the published snapshot and verify its checksums again, so that a file that was damaged since the node
+        started is never sent or restored."""
         path = self.folder / CURRENT
         with _translated("open", path):
             fd = open_file(path, os.O_RDONLY)
@@ -139,7 +141,7 @@ class FileSnapshotStorage(RaftSnapshotStorage):
             path.unlink(missing_ok=True)
             if resume:
                 for other in self.folder.glob("*.part"):
-                    if other != part:  # of another snapshot, which will not be resumed
+                    if other != part:  # a partial transfer of another snapshot, which will not be resumed
                         other.unlink(missing_ok=True)
             if resume and _is_own_file(part):
                 part.rename(path)
@@ -175,8 +177,8 @@ class FileSnapshotStorage(RaftSnapshotStorage):
         return usage.free if usage.total > 0 else None  # some file systems report nothing
 
     def _publish(self, sink: _FileSink, meta: SnapshotMeta) -> SnapshotMeta:
-        """Publish in a thread, one at a time. Sets ``_current`` here, so that a cancelled caller cannot leave it
-        outdated."""
+        """Make the sink's file the current snapshot. Runs in a thread, one call at a time. ``_current`` is set in that
+        thread, so that it is up to date even if the caller was cancelled."""
         found = check_file(sink.fd, sink.path)
         check_fits(meta, found)
         if self._current is not None and log_id_lt(found.last_log_id, self._current.last_log_id):
@@ -187,7 +189,7 @@ class FileSnapshotStorage(RaftSnapshotStorage):
             sink.path.replace(self.folder / CURRENT)
             self._current = found
             sync_folder(self.folder)
-            for part in self.folder.glob("*.part"):  # of older snapshots, which will not be resumed
+            for part in self.folder.glob("*.part"):  # partial transfers of older snapshots will not be resumed
                 part.unlink()
         return found
 
@@ -306,10 +308,10 @@ class _FileSink(SnapshotSink):
 
 
 async def in_thread(function: Callable[..., T], *args: object, undo: Callable[[T], object] | None = None) -> T:
-    """Run ``function`` in a thread. A cancelled caller waits for its end first.
+    """Run ``function`` in a thread. If the caller is cancelled, it still waits until ``function`` has returned.
 
-    A thread cannot be interrupted; otherwise the caller could close or rename files that the thread still uses.
-    ``undo`` gets the result if the caller was cancelled.
+    A thread cannot be interrupted, and without this wait the caller could close or rename files that the thread still
+    uses. ``undo`` is called with the result if the caller was cancelled.
     """
     future = asyncio.get_running_loop().run_in_executor(None, function, *args)
     try:

@@ -18,10 +18,10 @@ from raftkit_core.types.vote import Vote
 
 
 class LogBatch(msgspec.Struct, frozen=True, gc=False):
-    """One durable write, each part optional. Atomic, or in exactly this order, each durable before the next:
-    ``vote``, ``truncate_since`` (remove that index and all after), ``purge_upto`` (remove up to it, remember it),
-    ``entries``, ``committed``.
-    """
+    """One durable write. Each part is optional. A storage writes the batch atomically, or writes its parts in exactly
+    this order and makes each part durable before the next: ``vote``, ``truncate_since`` (remove that index and all
+    after), ``purge_upto`` (remove the entries up to that log id, and save it as the last purged one), ``entries``,
+    ``committed``."""
 
     vote: Vote | None = None
     truncate_since: int | None = None
@@ -152,7 +152,7 @@ class SmallMethodsLogStorage(RaftLogStorage):
 
     @abstractmethod
     async def truncate(self, since: int) -> None:
-        """Remove ``since`` and everything after."""
+        """Remove the entry at index ``since`` and all later entries."""
 
     @abstractmethod
     async def purge(self, upto: LogId) -> None:
@@ -183,7 +183,8 @@ class SnapshotSink(ABC):
 
     @abstractmethod
     async def abort(self, *, keep: bool = False) -> None:
-        """Stop writing; ``keep`` saves the bytes, to resume the same snapshot id later."""
+        """Stop writing. With ``keep``, the bytes written so far are kept, so that a later sink with the same snapshot
+        id can resume."""
 
 
 class RaftSnapshotStorage(UsesDisk, ABC):

@@ -1,7 +1,7 @@
 """Storage in memory, for tests, simulations and demonstrations.
 
-A :class:`MemoryDisk` outlives the storages opened on it, so a node can be stopped and restarted within a process.
-Without its disk, a node has lost its vote and must not return under its old name.
+A :class:`MemoryDisk` outlives the storages opened on it, so a node can be stopped and restarted within a process. A
+node that loses its ``MemoryDisk`` loses its vote, so it must not restart under its old node id.
 """
 
 from __future__ import annotations
@@ -163,7 +163,7 @@ class MemoryLogStorage(RaftLogStorage):
         if batch.purge_upto is not None and batch.purge_upto.index > last:
             last = batch.purge_upto.index
         if type(entries) is Entries and entries.first.index == last + 1:
-            last += len(entries.payloads)  # Entries are always consecutive
+            last += len(entries.payloads)  # an `Entries` object is always consecutive, so it needs no check
         elif entries:
             last = _end_of(entries, last + 1)
         if committed is not None and committed.index > last:
@@ -209,8 +209,8 @@ def available_memory() -> int | None:
 
 
 class MemorySnapshotStorage(RaftSnapshotStorage):
-    """The published snapshot of a node on a :class:`MemoryDisk`. ``free`` returns the free space, as
-    :func:`available_memory` does."""
+    """The published snapshot of a node on a :class:`MemoryDisk`. ``free`` is a function that returns the free space in
+    bytes, such as :func:`available_memory`."""
 
     def __init__(self, disk: MemoryDisk | None = None, free: Callable[[], int | None] = lambda: None) -> None:
         self.disk = MemoryDisk() if disk is None else disk
@@ -322,7 +322,8 @@ async def _check(meta: SnapshotMeta, data: bytes | bytearray) -> SnapshotMeta:
 
 
 def _check_container(meta: SnapshotMeta, data: bytes | bytearray) -> SnapshotMeta:
-    """``meta`` with the size and digest of ``data``. Raises: StorageCorrupt if they do not match."""
+    """Return ``meta`` with the size and digest of ``data``. Raises: StorageCorrupt if ``data`` does not match
+    ``meta``."""
     decoder, digest = SnapshotDecoder(), hashlib.sha256()
     with memoryview(data) as view:
         for start in range(0, len(data), PIECE_BYTES):

@@ -1,8 +1,10 @@
-"""The receipts file in a node's data folder: which entries it applied, with which outcomes, to check a later replay.
+"""The receipts file in a node's data folder. It records which entries the node applied, and a hash of their outcomes,
+so that a later replay of the log can be compared with them.
 
 A receipt is written before a batch's responses are sent, without a sync: it survives a killed process, but a power loss
-may lose the last ones. The file is a ring buffer of fixed-size records. Its first record is the entry that the node is
-about to apply after a crash. A record that is torn, or of another store or cluster, fails its checksum and is ignored.
+may lose the last ones. The file is a ring buffer of fixed-size records. The first record is special. After a crash, the
+node applies the entries that may have caused the crash one by one, and writes each entry's index to that record first.
+A record that is torn, or of another store or cluster, fails its checksum and is ignored.
 """
 
 from __future__ import annotations
@@ -47,7 +49,8 @@ class ReceiptFile:
         self._has_failed = False
 
     def read(self) -> tuple[list[Receipt], int | None]:
-        """Return the receipts in log order, and the index of an entry that was begun and never finished."""
+        """Return the receipts in log order, and the index of an entry that the node began to apply but never finished
+        (None if there is no such entry)."""
         content, seed = b"", self._seed_of_store()
         try:
             with self._path.open("rb") as file:

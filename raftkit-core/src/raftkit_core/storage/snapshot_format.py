@@ -37,9 +37,9 @@ _FEED_BYTES = MAX_SECTION_BYTES
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True, kw_only=True):
-    """The header: a :class:`SnapshotMeta` without size and digest, plus cluster and machine.
+    """The header of a snapshot: a :class:`SnapshotMeta` without size and digest, plus cluster id and state machine.
 
-    ``machine`` is the machine's name and version (``kv/1``); ``time_ms`` is cluster time at ``last_log_id``.
+    ``machine`` is the state machine's name and version (``kv/1``). ``time_ms`` is the cluster time at ``last_log_id``.
     """
 
     snapshot_id: str
@@ -92,7 +92,7 @@ def check_fits(promised: SnapshotMeta, found: SnapshotMeta) -> None:
 
 
 def check_snapshot_id(snapshot_id: str) -> None:
-    """Raises: StorageCorrupt if ``snapshot_id`` is invalid; it becomes a file name."""
+    """Raises: StorageCorrupt if ``snapshot_id`` is invalid. The id is checked because it is used as a file name."""
     if not is_snapshot_id(snapshot_id):
         raise _corrupt(f"{snapshot_id[:80]!r} is no snapshot id: 1 to 64 of [0-9a-f-]")
 
@@ -227,7 +227,8 @@ class SnapshotReader:
         self._ready = ready
 
     async def machine_chunks(self) -> AsyncIterator[bytes]:
-        """The machine's chunks. May raise StorageCorrupt at any time, even at the end, so trust nothing before that."""
+        """Yield the state machine's chunks. StorageCorrupt may be raised at any point, even after the last chunk, so do
+        not trust the data until the iteration has ended."""
         ready, self._ready = self._ready, []
         for chunk in ready:
             yield chunk
