@@ -399,7 +399,7 @@ async def test_a_snapshot_arrives_whole_and_resumes_where_a_broken_stream_ended(
 
 
 @pytest.mark.claim("api-install-snapshot-timeout")
-async def test_a_snapshot_may_take_long_but_not_without_progress() -> None:
+async def test_a_snapshot_transfer_times_out_only_if_it_makes_no_progress() -> None:
     async with pair() as p:
         request, source = _snapshot(16 * 1024)
 
@@ -452,7 +452,7 @@ async def test_busy_nodes_do_not_starve_other_tasks() -> None:
         def again(reply: Reply[Any], _argument: Any) -> None:
             nonlocal exchanges
             if reply.failed:
-                return  # the end of the test
+                return  # the call fails when the test ends and closes the network
             exchanges += 1
             p.net.append_entries(append(exchanges), 1.0).then(again)
 

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.virtual_time
 async def served(
     service: RecordingService, caller: RecordingService, send: Callable[[bytes], None] = lambda _frame: None
 ) -> tuple[ServedConnection, Callable[..., None]]:
-    """A connection that has said hello, and a way to let a request arrive on it."""
+    """Return a connection that has accepted a hello, and a function that delivers a request to it."""
     connection = ServedConnection(
         "default",
         lambda: service,

@@ -122,7 +122,7 @@ def test_decoded_messages_do_not_reference_the_frame_buffer() -> None:
     for kind, message in ((Kind.APPEND_ENTRIES, APPEND), (Kind.FORWARD, forward)):
         memory = bytearray(wire.encode_frame(kind, 5, 100, wire.encode_request(kind, message)))
         decoded = wire.decode_request(kind, wire.decode_frame(memoryview(memory)).body)
-        memory[:] = bytes(len(memory))  # the next read
+        memory[:] = bytes(len(memory))  # overwrite the buffer, as the next read from a socket would
         assert decoded == message
 
 
@@ -163,7 +163,7 @@ MEMBERS = encode_membership(Membership.of([["n1"]], {"n1": Node("http://n1:1")})
     ],
 )
 def test_an_invalid_membership_entry_is_refused_at_decoding(payload: bytes) -> None:
-    """A membership is in force as soon as it is appended: the engine must be able to rely on what it finds."""
+    """A membership takes effect as soon as it is appended, so an invalid one must never reach the engine."""
     entries = [Entry(LogId(T1, 7), 0, MEMBERSHIP, MEMBERS), Entry(LogId(T1, 8), 0, MEMBERSHIP, payload)]
     body = wire.encode_append(AppendEntriesRequest(VOTE, PREV, entries, None, 500))
     with pytest.raises(wire.FrameError):
@@ -255,7 +255,7 @@ BAD_APPENDS = {
 
 
 @pytest.mark.parametrize("changes", BAD_APPENDS.values(), ids=BAD_APPENDS)
-def test_a_wrong_append_is_refused(changes: dict[str, Any]) -> None:
+def test_an_invalid_append_is_refused_at_decoding(changes: dict[str, Any]) -> None:
     assert wire.decode_append(_append()).entries[0].payload == b"x"
     with pytest.raises(FrameError):
         wire.decode_append(_append(**changes))
@@ -275,7 +275,7 @@ def test_an_oversized_frame_is_neither_made_nor_read() -> None:
 
 
 @pytest.mark.parametrize("kind", [0, 1, 12, 255, -1])
-def test_an_unknown_kind_is_no_request(kind: int) -> None:
+def test_an_unknown_request_kind_raises_frame_error(kind: int) -> None:
     with pytest.raises(FrameError):
         wire.request_kind(kind)
 
@@ -294,7 +294,7 @@ def test_an_unknown_kind_is_no_request(kind: int) -> None:
         b"\x94\xa2\xff\xfe\x01\x01\xc0",
     ],
 )
-def test_garbage_is_no_frame(data: bytes) -> None:
+def test_decoding_garbage_as_a_frame_raises_frame_error(data: bytes) -> None:
     with pytest.raises(FrameError):
         wire.decode_frame(data)
 
@@ -309,7 +309,7 @@ def test_a_snapshot_id_that_could_be_a_path_is_refused() -> None:
 
 
 def _decode_all(data: bytes) -> None:
-    """Every decoder on the same bytes: each either answers or raises FrameError."""
+    """Run every decoder on ``data``. Each must return a value or raise FrameError."""
     for decode in (wire.decode_frame, wire.decode_append, wire.decode_error):
         try:
             decode(data)

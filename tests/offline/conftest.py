@@ -36,19 +36,19 @@ def log_id(term: int, node: str, index: int) -> LogId:
 
 
 def _onefile() -> Any:
-    """An adapter that is none of ours."""
+    """Load the example storage from the docs, which stands in for a third-party adapter."""
     path = Path(__file__).parents[2] / "docs" / "examples" / "onefile_storage.py"
     spec = importlib.util.spec_from_file_location("onefile_storage", path)
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
-    sys.modules[spec.name] = module  # msgspec looks its types up there
+    sys.modules[spec.name] = module  # msgspec resolves annotations through sys.modules
     spec.loader.exec_module(module)
     return module
 
 
 class Stores:
-    """Makes stores in a folder, by adapter URL. Two URLs of one node share its snapshots, as a node's do."""
+    """Creates stores in a folder, by adapter URL. All stores of one node id share one snapshot folder."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -81,8 +81,9 @@ class Stores:
         cluster_id: str = "c" * 32,
         vote: Vote | None = None,
     ) -> list[Entry]:
-        """A store of ``node_id``: entry 0 the membership, then ``entries`` more; ``leaders`` says from which index each
-        leads. With ``purged`` a snapshot covers up to there."""
+        """Create a store of ``node_id`` with the membership at index 0, followed by ``entries`` more entries.
+        ``leaders`` lists (term, leader, first index). With ``purged``, the log is purged up to that index and a
+        snapshot covers it."""
         made = [Entry(ZERO, 0, MEMBERSHIP, encode_membership(MEMBERS))]
         for index in range(1, entries + 1):
             term, leader, since = next(each for each in reversed(leaders) if each[2] <= index)
@@ -127,11 +128,11 @@ async def _chunks() -> AsyncIterator[bytes]:
 
 
 class Killed(Exception):
-    """The process died here."""
+    """Simulates that the process was killed at this point."""
 
 
 class MortalStorage(RaftLogStorage):
-    """A log storage that dies *before* its ``writes``-th write or saved identity."""
+    """A log storage that allows ``writes`` writes, counting saved identities, and raises ``Killed`` before the next."""
 
     def __init__(self, inner: RaftLogStorage, writes: int) -> None:
         self._inner = inner

@@ -23,7 +23,7 @@ FAST = Config(heartbeat_interval_ms=20, leader_lease_ms=60, election_timeout_min
 
 
 async def tell(cluster: MemoryCluster, addresses: dict[str, Node]) -> None:
-    """All stores, while their nodes are down."""
+    """Save ``addresses`` in the stores of all three nodes, which must be stopped."""
     for node_id in ("n1", "n2", "n3"):
         disk, context = cluster.disk(node_id), AdapterContext(node_id, clock=cluster.clock)
         async with open_store(MemoryLogStorage(disk), MemorySnapshotStorage(disk), context) as store:

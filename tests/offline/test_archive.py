@@ -97,7 +97,7 @@ def test_entries_that_are_not_those_of_the_header_are_refused(tmp_path: Path) ->
 def test_nothing_is_overwritten_and_an_incomplete_file_never_gets_the_final_name(tmp_path: Path) -> None:
     path = tmp_path / "n1.backup"
     with NewFile(path) as file:
-        file.write(b"half")  # and then it broke off: it was not finished
+        file.write(b"half")  # the block ends without finish(), as if the write were interrupted
     assert os.listdir(tmp_path) == []
     write(path)
     with pytest.raises(StorageError, match="nothing is overwritten"):

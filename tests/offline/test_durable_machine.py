@@ -38,7 +38,7 @@ def node(folder: Path) -> Any:
 
 
 async def purged_node(folder: Path) -> None:
-    """A node whose first entries, the membership's too, are only in its machine's data."""
+    """Create a node whose first entries, including the membership, are purged and remain only in its machine's data."""
     async with node(folder) as raft:
         await raft.initialize({"n1": Node(f"memory:{folder.parent.name}/n1")})
         await raft.wait(20).current_leader("n1")
@@ -88,7 +88,7 @@ async def test_the_membership_comes_from_the_machine_if_log_and_snapshot_lack_it
     assert found.membership.membership.voter_ids == ("n1",)
 
 
-async def test_a_volatile_machine_s_log_without_its_snapshot_is_not_whole(stores: Any, tmp_path: Path) -> None:
+async def test_a_purged_log_without_snapshot_or_durable_machine_is_refused(stores: Any, tmp_path: Path) -> None:
     await stores.make(purged=3)
     (tmp_path / "n1" / "snapshots" / "current.snapshot").unlink()
     async with open_store(stores.log("sqlite:raft.db"), stores.snapshots(), stores.context()) as store:

@@ -29,7 +29,7 @@ WHEN = {"created_ms": 1, "version": "0"}
 
 
 async def identity_a_node_gets(stores: Any, url: str, node_id: str = "n1") -> StoreIdentity:
-    """What a node finds that starts there. Raises what stops it."""
+    """Return the identity that a node starting on this store would get, or raise the error that would stop the node."""
     log = stores.log(url, node_id)
     try:
         return await open_identity(log, stores.context(node_id), Config(cluster="demo"), KvStateMachine(), Random(1))
@@ -46,7 +46,7 @@ async def backup_of(stores: Any, url: str, path: Path) -> BackupFile:
 
 
 class Elsewhere:
-    """The same stores in another folder."""
+    """A second ``Stores`` fixture, in another folder."""
 
     def __init__(self, stores: Any, folder: Path) -> None:
         folder.mkdir(exist_ok=True)
@@ -101,7 +101,7 @@ async def test_a_restore_crashing_at_any_write_leaves_no_startable_store_and_can
             finished = True
             break
         except killed:
-            if writes > 0:  # before that there is nothing yet
+            if writes > 0:  # a crash before the first write leaves no store at all
                 with pytest.raises(NeedsRejoin, match="not finished"):
                     await identity_a_node_gets(there, "sqlite:raft.db")
         await restore(backup, there.log("sqlite:raft.db"), there.snapshots(), there.context(), new_store_id=NEW_STORE)
@@ -169,7 +169,8 @@ async def test_a_migration_crashing_at_any_write_leaves_at_most_one_startable_st
         if finished:
             assert usable == ["onefile:log"]
             break
-        if writes > 0 or side == "source":  # else nothing was written, and the look above made a store of its own
+        # Otherwise the target was still empty, and the check above has created a new store there.
+        if writes > 0 or side == "source":
             await migrate(place(here, urls["source"]), place(here, urls["target"]), copy_snapshots=False)
             assert (await identity_a_node_gets(here, "onefile:log")).store_id == "1" * 32
     assert finished
@@ -182,7 +183,7 @@ async def test_a_store_migrated_elsewhere_is_not_migrated_again(stores: Any) -> 
         await migrate(place(stores, "sqlite:raft.db"), place(stores, "sqlite:third.db"), copy_snapshots=False)
 
 
-async def test_there_must_be_a_store_to_copy(stores: Any, tmp_path: Path) -> None:
+async def test_backing_up_a_missing_store_fails_and_writes_no_file(stores: Any, tmp_path: Path) -> None:
     with pytest.raises(StorageError, match="no store of n1"):
         await backup_of(stores, "memory:", tmp_path / "n1.backup")
     assert "n1.backup" not in os.listdir(tmp_path)
@@ -210,7 +211,8 @@ async def test_a_store_that_is_not_finished_is_not_backed_up(
 async def test_a_finished_migration_is_not_repeated_from_the_old_store_when_the_new_one_is_gone(
     stores: Any, other: Any
 ) -> None:
-    """The old store is what the node was before it voted and wrote elsewhere: it never comes back to life."""
+    """The node may have voted and written on the new store since, so the outdated old store must never be used
+    again."""
     await stores.make()
     await migrate(place(stores, "sqlite:raft.db"), place(stores, "sqlite:new.db"), copy_snapshots=False)
     (stores.context().data_dir / "new.db").unlink()
@@ -226,7 +228,7 @@ async def test_a_finished_migration_is_not_repeated_from_the_old_store_when_the_
 async def test_an_interrupted_migration_cannot_resume_after_another_one_finished(
     stores: Any, other: Any, mortal: Callable[..., Any], killed: type[Exception]
 ) -> None:
-    """Two folders, one URL: only the folder the source was retired for is the store."""
+    """Two targets have the same URL in different folders. Only the target whose migration finished may be used."""
     await stores.make()
     with pytest.raises(killed):
         await migrate(
@@ -245,7 +247,7 @@ async def test_an_interrupted_migration_cannot_resume_after_another_one_finished
 async def test_a_migration_goes_on_after_the_source_ran_again_in_between(
     stores: Any, mortal: Callable[..., Any], killed: type[Exception]
 ) -> None:
-    """Until the source is retired it may be started: it votes, and its tail may be overwritten."""
+    """A node may start on the source until the source is retired. It may then vote and replace its last entries."""
     made = await stores.make(committed=3)
     target = mortal(stores.log("onefile:log"), 3)
     with pytest.raises(killed):

@@ -1,4 +1,5 @@
-"""A lost quorum: the newest survivor is named, begins alone under a new cluster id, and the old nodes stay out."""
+"""Recovery from a lost quorum: the survivor with the newest log starts alone under a new cluster id, and the old nodes
+are refused."""
 
 from __future__ import annotations
 
@@ -93,8 +94,8 @@ def test_the_new_cluster_id_is_a_digest_of_the_recovery_and_never_the_same_twice
     assert first != "c" * 32
 
 
-def test_a_restored_copy_is_no_part_of_the_old_majority() -> None:
-    """It may lack what its node had acknowledged, so with it nothing is known to be whole."""
+def test_a_restored_store_does_not_count_towards_the_old_majority() -> None:
+    """A restored store may lack entries that its node had acknowledged, so it cannot prove that no data is lost."""
     copy = msgspec.structs.replace(candidate("n2", 3, 5), store_id="e" * 32)
     plan = plan_recovery([candidate("n1", 3, 9), copy], random_hex=SOME_HEX)
     assert (plan.had_quorum, plan.missing_voters) == (False, ("n2", "n3"))
@@ -112,7 +113,7 @@ async def recover(stores: Any, log: Any) -> None:
 async def test_a_recovery_crashing_at_any_write_leaves_the_old_store_or_an_unstartable_one_and_can_resume(
     stores: Any, tmp_path: Path, mortal: Callable[..., Any], killed: type[Exception]
 ) -> None:
-    """Never a moment in which the survivor, alone in the membership, still belongs to the old cluster."""
+    """The survivor must never be the only voter while it still has the old cluster id."""
     machine, config = KvStateMachine(), Config(cluster="demo")
     finished = False
     for writes in range(8):
@@ -178,7 +179,7 @@ async def test_a_snapshot_ahead_of_the_log_counts_as_the_last_log_id(stores: Any
         assert (await store.log.read_state()).last_purged == ahead
 
 
-async def test_a_store_without_a_log_of_its_own_knows_the_members_from_its_machine(stores: Any) -> None:
+async def test_recovery_takes_the_membership_from_the_machine_if_the_log_is_purged(stores: Any) -> None:
     await stores.make(purged=6)
     async with open_store(stores.log("sqlite:raft.db"), stores.snapshots(), stores.context()) as store:
         found = await look(store, Standing(None, StoredMembership(LogId(LeaderId(0, ""), 0), THREE)))
@@ -189,7 +190,7 @@ async def test_a_store_without_a_log_of_its_own_knows_the_members_from_its_machi
 
 
 async def recover_disk(cluster: MemoryCluster, *node_ids: str) -> str:
-    """Offline, on the memory disks of nodes that are down. Gives the survivor."""
+    """Run the offline recovery on the memory disks of stopped nodes. Returns the survivor's node id."""
     from raftkit_core.types.adapter import AdapterContext
 
     async def each(node_id: str, work: Callable[[Any, Any], Any]) -> Any:
@@ -225,7 +226,8 @@ async def test_the_survivor_leads_alone_the_dead_half_is_refused_and_wiped_nodes
         assert (await survivor.read(Get("kept"))).value == b"1"
         await survivor.write(Put("new", b"2"))
 
-        ghost = await cluster.start("n2")  # with what it had: alone it has no majority, and n1 is another cluster's
+        # Starts on its old store: it has no majority alone, and n1 now belongs to another cluster.
+        ghost = await cluster.start("n2")
         with pytest.raises(IdentityError):
             await survivor.add_learner("n2", cluster.address("n2"))
         await asyncio.sleep(20)
@@ -313,7 +315,7 @@ async def test_no_revision_of_the_old_cluster_is_used_again_and_old_watches_end(
 
 
 @pytest.mark.virtual_time
-async def test_a_lock_that_the_survivor_never_saw_is_granted_again_only_after_a_lifetime() -> None:
+async def test_after_a_recovery_no_lock_is_granted_until_old_locks_have_expired() -> None:
     async with memory_cluster(3) as cluster:
         leader = await recovered_without_its_last_writes(cluster, lambda leader: leader.lock("report").acquire())
         began = cluster.clock.monotonic()
@@ -334,12 +336,12 @@ async def test_a_lock_that_the_survivor_never_saw_is_granted_again_only_after_a_
     ],
     ids=["correct clock", "clock at zero", "clock behind an earlier jump", "clock far ahead"],
 )
-def test_the_index_always_jumps_ahead(last: int, wall: float, expected: int) -> None:
+def test_the_log_index_after_a_recovery_jumps_ahead_of_the_old_one(last: int, wall: float, expected: int) -> None:
     assert index_after_jump(last, wall) == expected
 
 
 @pytest.mark.virtual_time
-async def test_a_store_that_is_marked_for_the_jump_does_not_jump_among_other_voters() -> None:
+async def test_a_pending_index_jump_is_dropped_if_the_cluster_has_other_voters() -> None:
     async with memory_cluster(3) as cluster:
         await cluster.stop("n3")
         disk = cluster.disk("n3")

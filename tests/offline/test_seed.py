@@ -1,4 +1,4 @@
-"""A saved snapshot begins a new cluster: its state, a new id, and the node alone in it."""
+"""A saved snapshot starts a new cluster, which has the snapshot's state, a new cluster id and a single node."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SECRETS = {"new_store_id": "e" * 32, "random_hex": "ab" * 16}
 
 
 async def saved_snapshot(path: Path, machine: str = "kv") -> str:
-    """A snapshot file of a cluster that held a key; gives its cluster id."""
+    """Save a snapshot file of a cluster that contains one key. Returns that cluster's id."""
     hub = f"memory:seed-{path.parent.name}"
     folder = path.parent / "old"
     async with open_raft("n1", storage="sqlite:log.db", network=hub, state_machine=machine, data_dir=folder) as raft:
@@ -92,7 +92,8 @@ async def test_a_snapshot_of_another_machine_and_an_occupied_location_are_refuse
 async def test_a_snapshot_that_was_left_in_the_folder_does_not_become_the_new_cluster_s_state(
     stores: Any, tmp_path: Path
 ) -> None:
-    """Somebody removed the log and not the snapshots: those are newer, of another cluster, and would win."""
+    """Somebody removed the log but left the snapshots. They belong to another cluster and are newer than the seed, so
+    the node would load them instead."""
     path = tmp_path / "state.snapshot"
     await saved_snapshot(path)
     await stores.publish(LogId(LeaderId(9, "n3"), 90))

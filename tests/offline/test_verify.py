@@ -63,7 +63,7 @@ async def test_a_missing_entry_is_named(stores: Any, tmp_path: Path) -> None:
     assert any("3" in finding.where + finding.problem for finding in report.findings)
 
 
-async def test_a_damaged_vote_is_named_and_never_taken_for_none(stores: Any, tmp_path: Path) -> None:
+async def test_a_damaged_vote_is_reported_and_not_treated_as_absent(stores: Any, tmp_path: Path) -> None:
     await stores.make()
     sql(tmp_path / "n1" / "raft.db", "UPDATE meta SET v = x'c0' WHERE k = 'vote'")
     report = await verify(stores)
@@ -88,7 +88,7 @@ async def test_a_missing_store_is_reported(stores: Any) -> None:
         await verify(stores, "memory:")
 
 
-async def test_a_log_ahead_of_its_vote_is_a_lost_vote(stores: Any) -> None:
+async def test_a_vote_older_than_the_last_entry_is_reported_as_damage(stores: Any) -> None:
     await stores.make("memory:", vote=Vote(LeaderId(1, "n1")))
     report = await verify(stores, "memory:")
     assert [finding.part for finding in report.findings] == ["vote"]

@@ -18,7 +18,7 @@ HEAD = "from raftkit_core import hookimpl\n"
 
 
 class Site:
-    """A folder of installed distributions. ``load`` gives the plugins of this folder and the built-in one."""
+    """A folder of installed distributions. ``load`` returns the plugins of this folder and the built-in plugin."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -37,7 +37,7 @@ class Site:
         return module
 
     def install_storage(self, name: str, scheme: str, *, distribution: str | None = None) -> str:
-        """A plugin whose storage is core's, in memory, under another scheme."""
+        """Install a plugin that provides the in-memory log storage of raftkit-core under ``scheme``."""
         return self.install(name, storage_body(scheme), distribution=distribution)
 
     def entry_points(self) -> list[metadata.EntryPoint]:

@@ -73,7 +73,7 @@ def test_an_invalid_url_is_refused_with_a_hint(text: str, part: str) -> None:
 
 
 @given(st.text(max_size=60))
-def test_any_text_is_a_url_or_a_typed_error(text: str) -> None:
+def test_parsing_any_text_returns_a_url_or_raises_a_typed_error(text: str) -> None:
     try:
         url = AdapterUrl.parse(text)
     except BadAdapterUrl:
@@ -101,7 +101,7 @@ def test_a_file_path_is_relative_to_the_base_unless_it_is_absolute() -> None:
     assert AdapterUrl.parse("sqlite:///n1.db").file_path(Path("/data")) == Path("/n1.db")
 
 
-def test_two_slashes_before_a_file_are_explained() -> None:
+def test_a_file_url_with_two_slashes_is_refused_with_a_hint() -> None:
     with pytest.raises(BadAdapterUrl, match="names a host") as refused:
         AdapterUrl.parse("sqlite://n1.db").file_path()
     assert refused.value.hint is not None
@@ -164,7 +164,7 @@ def test_a_wrong_secret_is_named_but_not_shown() -> None:
     assert "hunter2" not in str(refused.value)
 
 
-def test_an_adapter_without_options_says_so() -> None:
+def test_an_option_is_refused_if_the_adapter_takes_none() -> None:
     AdapterUrl.parse("x:").require_no_options()
     with pytest.raises(UnknownOption) as refused:
         AdapterUrl.parse("x:?a=1").require_no_options()

@@ -100,23 +100,25 @@ def test_built_in_adapters_take_no_options(plugins: Any, context: AdapterContext
 # --- import: --------------------------------------------------------------------------------------------------------
 
 
-def test_import_calls_a_class_without_arguments_it_does_not_name(plugins: Any, module: str, context: Any) -> None:
+def test_an_import_url_passes_no_arguments_to_a_class_that_takes_none(plugins: Any, module: str, context: Any) -> None:
     for attribute in ("Mine", "Nested.Inner"):
         assert type(plugins.log_storage(f"import:{module}:{attribute}", context)).__name__ == "Mine"
 
 
-def test_import_gives_url_and_context_to_what_names_them(plugins: Any, module: str, context: Any) -> None:
+def test_an_import_url_passes_url_and_context_to_a_factory_that_takes_them(
+    plugins: Any, module: str, context: Any
+) -> None:
     url, given = plugins.log_storage(f"import:{module}:of_both?a=1", context).arguments
     assert (url.options, given) == ({"a": "1"}, context)
     assert plugins.log_storage(f"import:{module}:of_url", context).arguments[1] == 3
 
 
-def test_import_uses_an_instance_as_it_is(plugins: Any, module: str, context: Any) -> None:
+def test_an_import_url_that_names_an_instance_returns_that_instance(plugins: Any, module: str, context: Any) -> None:
     first = plugins.log_storage(f"import:{module}:ready", context)
     assert first is plugins.log_storage(f"import:{module}:ready", context)
 
 
-def test_import_gives_snapshot_storages_too(plugins: Any, module: str, context: Any) -> None:
+def test_an_import_url_can_name_a_snapshot_storage(plugins: Any, module: str, context: Any) -> None:
     assert type(plugins.snapshot_storage(f"import:{module}:Snapshots", context)).__name__ == "Snapshots"
     assert plugins.paired_snapshot_storage(f"import:{module}:Mine", context) is None
 
@@ -142,7 +144,7 @@ def test_import_gives_snapshot_storages_too(plugins: Any, module: str, context: 
         ("needy_module:Mine", BrokenPlugin, "needy_module needs the module 'no_such_driver'"),
     ],
 )
-def test_what_cannot_be_imported_is_a_typed_error(
+def test_a_bad_import_url_raises_a_typed_error(
     plugins: Any, site: Any, module: str, context: Any, path: str, error: type[Exception], message: str
 ) -> None:
     (site.folder / "broken_module.py").write_text("raise ValueError('at import')\n")

@@ -14,7 +14,7 @@ from raftkit_core.plugins.plugin import check_dependencies
 
 @pytest.fixture
 def pretend(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Let one distribution seem to have another version."""
+    """Return a function that fakes the installed version of one distribution."""
     real = metadata.version
 
     def install(name: str, version: str) -> None:
@@ -35,7 +35,7 @@ def test_a_dependency_that_is_too_old_is_named(url: str, needs: str, package: st
 
 
 @pytest.mark.parametrize("version", ["8.2.1", "8.2.1rc1", "8.10", "9"])
-def test_newer_versions_and_packages_of_others_are_let_through(version: str, pretend: Any) -> None:
+def test_newer_dependencies_and_third_party_packages_pass_the_version_check(version: str, pretend: Any) -> None:
     pretend("aiosqlite", version)
     check_dependencies("raftkit-sqlite")
     pretend("aiosqlite", "0.1")

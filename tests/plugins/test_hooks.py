@@ -22,7 +22,7 @@ from raftkit_core.types.adapter import AdapterContext
 
 
 def concrete(interface: type[Any]) -> Any:
-    """A class that implements ``interface`` as far as being made goes."""
+    """Return a stub subclass of ``interface`` that can be instantiated and records its constructor arguments."""
 
     def remember(self: Any, *arguments: object) -> None:
         self.arguments = arguments
@@ -158,7 +158,7 @@ def test_raftkit_register_state_machine_adds_machines_by_name(context: AdapterCo
 
 
 @pytest.mark.parametrize("name", ["plain:x", "plain://host"])
-def test_a_machine_without_url_takes_no_address(name: str, context: AdapterContext) -> None:
+def test_an_address_is_refused_if_the_machine_factory_takes_no_url(name: str, context: AdapterContext) -> None:
     with pytest.raises(BadAdapterUrl, match="takes no address"):
         loaded(Everything()).state_machine(name, context)
 
@@ -188,7 +188,7 @@ def test_raftkit_doctor_checks_gives_checks() -> None:
     assert (check.name, list(check.run(None))) == ("clock", [DoctorFinding("ok", "the clock runs")])
 
 
-def test_raftkit_register_commands_is_called_where_its_spec_is_known() -> None:
+def test_raftkit_register_commands_is_called_if_its_hookspec_was_passed() -> None:
     specs = ModuleType("specs")
     marker = pluggy.HookspecMarker("raftkit")
 

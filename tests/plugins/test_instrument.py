@@ -74,7 +74,7 @@ def test_an_error_of_an_instrument_is_counted_and_logged_once(caplog: pytest.Log
     assert len(caplog.records) == 1
 
 
-def test_tracing_costs_nothing_unless_somebody_listens() -> None:
+def test_tracing_is_off_until_an_instrument_wants_trace_events() -> None:
     instruments = Instruments([Faulty()])
     assert not instruments.is_tracing
     instruments.add(Recorder())

@@ -1,4 +1,4 @@
-"""Finding, choosing and loading plugins; what broken ones may not do."""
+"""Finding, choosing and loading plugins. A broken plugin must not affect the others."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_schemes_we_publish_are_looked_for_in_our_package_first(site: Any, state
     assert other not in sys.modules
 
 
-def test_every_load_is_fresh(site: Any, state_of: StateOf) -> None:
+def test_each_call_of_load_plugins_returns_an_independent_set(site: Any, state_of: StateOf) -> None:
     site.install_storage("alpha", "alpha")
     first, second = site.load(), site.load()
     first.load_all()
@@ -86,7 +86,7 @@ def test_a_plugin_that_cannot_be_imported_is_listed_and_stops_nothing(site: Any,
         "def raftkit_register_storage(registry): pass",
     ],
 )
-def test_asking_for_a_broken_plugin_names_it_and_what_to_type(site: Any, body: str, context: Any) -> None:
+def test_the_error_for_a_broken_plugin_names_the_plugin_and_a_remedy(site: Any, body: str, context: Any) -> None:
     site.install("alpha", body)
     site.install_storage("beta", "beta")
     plugins = site.load()
@@ -118,13 +118,13 @@ def test_a_misspelt_hook_gets_a_suggestion(site: Any) -> None:
         site.load().check_pending()
 
 
-def test_a_hook_without_its_marker_is_found(site: Any) -> None:
+def test_a_hook_without_the_hookimpl_decorator_is_reported(site: Any) -> None:
     site.install("alpha", "def raftkit_doctor_checks(): return []")
     with pytest.raises(BrokenPlugin, match="raftkit_doctor_checks lacks @hookimpl"):
         site.load().check_pending()
 
 
-def test_an_entry_point_without_a_distribution_can_be_broken(context: Any) -> None:
+def test_a_broken_entry_point_without_a_distribution_is_reported(context: Any) -> None:
     plugins = load_plugins(entry_points=[EntryPoint("odd", "no_such_module", "raftkit")], environ={})
     with pytest.raises(BrokenPlugin, match=r"odd \(unknown\) is broken"):
         plugins.log_storage("odd:", context)
@@ -187,7 +187,7 @@ def test_a_plugin_that_is_not_allowed_is_never_imported(
     assert "alpha (raftkit-alpha 1.2) is disabled" in (refused.value.hint or "")
     assert state_of(plugins, "alpha") == "disabled"
     assert alpha not in sys.modules
-    plugins.log_storage("memory:", context)  # the built-in plugin needs no allowing
+    plugins.log_storage("memory:", context)  # the built-in plugin need not be in the allow list
 
 
 def test_the_built_in_plugin_can_be_disabled(site: Any, context: Any) -> None:
@@ -229,7 +229,7 @@ INSTALL = "in raftkit's source folder: pip install ./raftkit-core"
         ("network", "quic:", "raftkit plugins list"),
     ],
 )
-def test_an_unknown_scheme_says_what_to_do(site: Any, context: Any, make: str, name: str, hint: str) -> None:
+def test_the_error_for_an_unknown_scheme_has_a_hint(site: Any, context: Any, make: str, name: str, hint: str) -> None:
     with pytest.raises(UnknownScheme) as refused:
         getattr(site.load(), make)(name, context)
     assert refused.value.hint == hint
@@ -247,7 +247,7 @@ def test_a_duplicate_scheme_is_an_error_when_it_is_requested(site: Any, context:
     site.load(disable=["b-log"]).log_storage("same:", context)
 
 
-def test_two_entry_points_of_one_name_are_both_asked(site: Any, context: Any) -> None:
+def test_two_plugins_with_the_same_name_and_scheme_raise_duplicate_scheme(site: Any, context: Any) -> None:
     site.install_storage("same", "same", distribution="a-log")
     site.install_storage("same", "same", distribution="b-log")
     with pytest.raises(DuplicateScheme):
@@ -265,7 +265,7 @@ def test_a_plugin_passed_in_does_not_silently_replace_an_installed_one(site: Any
         site.load(Mine()).log_storage("alpha:", context)
 
 
-def test_one_scheme_twice_in_one_plugin_is_broken(site: Any) -> None:
+def test_a_plugin_that_registers_a_scheme_twice_is_broken(site: Any) -> None:
     site.install(
         "alpha",
         "@hookimpl\ndef raftkit_register_network(registry):\n    [registry.add('a', print) for _ in range(2)]\n",

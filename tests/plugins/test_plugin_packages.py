@@ -1,4 +1,5 @@
-"""The author's path from nothing to a running package, with wheels in an empty environment (about two minutes)."""
+"""Scaffold, build, install and run plugin packages as their author would, in an empty environment (about two
+minutes)."""
 
 from __future__ import annotations
 
@@ -17,7 +18,7 @@ OURS = ("core", "sqlite", "http", "cli")
 
 
 class Workshop:
-    """A folder with our wheels, and one environment that knows nothing of this checkout."""
+    """A folder with raftkit's wheels, and a virtual environment that cannot import from this checkout."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -25,19 +26,20 @@ class Workshop:
         self.python = folder / "env" / "bin" / "python"
 
     def run(self, *command: str | Path, cwd: Path | None = None) -> str:
-        """Raises: AssertionError with all it said."""
+        """Run ``command`` and return its output. Raises: AssertionError with the whole output if the command fails."""
         return run(*command, cwd=cwd or self.folder, seconds=STEP_S)
 
     def raftkit(self, *words: str) -> str:
         return self.run(self.python.parent / "raftkit", *words)
 
     def make(self, kind: str, name: str) -> Path:
-        """Scaffold, build, install the wheel with what its tests need. Gives the package's folder."""
+        """Scaffold a package, build its wheel, and install it with its test dependencies. Returns the package's
+        folder."""
         self.raftkit("plugins", "new", kind, name, "--dir", str(self.folder))
         package = self.folder / f"raftkit-{name}"
         self.run("uv", "build", "-q", "--wheel", "-o", self.wheels, cwd=package)
         self.install(f"raftkit-{name}[test]")
-        # Only the tests stay: what is tested is what was installed.
+        # remove the source, so that the tests run against the installed wheel
         shutil.rmtree(package / "src")
         return package
 

@@ -1,6 +1,6 @@
-"""What ``raftkit plugins new`` writes: complete, compiling, and keeping the contract unchanged.
+"""The packages that ``raftkit plugins new`` writes are complete, compile, and pass the conformance kit unedited.
 
-Built, installed and run as wheels they are in ``test_plugin_packages`` (marked ``process``).
+``test_plugin_packages`` (marked ``process``) builds, installs and runs them as wheels.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def test_every_file_is_complete_and_compiles(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_code_is_clean(kind: str, tmp_path: Path) -> None:
+def test_the_generated_code_passes_ruff(kind: str, tmp_path: Path) -> None:
     write_package(tmp_path / "new", render(kind, check_name("tidy")))
     command = [
         sys.executable,
@@ -72,12 +72,12 @@ def test_invalid_plugin_names_are_refused(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["sqlite", "raftkit-sqlite", "core", "memory", "kv"])
-def test_names_of_raftkits_own_are_refused(name: str) -> None:
+def test_plugin_names_that_raftkit_itself_uses_are_refused(name: str) -> None:
     with pytest.raises(CliError, match="raftkit's own"):
         check_name(name)
 
 
-def test_a_folder_that_is_there_is_left_alone(tmp_path: Path) -> None:
+def test_an_existing_package_folder_is_not_overwritten(tmp_path: Path) -> None:
     runner = CliRunner()
     words = ["plugins", "new", "storage", "mine", "--dir", str(tmp_path)]
     assert runner.invoke(cli, words).exit_code == 0
@@ -92,7 +92,7 @@ def test_a_folder_that_is_there_is_left_alone(tmp_path: Path) -> None:
 
 @pytest.fixture
 def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str, str], str]]:
-    """Write a package and its metadata where Python looks. Gives its module's name."""
+    """Return a function that writes a package and its metadata onto the import path and returns the module's name."""
     before = set(sys.modules)
 
     def install(kind: str, name: str) -> str:
@@ -131,7 +131,7 @@ def test_the_network_keeps_the_contract(installed: Callable[[str, str], str]) ->
     assert _failures(testing.NetworkConformance, url="demotcp://127.0.0.1:0") == []
 
 
-def test_the_network_listens_on_loopback_only_unless_told(installed: Callable[[str, str], str]) -> None:
+def test_the_network_refuses_a_public_address_unless_insecure_is_set(installed: Callable[[str, str], str]) -> None:
     from raftkit_core.clock import SystemClock
     from raftkit_core.errors import ConfigError
     from raftkit_core.plugins import load_plugins
@@ -169,6 +169,6 @@ def test_a_broken_third_party_plugin_cannot_stop_a_subcommand(
     assert listed.exit_code == 0
     assert "demofile is broken" in listed.output
     status = CliRunner().invoke(cli, ["status", "-e", "http://127.0.0.1:1", "--timeout", "1s"])
-    assert status.exit_code == 4, status.output  # nobody answers there, and that is all
+    assert status.exit_code == 4, status.output  # the command fails only because no node listens there
     check = CliRunner().invoke(cli, ["plugins", "check", "demofile"])
     assert check.exit_code == 9

@@ -33,7 +33,7 @@ def _exists(home: str) -> bool:
     return find_spec(f"raftkit_core.{home}") is not None
 
 
-def test_public_names_are_those_of_their_modules() -> None:
+def test_public_names_resolve_to_the_objects_in_their_defining_modules() -> None:
     from raftkit_core.config import Config
     from raftkit_core.types.membership import AddVoterIds, Node
 

@@ -38,7 +38,8 @@ def redis_server(redis_binary: Path, tmp_path_factory: pytest.TempPathFactory) -
 
 @pytest.fixture
 def start_redis(redis_binary: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., RedisServer]]:
-    """Start a server of one's own: ``start_redis(appendfsync="everysec")``; strict unless said otherwise."""
+    """Return a function that starts a private server, as in ``start_redis(appendfsync="everysec")``. By default the
+    server is strictly durable."""
     started: list[RedisServer] = []
 
     def start(**settings: str) -> RedisServer:

@@ -1,4 +1,4 @@
-"""Real Redis servers: every one that is found, each with its own port and folder, stopped by its pid."""
+"""Runs real Redis servers for tests. Each server has its own port and folder, and is stopped by its pid."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ BINARIES = find_binaries()
 
 
 class RedisServer:
-    """One server process on loopback. ``kill`` and ``start`` again keep port and folder."""
+    """One server process on loopback. After ``kill``, ``start`` reuses the same port and folder."""
 
     def __init__(self, binary: Path, folder: Path, settings: dict[str, str]) -> None:
         self.folder = folder
@@ -110,7 +110,7 @@ class RedisServer:
         return True
 
     def kill_connections(self, name: str) -> int:
-        """CLIENT KILL of every connection with that client name; how many there were."""
+        """Run CLIENT KILL on every connection with that client name. Returns the number of connections killed."""
         ids = [number for number, of in self.connections() if of == name]
         for number in ids:
             self.command("CLIENT", "KILL", "ID", number)
@@ -134,7 +134,7 @@ class ConfiguredServer(RedisServer):
 
 
 def break_next_exchange(store: Any) -> None:
-    """The connection of a log or a machine breaks when it is used next, once."""
+    """Make the next exchange of a log or a state machine fail with a broken connection. Later exchanges work."""
     link = store._connection._link
     exchange = link.exchange
 

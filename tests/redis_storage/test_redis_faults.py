@@ -44,7 +44,8 @@ def hurry(log: Any, seconds: float) -> None:
 
 
 async def becomes_clean(log: Any) -> bool:
-    """Let the event loop run until it notices that the connection was closed."""
+    """Run the event loop until the log's connection is seen as closed, and return False. Returns True if the connection
+    still looks open after 1000 iterations."""
     for _ in range(1000):
         if not await log._connection._link.is_clean():
             return False
@@ -80,7 +81,7 @@ async def test_kill_9_of_the_server_keeps_everything_and_the_open_handle_goes_on
 
 
 @pytest.mark.claim("fault-R11")
-async def test_a_server_that_stays_away_ends_the_handle_within_the_deadline(start_redis: Any, store_at: Any) -> None:
+async def test_the_handle_fails_within_the_deadline_if_the_server_stays_down(start_redis: Any, store_at: Any) -> None:
     server = start_redis()
     async with store_at(server).opened() as log:
         server.kill()

@@ -40,7 +40,7 @@ def start_configured(redis_binary: Path, tmp_path_factory: pytest.TempPathFactor
 
 
 def fill(server: ConfiguredServer) -> None:
-    """Give another program some keys, in its snapshot, too."""
+    """Write keys that belong to another program, and save them in the server's RDB file."""
     server.command("MSET", *(part for number in range(FOREIGN_KEYS) for part in (f"app:{number}", number)))
     server.command("SAVE")
 
@@ -52,7 +52,7 @@ def contents(server: ConfiguredServer) -> dict[bytes, Any]:
 
 
 def follow(server: ConfiguredServer, hint: str) -> None:
-    """Do what ``hint`` says: its CONFIG SET, wait for what INFO must show, its CONFIG REWRITE."""
+    """Follow ``hint``: run its CONFIG SET, wait until INFO shows the values that it names, then run CONFIG REWRITE."""
     setting = re.search(r"run CONFIG SET (\S+) (\w[\w-]*)", hint)
     assert setting is not None, hint
     server.command("CONFIG", "SET", *setting.groups())

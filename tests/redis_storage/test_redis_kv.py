@@ -99,7 +99,7 @@ async def _restore_often(machine: RedisKvStateMachine, taken: list[bytes]) -> No
         await machine.restore(meta_at(1000 + number), stream(taken))
 
 
-async def test_a_restore_drops_the_generation_before_it_once_no_view_shows_it(store: Any, redis_server: Any) -> None:
+async def test_a_restore_drops_the_old_generation_once_no_view_uses_it(store: Any, redis_server: Any) -> None:
     source = KvStateMachine()
     await apply(source, batch_of(1, puts(10)))
     async with opened(store) as machine:

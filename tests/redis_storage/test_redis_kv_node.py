@@ -77,7 +77,7 @@ async def test_what_sessions_remember_is_kept_with_the_data_in_redis(redis_serve
     assert len(set(map(str, told))) == 1
 
 
-async def test_transactions_are_as_in_every_kv_machine(redis_server: Any, tmp_path: Path) -> None:
+async def test_transactions_behave_as_in_the_other_kv_machines(redis_server: Any, tmp_path: Path) -> None:
     await check_transactions(f"redis-kv://127.0.0.1:{redis_server.port}/0?prefix=t-{uuid.uuid4().hex[:12]}", tmp_path)
 
 

@@ -106,7 +106,7 @@ async def test_a_vote_of_a_lower_term_is_refused(store: Any) -> None:
         assert (await log.read_state()).vote == vote(5)
 
 
-async def test_a_refused_write_leaves_the_handle_dead(store: Any) -> None:
+async def test_a_refused_write_leaves_the_handle_unusable(store: Any) -> None:
     async with store.opened() as log:
         with pytest.raises(StorageError):
             await log.write(LogBatch(entries=entries(1, 2)))
@@ -181,7 +181,7 @@ async def test_after_a_takeover_the_old_holder_is_fenced(store: Any) -> None:
             with pytest.raises(StorageError, match="failed before"):
                 await old.write(LogBatch(vote=vote(1)))
             assert (await new.read_state()).last_log_id == log_id(1)
-        await old.close()  # must not release what is no longer its own
+        await old.close()  # must not release the claim of the new holder
     async with store.opened() as log:
         assert (await log.read_state()).last_log_id == log_id(1)
 
@@ -264,7 +264,7 @@ async def test_two_prefixes_are_independent(store: Any) -> None:
             assert (await other.read_state()).last_log_id is None
 
 
-async def test_info_tells_size_durability_and_no_more(store: Any) -> None:
+async def test_info_reports_adapter_size_durability_and_location(store: Any) -> None:
     async with store.opened() as log:
         await log.write(LogBatch(entries=entries(0, 100)))
         info = await log.info()

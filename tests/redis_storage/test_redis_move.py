@@ -46,7 +46,7 @@ def test_a_node_moves_to_redis_and_back(redis_server: Any, tmp_path: Path, snaps
     store_id = asyncio.run(write("sqlite:raft.db", folder, hub, "a"))
     before = raftkit("storage", "verify", *place)
     moved = ["storage", "migrate", *place, "--yes"]
-    if snapshot:  # another folder: the snapshot has to move along
+    if snapshot:  # the target is another folder, so the snapshot must be copied too
         folder = tmp_path / "there"
         moved += ["--to-data-dir", str(folder)]
         place = ["--id", "n1", "--data-dir", str(folder)]

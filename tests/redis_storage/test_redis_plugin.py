@@ -45,7 +45,7 @@ def test_a_url_sets_address_and_options() -> None:
     assert found.location == "rediss://h:7000/2?prefix=n1"
 
 
-def test_without_a_prefix_cluster_and_node_name_the_keys() -> None:
+def test_the_default_prefix_consists_of_cluster_group_and_node() -> None:
     assert options("redis:").meta_key == "{raftkit:shop/default/n1}:meta"
     assert options("redis:").location == "redis://127.0.0.1:6379/0?prefix=raftkit:shop/default/n1"
 
@@ -94,7 +94,7 @@ def test_a_vote_stored_in_another_field_is_damage() -> None:
 def test_only_a_process_known_to_be_gone_counts_as_dead() -> None:
     me = this_process(CONTEXT)
     change = msgspec.structs.replace
-    gone = change(me, pid=2**22 + 7)  # beyond what Linux gives out
+    gone = change(me, pid=2**22 + 7)  # above the highest pid that Linux assigns
     assert not is_known_dead(me, me)
     assert is_known_dead(gone, me)
     assert not is_known_dead(change(gone, host="elsewhere"), me)

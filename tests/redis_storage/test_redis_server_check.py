@@ -1,4 +1,4 @@
-"""A server that may forget is refused at open, with the setting to change."""
+"""A server that may lose confirmed writes is refused at open, and the error names the setting to change."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ async def test_an_existing_store_is_served_with_a_warning_if_the_server_pauses_i
 
 
 @pytest.mark.claim("fault-R7")
-async def test_relaxed_accepts_a_server_without_a_file_and_says_so(start_redis: Any, store_at: Any) -> None:
+async def test_relaxed_durability_accepts_a_server_without_aof_and_reports_it(start_redis: Any, store_at: Any) -> None:
     server = start_redis(appendonly="no")
     async with store_at(server).opened("durability=relaxed") as log:
         await log.write(LogBatch(vote=Vote(LeaderId(1, "n1"))))
@@ -118,7 +118,7 @@ def test_waitaof_is_trusted_with_everysec_where_it_waits(product: str, version: 
 
 @pytest.mark.claim("fault-R7")
 @pytest.mark.parametrize(("name", "bad"), [("appendonly", "no"), ("appendfsync", "everysec")])
-async def test_a_setting_changed_under_an_open_handle_ends_it_with_the_next_write(
+async def test_the_next_write_fails_after_a_server_setting_becomes_unsafe(
     start_redis: Any, store_at: Any, name: str, bad: str
 ) -> None:
     server = start_redis()
@@ -229,7 +229,9 @@ async def test_the_error_for_a_missing_permission_names_it(start_redis: Any, sto
 
 
 @pytest.mark.claim("threat-T29")
-async def test_the_least_rights_the_hint_names_are_enough(start_redis: Any, store_at: Any, monkeypatch: Any) -> None:
+async def test_the_minimal_acl_permissions_from_the_hint_are_enough(
+    start_redis: Any, store_at: Any, monkeypatch: Any
+) -> None:
     server = start_redis()
     store = store_at(server)
     rules = ["on", "nopass", f"~{{{store.prefix}}}:*", "resetchannels", "&__sentinel__:hello"]

@@ -19,7 +19,8 @@ from raftkit_core.types.vote import LeaderId, Vote
 
 @asynccontextmanager
 async def tls_proxy(port: int, ca: trustme.CA, name: str) -> Any:
-    """Its port; what arrives there goes to ``port`` without TLS. ``name`` is the name in its certificate."""
+    """Run a TLS proxy that forwards to ``port`` without TLS, and yield the proxy's own port. ``name`` is the host name
+    in the proxy's certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     ca.issue_cert(name).configure_cert(context)
     handled: set[asyncio.Task[Any] | None] = set()

@@ -79,7 +79,9 @@ def raw(path: Path, *statements: str) -> None:
         "DROP TABLE log",
     ],
 )
-async def test_a_damaged_log_is_corrupt_and_never_a_shorter_one(tmp_path: Path, statement: str) -> None:
+async def test_a_damaged_log_is_reported_as_corrupt_and_never_read_as_a_shorter_log(
+    tmp_path: Path, statement: str
+) -> None:
     await fill(tmp_path / "n1.db")
     raw(tmp_path / "n1.db", statement)
     error = await refusal(tmp_path / "n1.db")
@@ -158,7 +160,7 @@ async def test_a_truncated_file_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.claim("fault-D15")
 async def test_a_wal_without_its_database_is_refused(tmp_path: Path) -> None:
-    """A new database would replay it: entries of a store that somebody has deleted."""
+    """A new database would replay that write-ahead log, and so bring back entries of a deleted store."""
     path = tmp_path / "n1.db"
     path.with_name("n1.db-wal").write_bytes(b"\x37\x7f\x06\x82" + bytes(100))
     assert isinstance(await refusal(path), StorageCorrupt)
@@ -322,7 +324,7 @@ async def test_an_unwritable_path_is_refused_with_a_clear_error(tmp_path: Path, 
 
 @pytest.mark.claim("fault-D17")
 @pytest.mark.skipif(sys.platform == "win32" or os.geteuid() == 0, reason="needs a user whom permissions bind")
-async def test_a_read_only_folder_says_so(tmp_path: Path) -> None:
+async def test_a_read_only_folder_is_refused_with_a_hint(tmp_path: Path) -> None:
     (tmp_path / "fixed").mkdir(mode=0o500)
     error = await refusal(tmp_path / "fixed" / "n1.db")
     assert isinstance(error, StorageError)
@@ -359,7 +361,7 @@ async def test_idle_time_shrinks_the_write_ahead_log_and_the_file(
         await storage.write(LogBatch(entries=entries(1, 0, 4000, b"x" * 4000)))
         await storage.write(LogBatch(purge_upto=log_id(1, 3990)))
         async with asyncio.timeout(30):
-            while True:  # the adapter offers no event for its own tidying
+            while True:  # poll, because the adapter does not signal the end of its idle maintenance
                 if storage._tidying is None and storage._idle_timer is None:
                     break
                 await asyncio.sleep(0)
@@ -369,7 +371,7 @@ async def test_idle_time_shrinks_the_write_ahead_log_and_the_file(
 
 @pytest.mark.claim("fault-D5", "fault-D18")
 @pytest.mark.parametrize(("durability", "level"), [("full", 2), ("relaxed", 1)])
-async def test_the_settings_that_matter_are_in_force(tmp_path: Path, durability: str, level: int) -> None:
+async def test_the_connection_has_the_expected_pragmas(tmp_path: Path, durability: str, level: int) -> None:
     options = SqliteOptions(durability="full" if durability == "full" else "relaxed")
     storage = SqliteLogStorage(tmp_path / "n1.db", options)
     await storage.open(context())

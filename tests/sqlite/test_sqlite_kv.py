@@ -47,7 +47,7 @@ def test_the_name_alone_is_a_file_in_the_data_dir_and_options_are_checked(tmp_pa
         plugins.state_machine("sqlite-kv:kv.db?durability=relaxed", context())
 
 
-async def test_settings_are_in_force(tmp_path: Path) -> None:
+async def test_the_pragmas_are_set_and_full_sync_returns_after_a_restore(tmp_path: Path) -> None:
     machine = await made(tmp_path / "kv.db")
     _, database = machine._opened()
     found = await database.run(
@@ -66,7 +66,7 @@ async def test_settings_are_in_force(tmp_path: Path) -> None:
     await machine.close()
 
 
-async def test_the_file_of_a_log_is_refused_by_name_and_the_other_way_round(tmp_path: Path) -> None:
+async def test_the_machine_refuses_a_log_file_and_the_log_refuses_a_machine_file(tmp_path: Path) -> None:
     async with opened_log(lambda: SqliteLogStorage(tmp_path / "log.db"), context()):
         pass
     await (await made(tmp_path / "kv.db")).close()
@@ -107,7 +107,7 @@ async def test_a_damaged_row_or_record_is_detected(tmp_path: Path) -> None:
 
 
 async def test_a_damaged_index_hides_no_key(tmp_path: Path) -> None:
-    """SQLite finds keys by an index, which holds them a second time and has no checksums."""
+    """SQLite finds keys through an index, which stores a second copy of each key without a checksum."""
     path = tmp_path / "kv.db"
     await (await made(path, 1000)).close()
     pristine = path.read_bytes()
@@ -177,7 +177,7 @@ async def test_reads_during_restores_find_the_old_state_or_the_new_one(tmp_path:
     await machine.close()
 
 
-async def test_the_rows_of_a_view_that_outlives_the_machine_are_refused(tmp_path: Path) -> None:
+async def test_reading_a_view_fails_after_the_machine_is_closed(tmp_path: Path) -> None:
     machine = await made(tmp_path / "kv.db")
     view = machine.snapshot()
     await machine.close()
@@ -185,7 +185,7 @@ async def test_the_rows_of_a_view_that_outlives_the_machine_are_refused(tmp_path
         await anext(view)
 
 
-async def test_a_list_that_is_cut_reads_no_row_beyond_and_holds_nothing_open(
+async def test_a_list_limited_by_max_bytes_reads_no_extra_row_and_ends_its_transaction(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A thousand values may take a gigabyte, but the caller wants only eight megabytes."""
@@ -201,7 +201,7 @@ async def test_a_list_that_is_cut_reads_no_row_beyond_and_holds_nothing_open(
     await machine.close()
 
 
-async def test_lists_and_keys_are_those_of_the_memory_machine(tmp_path: Path) -> None:
+async def test_queries_give_the_same_results_as_on_the_memory_machine(tmp_path: Path) -> None:
     machine, memory = await made(tmp_path / "kv.db", 0), KvStateMachine()
     keys = ["a", "a\x00", "ab", "b", "é", "éa", "z", "\uffff", "\U0001f600", "\U0001f600x"]
     batch = batch_of(2, [Put(key, key.encode()) for key in keys])

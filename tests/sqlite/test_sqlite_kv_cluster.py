@@ -118,7 +118,7 @@ async def test_three_nodes_restart_on_their_files_and_a_learner_gets_the_state_b
         [(applied, digest)] = await made.digests(await last_index(leader))
         assert digest == before[1]
 
-        # A snapshot, a purge that goes no further, and a learner that can only get the snapshot.
+        # Take a snapshot and purge the log up to it, so that a new learner can catch up only through the snapshot.
         leader = await made.leader()
         leader.trigger().snapshot()
         held = await leader.wait(40).metrics(lambda m: m.purged is not None and m.purged == m.snapshot, "a purge")
@@ -189,7 +189,8 @@ async def test_cluster_time_comes_with_a_snapshot_and_stays_when_the_node_restar
         await raft.wait(40).metrics(lambda m: m.purged == m.snapshot == purged, "a purge")
         time_ms = (await raft.status()).applied_time_ms
 
-        for _ in range(2):  # by snapshot alone: nothing was written after it
+        # Start n2 twice; nothing was written after the snapshot, so n2 can get the cluster time only from the snapshot.
+        for _ in range(2):
             await made.start("n2")
             await made.rafts["n2"].wait(40).applied_index_at_least(index_of(purged))
             status = await made.rafts["n2"].status()
@@ -201,7 +202,7 @@ async def test_cluster_time_comes_with_a_snapshot_and_stays_when_the_node_restar
             await made.stop("n2")
 
 
-async def test_the_digest_of_a_busy_node_belongs_to_the_position_beside_it(tmp_path: Path) -> None:
+async def test_the_digest_in_the_status_of_a_busy_node_matches_its_applied_index(tmp_path: Path) -> None:
     async with nodes(tmp_path) as made:
         await made.start("n1")
         raft = made.rafts["n1"]
@@ -247,7 +248,7 @@ async def test_a_state_without_its_log_is_refused_and_a_lost_state_is_rebuilt_fr
             await made.start("n1")
 
 
-async def test_a_watch_sees_what_sqlite_applied_and_after_a_restart_begins_behind_its_disk(tmp_path: Path) -> None:
+async def test_a_watch_sees_applied_changes_but_none_from_before_a_restart(tmp_path: Path) -> None:
     async with nodes(tmp_path) as running:
         await running.start("n1")
         await running.rafts["n1"].initialize({"n1": running.node("n1")})
@@ -269,5 +270,5 @@ async def test_a_watch_sees_what_sqlite_applied_and_after_a_restart_begins_behin
 
 
 @pytest.mark.parametrize("machine", ["kv", "sqlite-kv"])
-async def test_transactions_are_as_in_every_kv_machine(machine: str, tmp_path: Path) -> None:
+async def test_transactions_behave_as_in_the_other_kv_machines(machine: str, tmp_path: Path) -> None:
     await check_transactions(machine, tmp_path)

@@ -1,4 +1,4 @@
-"""Random batches, restarts and cancellations against a plain list: the log is never anything else."""
+"""After random batches, restarts and cancellations, the log always equals a model that is a plain list."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ async def differs(storage: SqliteLogStorage, model: Model) -> bool:
 
 @settings(max_examples=50, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(ACTIONS)
-async def test_any_sequence_of_batches_restarts_and_cancellations_is_a_plain_list(
+async def test_the_log_matches_a_list_after_any_batches_restarts_and_cancellations(
     actions: list[tuple[str, int, int]],
 ) -> None:
     with tempfile.TemporaryDirectory() as folder:

@@ -1,4 +1,4 @@
-"""``sqlite:`` as a user names it."""
+"""``sqlite:`` URLs and their options, as a user writes them."""
 
 from __future__ import annotations
 

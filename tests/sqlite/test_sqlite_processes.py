@@ -93,7 +93,8 @@ def test_the_service_of_a_process_is_known_by_its_control_group(cgroups: str, se
 
 
 async def test_a_refused_second_opener_leaves_the_locks_of_the_first(tmp_path: Path) -> None:
-    """Closing any handle on a file drops the POSIX locks that the process has on it: the second must not touch it."""
+    """Closing any handle on a file drops all POSIX locks of the process on that file, so the second opener must not
+    open the database file."""
     path = tmp_path / "n1.db"
     look = "import sqlite3, sys; sqlite3.connect(sys.argv[1], timeout=0).execute('SELECT * FROM log')"
     async with opened(lambda: SqliteLogStorage(path)) as storage:
@@ -172,7 +173,8 @@ async def test_a_write_ahead_log_emptied_by_another_program_is_refused_with_a_re
 
 @pytest.mark.claim("fault-D15")
 async def test_the_write_ahead_log_of_another_store_is_refused(tmp_path: Path) -> None:
-    """SQLite accepts it, but the checksums of rows and records include their owner (fault D15)."""
+    """SQLite accepts the foreign write-ahead log. The checksums of its rows include their owning node, so raftkit
+    detects it (fault D15)."""
     here, there = tmp_path / "here", tmp_path / "there"
     for folder in (here, there):
         folder.mkdir()
@@ -314,7 +316,8 @@ async def _check(path: Path, term: int, last: int) -> None:
         assert state.last_log_id is not None
         assert state.vote.term >= term
         assert state.last_log_id.index >= last
-        # One more batch may have become durable without being confirmed; vote and entries of it, or neither.
+        # One more batch may have become durable without being confirmed. Its vote and its entries must then both be
+        # present.
         assert state.last_log_id.term == state.vote.term
         assert state.committed == state.last_log_id
         first = 0 if state.last_purged is None else state.last_purged.index + 1

@@ -1,4 +1,4 @@
-"""Client sessions over restarts of nodes whose machine is durable: remembered in the machine's own transaction."""
+"""Client sessions survive restarts of a node with a durable machine, because the machine's transaction saves them."""
 
 from __future__ import annotations
 
@@ -83,7 +83,8 @@ async def test_a_restarted_node_remembers_sessions_and_results(tmp_path: Path, p
 
 @pytest.mark.claim("rule-remembered-through-restarts")
 async def test_sessions_come_from_the_machine_s_records_not_from_a_replay(tmp_path: Path) -> None:
-    """The node is ended between the machine's transaction and anything else; its log is not replayed then."""
+    """The node is killed right after the machine's transaction. Applied entries are not replayed at the restart, so the
+    sessions must come from the machine's records."""
     async with node(tmp_path) as raft:
         session = await opened(raft)
         await raft.write(Put("k", b"1"), session=SessionSerial(session, 1))

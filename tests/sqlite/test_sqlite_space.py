@@ -1,4 +1,4 @@
-"""The files of a node shrink when it asks for that, and stay sound."""
+"""The files of a node shrink when the node asks its adapters to free space, and their data stays intact."""
 
 from raftkit_core import Node, open_raft
 from raftkit_core.types.kv import Delete, Get, Put

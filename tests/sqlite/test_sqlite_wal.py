@@ -24,7 +24,7 @@ FILES = ("n1.db", "n1.db-wal", "n1.db.lock")
 
 
 def copy_store(source: Path, target: Path) -> Path:
-    """The files as a crash leaves them. Returns the database's path."""
+    """Copy the files of an open store, which gives the state that a crash would leave. Returns the database's path."""
     target.mkdir(exist_ok=True)
     for name in FILES:
         (target / name).unlink(missing_ok=True)
@@ -91,7 +91,7 @@ async def test_one_changed_byte_in_an_older_transaction_is_refused_whatever_fiel
 
 
 async def test_a_commit_frame_that_lost_its_mark_is_refused(tmp_path: Path) -> None:
-    """Without the mark the damaged transaction looks like the beginning of the last one."""
+    """Without its commit mark, the damaged transaction looks like the beginning of the last transaction."""
     crashed, _ = await crashed_store(tmp_path)
     last_but_one = [at for at, is_commit in frames(crashed) if is_commit][-2]
     change(crashed.with_name("n1.db-wal"), last_but_one + 4, bytes(4))
@@ -196,9 +196,10 @@ async def test_any_sectors_missing_from_the_last_transaction_leave_the_state_bef
     crashed, states = await crashed_store(tmp_path)
     wal = crashed.with_name("n1.db-wal").read_bytes()
     start = [at for at, is_commit in frames(crashed) if is_commit][-2] + FRAME
-    older = bytearray(wal[HEADER : HEADER + len(wal) - start])  # what may have been there before: an older log's frames
+    # Frames of an older write-ahead log, which the unwritten sectors may still contain.
+    older = bytearray(wal[HEADER : HEADER + len(wal) - start])
     for at in range(0, len(older), FRAME):
-        older[at + 4 : at + 16] = b"\0\0\0\x09old salt"  # each ended a transaction
+        older[at + 4 : at + 16] = b"\0\0\0\x09old salt"  # make each old frame a commit frame
     rng = random.Random(13)
     for case in range(40):
         torn = bytearray(wal)
@@ -211,7 +212,7 @@ async def test_any_sectors_missing_from_the_last_transaction_leave_the_state_bef
         assert await state_of(path) in (states[-2], states[-1]), case
 
 
-async def test_a_log_that_began_anew_leaves_old_frames_behind_its_end(tmp_path: Path) -> None:
+async def test_old_frames_after_the_end_of_a_restarted_wal_are_not_damage(tmp_path: Path) -> None:
     live = tmp_path / "live"
     live.mkdir()
     options = SqliteOptions(wal_autocheckpoint=20)
@@ -227,7 +228,7 @@ async def test_a_log_that_began_anew_leaves_old_frames_behind_its_end(tmp_path: 
 
 
 async def test_remains_of_several_torn_transactions_are_no_damage(tmp_path: Path) -> None:
-    """Each restart writes a shorter transaction over the remains of the one before, and loses its power too."""
+    """After each restart, a shorter transaction is written over the remains of the previous one and is torn too."""
     path, states = await crashed_store(tmp_path)
     expected = states[-2]
     for pages in (12, 7, 3):
@@ -246,7 +247,7 @@ async def test_remains_of_several_torn_transactions_are_no_damage(tmp_path: Path
     assert await state_of(path) == expected
 
 
-async def test_without_a_sync_of_every_commit_a_wrong_frame_is_a_torn_one(tmp_path: Path) -> None:
+async def test_with_relaxed_durability_a_bad_frame_counts_as_a_torn_write(tmp_path: Path) -> None:
     relaxed = SqliteOptions(durability="relaxed")
     crashed, states = await crashed_store(tmp_path, relaxed)
     wal = crashed.with_name("n1.db-wal")

@@ -50,7 +50,7 @@ def test_a_column_batch_equals_the_list_of_its_entries(length: int) -> None:
             made[outside]
 
 
-def test_entries_of_different_times_keep_them() -> None:
+def test_each_entry_of_a_batch_keeps_its_own_time() -> None:
     made = Entries(LogId(T1, 3), 9, NORMAL, [b"3", b"4", b"5"], [5, 5, 9])
     expected = [*plain(T1, 3, 5), *plain(T1, 5, 6, 9)]
     assert (list(made), [made[0], made[1], made[2]], made[1:], made[:2]) == (
@@ -66,7 +66,7 @@ def test_entries_of_different_times_keep_them() -> None:
 
 @given(st.integers(0, 2**32))
 def test_a_column_log_equals_the_list_of_its_entries(seed: int) -> None:
-    """Whatever was put in or handed out stays as it was."""
+    """Random operations give the same results as on a list, and never change a batch that was added or returned."""
     random = Random(seed)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(entry_log, "SHARED_ENTRIES", random.choice([1, 3, 64]))
@@ -134,7 +134,7 @@ def _compare_with_a_list(random: Random) -> None:
         assert theirs == as_it_was
 
 
-def test_a_copy_of_a_log_is_another_log() -> None:
+def test_changing_a_log_does_not_change_its_copy() -> None:
     log = EntryLog(plain(T1, 0, 5))
     image = copy.copy(log)
     log.append(plain(T1, 5, 6)[0])

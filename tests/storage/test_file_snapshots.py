@@ -128,7 +128,7 @@ async def test_an_interrupted_transfer_resumes_even_after_a_restart(tmp_path: Pa
         assert _files(tmp_path) == [CURRENT]
 
 
-async def test_another_snapshot_and_a_fresh_start_do_not_resume(tmp_path: Path) -> None:
+async def test_a_sink_starts_at_offset_zero_for_another_snapshot_id_or_without_resume(tmp_path: Path) -> None:
     async with _storage(tmp_path) as storage:
         sink = await storage.sink("aa-01")
         await sink.write(b"12345")
@@ -142,7 +142,7 @@ async def test_another_snapshot_and_a_fresh_start_do_not_resume(tmp_path: Path) 
 
 
 async def test_only_one_interrupted_transfer_is_kept(tmp_path: Path) -> None:
-    """Each new snapshot of a leader has another id; what was received of the former ones is of no use."""
+    """Each new snapshot of a leader has a new id, so partial transfers of earlier snapshots can never be resumed."""
     async with _storage(tmp_path) as storage:
         for snapshot_id in ("aa", "bb", "cc"):
             sink = await storage.sink(snapshot_id, resume=True)
@@ -161,7 +161,7 @@ async def test_free_bytes_is_the_free_space_of_the_file_system(tmp_path: Path, m
         assert await storage.free_bytes() is None
 
 
-async def test_opening_removes_leftovers_of_a_crash_but_the_newest_partial_snapshot(tmp_path: Path) -> None:
+async def test_opening_removes_leftovers_of_a_crash_except_the_newest_partial_snapshot(tmp_path: Path) -> None:
     async with _storage(tmp_path) as storage:
         published = await _publish(storage, _meta(5))
     folder = tmp_path / "snapshots"
@@ -276,7 +276,7 @@ async def test_a_full_disk_ends_the_sink_and_keeps_the_old_snapshot(
 
 
 async def test_a_growing_file_is_synced_periodically(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else the whole of it is written at the end, and the log of the node waits for the disk meanwhile."""
+    """Otherwise one large sync at the end would keep the disk busy and delay the node's log writes."""
     synced_at: list[int] = []
     monkeypatch.setattr(file_snapshots, "SYNC_BYTES", 1000)
     monkeypatch.setattr(file_snapshots, "sync_data", lambda fd: synced_at.append(os.fstat(fd).st_size))
