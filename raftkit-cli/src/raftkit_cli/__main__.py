@@ -1,4 +1,7 @@
-"""``python -m raftkit_cli``: ``demo`` and ``local`` start their nodes with it, independently of PATH."""
+"""Entry point of ``python -m raftkit_cli``.
+
+``demo`` and ``local`` start their nodes this way, so that ``raftkit`` need not be on PATH.
+"""
 
 from raftkit_cli.main import main
 

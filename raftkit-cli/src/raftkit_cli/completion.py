@@ -1,6 +1,6 @@
 """Shell completion for names of nodes, members and keys.
 
-Without a response within 1 s there are no completions. Nothing here raises.
+If the cluster does not respond within 1 s, no completions are offered. No function in this module raises.
 """
 
 from __future__ import annotations

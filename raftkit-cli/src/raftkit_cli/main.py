@@ -136,14 +136,17 @@ def _report_error(invocation: Invocation, error: BaseException) -> int:
 
 
 def _flush(stream: TextIO | None) -> None:
-    """Raises: OSError, unless the reader of a pipe has left."""
+    """Flush ``stream``. Raises: OSError, except for a pipe that its reader has closed."""
     if stream is not None:
         with suppress(BrokenPipeError):
             stream.flush()
 
 
 def _drop_unwritten_output() -> None:
-    """Python flushes again at exit. If that failed, it would print an exception and change the exit status to 120."""
+    """Redirect stdout or stderr to the null device if it cannot be flushed.
+
+    Python flushes both again at exit. If that failed, it would print an exception and change the exit status to 120.
+    """
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
@@ -195,8 +198,8 @@ def main() -> NoReturn:
 
 
 def _spare_garbage_collections() -> None:
-    """Postpone the first garbage collection until the imports are over, and skip the one at exit. They find next to
-    nothing, and take a sixth of the time of a short command."""
+    """Postpone the first garbage collection until the imports are over, and skip the one at exit. These two collections
+    free almost nothing, but take a sixth of the run time of a short command."""
     usual = gc.get_threshold()
 
     def restore(_phase: str, _info: dict[str, int]) -> None:

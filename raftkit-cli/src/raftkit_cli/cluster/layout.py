@@ -27,8 +27,11 @@ STOP_GRACE_S = 7.0
 
 
 def default_dir() -> Path:
-    """The default folder: ``RAFTKIT_LOCAL_DIR``, else that of the current context, else one in the user's data
-    folder."""
+    """Return the default folder of the local cluster.
+
+    That is ``RAFTKIT_LOCAL_DIR`` if it is set, else the folder of the current context, else a folder in the user's data
+    folder.
+    """
     override = os.environ.get("RAFTKIT_LOCAL_DIR")
     if override:
         return Path(override)
@@ -44,9 +47,10 @@ def default_dir() -> Path:
 
 
 class LocalNode(msgspec.Struct, kw_only=True):
-    """One node. ``pid`` is None if it is stopped; ``token`` detects a reused pid.
+    """One node of the local cluster.
 
-    ``port`` is for clients, and also for peers if ``peer_port`` is None.
+    ``pid`` is None if the node is stopped. ``token`` identifies the start of the process, so that a reused pid is
+    detected. ``port`` serves clients, and also peers if ``peer_port`` is None.
     """
 
     id: str
@@ -99,7 +103,7 @@ class LocalCluster(msgspec.Struct, kw_only=True):
         return f"{self.network if node.peer_port is None else 'http'}://127.0.0.1:{node.port}"
 
     def network_url(self, node: LocalNode) -> str:
-        """The network URL of ``node``, for itself and in ``--initial-cluster``."""
+        """The network URL of ``node``, as it is passed to the node itself and listed in ``--initial-cluster``."""
         if node.peer_port is None:
             return self.url(node)
         return f"{self.network}://127.0.0.1:{node.peer_port}?client={self.url(node)}"
@@ -189,9 +193,10 @@ class ClusterFolder:
         return self.path / node.id / "data"
 
     def start(self, node: LocalNode, *, tied: bool) -> None:
-        """Start ``node``.
+        """Start the process of ``node``.
 
-        A ``tied`` node ends when this process ends, for whatever reason: its standard input is a pipe from here.
+        If ``tied`` is true, the node ends when this process ends for any reason: the node's standard input is a pipe
+        from this process, and the node stops when that pipe closes.
         """
         self.data_dir(node).mkdir(parents=True, exist_ok=True, mode=0o700)
         with self.log_path(node).open("ab") as log:
@@ -205,7 +210,7 @@ class ClusterFolder:
         if tied:
             command.append("--tied")
         environment = {key: value for key, value in os.environ.items() if key not in _NOT_INHERITED}
-        # In a new session, because only this process should get Ctrl-C. It then stops the nodes.
+        # Start a new session, so that Ctrl-C reaches only this process, which then stops the nodes.
         return subprocess.Popen(
             command,
             stdin=subprocess.PIPE if tied else subprocess.DEVNULL,
@@ -231,7 +236,7 @@ class ClusterFolder:
         ]
 
     def kill(self, node: LocalNode) -> bool:
-        """``kill -9``. Returns False if it did not run."""
+        """Kill ``node`` with SIGKILL. Returns False if the node was not running."""
         if node.pid is None or self.state(node) == "gone":
             return False
         killed = kill_now(node.pid, node.token)
@@ -270,7 +275,7 @@ class ClusterFolder:
         return results
 
     def _stop_one(self, node: LocalNode) -> str:
-        assert node.pid is not None  # filtered by the caller
+        assert node.pid is not None  # the caller passes only nodes that have a pid
         return stop(node.pid, node.token, grace_s=STOP_GRACE_S)
 
     def _reap(self, node: LocalNode, *, timeout_s: float) -> None:
@@ -320,7 +325,8 @@ def tail(path: Path, lines: int) -> list[str]:
 def is_port_free(port: int, host: str = "127.0.0.1") -> bool:
     """Whether a server could listen on the port."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
-        if os.name == "posix":  # as servers do, to ignore connections that have just ended
+        # Set the option that servers set, so that recently closed connections do not block the port.
+        if os.name == "posix":
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((host, port))

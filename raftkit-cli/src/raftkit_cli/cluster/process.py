@@ -19,7 +19,10 @@ _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 def start_token(pid: int) -> str | None:
-    """A text that differs for a later process with the same pid; None if it has ended or cannot be identified."""
+    """Return a string that distinguishes this process from a later process with the same pid.
+
+    Returns None if the process has ended or cannot be identified.
+    """
     stat = _linux_stat(pid)
     if stat is not None:
         # Field 22 is the start time since boot, so the boot id is needed too.

@@ -17,7 +17,7 @@ from raftkit_core.errors import RaftError
 POLL_S = 0.05
 TAIL_LINES = 15
 PROBE_KEY = "raftkit/serving"
-"""Never written. A linearizable read of it succeeds only if there is a leader that can commit."""
+"""A key that is never written. A linearizable read of it succeeds only if there is a leader that can commit."""
 
 
 class Served:
@@ -52,7 +52,8 @@ async def until_served(
     while True:
         check_alive(folder, started)
         try:
-            status, leader = await find_leader(client)  # a restarted node names the leader of its saved vote
+            # Ask the leader itself, because a restarted node still reports the leader from its saved vote.
+            status, leader = await find_leader(client)
             if leader is not None:
                 await client.kv_get(PROBE_KEY)
                 return Served(leader.id, leader.term)

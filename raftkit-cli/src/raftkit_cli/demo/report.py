@@ -39,7 +39,7 @@ class Report:
         return bool(self.digests) and len(set(self.digests.values())) == 1 and None not in self.digests.values()
 
     def percentile_ms(self, fraction: float) -> float | None:
-        """A percentile of the latency of writes, without the one that waited for a new leader."""
+        """A percentile of the write latencies, excluding the write that waited for a new leader."""
         ordered = sorted(self.latencies_s)
         if not ordered:
             return None

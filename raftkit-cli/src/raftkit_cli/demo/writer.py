@@ -49,7 +49,7 @@ class Writer:
             return
 
     async def _not_acknowledged(self, key: str, value: bytes, error: RaftError) -> None:
-        self._check()  # if a node has died, report that instead
+        self._check()  # if a node has died, raise an error about that node instead of handling this one
         if isinstance(error, OutcomeUnknown) or (error.outcome == "unknown" and not isinstance(error, Unreachable)):
             self._report.unknown += 1
             if await self._is_there(key, value):

@@ -74,7 +74,7 @@ def save_context(
 
 
 def remember_local(out: Output, name: str, *, endpoints: list[str], directory: Path) -> None:
-    """Like :func:`save_context`, but an error is only a warning: the cluster runs already."""
+    """Save a context like :func:`save_context`, but only warn if that fails, because the cluster is already running."""
     try:
         save_context(name, endpoints=endpoints, directory=directory)
     except CliError as error:
@@ -90,7 +90,7 @@ def members_of(name: str, endpoints: list[str]) -> list[str] | None:
 
 
 def remember_members(name: str, endpoints: list[str], members: list[str]) -> None:
-    """Save the addresses of members, for when none of ``endpoints`` answers. Errors are ignored."""
+    """Save the members' addresses as a fallback in case none of ``endpoints`` responds. Errors are ignored."""
     path = _file("members.json")
     if path is None:
         return

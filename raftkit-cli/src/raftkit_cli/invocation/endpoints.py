@@ -1,5 +1,8 @@
-"""Selects the nodes that a command talks to: ``-e`` > ``RAFTKIT_ENDPOINTS`` > current context > ``./raftkit.toml`` >
-the default."""
+"""Selects the nodes that a command talks to.
+
+The first source that is present wins: ``-e``, ``RAFTKIT_ENDPOINTS``, the current context, ``./raftkit.toml``, the
+default address.
+"""
 
 from __future__ import annotations
 
@@ -35,12 +38,12 @@ class Target:
         self.context = context
         """The context from which the endpoints come."""
         self.is_local = is_local
-        """Whether ``raftkit local`` or ``demo --keep`` runs it on this machine."""
+        """Whether the cluster was started on this machine by ``raftkit local`` or ``demo --keep``."""
         self.members: list[str] | None = None if context is None else members_of(context, endpoints)
         """Last known addresses of the members of the context; None if unknown."""
         self.withheld: str | None = None
-        """The option that would give these endpoints the token and CA file of the current cluster; None unless they
-        were withheld."""
+        """Set if the current cluster's token and CA file are not used, because these endpoints may belong to another
+        cluster. The value is the option that makes the command use them, such as ``--context prod``."""
 
     @classmethod
     def of_context(cls, name: str, context: dict[str, Any]) -> Target:
@@ -88,10 +91,11 @@ def _remembered(invocation: Invocation) -> Target:
 
 
 def _elsewhere(invocation: Invocation, endpoints: list[str], source: str) -> Target:
-    """Endpoints that are given besides a context or a raftkit.toml.
+    """Return the target for explicit endpoints, which override those of a context or a raftkit.toml.
 
-    They get its token and CA file if both were typed together, or if they are known to belong to that cluster. Else a
-    token could be sent to a foreign server.
+    The token and CA file of that context or file are used only if the command line names it with ``--context`` or
+    ``-c``, or if the endpoints are known to belong to its cluster. Otherwise the token could be sent to a foreign
+    server.
     """
     from raftkit_core.errors import RaftError
 
@@ -116,13 +120,17 @@ def with_scheme(endpoints: tuple[str, ...]) -> list[str]:
 
 
 def _from_config(path: Path) -> Target:
-    """``[client] endpoints``, else all nodes in ``initial_cluster``, else the node of the file."""
+    """Return the target of a raftkit.toml.
+
+    Its endpoints are ``[client] endpoints``, else all nodes in ``initial_cluster``, else the node that the file
+    configures.
+    """
     from raftkit_core.config_file import load_node_file
 
     loaded = load_node_file(path)
     source, ca = str(path), loaded.client_ca
     if ca is None and loaded.security.clients_cert is None:
-        ca = loaded.security.ca  # clients see the certificate that peers see
+        ca = loaded.security.ca  # the node presents the same certificate to clients as to peers, so the same CA applies
     if loaded.endpoints:
         return Target(with_scheme(tuple(loaded.endpoints)), source, loaded.token_file, ca)
     if loaded.initial_cluster:
@@ -134,7 +142,8 @@ def _from_config(path: Path) -> Target:
 
 
 def advertised(network: str) -> str:
-    """The address of a node for others: the ``advertise`` option of its network URL, or the URL without options."""
+    """The address at which others reach a node: the ``advertise`` option of its network URL, else that URL without its
+    options."""
     from raftkit_core.plugins.url import AdapterUrl
 
     url = AdapterUrl.parse(network)

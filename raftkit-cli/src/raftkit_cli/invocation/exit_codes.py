@@ -13,7 +13,7 @@ USAGE: Final = 2
 NOT_FOUND: Final = 3
 """Not found, or a comparison failed."""
 NO_QUORUM: Final = 4
-"""No leader, no quorum or no response: nothing was applied."""
+"""There is no leader, no quorum or no response. The request was not applied."""
 CHECK_FAILED: Final = 5
 """A check ran and found something wrong."""
 OUTCOME_UNKNOWN: Final = 6
@@ -100,7 +100,7 @@ EXIT_CODES: Final[dict[str, int]] = {
     "BAD_REQUEST": USAGE,
     "REQUEST_TOO_LARGE": USAGE,
     "NOT_FOUND": NOT_FOUND,
-    # the command line's own: raftkit_cli.invocation.failures
+    # errors of the command line itself: raftkit_cli.invocation.failures
     "UNEXPECTED": UNEXPECTED,
     "USAGE": USAGE,
     "SYSTEM": CONFIG,

@@ -1,6 +1,7 @@
 """Converts every exception to a message, a hint and an exit status.
 
-Does not import the core: if nothing else has imported it, the exception is none of its errors.
+This module does not import raftkit_core. If no other module has imported the core, the exception
+cannot be one of the core's errors.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from raftkit_cli.invocation.exit_codes import exit_code_of
 
 
 class CliError(Exception):
-    """An error of the command line itself. ``data``: results up to then, for ``--json``."""
+    """An error of the command line itself. ``data`` holds the results obtained before the error, for ``--json``."""
 
     def __init__(self, code: str, message: str, *, hint: str | None = None, data: Any = None) -> None:
         super().__init__(message)
@@ -36,9 +37,9 @@ class DashedValue(click.UsageError):
 
 
 class Terminated(SystemExit):
-    """Raised on SIGTERM, so that ``finally`` blocks stop what was started.
+    """Raised on SIGTERM, so that ``finally`` blocks stop whatever the command has started.
 
-    A SystemExit, because callbacks of an event loop can raise only that and KeyboardInterrupt.
+    It derives from SystemExit, because an event loop lets only SystemExit and KeyboardInterrupt escape from a callback.
     """
 
 
@@ -82,7 +83,7 @@ class Failure:
 
 
 def failure_of(error: BaseException) -> Failure:
-    """Convert any exception."""
+    """Convert any exception to a :class:`Failure`."""
     if isinstance(error, CliError):
         return Failure(error.code, error.message, hint=error.hint, data=error.data)
     if isinstance(error, click.UsageError):

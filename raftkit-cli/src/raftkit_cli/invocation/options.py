@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     _DurationType = click.ParamType[float]
     _AssignmentType = click.ParamType[tuple[str, str]]
-else:  # generic in newer click only
+else:  # click.ParamType is generic only in newer versions of click
     _DurationType = _AssignmentType = click.ParamType
 
 DEFAULT_TIMEOUT_S = 5.0
@@ -48,7 +48,7 @@ class Invocation:
         self.yes = False
         self.plugins: tuple[object, ...] = ()
         self.is_endless = False
-        """The command runs until it is interrupted, so an interrupt is no error."""
+        """Whether the command runs until it is interrupted. If so, an interrupt is not an error."""
 
     def confirm(self, question: str) -> None:
         """Ask before a change that cannot be undone, unless ``--yes`` is given.
@@ -90,7 +90,7 @@ class Duration(_DurationType):
 
 
 class NodeAssignment(_AssignmentType):
-    """``n1=http://127.0.0.1:7401``, as a pair."""
+    """Parses an argument such as ``n1=http://127.0.0.1:7401`` into a node id and a URL."""
 
     name = "ID=URL"
 
@@ -116,7 +116,7 @@ def check_node_id(node_id: str) -> None:
 def split_client(url: str) -> tuple[str, str | None]:
     """Split a member's URL, such as ``tcp://h:1?client=http://h:2``, into its addresses for peers and for clients.
 
-    The second one is None if clients use the first one. Other options stay with the peer address.
+    The client address is None if clients use the peer address. Other options stay with the peer address.
     """
     peer, _, query = url.partition("?")
     options = [option for option in query.split("&") if option]
@@ -151,7 +151,7 @@ def _store(target: str) -> Callable[[click.Context, click.Parameter, Any], Any]:
 
 
 def split_endpoints(values: tuple[str, ...] | str) -> tuple[str, ...]:
-    """``("a,b", "c")`` as ``("a", "b", "c")``."""
+    """Split comma-separated endpoints: ``("a,b", "c")`` becomes ``("a", "b", "c")``."""
     texts = (values,) if isinstance(values, str) else values
     return tuple(part.strip() for text in texts for part in text.split(",") if part.strip())
 
@@ -167,7 +167,10 @@ def complete_context(_ctx: click.Context, _param: click.Parameter, incomplete: s
 
 
 def global_options(*, hidden: bool) -> list[click.Parameter]:
-    """New copies of the shared options. Only those of the root command are shown and read the environment."""
+    """Create new instances of the shared options.
+
+    Only the root command's instances appear in the help and read environment variables.
+    """
 
     def option(*declarations: str, target: str, env: str | None = None, **attrs: Any) -> click.Option:
         return click.Option(
@@ -250,14 +253,15 @@ class Subcommand(click.Command):
         except click.NoSuchOption as error:
             if error.possibilities or not any(isinstance(param, click.Argument) for param in self.params):
                 raise
-            # click reports only the first letter of -50.
+            # For an argument such as -50, click reports only "-5" as the unknown option. Find the whole argument.
             word = next((word for word in typed if word.startswith(error.option_name)), error.option_name)
             raise DashedValue(word, ctx) from error
 
     def invoke(self, ctx: click.Context) -> Any:
         invocation = ctx.ensure_object(Invocation)
         invocation.verb = subcommand_name(ctx)
-        if not invocation.verb.startswith("kv."):  # a value may be any URL
+        # Kv arguments are user data, which may look like a URL with a password.
+        if not invocation.verb.startswith("kv."):
             self._refuse_secrets(ctx)
         return super().invoke(ctx)
 
@@ -287,7 +291,7 @@ def _holds_secret(text: str) -> bool:
 
 
 def _no_secret_here(text: str, option: str) -> str:
-    """The error message. It must not contain the secret."""
+    """Return the error message for a password in an argument. The message must not contain the password."""
     scheme = text.partition(":")[0].lower()
     if scheme.startswith("redis"):
         instead = f"{scheme}://USER@HOST:6379/0?password_env=VARIABLE, or …?password_file=FILE"
@@ -320,9 +324,10 @@ class SubcommandGroup(click.Group):
 
 
 class LazyGroup(SubcommandGroup):
-    """A group that imports its commands when they are used: ``name -> (module:attribute, one line of help)``.
+    """A group that imports each command when it is used.
 
-    The line of help is here, so that ``--help`` need not import the commands.
+    ``lazy`` maps a command's name to its ``module:attribute`` and one line of help. The help line is stored there so
+    that ``--help`` need not import the commands.
     """
 
     lazy: ClassVar[dict[str, tuple[str, str]]] = {}

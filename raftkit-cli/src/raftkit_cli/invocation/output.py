@@ -36,7 +36,7 @@ class Output:
             human()
 
     def streamed(self, verb: str, data: Any, human: Callable[[], None]) -> None:
-        """Print one of many results: with ``--json`` always as a document on one line."""
+        """Print one result of a stream of results. With ``--json``, each result is a JSON document on a single line."""
         if self.as_json:
             import json
 
@@ -89,7 +89,10 @@ class Output:
     # --- style --------------------------------------------------------------------------------------------------
 
     def is_coloured(self, stream: TextIO) -> bool:
-        """Decided by ``--color``, then NO_COLOR, FORCE_COLOR and TERM=dumb, then whether it is a terminal."""
+        """Whether output to ``stream`` is coloured.
+
+        ``--color`` takes precedence, then NO_COLOR, FORCE_COLOR and TERM=dumb. Otherwise only a terminal gets colours.
+        """
         if self.color != "auto":
             return self.color == "always"
         if os.environ.get("NO_COLOR"):
@@ -103,8 +106,10 @@ class Output:
         return click.style(text, fg=colour, bold=True) if self.is_coloured(stream or sys.stdout) else text
 
     def table(self, headers: Sequence[str], rows: Sequence[Sequence[str]], *, spare: Sequence[str] = ()) -> None:
-        """Print a table. On a terminal that is too narrow, the columns in ``spare`` are left out, the first one first.
-        Files and pipes get all columns.
+        """Print a table.
+
+        If the terminal is too narrow, the columns named in ``spare`` are dropped, in the order in which ``spare`` lists
+        them. Files and pipes get all columns.
         """
         shown = list(range(len(headers)))
         if is_terminal(sys.stdout):
@@ -140,7 +145,8 @@ def _widths(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> list[int]:
 
 
 def _width(cell: str) -> int:
-    """The width of ``cell`` on a terminal: colours and accents need none, wide characters two columns."""
+    """The width of ``cell`` in terminal columns. Colour codes and combining accents count 0, wide characters count
+    2."""
     text = click.unstyle(cell)
     if text.isascii():
         return len(text)
@@ -187,7 +193,7 @@ def is_terminal(stream: TextIO | None) -> bool:
 
 
 def human_bytes(count: int) -> str:
-    """``96 KiB``; ``-`` for nothing."""
+    """Format a number of bytes, such as ``96 KiB``. Zero is shown as ``-``."""
     from raftkit_core.types import units
 
     return units.human_bytes(count) if count > 0 else "-"

@@ -16,10 +16,11 @@ if TYPE_CHECKING:
 
 
 def loaded_plugins(invocation: Invocation, *, trace: Trace | None = None) -> LoadedPlugins:
-    """The installed plugins and those of the invocation, as ``[plugins]`` in the raftkit.toml of ``-c``, or in
-    ``./raftkit.toml``, allows.
+    """Load the installed plugins and ``invocation.plugins``, filtered by the ``[plugins]`` section of the settings.
 
-    Raises: ConfigError for a file that cannot be read.
+    The settings are read from the file given by ``-c``, else from ``./raftkit.toml`` if it exists.
+
+    Raises: ConfigError if the file cannot be read.
     """
     from raftkit_cli.invocation.endpoints import DEFAULT_CONFIG_FILE
 
@@ -73,7 +74,11 @@ def check_schemes(invocation: Invocation, *, storage: str, network: str) -> bool
 
 
 def _find_all(plugins: LoadedPlugins, wanted: dict[Kind, str]) -> None:
-    """Raises: PluginError; UnknownScheme that lists everything that is missing, with one command to install it."""
+    """Check that a plugin provides each of the ``wanted`` adapters.
+
+    Raises: PluginError. If schemes are missing, it is an UnknownScheme that lists them all, with one command that
+    installs them.
+    """
     from raftkit_core.errors import UnknownScheme
     from raftkit_core.plugins.install_hints import merged_install_hints
 

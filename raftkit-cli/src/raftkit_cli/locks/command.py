@@ -15,12 +15,16 @@ from raftkit_cli.locks import supervisor
 from raftkit_cli.locks.supervisor import HAS_PROC, KILLED_S, descendants, send
 
 STEP_S = 0.05
-"""Seconds by which a deadline must be later than the last one before it is sent to the supervisor."""
+"""A new deadline is sent to the supervisor only if it is at least this many seconds later than the previous one."""
 
 
 class LockedCommand:
-    """Starts ``command``. It gets SIGTERM ``margin`` seconds before ``deadline``, a value of ``time.monotonic``, and
-    SIGKILL then. Raises: OSError, ValueError."""
+    """Runs ``command`` until ``deadline`` at the latest, which is a value of ``time.monotonic``.
+
+    The command gets SIGTERM ``margin`` seconds before the deadline, and SIGKILL at the deadline.
+
+    Raises: OSError, ValueError.
+    """
 
     def __init__(
         self,
@@ -48,7 +52,9 @@ class LockedCommand:
                     [sys.executable, "-I", "-S", supervisor.__file__, *settings, *command],
                     env=environment,
                     stdout=output,
-                    close_fds=False,  # only those that raftkit has inherited are inheritable
+                    # Pass on the open files that raftkit inherited from its caller. This leaks none of raftkit's own
+                    # files, because Python opens them as non-inheritable.
+                    close_fds=False,
                     start_new_session=not (HAS_PROC and _has_terminal()),
                 )
             except BaseException:
@@ -73,7 +79,7 @@ class LockedCommand:
 
     @property
     def was_ended(self) -> bool:
-        """Whether it got SIGTERM because its deadline was near."""
+        """Whether the command was sent SIGTERM because its deadline was near."""
         return self._reported(b"ending") is not None
 
     def pids(self) -> list[int]:
@@ -87,7 +93,7 @@ class LockedCommand:
             self._send_message("deadline", deadline)
 
     def forward(self, number: int) -> None:
-        """Pass a signal on."""
+        """Forward the signal ``number`` to the command."""
         self._send_message("signal", int(number))
 
     def close(self, deadline: float) -> None:
@@ -116,7 +122,7 @@ class LockedCommand:
 
     def _reported(self, word: bytes) -> int | None:
         if self._channel is not None:
-            with suppress(OSError):  # nothing new
+            with suppress(OSError):  # the supervisor has sent no new report
                 self._reports += self._channel.recv(4096)
         words = self._reports.split()
         return int(words[words.index(word) + 1]) if word in words else None

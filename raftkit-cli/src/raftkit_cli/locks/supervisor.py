@@ -1,8 +1,9 @@
-"""The parent process of a command under ``raftkit lock``. It ends when the command and all its descendants have.
+"""The parent process of a command under ``raftkit lock``. It exits when the command and all its descendants have ended.
 
-It runs as a script without raftkit, so that it ends them in time even if raftkit is killed or paused. Arguments: the
-descriptor of a socket, the first deadline, the margin, 1 to wait for descendants or else 0, the command. Deadlines are
-values of ``time.monotonic``: SIGTERM is sent a margin before, or when the socket closes, and SIGKILL at the deadline.
+It is a separate script that does not import raftkit, so that it stops those processes in time even if raftkit is killed
+or paused. Arguments: the descriptor of a socket, the first deadline, the margin, 1 to wait for descendants or else 0,
+the command. Deadlines are values of ``time.monotonic``: SIGTERM is sent ``margin`` seconds before the deadline, or when
+the socket closes. SIGKILL is sent at the deadline.
 
 It reads the lines ``deadline TIME``, ``signal NUMBER`` and ``end 0``. It writes ``started PID`` or ``failed ERRNO``,
 ``ending 0`` when it ends the command, and ``exited STATUS``.
@@ -26,12 +27,13 @@ from contextlib import suppress
 POLL_S = 0.02
 KILLED_S = 5.0
 ECHO_S = 0.5
-"""If this process got the same signal within this many seconds, it was sent to the whole process group and is not
-forwarded to that group again."""
+"""Time window in seconds for detecting a signal that was sent to the whole process group. If the supervisor has itself
+received the signal that raftkit asks it to forward, its group has it too and is not signalled again."""
 PR_SET_CHILD_SUBREAPER = 36
 FORWARDED = ("SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP", "SIGUSR1", "SIGUSR2", "SIGALRM", "SIGWINCH")
 FOR_ALL = FORWARDED[:3]
-"""These signals go to all descendants. The others often mean "reload", which only the command itself expects."""
+"""These signals are forwarded to all descendants. The other signals often mean "reload", so only the command itself
+gets them."""
 HAS_PROC = sys.platform == "linux" and os.path.exists("/proc/self/stat")
 
 
@@ -49,7 +51,7 @@ def descendants(root: int) -> dict[int, int]:
 
 
 def send(pid: int, number: int) -> bool:
-    """Signal a process, or a group if ``pid`` is negative. Returns whether there was one."""
+    """Signal a process, or a process group if ``pid`` is negative. Returns whether the signal could be sent."""
     try:
         os.kill(pid, number)
     except (ProcessLookupError, PermissionError):
@@ -71,7 +73,7 @@ def environment() -> dict[str, str]:
 
 
 def _start(command: list[str]) -> subprocess.Popen[bytes]:
-    """Start as a shell does, which also runs a script without ``#!``. Raises: OSError."""
+    """Start ``command`` as a shell would, so that a script without a ``#!`` line also runs. Raises: OSError."""
     try:
         # With a terminal, this process and the command stay in raftkit's process group.
         return subprocess.Popen(
@@ -125,7 +127,10 @@ class Supervisor:
             time.sleep(POLL_S / 4)
 
     def _catch_signals(self) -> int:
-        """Return a descriptor that is readable after a signal. The command inherits ignored signals, not handlers."""
+        """Install signal handlers, and return a file descriptor that becomes readable when a signal arrives.
+
+        Ignored signals (except SIGCHLD) get no handler, so that the command inherits them as ignored.
+        """
         reading, writing = os.pipe()
         os.set_blocking(writing, False)
         signal.set_wakeup_fd(writing, warn_on_full_buffer=False)
@@ -176,7 +181,9 @@ class Supervisor:
             self._signal_all(signal.SIGTERM)
 
     def _signal_all(self, number: int, spared_group: int | None = None) -> None:
-        send(-self._pid, number)  # if the command leads a group; this also reaches a process that is just being forked
+        # Signal the command's process group, if it leads one. Unlike the loop below, this also reaches a child that is
+        # being forked right now.
+        send(-self._pid, number)
         for pid, group in descendants(os.getpid()).items():
             if group not in (spared_group, self._pid):
                 send(pid, number)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 CA_DAYS = 3650
 NODE_DAYS = 824
-"""Some clients accept at most 825 days, the tolerance for clock differences included."""
+"""Lifetime of a node certificate in days. Some clients accept at most 825 days, including the margin for clock skew."""
 CLOCK_SLACK = datetime.timedelta(minutes=5)
 LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 _OTHER_CA = "put both files of one CA there, or write to another folder: --out DIR"
@@ -112,7 +112,7 @@ class Authority:
 
 
 def _hosts_of(cert_file: Path) -> list[str]:
-    """Raises: ConfigError."""
+    """Return the hosts that the certificate is valid for. Raises: ConfigError."""
     try:
         return [name for name in describe(cert_file)["names"] if not name.startswith("raftkit:node:")]
     except ConfigError as error:

@@ -19,7 +19,11 @@ FILE, DEFAULT = "file", "default"
 
 
 class Setting(NamedTuple):
-    """``value`` as written in a file; None: not set. ``source``: file, default, or the name of a variable."""
+    """One effective setting.
+
+    ``value`` has the form that it has in a file, or is None if it is not set. ``source`` is "file", "default" or the
+    name of an environment variable.
+    """
 
     key: str
     value: Any

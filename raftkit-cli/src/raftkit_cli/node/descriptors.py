@@ -11,7 +11,10 @@ WANTED = 16_384
 
 
 def raise_limit() -> None:
-    """Raise the soft limit of open files to :data:`WANTED`, or to the hard limit. Many systems set it to 1,024."""
+    """Raise the soft limit of open files to :data:`WANTED`, or to the hard limit if that is lower.
+
+    The default on many systems is only 1,024.
+    """
     try:
         import resource
     except ImportError:  # not a POSIX system

@@ -29,7 +29,8 @@ FREE_BYTES_MIN = 1024**3
 
 
 def examine(plugins: LoadedPlugins, data_dir: Path | None) -> list[tuple[str, DoctorFinding]]:
-    """Run all checks. Returns each finding with the name of its check; a check that fails is an error too."""
+    """Run all checks. Returns each finding with the name of its check; a check that raises is reported as an error
+    finding."""
     plugins.load_all()
     checks = [
         DoctorCheck("packages", lambda _: _packages()),

@@ -16,7 +16,7 @@ from raftkit_core.errors import ConfigError
 from raftkit_core.util.text_files import read_text
 
 HOME = "/var/lib/raftkit"
-"""The folder on each machine. systemd makes the user of the service its owner."""
+"""The node's folder on each machine. systemd makes the service's user the owner of this folder."""
 USER = "raftkit"
 DEFAULT_PORT = 7401
 OPERATOR = "ops"
@@ -117,8 +117,8 @@ def write_machines(
 ) -> dict[str, Path]:
     """Write a folder for each node below ``out``, and beside them the CA, the tokens and the token of the operator.
 
-    ``join``: the nodes do not start a cluster, but wait until they are added to one. ``cluster`` None: take the name
-    from the nodes that are in ``out`` already.
+    If ``join`` is true, the nodes do not start a cluster, but wait until they are added to one. If ``cluster`` is None,
+    the cluster name is taken from the nodes that are in ``out`` already.
 
     Raises: ConfigError; CliError if a folder exists already.
     """

@@ -1,6 +1,7 @@
 """The output of ``node run``: one line for each change of state.
 
-With ``--json`` each line is a JSON document (``raftkit.node.event/1``) on stdout. Otherwise they go to stderr.
+With ``--json`` each line is a JSON document (``raftkit.node.event/1``) on stdout. Without ``--json`` the lines are
+plain text on stderr.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class NodeLog:
         self._before: dict[str, Any] = {}
         self._manager = ServiceManager.from_environment()
         self.address: str | None = None
-        """The address of this node for others, once it is known."""
+        """The address at which other nodes reach this node; None until it is known."""
 
     def capture_warnings(self) -> None:
         """Print log records on stderr: warnings, with -v also information, with -vv everything."""
@@ -49,15 +50,18 @@ class NodeLog:
         logging.getLogger("raftkit.audit").setLevel(logging.INFO)  # always log who changes the cluster
 
     def starting(self, data_dir: Path, storage: str, network: str, accelerators: Sequence[str] = ()) -> None:
-        """Log the start. It goes to stderr even with ``--json``: if the start fails, its error must be the only
-        document."""
+        """Log that the node is starting.
+
+        This line goes to stderr even with ``--json``, so that after a failed start the error is the only JSON document
+        on stdout.
+        """
         text = f"starting: storage {_shown(storage)}, network {_shown(network)}, folder {data_dir}"
         if accelerators:
             text += f"; with {', '.join(accelerators)}"
         self._line("starting", text)
 
     def ready(self, network: str, cluster: str) -> None:
-        """The node listens. Printed exactly once, so that scripts can wait for it."""
+        """Log that the node is listening. This line is printed exactly once, so that scripts can wait for it."""
         shown = _shown(network)
         self._event("ready", f"ready: cluster {cluster}, listening on {shown}", network=shown, cluster=cluster)
         self._manager.ready()
@@ -75,7 +79,7 @@ class NodeLog:
             self.say(f"waits for {min(initial_cluster)} to begin the cluster, or to be added to one")
 
     def elsewhere(self, listed: str) -> None:
-        """Warn that ``--initial-cluster`` has another address for this node than it listens on."""
+        """Warn that the address ``listed`` for this node in ``--initial-cluster`` differs from its real address."""
         self.say(f"WARNING: the initial cluster names {listed} for this node, which is reached at {self.address}")
 
     def closing(self, reason: str) -> None:

@@ -66,14 +66,15 @@ def settings_of(invocation: Invocation, flags: dict[str, Any]) -> NodeSettings:
 
 
 class _Flags(dict[str, Any]):
-    """Options of ``node run`` that these commands lack are None."""
+    """Option values in which a missing key reads as None, because the offline commands lack some options of ``node
+    run``."""
 
     def __missing__(self, name: str) -> None:
         return None
 
 
 def parts_of(settings: NodeSettings, *, make_folder: bool = False) -> Parts:
-    """Raises: CliError if the folder does not exist; PluginError."""
+    """Create the node's adapters without opening them. Raises: CliError if the folder does not exist; PluginError."""
     from raftkit_core.clock import SystemClock
     from raftkit_core.node.open import snapshot_storage_of
     from raftkit_core.types.adapter import AdapterContext
@@ -113,7 +114,7 @@ def check_free(file: Path) -> None:
 
 
 def run(work: Coroutine[Any, Any, T]) -> T:
-    """Run ``work`` in a new event loop. Raises: CliError at Ctrl-C, with a message of its own."""
+    """Run ``work`` in a new event loop. Raises: CliError on Ctrl-C, with a message for an interrupted store command."""
     try:
         return asyncio.run(work)
     except KeyboardInterrupt as error:

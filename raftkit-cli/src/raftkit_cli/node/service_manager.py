@@ -6,11 +6,11 @@ import os
 import socket
 
 SEND_SECONDS = 1.0
-"""Timeout for sending, in case systemd does not read."""
+"""Timeout in seconds for sending a notification, in case systemd does not read from its socket."""
 
 
 class ServiceManager:
-    """The service manager at ``address``, the value of ``NOTIFY_SOCKET``. None: there is none."""
+    """Sends notifications to ``address``, the value of ``NOTIFY_SOCKET``. Does nothing if ``address`` is None."""
 
     def __init__(self, address: str | None) -> None:
         self._address = address if address and address[0] in "/@" else None

@@ -17,7 +17,8 @@ if TYPE_CHECKING:
     from raftkit_core.types.security import Security
 
 SHUTDOWN_LIMIT_S = 5.0
-"""Time for a graceful shutdown. Ending earlier loses nothing: every acknowledged write is durable."""
+"""Seconds allowed for a graceful shutdown. Cutting it short loses nothing, because every acknowledged write is already
+durable."""
 
 
 class NodeSettings:
@@ -53,7 +54,7 @@ class NodeSettings:
         if path is None and DEFAULT_CONFIG_FILE.is_file():
             if flags["node_id"] is None:
                 path = DEFAULT_CONFIG_FILE
-            else:  # it may be another node's
+            else:  # the file may configure a different node than the one that --id names
                 invocation.out.note(f"./{DEFAULT_CONFIG_FILE} is not read, because --id is given; to read it: -c FILE")
         file = NodeFile() if path is None else load_node_file(path)
         node_id = flags["node_id"] or file.node_id

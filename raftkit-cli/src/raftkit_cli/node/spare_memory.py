@@ -1,7 +1,7 @@
 """Returns memory to the system when a node has become quiet.
 
-Python collects cycles only while it allocates, and glibc keeps freed pages. So a node would keep what its busiest
-minute needed.
+Python collects cycles only while it allocates, and glibc keeps freed pages. Without this module, a node would keep its
+peak memory usage.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from contextlib import suppress
 
 INTERVAL_SECONDS = 10.0
 QUIET_CPU_SECONDS = 0.5
-"""A process is quiet if it has used less CPU time in an interval."""
+"""The process counts as quiet if it has used less than this much CPU time in the last interval."""
 WORK_CPU_SECONDS = 5.0
-"""Minimum CPU time between two releases."""
+"""CPU seconds that the process must use before memory is released again, unless its memory has grown."""
 GROWTH_BYTES = 32 * 1024 * 1024
 """Memory growth that triggers a release even after little CPU work, for example from large unread responses."""
 TRIES_MAX = 9
-"""After this many quiet intervals, grown memory counts as needed. Together they must outlast the deadline for unread
-responses."""
+"""Maximum number of attempts to release grown memory, one per quiet interval. After that, the current size becomes the
+new baseline. The attempts together must last longer than the timeout after which unread responses are dropped."""
 COLLECTED_BLOCKS_MAX = 1_000_000
 """Skip the garbage collection above this many allocated blocks, because it could delay heartbeats."""
 

@@ -149,7 +149,7 @@ def _checks(plugins: LoadedPlugins, target: str) -> dict[tuple[str, str], type[C
 
 
 def _kind_of(plugins: LoadedPlugins, url: AdapterUrl, kinds: list[str]) -> str:
-    """What kind of adapter ``import:`` names. Raises: BrokenPlugin if it names none."""
+    """Return the kind of adapter that an ``import:`` URL refers to. Raises: BrokenPlugin if it is not an adapter."""
     from raftkit_core.clock import SystemClock
     from raftkit_core.errors import BrokenPlugin, ConfigError
     from raftkit_core.types.adapter import AdapterContext
@@ -165,7 +165,8 @@ def _kind_of(plugins: LoadedPlugins, url: AdapterUrl, kinds: list[str]) -> str:
     for kind in kinds:
         try:
             makers[kind](url, context)
-        except (BrokenPlugin, ConfigError) as error:  # a replicated class refuses to be called as another kind
+        except (BrokenPlugin, ConfigError) as error:
+            # A replicated class raises if it is tried as any kind other than a state machine.
             refusals.append(error)
         else:
             return kind
@@ -210,7 +211,10 @@ def _certified_context(kit: Any, node_id: str = "n1", group: str = "default") ->
 
 
 def _commands_of(base: type[Any]) -> dict[str, Any]:
-    """Arguments for a kit of state machines. Its commands are those of kv; other machines need their own."""
+    """Return the attributes that give the state machine kit its example commands.
+
+    The examples are key-value commands. A case is skipped if the machine cannot encode and decode them.
+    """
 
     def checked(kit: Any, made: Any, example: Any) -> Any:
         import pytest

@@ -25,7 +25,8 @@ from raftkit_core.util.durable_files import sync_folder
 
 POLL_SECONDS = 0.1
 CATCH_UP_SECONDS = 5.0
-"""After this time the leader is asked again: the end of its log may have been replaced."""
+"""Seconds to wait for a node to catch up before the leader's status is fetched again, because the entries that the node
+is waiting for may have been overwritten."""
 _TIME = "%Y%m%dT%H%M%SZ"
 STALE_HINT = "to save what one node has, which may lack acknowledged writes: raftkit snapshot save --stale"
 
@@ -40,7 +41,10 @@ class Source:
 
     @classmethod
     async def named(cls, client: ClusterClient, known: NodeStatus, node: str | None) -> Source:
-        """The member ``node`` of the membership in ``known``; None stands for that node itself."""
+        """Return the source for the member ``node`` of the cluster that the status ``known`` describes.
+
+        If ``node`` is None, the source is the node that reported ``known``.
+        """
         member = next((each for each in known.members if each.id == (node or known.id)), None)
         if member is None and node not in (None, known.id):
             raise CliError("UNKNOWN_NODE", f"{node} is not a member", hint="raftkit member list")
@@ -77,7 +81,7 @@ class Source:
             await self.refresh()
 
     async def download(self, file: Path, progress: Callable[[Progress], None]) -> SavedSnapshot:
-        """Save the node's snapshot. The file gets its name only after it was read again and found sound."""
+        """Download the node's snapshot. It gets the name ``file`` only after it has been read back and verified."""
         with NewFile(file) as new:
             async for chunk in self._client.read_snapshot(self.address):
                 new.write(chunk)
@@ -92,10 +96,10 @@ class Source:
 
 
 async def up_to_date_source(client: ClusterClient, node: str | None, timeout_s: float) -> Source:
-    """A node that has applied every write that was acknowledged before this call: ``node``, if it is given.
+    """Return a node that has applied every write acknowledged before this call. If ``node`` is given, wait for it.
 
-    A leader that a quorum has answered since the call began has all those writes in its log. This needs only the
-    status of the nodes, so it works with every release.
+    If a quorum has responded to a leader since this call began, that leader has all those writes in its log. The check
+    uses only node statuses, so it works with every release.
     """
     now = asyncio.get_running_loop().time
     began, problem = now(), "no leader answers"
@@ -128,7 +132,8 @@ async def _leader_through_peers(client: ClusterClient, first: NodeStatus) -> Nod
 
 
 def _preferred(first: NodeStatus, leader: NodeStatus) -> str:
-    """The node that answered first, if it follows the leader closely; that spares the leader the work."""
+    """Choose the node to back up: the first that responded if it is a healthy follower in recent contact with the
+    leader, else the leader. Using a follower takes load off the leader."""
     peer = (leader.replication or {}).get(first.id)
     is_close = peer is not None and peer.last_contact_ms is not None and peer.last_contact_ms <= CONTACT_MS
     is_sound = not (first.fatal or first.needs_rejoin or any(each.node == first.id for each in leader.diverged))
@@ -140,7 +145,8 @@ def _has_applied(status: NodeStatus, leader: NodeStatus) -> bool:
 
 
 class BackupFolder:
-    """A folder with the backups of several clusters. Names have the cluster id and a time that always grows."""
+    """A folder that may hold backups of several clusters. Each file name contains the cluster id and a timestamp that
+    increases from one backup to the next."""
 
     def __init__(self, folder: Path, cluster_id: str) -> None:
         self._folder = folder
@@ -153,7 +159,8 @@ class BackupFolder:
             return sorted(path for path in self._folder.iterdir() if name.fullmatch(path.name))
 
     def new_file(self, *, is_stale: bool) -> Path:
-        """A name after all others, also if the clock was set back or two backups fall into one second.
+        """Return a file name that sorts after all earlier backups, even if the clock was set back or two backups fall
+        into one second.
 
         A stale backup does not count among :meth:`backups`, so it never displaces a complete one.
         """

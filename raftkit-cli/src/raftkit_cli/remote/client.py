@@ -20,7 +20,7 @@ from raftkit_core.util.text_files import read_text
 T = TypeVar("T")
 
 GRACE_S = 2.0
-"""Seconds to wait for a request after its own timeout."""
+"""Extra seconds to wait for a request after its own timeout has passed."""
 
 
 POLL_S = 1.0
@@ -123,7 +123,7 @@ def with_client(
 async def opened(
     invocation: Invocation, target: Target, *, locks: bool = False, lock_ttl: float | None = None
 ) -> AsyncIterator[ClusterClient]:
-    """An open client of ``target``. At the end it stores the addresses of the members, if the target is a context."""
+    """Yield an open client for ``target``. If the target is a context, the members' addresses are saved on exit."""
     async with make_client(invocation, target, locks=locks, lock_ttl=lock_ttl) as client:
         client.remember(target.members or ())
         yield client

@@ -60,7 +60,7 @@ async def collect_status(
         elif answer.cluster_id == asked.cluster_id is not None and answers.get(answer.id) is None:
             answers[answer.id] = answer
             errors.pop(answer.id, None)
-    await ask_members()  # those that only the leader names
+    await ask_members()  # ask the members that the leader lists but the first node did not
     order = {member.id: position for position, member in enumerate(cluster.members)}
     cluster.answers = dict(sorted(answers.items(), key=lambda item: (order.get(item[0], len(order)), item[0])))
     return cluster
@@ -74,7 +74,7 @@ async def _status_at(client: ClusterClient, address: str, seconds: float, digest
 
 
 def _is_outsider(answer: NodeStatus, asked: NodeStatus) -> bool:
-    """Whether the two belong to different clusters with one name."""
+    """Whether the two statuses come from different clusters that have the same name."""
     ids = (answer.cluster_id, asked.cluster_id)
     return answer.cluster == asked.cluster and None not in ids and ids[0] != ids[1]
 
@@ -103,7 +103,7 @@ def _leads_a_quorum(status: NodeStatus) -> bool:
 
 
 def warn_about(status: NodeStatus, warn: Callable[[str], None]) -> None:
-    """Warn if what this node reports may not hold for the cluster."""
+    """Warn if the node's view of the cluster may be outdated."""
     if (doubt := doubt_about(status)) is not None:
         warn(f"{doubt}, so what it reports may be outdated")
     if status.other_clusters:
@@ -111,12 +111,16 @@ def warn_about(status: NodeStatus, warn: Callable[[str], None]) -> None:
 
 
 async def freshest_address(client: ClusterClient, endpoints: Sequence[str], warn: Callable[[str], None]) -> str | None:
-    """The address from which to read a list that nodes serve from local state: the leader's, or None for the first node
-    that responds. Warns if that node is out of contact."""
+    """Choose the node from which to read a list that each node serves from its local state.
+
+    Returns the leader's address, or None to use the first node that responds. Warns if the chosen node's view may be
+    outdated.
+    """
     asked, leader = await find_leader(client, endpoints)
     if leader is not None and leader.id != asked.id:
         for address in (member.node.client_address for member in leader.members if member.id == leader.id):
-            if await _status_at(client, address, PER_NODE_S, False):  # else it is known here by another address
+            # The leader's listed address may not be reachable from this host.
+            if await _status_at(client, address, PER_NODE_S, False):
                 warn_about(leader, warn)
                 return address
     warn_about(asked, warn)

@@ -19,14 +19,18 @@ WIDTHS = (30, 24, 22)
 
 
 async def ask_locks(client: ClusterClient, cluster: ClusterStatus, seconds: float) -> PlacesStatus | None:
-    """Ask the member that has applied the most. None if it does not answer, or its release has no locks."""
+    """Fetch the locks from the member with the highest applied index.
+
+    Returns None if that member does not respond, or runs a release without locks.
+    """
     from raftkit_core.errors import RaftError
 
     addresses = {member.id: member.node.client_address for member in cluster.members}
     newest = max(cluster.reachable, key=lambda status: (not status.fatal, status.applied or 0, status is cluster.asked))
     try:
         async with asyncio.timeout(seconds):
-            # The address of the node that was asked first may not be reachable from here.
+            # Reach the first node through the endpoint again, because its listed address may not be reachable from this
+            # host.
             return await client.list_places(address=None if newest is cluster.asked else addresses.get(newest.id))
     except (RaftError, TimeoutError):
         return None
@@ -55,7 +59,7 @@ def show_holders(out: Output, places: PlacesStatus) -> None:
 
 
 def process_cells(status: PlaceStatus | SessionStatus) -> tuple[str, str, str]:
-    """Host, pid and age."""
+    """The table cells that describe a client process: its host, its pid, and the age of its lock request or session."""
     hours = (status.age_ms or 0) / 3_600_000
     age = human_ms(status.age_ms) if hours < 2 else f"{hours:.0f} h" if hours < 48 else f"{hours / 24:.0f} days"
     return printable(status.host or "-"), str(status.pid or "-"), age

@@ -50,7 +50,8 @@ class Load:
             started = self._now()
             if started >= began + self.seconds:
                 return
-            due = max(due + pause, started - 1.0)  # after a pause of more than 1 s, do not catch up
+            # A caller that has fallen behind makes up for at most 1 s of missed calls.
+            due = max(due + pause, started - 1.0)
             try:
                 await call(number)
             except RaftError as error:

@@ -19,10 +19,10 @@ PAUSE_S = 0.1
 
 
 class MemberChanges:
-    """Changes the members that ``seen``, a leader's status, lists. Each step goes on from the result of the one before.
+    """Changes the membership, starting from the leader's status ``seen``. Each step builds on the previous result.
 
     ``fetch_status`` returns the leader's status. Every method raises ``MembershipChanged`` if somebody else has changed
-    the members. A client address that a member has added by itself is no such change.
+    the members. It does not count as a change if a member has only published its own client address.
     """
 
     def __init__(

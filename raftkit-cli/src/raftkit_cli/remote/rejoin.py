@@ -192,7 +192,8 @@ async def _ask(client: ClusterClient, node_id: str, node: Node) -> NodeStatus:
 
 
 def _check_can_join(answer: NodeStatus, status: NodeStatus, steps: list[str]) -> None:
-    """Raises: CliError if the store belongs to another cluster, or to this one before ``raftkit recover``."""
+    """Raises: CliError if the node's store belongs to another cluster, or was written before this cluster was rebuilt
+    by ``raftkit recover``."""
     if steps and answer.cluster_id not in (None, status.cluster_id):
         raise CliError(
             "IDENTITY",

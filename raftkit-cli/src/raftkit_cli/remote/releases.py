@@ -1,4 +1,5 @@
-"""Shows the versions in a cluster, and which nodes delay the new level of a state machine during an upgrade."""
+"""Shows the raftkit versions in a cluster, and which nodes keep a state machine from reaching its newest level (feature
+version) during an upgrade."""
 
 from __future__ import annotations
 
@@ -29,7 +30,7 @@ def release_lines(cluster: ClusterStatus) -> list[str]:
         reached, newest = max(level.level for level in known), max(level.newest for level in known)
         is_built_in = name in (SYSTEM_MACHINE, KV_MACHINE)
         if is_built_in and all(_is_ready(answer.levels.get(name), newest) for answer in answers.values()):
-            continue  # its level rises automatically and does not concern the application
+            continue  # a built-in machine's level rises automatically, so there is nothing to report
         if reached < newest:
             behind = _behind(cluster, name, newest)
             lines.append(f"{name} is at level {reached} of {newest}: {', '.join(behind) or 'it rises now'}")

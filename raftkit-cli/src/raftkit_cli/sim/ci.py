@@ -33,7 +33,7 @@ WANTED = {"engine": 300, "runtime": 60}
 LEAST = {"engine": 150, "runtime": 20}
 OPERATIONS_WANTED = 50_000
 OTHERS = {3: "stores", 5: "rejoins", 7: "upgrades"}
-"""Three of every eight runtime seeds have these profiles, the others ``mixed``."""
+"""The profiles of three out of every eight runtime seeds. The other five use the profile ``mixed``."""
 MOVED_SEEDS = 30
 FIRST_DAY = datetime.date(2026, 1, 1)
 
@@ -130,7 +130,7 @@ class CiRun:
         for mutant in countable():
             record = records.get(mutant.id)
             if record is None or not record.kills:
-                continue  # it is listed as not detected
+                continue  # no seed is recorded as detecting this mutant
             for kill in record.kills:
                 names[len(jobs)] = mutant.id
                 seconds = HARNESSES[mutant.ring].seconds
@@ -139,7 +139,8 @@ class CiRun:
         with WorkerPool(self.jobs) as pool:
             alive = {names[done.id] for done in pool.run(jobs) if done.report.violation is None}
             moved = sorted(alive)
-            # If scenarios are generated differently, the recorded seeds are void: try the first ones.
+            # A change to the scenario generator invalidates the recorded seeds. So try the lowest seeds on the mutants
+            # that were not detected.
             for seed in range(MOVED_SEEDS):
                 again = [self._mutant_job(number, mutant, seed) for number, mutant in enumerate(sorted(alive))]
                 left = {again[done.id].mutant for done in pool.run(again) if done.report.violation is None}
@@ -211,7 +212,7 @@ class CiRun:
 
 
 def run_ci(invocation: Invocation, *, jobs: int, seed_base: int | None, scripts: Path) -> None:
-    """Raises: CliError if it has not passed."""
+    """Run all checks of ``raftkit sim --ci``. Raises: CliError if the run does not pass."""
     base = base_of(datetime.datetime.now(tz=datetime.UTC).date()) if seed_base is None else seed_base
     invocation.out.note(f"fresh seeds begin at {base}; the same again: raftkit sim --ci --seed-base {base}")
     run = CiRun(invocation, jobs=jobs, seed_base=base, scripts=scripts)

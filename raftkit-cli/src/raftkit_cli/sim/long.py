@@ -39,7 +39,7 @@ class LongRun:
         self.done: set[tuple[str, int, str]] = set()
         """The finished jobs, each as harness, seed and mutant ("" for none)."""
         self.kills: dict[str, dict[int, str]] = {}
-        """For each mutant the seeds that detected it, with the check."""
+        """For each mutant, the seeds that detected it, each with the name of the check that failed."""
         self.tried: dict[str, int] = {}
         self.seconds = 0.0
         if state.exists():
@@ -54,7 +54,7 @@ class LongRun:
             try:
                 entry = json.loads(line)
             except ValueError:
-                continue  # an incomplete last line, after a kill
+                continue  # the last line is incomplete if the previous run was killed
             if entry["seed_base"] != self.seed_base:
                 raise CliError(
                     "CONFIG",
@@ -80,13 +80,14 @@ class LongRun:
     # --- remaining seeds --------------------------------------------------------------------------------------------
 
     def left(self) -> Iterator[tuple[Job, str]]:
-        """The remaining seeds and mutants, mixed, so that an early end covers a part of everything."""
+        """Yield the remaining seeds and mutants interleaved, so that an interrupted run has covered some of each
+        kind."""
         from raftkit_core.engine import COMPILED
         from raftkit_core.testing.simulation.harnesses import HARNESSES
         from raftkit_core.testing.simulation.mutants import score
         from raftkit_core.testing.simulation.worker import Job
 
-        mutants = () if COMPILED else score.countable()  # not possible with the native engine
+        mutants = () if COMPILED else score.countable()  # mutants cannot be planted in the native engine
         tries = [(mutant, seed) for seed in range(score.SEEDS) for mutant in mutants]
         number = 0
         for share in range(100):
@@ -205,7 +206,10 @@ def run_long(
     state: Path | None,
     report: Path | None,
 ) -> None:
-    """Raises: CliError if it has not passed or was interrupted. The same command then continues."""
+    """Run ``raftkit sim --long``.
+
+    Raises: CliError if the run does not pass or is interrupted. Repeating the command resumes an interrupted run.
+    """
     run = LongRun(invocation, jobs=jobs, seed_base=seed_base or 0, state=state or STATE)
     try:
         run.run()
@@ -242,7 +246,7 @@ def _share(total: int, share: int) -> range:
 
 
 def _lines_of(state: Path) -> Iterator[str]:
-    """Raises: CliError."""
+    """Yield the lines of the state file. Raises: CliError if it cannot be read."""
     from raftkit_core.util.text_files import read_lines
 
     try:

@@ -130,7 +130,7 @@ class WorkerPool:
             worker, line = found
             job = worker.job
             if job is None:
-                continue  # it ended without a job
+                continue  # the worker ended while it was idle, so no job is lost
             busy -= 1
             worker.job = None
             if line:

@@ -79,7 +79,7 @@ class SeedRun:
         self.tally = Tally()
 
     def job(self, number: int, ring: str, seed: int, profile: str | None = None) -> Job:
-        """``profile`` replaces that of the run."""
+        """Create the job for one seed. ``profile``, if given, overrides the profile of the run."""
         from raftkit_core.testing.simulation.harnesses import HARNESSES
         from raftkit_core.testing.simulation.worker import Job
 

@@ -121,7 +121,7 @@ class Tally:
         return NOT_COVERED if self.missing() else PASSED
 
     def trace_hash(self) -> str | None:
-        """The trace hash if only one seed was run, over all its harnesses; else None."""
+        """The hash of the traces of all harnesses if only one seed was run; otherwise None."""
         traces = [tally.traces for tally in self.rings.values()]
         if any(len(trace) != 1 for trace in traces):
             return None

@@ -28,12 +28,12 @@ WHAT = {"put": "writes", "get": "linearizable reads", "lease": "lease reads", "s
 @click.option("--rate", type=click.FloatRange(min=0.1), metavar="N", help="At most N a second. [default: no limit]")
 @pass_invocation
 def bench(invocation: Invocation, operation: str, callers: int, duration: float, size: int, rate: float | None) -> None:
-    """Measure the throughput and latency of a running cluster. One request for each call, through the client API.
+    """Measure the throughput and latency of a running cluster. Each call is one request to the client API.
 
-    Values go to keys under raftkit-bench/, which are removed afterwards; get reads one of them linearizably, lease and
-    stale with weaker guarantees. What is measured is the cluster, the network and this client together: a client in
-    Python makes some thousand requests a second, whatever the cluster can take. Programs that send many writes or reads
-    in one frame of /v1/ws get several times as much out of it.
+    Values go to keys under raftkit-bench/, which are removed afterwards; the operation get reads one of these keys
+    linearizably, while lease and stale read it with weaker guarantees. What is measured is the cluster, the network and
+    this client together: a client in Python makes a few thousand requests a second, even if the cluster could handle
+    more. Programs that send many writes or reads in one frame of /v1/ws reach several times this throughput.
     """
     load = Load(callers, duration, rate)
     try:
@@ -51,7 +51,7 @@ def bench(invocation: Invocation, operation: str, callers: int, duration: float,
 
 
 def interrupted(load: Load, data: dict[str, Any]) -> CliError:
-    """The error at Ctrl-C, with the results up to then."""
+    """Return the error to raise on Ctrl-C, which carries the results measured so far."""
     return CliError("INTERRUPTED", f"interrupted after {load.took_s:.1f} s", hint="the keys were removed", data=data)
 
 

@@ -35,11 +35,12 @@ def certs() -> None:
 def make_dev_certs(
     invocation: Invocation, /, node_ids: tuple[str, ...], hosts: tuple[str, ...], folder: Path | None
 ) -> None:
-    """Make a certificate for each node, signed by the CA in the folder, which is made if there is none.
+    """Make a certificate for each node, signed by the CA in the folder. The CA is created if it is missing.
 
-    The same command renews them. A new certificate keeps the hosts of the one that it replaces.
+    Run the same command again to renew the certificates. A new certificate keeps the hosts of the one that it replaces.
 
-    Whoever has ca.key can make peers: keep it where nodes are added, not on the nodes.
+    Anyone who has ca.key can issue certificates that the cluster accepts, so keep it on the administrator's machine,
+    not on the nodes.
 
     \b
     raftkit certs dev n1 n2 n3 --host node.example

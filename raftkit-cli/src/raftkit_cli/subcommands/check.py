@@ -30,7 +30,7 @@ SHOWN = 5
 """How many findings are printed. The JSON contains all."""
 
 PERF_LOADS = {"s": (50, 150.0), "m": (100, 500.0), "l": (200, 1500.0)}
-"""Number of callers, and their writes per second together."""
+"""For each load size: the number of callers, and their total writes per second."""
 PERF_SLOWEST_MS = 500.0
 
 _budget = click.option(
@@ -103,7 +103,7 @@ def linearizable(
     recording = _Recording(invocation, resolve(invocation), workload, save)
     history = recording.run()
     if save is not None:
-        history.save(save)  # before judging, which may take minutes and much memory
+        history.save(save)  # save first, because checking the history may take minutes and much memory
     invocation.out.note(f"Judging {len(history)} operations" + ("" if save is None else f", which are in {save}"))
     _conclude(invocation, "check.linearizable", history, budget, save, recording.as_data())
 
@@ -137,8 +137,8 @@ def history(invocation: Invocation, file: Path, budget: int) -> None:
 def perf(invocation: Invocation, size: str, duration: float) -> None:
     """Put a steady load of writes on a running cluster, and report whether it keeps up.
 
-    PASS: nine tenths of the load were carried, no write failed, and none took longer than the shortest election timeout
-    (500 ms), which is when followers begin to miss their leader. Exit 0: PASS. Exit 5: FAIL.
+    The check passes if the cluster reached 90% of the target rate, no write failed, and none took longer than the
+    shortest election timeout (500 ms), after which followers may start an election. Exit 0: PASS. Exit 5: FAIL.
     """
     from raftkit_cli.remote.load import Load
     from raftkit_cli.subcommands.bench import interrupted, measured

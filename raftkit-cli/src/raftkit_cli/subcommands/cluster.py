@@ -38,7 +38,8 @@ def cluster() -> None:
 def init(invocation: Invocation, members: tuple[tuple[str, str], ...]) -> None:
     """Make the nodes ID=URL … the voters of a new cluster.
 
-    Every node must run and be pristine. Without -e the listed nodes are asked. Done once; repeating it is harmless.
+    Every node must be running with an empty store. Without -e the request goes to the listed nodes. The command is
+    needed only once, but repeating it is harmless.
 
     \b
     raftkit cluster init n1=http://127.0.0.1:7401 n2=http://127.0.0.1:7402 n3=http://127.0.0.1:7403
@@ -83,7 +84,7 @@ def init(invocation: Invocation, members: tuple[tuple[str, str], ...]) -> None:
 def events(invocation: Invocation, follow: bool, only: str | None, limit: int, interval: float) -> None:
     """Role changes, elections, membership changes, snapshots and stalls of every node, oldest first.
 
-    Each node keeps its last 512 since it started. Times are those of the nodes' own clocks.
+    Each node keeps the last 512 events since it started. Times are those of the nodes' own clocks.
     """
     from raftkit_core.admin.client import ClusterClient
 

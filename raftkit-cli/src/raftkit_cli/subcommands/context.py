@@ -1,4 +1,7 @@
-"""``raftkit context``: clusters known by name, with their CA and the file of the token. Holds no secret itself."""
+"""``raftkit context``: manages named clusters.
+
+A context stores endpoints and the paths of the CA and token files, but never a secret.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +62,7 @@ def list_contexts(invocation: Invocation, /) -> None:
 def set_context(invocation: Invocation, /, name: str) -> None:
     """Remember -e, --cacert and --token-file under NAME, and use it from now on.
 
-    Of a context that exists, what is not named stays as it is.
+    If the context already exists, it keeps the settings that you do not give.
 
     \b
     raftkit context set prod -e https://n1:7501 --cacert certs/ca.pem --token-file ops.token

@@ -27,7 +27,7 @@ FOREVER_S = 10 * 365 * 86400.0
 
 
 class _Text(click.types.StringParamType):
-    """A key. It must be UTF-8."""
+    """The parameter type of a key, which must be valid UTF-8."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         text = super().convert(value, param, ctx)
@@ -244,8 +244,8 @@ def list_keys(
 def watch(invocation: Invocation, prefix: str, from_revision: int | None, limit: int | None, lists: bool) -> None:
     """Show changes of the keys that begin with PREFIX, as they happen, in order and without gaps.
 
-    Follows the cluster from node to node. With --json each change is a document on a line of its own. Exit 8 if no
-    node keeps the changes from REVISION on any more: begin again with --list.
+    If a node fails, the watch continues on another node. With --json each change is a document on a line of its own.
+    Exit 8 if no node keeps the changes from REVISION on any more: begin again with --list.
     """
     if lists and from_revision is not None:
         raise click.UsageError("give --list or --from, not both")

@@ -73,7 +73,7 @@ def up(
     cluster: str | None,
     wait: float,
 ) -> None:
-    """Start whatever does not run, and return when a leader serves."""
+    """Start the nodes that are not running, and wait until the cluster has a working leader."""
     from raftkit_cli.cluster.serving import wait_until_served
 
     path = (directory or default_dir()).absolute()
@@ -185,7 +185,7 @@ def _port_taken(folder: ClusterFolder, node: LocalNode) -> None:
 @_dir
 @pass_invocation
 def down(invocation: Invocation, directory: Path | None) -> None:
-    """Stop every node. Data stays; raftkit local up goes on from there."""
+    """Stop every node. The data is kept, and raftkit local up starts the cluster again with it."""
     folder = _existing(directory)
     with folder.locked():
         results = folder.stop_all()

@@ -42,7 +42,8 @@ POLL_S = 0.05
 STDERR = 2
 TOKEN_VARIABLE = "RAFTKIT_FENCING_TOKEN"
 HELD_VARIABLE = "RAFTKIT_HELD_LOCKS"
-"""``NAME=TOKEN`` of each lock that is held until this process has ended, separated by spaces."""
+"""The environment variable that lists the locks held by enclosing ``raftkit lock`` commands, as space-separated
+``NAME=TOKEN`` pairs."""
 NAMES_LISTED = 1000
 FATAL_WHILE_WAITING = ("SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGALRM")
 """Signals that end raftkit while it waits for the lock. SIGINT and SIGTERM do so too, by raising an exception as in
@@ -111,8 +112,8 @@ def lock(
 
     Holds the lock until COMMAND and all its descendants have ended, and exits with the status of COMMAND. COMMAND gets
     raftkit's open files and signals. In its environment, RAFTKIT_FENCING_TOKEN is a number that grows with every
-    holder. If the cluster cannot be reached, they all get SIGTERM a fifth of --ttl before the lock can be lost, and
-    SIGKILL when it can. They also end if raftkit is killed or paused.
+    holder. If the cluster cannot be reached, COMMAND and its descendants get SIGTERM a fifth of --ttl before the lock
+    may expire, and SIGKILL at that expiry time. They also end if raftkit is killed or paused.
     """
     if not command:
         if name != "list" or wait is not None or ttl is not None or leave_children:
@@ -143,7 +144,8 @@ def elect(
     \b
     raftkit elect scheduler -- ./scheduler
 
-    Start it on every machine: one runs COMMAND, the others wait to take over. Otherwise as raftkit lock.
+    Start it on every machine: one runs COMMAND, the others wait to take over. In all other respects it works like
+    raftkit lock.
     """
     return _run_under(
         invocation, name, command, lambda client: client.elect(name, os.fsencode(value), wait=wait), ttl, leave_children
@@ -158,7 +160,8 @@ def _run_under(
     ttl: float | None,
     leave_children: bool,
 ) -> int:
-    output = STDERR if invocation.out.as_json else None  # standard output has one document
+    # With --json, stdout must contain only raftkit's JSON document, so the command's output goes to stderr.
+    output = STDERR if invocation.out.as_json else None
     margin = TERM_SHARE * (ttl or SESSION_SECONDS)
     known, outer = f"{invocation.verb}/{name}", os.environ.get(HELD_VARIABLE, "").split()
     signals: list[int] = []
@@ -172,8 +175,8 @@ def _run_under(
         try:
             await _supervise(invocation, running, held, signals)
         finally:
-            # An evicted holder keeps the rest of its lease. This blocks, so that a cancellation cannot release the lock
-            # early.
+            # If the session was evicted, the command may still use the rest of the lease to stop. The call blocks the
+            # event loop on purpose, so that a cancellation cannot release the lock while the command is running.
             running.close(running.deadline if held.is_valid or held.session.is_evicted else 0)
         if running.was_ended:
             raise LockLost(f"{name} could not be renewed, so the command was ended", hint="see: raftkit status")
@@ -219,7 +222,10 @@ def _run_under(
 
 
 def _die_of(number: int) -> None:
-    """End as the signal would have. A shell stops its script at Ctrl-C only if the command has died of the signal."""
+    """Terminate this process with the signal ``number``.
+
+    An exit status is not enough: on Ctrl-C, a shell aborts its script only if the command was killed by the signal.
+    """
     if os.name == "posix":
         sys.stdout.flush()
         signal.signal(number, signal.SIG_DFL)
@@ -263,7 +269,7 @@ def _caught_signals(names: Iterable[str], handle: Callable[[int], None]) -> Iter
 
 
 async def _supervise(invocation: Invocation, running: LockedCommand, held: Held, signals: list[int]) -> None:
-    """Pass renewals and signals on until the command and its descendants have ended."""
+    """Forward lease renewals and signals to the supervisor until the command and its descendants have ended."""
     lingered = forwarded = 0
     while running.is_running:
         running.allow(_end_of(held))
@@ -285,7 +291,7 @@ def _mention_descendants(invocation: Invocation, pids: list[int]) -> None:
             f"the command has exited; waiting for processes that it started{listed and ':'}{listed}"
             " (see --leave-children)"
         )
-    except OSError:  # Python would try again at exit, and replace the command's exit status by 120
+    except OSError:  # Python would retry the failed write at exit, and replace the command's exit status by 120
         with open(os.devnull, "wb") as null:
             os.dup2(null.fileno(), STDERR)
 

@@ -154,7 +154,8 @@ async def _catch_up(invocation: Invocation, client: ClusterClient, node: str, wa
             status = await leader_view(client, resolve(invocation).endpoints)
             peer = (status.replication or {}).get(node)
             lost = None if peer is None else peer.last_error
-        except (CliError, RPCError) as error:  # there may be an election; the node is a member already
+        except (CliError, RPCError) as error:
+            # Keep waiting: an election may be under way, and the node has already been added.
             peer, lost = None, error.message
         if peer is not None and peer.matching is not None:
             behind = max(0, (status.last_log_index or 0) - peer.matching)
@@ -233,7 +234,8 @@ def demote(invocation: Invocation, nodes: tuple[str, ...], force: bool, dry_run:
         else:
             work = partial(_changes(invocation, status).demote, node_ids=nodes, force=force)
             result = _make(invocation, "the demotion", work)
-            if status.id in nodes and status.membership_id is None:  # a leader before 0.1.14 would go on leading
+            # A leader older than 0.1.14 would keep leading after its demotion.
+            if status.id in nodes and status.membership_id is None:
                 hint = "see who leads: raftkit leader show"
                 with_client(invocation, lambda client: client.transfer_leader(), changes="the transfer", hint=hint)
     _report(invocation, "member.demote", change, result, f"voters now: {', '.join(after)}")
@@ -294,7 +296,7 @@ def rejoin(
     """Let NODE come back with an empty or restored store, or at another address: remove, add as a learner, promote.
 
     Start it first. A node that lost its store has forgotten votes and entries, so its old membership must not count any
-    more. Interrupted, run it again: it goes on with what is left to do.
+    more. If the command is interrupted, run it again to do the remaining steps.
     """
     from raftkit_cli.remote.rejoin import Rejoin
 
@@ -343,7 +345,7 @@ def rejoin(
 
 
 def address(item: MemberStatus) -> str:
-    """The address of a member, or both if that for clients is different."""
+    """Format a member's peer address, and also its client address if that is different."""
     if item.node.client_address == item.node.peer:
         return item.node.peer
     return f"{item.node.peer} (clients: {item.node.client_address})"

@@ -33,7 +33,7 @@ _FILE = click.Path(path_type=Path, dir_okay=False)
 
 
 class _Members(NodeAssignment):
-    """``n1=URL,n2=URL``, as a dict."""
+    """Parses ``n1=URL,n2=URL`` into a dict from node id to URL."""
 
     name = "ID=URL,…"
 
@@ -81,9 +81,9 @@ def node() -> None:
 @click.option("--tied", is_flag=True, hidden=True, help="End when standard input closes: when the parent is gone.")
 @pass_invocation
 def run_node(invocation: Invocation, /, tied: bool, loop_choice: LoopChoice, **flags: Any) -> int:
-    """Run a node until Ctrl-C or SIGTERM; a second one forces the end.
+    """Run a node until Ctrl-C or SIGTERM; a second signal forces it to exit.
 
-    The same command serves the first start and every later one. Flags win over -c raftkit.toml.
+    Use the same command for the first start and for every restart. Flags override the settings in -c raftkit.toml.
 
     \b
     raftkit node run --id n1 --initial-cluster n1=http://127.0.0.1:7401
@@ -251,7 +251,8 @@ async def _log_changes(raft: Raft, log: NodeLog) -> None:
 
 
 class _StopSignal:
-    """Handles SIGTERM, SIGINT and the end of standard input. The first one stops the node, the second one forces it."""
+    """Handles SIGTERM, SIGINT and the end of standard input. The first of these events stops the node gracefully, and a
+    second one forces the process to exit."""
 
     def __init__(self, log: NodeLog) -> None:
         self._log = log
@@ -265,7 +266,8 @@ class _StopSignal:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             name = signal.Signals(number).name
-            # uvloop would leave its own handler, and the signal would be ignored from then on.
+            # Restore the previous handler on exit. Otherwise uvloop's handler would stay installed, and the signal
+            # would be ignored from then on.
             stack.callback(signal.signal, number, signal.getsignal(number) or signal.SIG_DFL)
             try:
                 loop.add_signal_handler(number, self._asked, name)
@@ -313,7 +315,7 @@ class _StopSignal:
         await self._event.wait()
 
     def begin_countdown(self) -> None:
-        """Force the end if closing takes too long, because of a disk or a plugin."""
+        """Start a timer that forces the process to exit if the shutdown hangs, for example on a disk or in a plugin."""
         if self._timer is not None:
             return
 

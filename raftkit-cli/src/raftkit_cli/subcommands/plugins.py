@@ -152,9 +152,10 @@ def _try_it(kind: str, name: str, folder: Path) -> list[str]:
 def check(invocation: Invocation, target: str, only: str, python_files: bool) -> None:
     """Run the conformance kit on an installed adapter, without writing a test.
 
-    TARGET is a plugin, a distribution, or an adapter URL (storage, network, or a state machine's name). Storage begins
-    empty in every case: a relative path is below a new folder each, any other URL must hold {case}, which stands for
-    another name each. Exit 5 if a case fails. What was not tried is named with the reason.
+    TARGET is a plugin, a distribution, or an adapter URL (storage, network, or a state machine's name). Each test case
+    needs an empty store. A relative path is therefore placed in a new folder for each case. Any other storage URL must
+    contain {case}, which is replaced by a unique name for each case. Exit 5 if a case fails. Skipped cases are listed
+    with the reason.
 
     \b
     raftkit plugins check sqlite:n1.db
@@ -191,7 +192,7 @@ def _fields(info: PluginInfo) -> dict[str, Any]:
 
 
 def _rows(info: PluginInfo) -> list[tuple[str, ...]]:
-    """One row for each kind of adapter. The name and state of the plugin are only in the first one."""
+    """Return one table row for each kind of adapter. Only the first row shows the plugin's name and state."""
     provided = [(kind.replace("_", " "), " ".join(getattr(info, kind))) for kind in _KINDS if getattr(info, kind)]
     if "raftkit_register_commands" in info.hooks:
         provided.append(("commands", ""))

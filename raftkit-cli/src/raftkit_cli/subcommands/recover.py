@@ -40,9 +40,10 @@ def recover(
 
     When a majority of voters is lost for good, the store with the newest log becomes a new cluster of one. Without
     --yes it only says what it would do. SOURCE is ID=FOLDER, a FOLDER named like its node, or a raftkit.toml; name
-    every store that is left, none of them running. What only lost nodes had is gone. The cluster gets a new id, so
-    that its old nodes are refused; the others named here are retired. Start the survivor first, then the others with
-    empty folders; give each its vote back: raftkit member rejoin ID.
+    every surviving store, and stop its node first. Writes that only the lost nodes had stored are gone. The cluster
+    gets a new id, so that its old nodes are refused; the stores that you name, except the one with the newest log, are
+    retired. Start the survivor first, then the other nodes with empty folders. Make each of them a voter again with
+    raftkit member rejoin ID.
 
     \b
     raftkit recover n1=raftkit-data/n1
@@ -69,7 +70,7 @@ def recover(
         return
 
     def fresh() -> dict[str, Parts]:
-        """A closed storage cannot be opened again, so each pass gets new adapters."""
+        """Create new adapters for each pass over the stores, because a closed storage adapter cannot be reopened."""
         return {node_id: _parts(invocation, source, flags) for node_id, source in zip(stores, sources, strict=True)}
 
     if is_begun:

@@ -61,10 +61,11 @@ def sim(
 
     A seed is one run: a cluster on simulated time, network and disks, whose faults and client operations are drawn from
     the seed. The same seed gives the same run, byte by byte. The engine harness drives engines alone, many seeds a
-    second; the runtime harness whole nodes with their loops, stores and transports, and judges what clients saw.
+    second; the runtime harness runs whole nodes with their loops, stores and transports, and checks the responses that
+    clients received.
 
-    A violation is printed with the command that replays it, shrunk, and saved as a test. Exit 5: something is
-    violated. Exit 11: nothing is, but the run covered too little to pass.
+    A violation is printed with the command that replays it, shrunk, and saved as a test. Exit 5: a violation was found.
+    Exit 11: no violation was found, but the run covered too little to pass.
 
     \b
     raftkit sim --seeds 200

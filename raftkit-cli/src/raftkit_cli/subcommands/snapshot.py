@@ -147,7 +147,7 @@ def save(
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @pass_invocation
 def inspect_file(invocation: Invocation, file: Path) -> None:
-    """Read a saved snapshot FILE whole: what it is of, and whether it is sound."""
+    """Read the whole snapshot FILE, show what it contains, and check that it is intact."""
     from raftkit_core.offline.seed import inspect
 
     saved = inspect(file, progress=Meter(invocation.out))
@@ -183,8 +183,9 @@ def _show(invocation: Invocation, file: Path, saved: SavedSnapshot) -> None:
 def restore(invocation: Invocation, /, file: Path, network: str | None, **flags: Any) -> None:
     """Begin a NEW cluster of one node from a saved snapshot FILE.
 
-    Without --yes it only says what it would do. The node's folder must hold no store. Nodes of the cluster the
-    snapshot was taken from are not harmed, and not admitted. Start the node, then add others: raftkit member add.
+    Without --yes it only says what it would do. The node's folder must hold no store. Nodes of the cluster the snapshot
+    was taken from are unaffected, and the new cluster refuses them. Start the node, then add others: raftkit member
+    add.
 
     \b
     raftkit snapshot restore state.snapshot --id n1 --cluster copy --yes

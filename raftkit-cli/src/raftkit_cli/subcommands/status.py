@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 HEADERS = ("NODE", "ROLE", "UP", "TERM", "LAST", "COMMIT", "APPLIED", "BEHIND", "SEEN", "SNAP", "SIZE")
 SPARE = ("SNAP", "SIZE", "LAST", "COMMIT", "TERM", "APPLIED", "SEEN", "BEHIND", "ROLE")
-"""Columns that are left out on a narrow terminal, the first one first."""
+"""Columns that are dropped, in this order, if the terminal is too narrow."""
 
 _COLOURS = {"healthy": "green", "degraded": "yellow"}
 
@@ -39,9 +39,9 @@ _COLOURS = {"healthy": "green", "degraded": "yellow"}
 def status(invocation: Invocation, watch: bool, interval: float, digest: bool) -> None:
     """Show the leader, every member, and the health of the cluster.
 
-    The endpoints are asked, and every member of their cluster. A node that does not answer stays in the list.
-    Locks, elections and registrations follow: the ten with the most waiters.
-    The exit status is 5 if the state of a node differs from that of the others, or if two clusters have one name.
+    The command queries the endpoints and every member of their cluster. A node that does not answer stays in the list.
+    Below the members it lists the ten locks, elections and registrations with the most waiters. The exit status is 5 if
+    the state of a node differs from that of the others, or if two clusters have one name.
     """
     from raftkit_cli.remote.cluster_status import collect_status
 
@@ -182,7 +182,7 @@ def _index(index: int | None) -> str:
 
 
 def _behind(entries: int | None, milliseconds: int | None) -> str:
-    """``12 / 1.4 s``; ``0`` when nothing is missing."""
+    """Format a replication lag as entries and time, such as ``12 / 1.4 s``, or ``0`` if the node has caught up."""
     if entries is None:
         return "-"
     return f"{entries} / {human_ms(milliseconds)}" if entries and milliseconds else str(entries)

@@ -133,8 +133,10 @@ def _print_findings(invocation: Invocation, report: StoreReport) -> None:
 
 
 async def _check_coverage(report: StoreReport, parts: Parts) -> bool:
-    """Check that purged entries are in a snapshot, or in the data of a durable machine. Returns whether they may be in
-    that of a machine that was not given."""
+    """Check that the purged log entries are covered by a snapshot, or by the data of a durable state machine.
+
+    Returns True if they are not, but may be covered by a durable state machine that the user did not name.
+    """
     from raftkit_core.errors import StorageError
     from raftkit_core.offline.machine import applied_by
     from raftkit_core.types.log_id import index_of
@@ -233,7 +235,7 @@ def _copied_fields(copied: Copied) -> dict[str, Any]:
 
 
 def _sound(invocation: Invocation, flags: dict[str, Any]) -> StoreReport:
-    """Raises: CliError if the store is damaged."""
+    """Verify the store and return the report. Raises: CliError if the store is damaged."""
     from raftkit_core.offline.verify import StoreReport, verify_store
 
     parts = parts_of(settings_of(invocation, flags))
@@ -258,10 +260,10 @@ def _sound(invocation: Invocation, flags: dict[str, Any]) -> StoreReport:
 @_dry_run
 @pass_invocation
 def restore(invocation: Invocation, /, file: Path, dry_run: bool, **flags: Any) -> None:
-    """Make a store out of a backup FILE, where no store is yet.
+    """Create a store from a backup FILE. The location must not hold a store yet.
 
-    It is an older copy, so it gets a store id of its own: a node started on it does not vote before it has rejoined
-    (raftkit member rejoin), or the cluster was begun anew from it (raftkit recover).
+    The backup may be outdated, so the restored store gets a new store id: a node started on it does not vote before it
+    has rejoined (raftkit member rejoin), or the cluster was begun anew from it (raftkit recover).
     """
     from raftkit_core.offline.archive import BackupFile
     from raftkit_core.offline.move import copied_of
@@ -328,8 +330,8 @@ def migrate(
 ) -> None:
     """Move a node's log, vote, identity and snapshot to another adapter.
 
-    The old store is retired durably before the new one may be used; interrupted, run it again. Afterwards start the
-    node with --storage as given to --to.
+    The old store is retired durably before the new one may be used. If the command is interrupted, run it again.
+    Afterwards start the node with --storage as given to --to.
 
     \b
     raftkit storage migrate --id n1 --from sqlite:raft.db --to redis://127.0.0.1:6379/0
@@ -396,8 +398,9 @@ def set_addresses(invocation: Invocation, /, members: tuple[tuple[str, str], ...
     """Tell a node's store where the members are now: ID=URL for each that has moved.
 
     For a cluster that cannot elect a leader because most of its nodes have new addresses. Stop every node, run this for
-    each store with the same list, then start the nodes with their new --network. If a leader is left: raftkit member
-    rejoin ID --url URL. If every member has moved, an --initial-cluster with all new addresses does the same.
+    each store with the same list, then start the nodes with their new --network. If the cluster still has a leader, use
+    raftkit member rejoin ID --url URL instead. If every member has moved, an --initial-cluster with all new addresses
+    does the same.
 
     \b
     raftkit storage set-addresses n1=http://10.0.1.1:7401 n2=http://10.0.1.2:7401 --id n1
@@ -437,10 +440,10 @@ def set_addresses(invocation: Invocation, /, members: tuple[tuple[str, str], ...
 @_dry_run
 @pass_invocation
 def skip(invocation: Invocation, /, index: int, dry_run: bool, **flags: Any) -> None:
-    """Refuse the committed command at INDEX, because it crashes every node.
+    """Skip the committed command at INDEX, if applying it crashes every node.
 
-    The log of a node names INDEX. Stop all nodes, run this for each store, then start them. All other commands keep
-    their effect. It declines if this node has ever applied the entry.
+    A crashed node prints INDEX in its log output. Stop all nodes, run this for each store, then start them. All other
+    commands keep their effect. An entry that this node has ever applied cannot be skipped.
 
     \b
     raftkit storage skip 1742 -c /var/lib/raftkit/raftkit.toml

@@ -20,7 +20,8 @@ if TYPE_CHECKING:
 def ui(invocation: Invocation, opens: bool) -> None:
     """Show the address of the cluster's web page.
 
-    Prints the address of the page of a node that answers. With tokens the page asks for one; the role read is enough.
+    Prints the address of the page of a node that answers. If the cluster requires access tokens, the page asks for a
+    token. The role read is sufficient.
     """
 
     from raftkit_cli.remote.cluster_status import warn_about
