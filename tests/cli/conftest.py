@@ -1,4 +1,4 @@
-"""A cluster made of dictionaries behind the scheme ``fake:``, and a runner for command lines against it."""
+"""A fake in-memory cluster, reached through the URL scheme ``fake:``, and a runner for command lines against it."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ from raftkit_core.types.metrics import NodeEvent
 
 
 class FakeCluster:
-    """What the fake clients talk to. ``failure`` is raised by every call; ``down`` members do not answer."""
+    """The state behind the fake clients. Every call raises ``failure`` if it is set. Nodes in ``down`` do not
+    respond."""
 
     def __init__(self) -> None:
         self.held = FakeHeld()
@@ -44,19 +45,20 @@ class FakeCluster:
         self.keys: dict[str, KeyValue] = {}
         self.down: set[str] = set()
         self.cut_off: set[str] = set()
-        """Nodes that answer but hear nobody: they know no leader."""
+        """Nodes that respond to clients but are partitioned from their peers, so they report no leader."""
         self.refusing: set[str] = set()
-        """Nodes that know another token."""
+        """Nodes that reject the client's token."""
         self.quorum_ack_ms: int | None = None
         self.unheard: set[str] = set()
         """Members the leader has never had a response from."""
         self.failure: errors.RaftError | None = None
         self.refusals: dict[str, errors.RaftError] = {}
-        """What a call by its name raises."""
+        """The error that a client method raises, by the name of the method."""
         self.remembered: list[list[str]] = []
-        """Addresses that each client was given from an earlier one."""
+        """The member addresses, saved by earlier commands, that were passed to each client."""
         self.put_failures: list[tuple[errors.RaftError, bool]] = []
-        """Raised by the next puts, one each; whether the value is written all the same."""
+        """One item for each of the next puts: the error to raise, and whether the value is written despite the
+        error."""
         self.joint = False
         self.initialized: dict[str, Node] | None = None
         self.endpoints: list[list[str]] = []
@@ -65,12 +67,12 @@ class FakeCluster:
         self.snapshot: int | None = None
         self.snapshot_bytes = b""
         self.store_ids: dict[str, str] = {}
-        """Stores of nodes that are not the one the membership names."""
+        """The store id of each node whose store differs from the one recorded in the membership."""
         self.learner_behind = [30, 4]
-        """What a new learner lacks, look by look."""
+        """How many entries a new learner is behind, in successive status reports. The last value repeats."""
 
     def bind(self) -> None:
-        """The membership names the store every member has."""
+        """Record a store id for every member in the membership."""
         self.members = {
             name: (msgspec.structs.replace(node, store_id="5" * 32), voter)
             for name, (node, voter) in self.members.items()
@@ -133,7 +135,7 @@ class FakeCluster:
 
 
 def _asked(status: NodeStatus, digest: bool) -> NodeStatus:
-    """A node computes its digest only when it is asked to."""
+    """Return ``status`` as a node would report it, with the digest only if the digest was requested."""
     return status if digest else msgspec.structs.replace(status, digest=None)
 
 
@@ -144,7 +146,7 @@ class FakeHeld:
 
 
 class FakeClient(ClusterClient):
-    """A client that may be asked only while it is open."""
+    """A client of the fake cluster. It accepts calls only while it is open."""
 
     def __init__(self, cluster: FakeCluster) -> None:
         self._cluster = cluster
@@ -259,7 +261,8 @@ class FakeClient(ClusterClient):
         raise AssertionError("no verb uses it")
 
     async def kv_get(self, key: str, *, consistency: Consistency = "linearizable") -> KeyValue | None:
-        await asyncio.sleep(0)  # as a client waits for its response: who asks without end lets others have their turn
+        # Yield to the event loop as a real client does, so that a caller in an endless loop cannot starve other tasks.
+        await asyncio.sleep(0)
         return self._called("kv_get", (key, consistency)).keys.get(key)
 
     async def kv_put(self, key: str, value: bytes, *, if_revision: int | None = None) -> WriteResult:
@@ -316,7 +319,7 @@ class FakeClient(ClusterClient):
         return [cluster.keys[name] for name in names[:limit]]
 
     async def watch(self, prefix: str = "", *, from_revision: int | None = None) -> AsyncIterator[KvEvent]:
-        """The keys there are, as if each had just been put."""
+        """Yield a put event for each matching key and one delete event, then raise Compacted."""
         cluster = self._called("watch", (prefix, from_revision))
         for item in sorted(cluster.keys.values(), key=lambda item: item.revision):
             if item.key.startswith(prefix) and item.revision >= (from_revision or 0):
@@ -354,7 +357,7 @@ class CommandLine:
         return self._runner.invoke(cli, [*prefix, *arguments], input=stdin, plugins=self.plugins)
 
     def json(self, *arguments: str, code: int = 0, **keywords: Any) -> dict[str, Any]:
-        """The one document on stdout; the exit status must be ``code``."""
+        """Run with ``--json``, assert that the exit status is ``code``, and return the JSON document from stdout."""
         result = self(*arguments, "--json", **keywords)
         assert result.exit_code == code, (result.exit_code, result.stdout, result.stderr, result.exception)
         document: dict[str, Any] = json.loads(result.stdout)
@@ -364,7 +367,7 @@ class CommandLine:
 
 @pytest.fixture(autouse=True)
 def _own_folders(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Contexts, the working folder and colours of the developer stay out of the tests."""
+    """Isolate the tests from the developer's contexts, working folder and colour settings."""
     monkeypatch.setenv("RAFTKIT_CONFIG_DIR", str(tmp_path / "config"))
     monkeypatch.setenv("RAFTKIT_LOCAL_DIR", str(tmp_path / "local"))
     for name in ("NO_COLOR", "FORCE_COLOR"):
@@ -375,7 +378,8 @@ def _own_folders(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 @pytest.fixture(autouse=True)
 def _own_verbs() -> Iterator[None]:
-    """A subcommand that a plugin of one test brought is not there in the next, nor in the generated pages."""
+    """Remove the subcommands that a test's plugins have added, so that later tests and generated pages do not see
+    them."""
     before = set(cli.commands)
     yield
     for name in set(cli.commands) - before - set(type(cli).lazy):  # type: ignore[attr-defined]
@@ -400,7 +404,7 @@ def fake_client(cluster: FakeCluster) -> FakeClient:
 
 @pytest.fixture
 def make_error() -> Callable[[str], errors.RaftError]:
-    """An error by its code, as a cluster would answer it."""
+    """A function that creates the error for an error code, as a cluster would return it."""
 
     def make(code: str) -> errors.RaftError:
         kind = errors.ERRORS_BY_CODE[code]
@@ -410,13 +414,13 @@ def make_error() -> Callable[[str], errors.RaftError]:
 
 
 class Keeper:
-    """Stores of nodes that do not run, in ``raftkit-data/ID`` of the working folder, and a saved snapshot."""
+    """Creates stores of stopped nodes in ``raftkit-data/ID`` below the working folder, and snapshot files."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
 
     def make_durable(self, node_id: str) -> None:
-        """A node that ran with ``sqlite-kv:kv.db`` and purged its log behind it."""
+        """Create the store of a node that ran with ``sqlite-kv:kv.db`` and purged applied entries from its log."""
         asyncio.run(self._make_durable(node_id))
 
     async def _make_durable(self, node_id: str) -> None:
@@ -437,7 +441,10 @@ class Keeper:
             await raft.wait(20).metrics(lambda m: m.purged is not None and m.purged.index > 20, "a purge")
 
     def make(self, *node_ids: str, writes: int = 3, snapshot: Path | None = None) -> None:
-        """A cluster that ran once: its members' stores, each with ``writes`` keys. ``snapshot`` gets its state."""
+        """Run a cluster once, so that each member leaves a store with ``writes`` keys.
+
+        If ``snapshot`` is given, a snapshot of the cluster's state is saved to that file.
+        """
         asyncio.run(self._make(node_ids, writes, snapshot))
 
     async def _make(self, node_ids: tuple[str, ...], writes: int, snapshot: Path | None) -> None:

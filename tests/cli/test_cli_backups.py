@@ -19,7 +19,7 @@ def names():
     return sorted(path.name for path in Path("backups").iterdir())
 
 
-def test_a_node_that_is_cut_off_is_not_the_source(raftkit, served):
+def test_a_backup_is_not_taken_from_a_partitioned_node(raftkit, served):
     assert raftkit.json("snapshot", "save", "a")["data"]["node"] == "n1"
     served.cut_off.add("n1")
     assert raftkit.json("snapshot", "save", "b")["data"]["node"] == "n2"

@@ -55,7 +55,7 @@ def test_bench_measures_reads(raftkit: Any, operation: str) -> None:
     assert not raftkit.cluster.keys
 
 
-def test_a_rate_is_kept(raftkit: Any) -> None:
+def test_bench_limits_its_calls_to_the_requested_rate(raftkit: Any) -> None:
     data = raftkit.json("bench", "--duration", "200ms", "--callers", "4", "--rate", "100")["data"]
     assert 4 <= data["operations"] <= 40
 
@@ -66,7 +66,7 @@ def test_perf_reports_pass_and_each_check(raftkit: Any) -> None:
     assert data["rate"] == 150
 
 
-def test_perf_says_fail_when_the_load_is_not_carried(raftkit: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_perf_fails_if_the_cluster_misses_the_target_rate(raftkit: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkit_cli.subcommands.check.PERF_LOADS", {"s": (2, 10_000_000.0)})
     document = raftkit.json("check", "perf", "--duration", "50ms", code=5)
     assert document["error"]["code"] == "CHECK_FAILED"

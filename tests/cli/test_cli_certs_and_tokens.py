@@ -38,7 +38,7 @@ def test_certs_dev_makes_a_ca_once_and_files_only_the_owner_can_read(raftkit: An
     assert shown["names"] == ["raftkit:node:n1", "n1", "node.example", "localhost", "127.0.0.1", "::1"]
     assert shown["days_left"] == 823
     lifetime = datetime.fromisoformat(shown["valid_until"]) - datetime.fromisoformat(shown["valid_from"])
-    assert lifetime < timedelta(days=825)  # more is refused by some clients
+    assert lifetime < timedelta(days=825)  # some clients refuse certificates with a longer lifetime
 
 
 def test_a_renewal_keeps_the_hosts_given_before(raftkit: Any, here: Path) -> None:
@@ -53,7 +53,7 @@ def test_a_renewal_keeps_the_hosts_given_before(raftkit: Any, here: Path) -> Non
     assert "remove it" in raftkit.json("certs", "dev", "n1", code=9)["error"]["hint"]
 
 
-def test_half_a_ca_is_not_replaced(raftkit: Any, here: Path) -> None:
+def test_certs_dev_refuses_a_ca_without_its_key_and_invalid_names(raftkit: Any, here: Path) -> None:
     raftkit("certs", "dev", "n1")
     (here / "certs/ca.key").unlink()
     assert "ca.key is missing" in raftkit.json("certs", "dev", "n2", code=9)["error"]["message"]

@@ -53,7 +53,7 @@ def test_a_saved_history_is_judged_again(raftkit: Any) -> None:
 
 @pytest.fixture
 def forgetful(raftkit: Any, fake_client: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """The cluster answers every third read with what its key held at first."""
+    """Make every third read stale: it returns the value that the first read of that key returned."""
     first: dict[str, KeyValue | None] = {}
     asked: list[str] = []
 
@@ -89,7 +89,7 @@ def test_unknown_outcomes_are_not_violations(raftkit: Any) -> None:
     assert data["verdict"] == "linearizable"
 
 
-def test_a_write_that_comes_back_to_life_is_found(raftkit: Any) -> None:
+def test_a_write_that_takes_effect_after_a_definite_failure_is_a_violation(raftkit: Any) -> None:
     raftkit.cluster.put_failures = [(errors.QuorumNotEnough("surely not"), True)] * 3
     document = raftkit.json(*CHECK, code=5)
     assert any("failed for certain" in found["message"] for found in document["data"]["findings"])

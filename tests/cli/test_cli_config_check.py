@@ -64,7 +64,7 @@ def test_a_file_with_warnings_is_valid_and_they_are_shown(raftkit: Any, file: Pa
     assert "no file absent.pem" in ca
 
 
-def test_a_file_for_clients_alone_needs_no_node_and_an_empty_one_is_named(raftkit: Any, file: Path) -> None:
+def test_a_client_only_file_is_valid_and_an_empty_file_is_reported(raftkit: Any, file: Path) -> None:
     file.write_text("[client]\nendpoints = ['http://127.0.0.1:26201']")
     settings = raftkit.json("config", "check", "some.toml")["data"]["settings"]
     assert {setting["key"] for setting in settings} == {"client.endpoints", "client.token_file", "client.ca"}

@@ -26,7 +26,9 @@ def test_a_healthy_installation_is_reported_as_ok(raftkit: Any) -> None:
     assert list(Path().iterdir()) == []
 
 
-def test_versions_that_differ_and_the_foreign_package_are_named(raftkit: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_reports_mismatched_versions_and_the_unrelated_raftkit_package(
+    raftkit: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     numbers = {"raftkit-core": "0.1.0", "raftkit-cli": "0.2.0", "raftkit": "0.1.0"}
     monkeypatch.setattr(health, "installed", numbers.get)
     document = raftkit.json("doctor", code=5)

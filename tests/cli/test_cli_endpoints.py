@@ -1,4 +1,4 @@
-"""Which nodes a command line means: -e > RAFTKIT_ENDPOINTS > current context > ./raftkit.toml > the default."""
+"""Endpoints come from the first of: -e, RAFTKIT_ENDPOINTS, the current context, ./raftkit.toml, the default."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_commands_beside_a_nodes_file_trust_its_ca(more: str, ca: str | None) ->
 
 @pytest.fixture
 def prod(tmp_path: Path) -> dict[str, Path]:
-    """The context in use: one node, a CA and a token. Its members were seen once."""
+    """Set up the current context, with one endpoint, a CA, a token and saved member addresses."""
     files = {"ca": tmp_path / "ca.pem", "token_file": tmp_path / "ops.token"}
     files["token_file"].write_text("c4nary\n")
     save_context("prod", endpoints=["https://n1:7501"], **files)
@@ -92,7 +92,7 @@ def test_a_token_goes_to_its_own_cluster_only(prod: dict[str, Path], words: dict
     assert (target.ca, target.token_file) == ((prod["ca"], prod["token_file"]) if has_files else (None, None))
 
 
-def test_a_token_that_was_withheld_is_named(prod: dict[str, Path], raftkit: Any) -> None:
+def test_the_hint_names_the_context_whose_token_was_not_sent(prod: dict[str, Path], raftkit: Any) -> None:
     raftkit.cluster.failure = errors.AccessDenied("a token is needed", hint="--token-file FILE")
     denied = raftkit.json("status", code=7)
     assert "--context prod" in denied["error"]["hint"]
@@ -100,7 +100,7 @@ def test_a_token_that_was_withheld_is_named(prod: dict[str, Path], raftkit: Any)
     assert raftkit.cluster.options[-1]["token"] == "c4nary"
 
 
-def test_a_file_named_with_an_endpoint_gives_its_token(raftkit: Any, tmp_path: Path) -> None:
+def test_the_token_of_a_file_given_by_c_is_sent_to_an_explicit_endpoint(raftkit: Any, tmp_path: Path) -> None:
     (tmp_path / "t").write_text("c4nary")
     Path("nodes.toml").write_text(f'[client]\nendpoints = ["fake://n9"]\ntoken_file = "{tmp_path / "t"}"\n')
     assert raftkit("-c", "nodes.toml", "status").exit_code == 0
@@ -127,8 +127,8 @@ def test_an_empty_endpoint_never_means_another_cluster(prod: dict[str, Path], ra
 
 
 def test_a_context_learns_its_members(raftkit: Any) -> None:
-    """It asks for the members once, even if the command does not need them, and updates them when a response names
-    others."""
+    """The members are fetched once, even if the command does not need them, and updated when a response lists different
+    members."""
     save_context("demo", endpoints=["fake://n1"])
     assert raftkit("kv", "put", "k", "v", endpoint=None).exit_code == 0
     assert members_of("demo", ["fake://n1"]) == ["fake://n1", "fake://n2", "fake://n3"]
@@ -152,7 +152,7 @@ def test_a_damaged_context_file_is_a_clear_error(raftkit: Any, tmp_path: Path) -
     (tmp_path / "config" / "contexts.json").write_text("{")
     document = raftkit.json("status", code=9, endpoint=None)
     assert "contexts.json" in document["error"]["message"]
-    assert raftkit("status").exit_code == 0  # -e does not need it
+    assert raftkit("status").exit_code == 0  # a command with -e does not need the damaged file
 
 
 def test_several_endpoints_may_be_given_before_or_after_the_subcommand(raftkit: Any) -> None:
@@ -160,6 +160,6 @@ def test_several_endpoints_may_be_given_before_or_after_the_subcommand(raftkit: 
     assert raftkit.cluster.endpoints == [["fake://n1", "fake://n2", "fake://n3"]]
 
 
-def test_an_unknown_scheme_says_what_is_known(raftkit: Any) -> None:
+def test_an_endpoint_with_an_unknown_scheme_exits_9(raftkit: Any) -> None:
     document = raftkit.json("kv", "get", "k", code=9, endpoint="carrier-pigeon://roof")
     assert document["error"]["code"] == "UNKNOWN_SCHEME"

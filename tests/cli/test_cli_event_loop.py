@@ -61,7 +61,7 @@ def test_nothing_needs_uvloop_unless_it_is_asked_for_by_name() -> None:
 
 @pytest.mark.usefixtures("installed")
 @pytest.mark.parametrize(("name", "value"), [("platform", "win32"), ("implementation", ModuleType("pypy"))])
-def test_other_platforms_never_try(monkeypatch: pytest.MonkeyPatch, name: str, value: object) -> None:
+def test_uvloop_is_used_only_with_cpython_on_unix(monkeypatch: pytest.MonkeyPatch, name: str, value: object) -> None:
     if isinstance(value, ModuleType):
         value.__dict__["name"] = "pypy"
     monkeypatch.setattr(event_loop.sys, name, value)
@@ -103,7 +103,7 @@ def node(folder: Path, *words: str, network: str) -> Iterator[subprocess.Popen[s
 
 
 def until(process: subprocess.Popen[str], word: str) -> str:
-    """The line that says ``word``."""
+    """Read the process's output until a line contains ``word``, and return that line."""
     assert process.stderr is not None
     for line in process.stderr:
         if word in line:

@@ -36,7 +36,9 @@ def test_every_error_of_the_core_has_an_exit_code_and_a_next_step() -> None:
         ("RPC_TIMEOUT", 124),
     ],
 )
-def test_documented_exit_codes(code: str, status: int, raftkit: Any, make_error: Callable[[str], Exception]) -> None:
+def test_each_error_code_exits_with_its_documented_status(
+    code: str, status: int, raftkit: Any, make_error: Callable[[str], Exception]
+) -> None:
     raftkit.cluster.failure = make_error(code)
     document = raftkit.json("kv", "get", "k", code=status)
     assert document["error"]["code"] == code
@@ -48,7 +50,7 @@ def test_a_broken_connection_during_a_write_is_an_unknown_outcome(raftkit: Any) 
     assert document["error"]["outcome"] == "unknown"
 
 
-def test_a_broken_connection_during_a_read_is_not(raftkit: Any) -> None:
+def test_a_broken_connection_during_a_read_exits_4(raftkit: Any) -> None:
     raftkit.cluster.failure = errors.NetworkError("the connection broke")
     assert raftkit("kv", "get", "k").exit_code == 4
 

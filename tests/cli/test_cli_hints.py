@@ -1,4 +1,4 @@
-"""Hints that lead to a change of data, obeyed word for word on the state that shows them: run with ``-m process``."""
+"""Following a hint that changes data, word for word, repairs the situation that caused it. Run with ``-m process``."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def listed(site: Site) -> dict[str, str]:
     return {member["id"]: member["peer"] for member in site.at("n1", "member", "list")["members"]}
 
 
-def test_a_wiped_majority_is_led_to_recovery_and_never_to_a_second_cluster(site: Site) -> None:
+def test_hints_for_a_wiped_majority_lead_to_recovery_and_never_to_a_second_cluster(site: Site) -> None:
     begin(site)
     site.kill("n1", "n2")
     for node in ("n1", "n2"):
@@ -83,7 +83,8 @@ def test_a_parked_node_and_a_damaged_one_rejoin_by_following_their_hints(site: S
     site.eventually(lambda: has_the_data(site, "n1"), "n1 to count as a voter")
 
     file = site.data("n3") / "raft.db"
-    site("storage", "info", "--id", "n3")  # closed in order: all is in this file now
+    # This closes the store cleanly, so all its data is now in the main database file.
+    site("storage", "info", "--id", "n3")
     content = file.read_bytes()
     position = content.rindex(b"money")
     file.write_bytes(content[:position] + b"honey" + content[position + 5 :])

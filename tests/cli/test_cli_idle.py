@@ -49,7 +49,8 @@ def test_a_minute_of_an_idle_cluster_syncs_and_writes_nothing(tmp_path: Path) ->
         pids = [node.pid for node in plan.nodes if node.pid is not None]
         assert len(pids) == 3
         before = [written_bytes(pid) for pid in pids]
-        if shutil.which("strace") is not None:  # sees a sync of nothing too; else only what was written counts
+        # Strace also sees syncs that write nothing. Without strace, only written bytes are checked.
+        if shutil.which("strace") is not None:
             for pid in pids:
                 told = tmp_path / f"{pid}.strace"
                 words = ["strace", "-f", "-q", "-e", "trace=fsync,fdatasync,sync_file_range,msync", "-o", str(told)]
@@ -57,7 +58,7 @@ def test_a_minute_of_an_idle_cluster_syncs_and_writes_nothing(tmp_path: Path) ->
         time.sleep(IDLE_S)
         assert [written_bytes(pid) for pid in pids] == before
         for tracer, told in tracers:
-            if tracer.poll() is None:  # where tracing is not allowed it has ended by itself
+            if tracer.poll() is None:  # strace has already exited if tracing is not permitted
                 calls = [line for line in told.read_text().splitlines() if "sync" in line]
                 assert calls == []
     finally:

@@ -1,4 +1,4 @@
-"""An input that is too large is refused with its limit, and an error of the operating system is no bug."""
+"""Oversized input is refused with a message that names the limit. Operating system errors are not reported as bugs."""
 
 from __future__ import annotations
 

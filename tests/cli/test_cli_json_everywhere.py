@@ -17,7 +17,7 @@ from raftkit_core import errors
 
 
 def verbs() -> Iterator[str]:
-    """Every command of the tree that is no group, as it is typed."""
+    """Yield every subcommand that is not a group, as it is typed, such as ``kv get``."""
 
     def walk(group: click.Group, path: tuple[str, ...]) -> Iterator[str]:
         context = click.Context(group, **group.context_settings)
@@ -106,7 +106,7 @@ BEFORE = {
     "context": ["context", "set", "known"],
     "kv": ["kv", "put", "known", "value"],
 }
-"""What must be there for the subcommands of a noun to succeed."""
+"""For each group of subcommands, the command that must run first so that they can succeed."""
 
 NEED_PROCESSES = {
     "demo": ["--storage", "nope:"],
@@ -118,7 +118,7 @@ NEED_PROCESSES = {
     "node run": ["-c", "absent.toml"],
     "storage skip": ["1", "--id", "absent"],  # it succeeds in tests/replicated/test_replay.py
 }
-"""Arguments that fail without a process being started."""
+"""For each subcommand that needs real processes, arguments that make it fail before it starts any."""
 
 
 def test_every_subcommand_has_a_case() -> None:
@@ -194,7 +194,8 @@ def test_every_exit_status_is_documented() -> None:
 
 @pytest.mark.parametrize("verb", [verb for verb in SUCCESS if verb.split()[0] in ASK_A_CLUSTER])
 def test_every_subcommand_exits_as_documented(verb: str, raftkit: Any) -> None:
-    """Whatever the cluster answers: one error for each exit status."""
+    """The cluster raises one sample error for each exit status, and the subcommand must exit with the documented
+    status."""
     _, codes = _documented()
     by_status = {codes[error.code]: error for error in errors.ERRORS_BY_CODE.values()}
     for error in by_status.values():

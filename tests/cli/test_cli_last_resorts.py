@@ -34,7 +34,7 @@ class Site:
         self._environment |= {"RAFTKIT_CONFIG_DIR": str(folder / "config"), "NO_COLOR": "1"}
 
     def __call__(self, *words: str, code: int = 0) -> dict[str, Any]:
-        """One command, with --json. Gives its data, or its error."""
+        """Run one command with --json, and return the ``data`` or the ``error`` of its JSON document."""
         done = subprocess.run(
             [sys.executable, "-m", "raftkit_cli", *words, "--json"],
             capture_output=True,
@@ -133,7 +133,7 @@ def test_of_a_lost_majority_one_survivor_goes_on_and_the_others_rejoin(site: Sit
     site.at("n1", "kv", "put", "new", "1")
     assert site.at("n1", "status")["cluster_id"] == done["new_cluster_id"]
 
-    # One of the dead half started again, with what it had: it is refused, and n1 goes on.
+    # A lost node comes back with its old data. The recovered cluster refuses it, and n1 keeps serving.
     site.start("n2")
     refused = site.eventually(
         lambda: site.at("n1", "member", "rejoin", "n2", "--url", site.urls["n2"], code=10), "a refusal"

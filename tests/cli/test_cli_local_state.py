@@ -125,7 +125,7 @@ def test_a_process_is_known_by_pid_and_start_time(sleeper: subprocess.Popen[byte
 
 
 @needs_proc
-def test_a_paused_process_is_told_from_a_running_one_and_a_zombie_is_gone(sleeper: subprocess.Popen[bytes]) -> None:
+def test_paused_and_running_processes_are_distinguished_and_a_zombie_is_gone(sleeper: subprocess.Popen[bytes]) -> None:
     token = start_token(sleeper.pid)
     assert send(sleeper.pid, token, signal.SIGSTOP)
     os.waitpid(sleeper.pid, os.WUNTRACED)

@@ -23,7 +23,7 @@ PYTHON = sys.executable
 
 
 @pytest.mark.parametrize("status", [0, 7])
-def test_the_status_is_that_of_the_command_which_knows_its_token(raftkit: Any, status: int) -> None:
+def test_lock_passes_the_fencing_token_to_the_command_and_exits_with_its_status(raftkit: Any, status: int) -> None:
     program = "import os, sys; open('out', 'w').write(os.environ['RAFTKIT_FENCING_TOKEN']); sys.exit(int(sys.argv[1]))"
     words = [PYTHON, "-c", program, str(status)]
     assert raftkit("lock", "report", "--wait", "0", "--", *words).exit_code == status
@@ -65,7 +65,7 @@ async def test_the_children_of_the_command_end_before_the_lock_is_free(tmp_path:
         if number != signal.SIGKILL:
             async with raft.lock("report", wait=60):
                 assert (tmp_path / "cleaned").exists()
-        await process.communicate()  # until no process has the pipe
+        await process.communicate()  # returns when every process that inherited the pipe has closed it
         assert (tmp_path / "cleaned").exists()
         assert process.returncode == (-9 if number == signal.SIGKILL else 0)
 
@@ -100,7 +100,7 @@ async def test_list_shows_who_holds_what() -> None:
             assert json.loads(await listed("--json"))["data"]["lines"][0]["holders"][0]["token"] == term.token
 
 
-def test_a_command_is_killed_at_its_deadline_although_raftkit_does_nothing() -> None:
+def test_the_supervisor_kills_a_command_at_its_deadline_without_help_from_raftkit() -> None:
     reading, writing = os.pipe()
     running = LockedCommand(["sh", "-c", "trap '' TERM; sleep 600; :"], os.environ, writing, time.monotonic() + 0.2)
     os.close(writing)

@@ -1,4 +1,4 @@
-"""Subcommands neither undo another change of members, nor pass off one node's view as that of the cluster."""
+"""Subcommands never undo a concurrent membership change, and never present one node's view as the cluster's."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_two_clusters_with_one_name_are_an_alarm(raftkit: Any, cluster: Any, ver
     assert "healthy" not in result.stdout
 
 
-def test_the_alarm_ends_when_the_node_has_come_back_empty(raftkit: Any, cluster: Any) -> None:
+def test_the_two_clusters_alarm_ends_when_the_foreign_node_restarts_empty(raftkit: Any, cluster: Any) -> None:
     reports(cluster, "n2", other_clusters=[OtherCluster(node="n3", cluster_id="d" * 32)])
     reports(cluster, "n3", uptime_ms=3000)
     assert raftkit("health").exit_code == 0
@@ -68,7 +68,7 @@ def test_a_member_that_the_leader_cannot_reach_is_not_healthy(raftkit: Any, clus
     assert "tolerates 0 more failures; n3 answers here, but the leader cannot reach it" in result.stderr
 
 
-def test_a_leader_without_a_quorum_is_not_believed(raftkit: Any, cluster: Any) -> None:
+def test_a_leader_without_a_quorum_is_bypassed_or_reported_as_outdated(raftkit: Any, cluster: Any) -> None:
     reports(cluster, "n1", role="leader", leader="n1", term=6, millis_since_quorum_ack=4000)
     assert raftkit.json("leader", "show")["data"]["leader"] == "n2"
     assert raftkit.json("member", "list")["data"]["leader"] == "n2"
@@ -77,7 +77,7 @@ def test_a_leader_without_a_quorum_is_not_believed(raftkit: Any, cluster: Any) -
         assert "n1 has heard no quorum for 4.0 s, so what it reports may be outdated" in raftkit(*words).stderr
 
 
-def test_a_removed_node_is_not_believed(raftkit: Any, cluster: Any) -> None:
+def test_the_view_of_a_removed_node_is_bypassed_or_reported_as_outdated(raftkit: Any, cluster: Any) -> None:
     gone = [replace(member, id=f"x{member.id}", node=Node("fake://gone")) for member in cluster.status("n1").members]
     reports(cluster, "n1", members=gone, leader="xn2", term=3, millis_since_leader_contact=90_000)
     del cluster.members["n1"]
@@ -92,7 +92,9 @@ def test_a_removed_node_is_not_believed(raftkit: Any, cluster: Any) -> None:
     assert cluster.calls[-1] == ("list_sessions", "fake://n2")
 
 
-async def test_a_local_cluster_is_served_by_its_present_leader(fake_client: Any, cluster: Any) -> None:
+async def test_waiting_for_a_local_cluster_returns_the_current_leader_not_a_former_one(
+    fake_client: Any, cluster: Any
+) -> None:
     reports(cluster, "n1", leader="n3", term=6, millis_since_leader_contact=None)  # as just after its restart
     async with fake_client:
         served = await until_served(fake_client, None, [], wait_s=30)

@@ -85,7 +85,7 @@ def test_an_unknown_token_is_reported_with_its_file(raftkit: Any) -> None:
     assert "raftkit token new NAME" in error["hint"]
 
 
-def test_a_cluster_elsewhere_is_not_started_by_local_up(raftkit: Any) -> None:
+def test_the_hint_for_an_unreachable_remote_cluster_does_not_suggest_local_up(raftkit: Any) -> None:
     raftkit.json("context", "set", "prod", endpoint="fake://n1,fake://n2")
     raftkit.cluster.failure = Unreachable("no node answers", hint="start a cluster: raftkit local up")
     hint = raftkit.json("status", endpoint=None, code=4)["error"]["hint"]

@@ -28,7 +28,7 @@ STORY = [
 ]
 
 
-def test_every_change_is_one_line_and_repetition_none(capsys: pytest.CaptureFixture[str]) -> None:
+def test_each_change_logs_one_line_and_an_unchanged_state_logs_none(capsys: pytest.CaptureFixture[str]) -> None:
     log = NodeLog("n1", Output())
     for metrics in STORY:
         log.changed(metrics)

@@ -26,7 +26,7 @@ class Careless(MemoryLogStorage):
 
 
 class _Broken:
-    """A plugin from a later raftkit."""
+    """A plugin that requires a newer plugin API than this raftkit provides."""
 
     raftkit_api = 99
 
@@ -104,7 +104,7 @@ def test_check_lists_skipped_cases_and_simulates_power_losses_on_request(
 @pytest.mark.parametrize(
     ("target", "case"),
     [
-        ("sqlite-kv", "test_m4_a_restored_machine_goes_on"),  # two machines that are meant to differ
+        ("sqlite-kv", "test_m4_a_restored_machine_goes_on"),  # this case needs two state machines with separate data
         ("https", "test_t1_hello_says_who_is_there"),  # two nodes, each with a certificate
     ],
 )
@@ -133,7 +133,9 @@ def test_check_never_writes_to_a_location_that_may_hold_data(raftkit: Any, tmp_p
     assert len(list(tmp_path.glob("raftkit-check-*.db"))) > 3
 
 
-def test_check_finds_out_what_an_import_names(raftkit: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_check_detects_the_adapter_kind_of_an_import_url(
+    raftkit: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "tally.py").write_text(
         "from raftkit_core import Replicated, command\n"
         "class Tally(Replicated):\n"

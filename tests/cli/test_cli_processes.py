@@ -150,7 +150,7 @@ def test_demo_on_memory_leaves_the_dead_node_dead(shell: Shell) -> None:
 
 
 @pytest.mark.parametrize("nodes", ["1", "2", "5"])
-def test_demo_with_other_numbers_of_nodes(nodes: str, shell: Shell) -> None:
+def test_demo_loses_nothing_with_other_numbers_of_nodes(nodes: str, shell: Shell) -> None:
     data = shell.json("demo", "--nodes", nodes)["data"]
     assert (data["acknowledged"], data["lost"], data["digests_equal"]) == (200, 0, True)
 
@@ -187,7 +187,7 @@ def is_alive(pid: int) -> bool:
     return state_of(pid, None) != "gone"
 
 
-def test_a_killed_demo_takes_its_nodes_along(shell: Shell) -> None:
+def test_the_nodes_of_a_killed_demo_exit(shell: Shell) -> None:
     with shell.running("demo") as process:
         assert process.stdout is not None
         pids = []
@@ -359,7 +359,7 @@ def test_a_node_runs_from_a_file(shell: Shell) -> None:
     )
     with shell.running("node", "run") as process:
         until_ready(process)
-        status = shell.json("status")["data"]  # the file also says where to ask
+        status = shell.json("status")["data"]  # the file also provides the endpoint
         assert status["cluster"] == "filed"
         process.send_signal(signal.SIGINT)
         process.communicate(timeout=10)
@@ -376,7 +376,7 @@ def test_a_port_in_use_is_9(shell: Shell) -> None:
 
 
 def fill(shell: Shell, port: int, *flags: str) -> None:
-    """A store of n1 with something in it."""
+    """Create a store for n1 that contains some data."""
     with shell.running(*single(shell, port, *flags)) as process:
         until_ready(process)
         shell.json("-e", f"http://127.0.0.1:{port}", "kv", "put", "k", "v")

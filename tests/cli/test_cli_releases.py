@@ -20,7 +20,7 @@ def node(version: str = "0.1.2", **level: object) -> NodeStatus:
     return NodeStatus(id="n", cluster="demo", version=version, levels=levels)
 
 
-def test_one_version_and_no_levels_are_one_line() -> None:
+def test_a_cluster_with_one_version_and_no_levels_prints_only_the_version() -> None:
     assert lines(NodeStatus(id="n1", cluster="demo", version="0.1.2")) == ["raftkit 0.1.2"]
 
 
@@ -40,7 +40,7 @@ def test_versions_that_differ_are_listed_with_their_nodes() -> None:
         (node(), "it rises now"),
     ],
 )
-def test_what_keeps_a_level_down_is_named(last: NodeStatus | None, why: str) -> None:
+def test_status_names_the_reason_why_a_level_cannot_rise(last: NodeStatus | None, why: str) -> None:
     assert lines(node(), node(), last)[-1] == f"shop/1 is at level 1 of 2: {why}"
 
 

@@ -129,7 +129,7 @@ def test_lock_seeds_are_judged_by_lock_coverage() -> None:
     assert missing & {"place.waits", "lock.counted", "members.added"} == {"place.waits"}
 
 
-def test_an_undecided_operation_is_no_pass() -> None:
+def test_a_run_with_an_undecided_operation_does_not_pass() -> None:
     tally = _tally(1, {})
     tally.rings["engine"].undecided = 1
     with pytest.raises(CliError, match="undecided"):

@@ -17,7 +17,7 @@ from raftkit_core.testing.simulation.mutants.mutant import MUTANTS
 
 @pytest.fixture
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Four seeds, and one mutant on two."""
+    """Reduce the long run to four seeds, plus one mutant that runs on two seeds."""
     monkeypatch.setattr(long, "SEEDS", {"engine": 3, "runtime": 1})
     monkeypatch.setattr(long, "RUNTIME_SECONDS", 2.0)
     monkeypatch.setattr(score, "SEEDS", 2)
@@ -49,7 +49,7 @@ def test_a_resumed_run_skips_finished_seeds(tmp_path: Path) -> None:
     assert third.as_data()["mutants"] == {"commit-minus-one": {"tried": 2, "killed": 2}}
 
 
-def test_a_state_of_other_seeds_is_not_mixed_in(tmp_path: Path) -> None:
+def test_a_state_file_from_another_seed_base_is_refused(tmp_path: Path) -> None:
     state = tmp_path / "state.jsonl"
     state.write_text(json.dumps({"seed_base": 7, "mutant": "", "seconds": 0, "done": None}) + "\n")
     with pytest.raises(CliError, match="holds a run from seed 7"):

@@ -1,4 +1,4 @@
-"""``raftkit storage``, ``snapshot`` and ``recover`` on stores that ran once."""
+"""``raftkit storage``, ``snapshot`` and ``recover`` on the stores of stopped nodes."""
 
 from __future__ import annotations
 
@@ -340,8 +340,8 @@ def test_a_member_that_moved_keeps_its_vote(raftkit: Any) -> None:
     assert raftkit.json("member", "rejoin", "n3", "--url", "fake://n3")["data"]["steps"] == []
 
 
-def test_a_member_that_moved_is_added_anew_where_nobody_can_move_it(raftkit: Any) -> None:
-    """A node of an earlier release answers that it knows no such request."""
+def test_a_moved_member_is_removed_and_added_if_the_leader_cannot_change_addresses(raftkit: Any) -> None:
+    """A node of an earlier release responds to the move request with NotFound."""
     raftkit.cluster.bind()
     store_id = raftkit.cluster.members["n3"][0].store_id
     raftkit.cluster.members["n3"] = (Node("fake://n3-was-here", store_id=store_id), True)
@@ -382,7 +382,7 @@ def test_without_an_id_the_hint_names_the_subcommand_that_was_typed(raftkit: Any
 
 
 @pytest.mark.parametrize(("index", "why"), [(1, "entry 1"), (9999, "ends before entry 9999")])
-def test_a_refused_skip_is_a_failed_condition(raftkit: Any, keeper: Any, index: int, why: str) -> None:
+def test_a_refused_storage_skip_exits_8_with_condition_failed(raftkit: Any, keeper: Any, index: int, why: str) -> None:
     keeper.make("n1")
     error = raftkit.json("--yes", "storage", "skip", str(index), "--id", "n1", code=8)["error"]
     assert (error["code"], error["outcome"]) == ("CONDITION_FAILED", "not_applied")

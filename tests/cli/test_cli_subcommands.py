@@ -1,4 +1,4 @@
-"""What the subcommands ask of a cluster and what they print, against the fake one."""
+"""The requests that the subcommands send to the fake cluster, and the output that they print."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_the_json_field_names_of_status_are_stable(raftkit: Any) -> None:
     assert {"id", "role", "reachable", "last_log_index", "committed", "applied"} <= set(data["nodes"][0])
 
 
-def test_status_knows_a_node_that_refuses_the_token_by_what_the_leader_says(raftkit: Any) -> None:
+def test_status_uses_the_leaders_report_for_a_node_that_refuses_the_token(raftkit: Any) -> None:
     """This happens while tokens are changed node by node."""
     raftkit.cluster.refusing = {"n3"}
     data = raftkit.json("status")["data"]
@@ -66,11 +66,11 @@ def test_status_knows_a_node_that_refuses_the_token_by_what_the_leader_says(raft
     result = raftkit("status")
     assert "n3    ?         ok" in result.stdout
     assert "start n3" not in result.stderr
-    raftkit.cluster.down = {"n3"}  # the leader does not hear it either
+    raftkit.cluster.down = {"n3"}  # now the leader cannot reach n3 either
     assert "tolerates 0 more failures; n3 does not answer" in raftkit.json("status")["data"]["verdict"]
 
 
-def test_a_leader_with_a_quorum_is_believed_where_the_others_cannot_be_reached(raftkit: Any) -> None:
+def test_status_trusts_a_leader_with_a_quorum_if_the_other_nodes_are_unreachable(raftkit: Any) -> None:
     """This happens through a tunnel to one node. The hint must not suggest recovering a cluster that works."""
     raftkit.cluster.down = {"n1", "n3"}
     raftkit.cluster.quorum_ack_ms = 40
@@ -119,7 +119,7 @@ def test_status_without_a_quorum_says_who_is_missing(raftkit: Any) -> None:
     data = raftkit.json("status")["data"]
     assert data["state"] == "no quorum"
     assert data["verdict"] == "1 of 3 voters answer, 2 needed; missing: n2, n3"
-    # The one that is left may still believe in the leader it cannot hear.
+    # The remaining node may still report a leader that it can no longer reach.
     assert "no quorum" in raftkit("status").stdout
 
 
@@ -139,7 +139,7 @@ def test_a_voter_with_another_store_than_the_membership_names_does_not_count(raf
     assert "raftkit recover" in raftkit("status").stderr
 
 
-def test_status_of_a_cluster_without_a_leader(raftkit: Any) -> None:
+def test_status_reports_a_cluster_without_a_leader(raftkit: Any) -> None:
     raftkit.cluster.leader = None
     data = raftkit.json("status")["data"]
     assert data["leader"] is None
@@ -163,7 +163,7 @@ def test_colours_appear_only_when_asked_for(raftkit: Any, monkeypatch: pytest.Mo
     assert "\x1b[" not in raftkit("status").stdout
 
 
-def test_put_get_and_delete(raftkit: Any) -> None:
+def test_kv_get_returns_what_was_put_and_exits_3_after_delete(raftkit: Any) -> None:
     assert raftkit("kv", "put", "greeting", "hello world").stdout == "ok  revision 21\n"
     assert raftkit("kv", "get", "greeting").stdout == "hello world"
     assert raftkit.json("kv", "get", "greeting")["data"] == {"key": "greeting", "value": "hello world", "revision": 21}
@@ -262,7 +262,7 @@ def test_a_failure_before_a_change_has_a_definite_outcome(raftkit: Any) -> None:
     assert unknown["hint"] == "see whether it did: raftkit member list"
 
 
-def test_a_learner_that_was_added_stays_known_while_nobody_leads(
+def test_member_add_times_out_if_the_leader_is_lost_after_the_learner_was_added(
     raftkit: Any, fake_client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     add_learner = type(fake_client).add_learner
@@ -278,7 +278,7 @@ def test_a_learner_that_was_added_stays_known_while_nobody_leads(
 
 
 def test_members_are_changed_through_a_node_that_was_removed_or_cut_off(raftkit: Any) -> None:
-    raftkit.cluster.cut_off = {"n1"}  # it answers first, and knows no leader
+    raftkit.cluster.cut_off = {"n1"}  # n1 responds first, and reports no leader
     assert raftkit("member", "list").stdout.splitlines()[2].split() == ["n2", "voter", "leader", "fake://n2"]
     assert raftkit.json("member", "remove", "n3", "--yes")["data"]["voters_after"] == ["n1", "n2"]
     assert raftkit.json("leader", "show")["data"] == {
@@ -332,7 +332,7 @@ def test_the_last_voter_cannot_be_removed(raftkit: Any) -> None:
     assert raftkit.json("member", "remove", "n2", "--yes", code=8)["error"]["code"] == "EMPTY_MEMBERSHIP"
 
 
-def test_a_learner_is_removed_without_a_vote(raftkit: Any) -> None:
+def test_removing_a_learner_calls_remove_nodes(raftkit: Any) -> None:
     raftkit("member", "add", "n4", "fake://n4")
     raftkit.json("member", "remove", "n4", "--yes")
     assert ("remove_nodes", ["n4"]) in raftkit.cluster.calls
@@ -354,7 +354,7 @@ def test_cluster_init_refuses_a_malformed_list(members: list[str], raftkit: Any)
     assert raftkit.cluster.initialized is None
 
 
-def test_leader_show_and_transfer(raftkit: Any) -> None:
+def test_leader_show_prints_the_leader_and_transfer_reports_the_new_one(raftkit: Any) -> None:
     assert raftkit("leader", "show").stdout == "n2  term 7  fake://n2\n"
     assert raftkit.json("leader", "transfer", "n3")["data"] == {"from": "n2", "to": "n3"}
     raftkit.cluster.leader = None
@@ -405,7 +405,7 @@ def test_a_token_is_read_from_its_file(raftkit: Any, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("250ms", 0.25), ("5s", 5.0), ("2m", 120.0), ("3", 3.0)])
-def test_durations(text: str, seconds: float, raftkit: Any) -> None:
+def test_the_timeout_option_parses_durations_and_rejects_other_text(text: str, seconds: float, raftkit: Any) -> None:
     raftkit("kv", "get", "k", "--timeout", text)
     assert raftkit.cluster.options[-1]["timeout"] == seconds
     assert raftkit("kv", "get", "k", "--timeout", "soon").exit_code == 2

@@ -83,7 +83,7 @@ def test_a_value_with_a_leading_dash_gets_a_hint(raftkit: Any, words: tuple[str,
     assert f"raftkit {words[0]} {words[1]} … -- {dashed}" in result.stderr
 
 
-def test_a_mistyped_option_is_no_value(raftkit: Any) -> None:
+def test_a_mistyped_option_gets_a_suggestion_and_no_hint_about_dashed_values(raftkit: Any) -> None:
     result = raftkit("kv", "list", "--limt", "3")
     assert "--limit" in result.stderr
     assert " -- " not in result.stderr
@@ -91,7 +91,7 @@ def test_a_mistyped_option_is_no_value(raftkit: Any) -> None:
 
 @pytest.fixture
 def no_home(monkeypatch: pytest.MonkeyPatch) -> None:
-    """This happens in a service whose user is not in /etc/passwd."""
+    """Simulate a user without a home folder, such as a service user that is not in /etc/passwd."""
     for name in ("HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME", "RAFTKIT_CONFIG_DIR", "RAFTKIT_LOCAL_DIR"):
         monkeypatch.delenv(name, raising=False)
 

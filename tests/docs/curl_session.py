@@ -21,7 +21,7 @@ from raftkit_core.testing.ports import free_urls
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "api.md"
 BLOCK = re.compile(r"^```console\n(.*?)^```", re.DOTALL | re.MULTILINE)
 NODES = {"n1": 7401, "n4": 7404}
-"""What the page's addresses stand for."""
+"""The port that the page uses for each node."""
 STREAM_EVENTS = 3
 
 
@@ -77,7 +77,7 @@ def examples(text: str) -> list[Example]:
 
 @asynccontextmanager
 async def nodes() -> AsyncIterator[dict[int, str]]:
-    """The nodes of the page, pristine; gives the real address for each port of the page."""
+    """Start the page's nodes with empty stores, and yield the real address for each port that the page uses."""
     async with AsyncExitStack() as stack:
         urls: dict[int, str] = {}
         for node_id, port in NODES.items():
@@ -87,7 +87,8 @@ async def nodes() -> AsyncIterator[dict[int, str]]:
 
 
 async def run(example: Example, urls: dict[int, str], http: aiohttp.ClientSession, session: str) -> tuple[int, str]:
-    """Status and text of the answer; of a stream, the first events."""
+    """Send the example's request, and return the status and text of the response. Of an event stream, only the first
+    events are read."""
 
     def real(text: str) -> str:
         for port, url in urls.items():

@@ -14,7 +14,7 @@ from benchmarks.cases.operating import FAILOVER, IDLE
 from benchmarks.results import Line, read, table
 
 Cell = Callable[[Line, Line], str]
-"""The text for a contender, given its line and raftkit's."""
+"""Formats the table cell of a compared system, given its result line and raftkit's result line."""
 
 
 def _lines(*cases: str) -> list[Line]:

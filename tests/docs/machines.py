@@ -1,4 +1,4 @@
-"""Types the console blocks of a page on machines that are folders, with real nodes on ports of this machine.
+"""Runs the console blocks of a page. A folder stands in for each machine, and real nodes run on local ports.
 
 The paragraph before a block says where it is typed: "on each machine", "on n2"; else it is where ``raftkit node init``
 ran. ``systemctl`` and ``scp`` are small stand-ins; what a page does to install software is left out.
@@ -47,7 +47,8 @@ def section(page: str, title: str | None = None) -> str:
 
 
 class Machines:
-    """``root`` is where somebody administers; each machine has a folder below it, in place of /var/lib/raftkit."""
+    """Simulated machines. ``root`` is the administrator's working folder. Each machine has a subfolder that stands in
+    for its /var/lib/raftkit."""
 
     def __init__(self, root: Path) -> None:
         self.admin = root / "admin"
@@ -104,7 +105,7 @@ class Machines:
         assert done.returncode == 0, f"{node} $ {line}\n{done.stdout}\n{done.stderr}\n{self.logs()}"
 
     def _here(self, line: str) -> str:
-        """With the addresses that the nodes have."""
+        """Return ``line`` with the page's addresses replaced by the nodes' real loopback addresses."""
         line = re.sub(r"--host 10\.0\.0\.\d", "--host 127.0.0.1", line)
         for name, port in self._ports.items():
             line = re.sub(rf"10\.0\.0\.{name[1:]}(:7401)?", f"127.0.0.1:{port}", line)
@@ -117,7 +118,7 @@ class Machines:
             self._start(node)
 
     def _start(self, node: str) -> None:
-        """As ``Type=notify`` does: returns when the node listens."""
+        """Start ``node`` and wait until it listens, as systemd does for a service with ``Type=notify``."""
         with self._log(node).open("wb") as log:
             self._nodes[node] = subprocess.Popen(
                 [PROGRAM, "node", "run", "-c", "raftkit.toml"],

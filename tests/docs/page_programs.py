@@ -15,7 +15,7 @@ LIMIT_SECONDS = 150
 
 
 def with_free_ports(program: str) -> str:
-    """Every ``127.0.0.1:PORT`` of the program on a port that is free now."""
+    """Return ``program`` with the port of every ``127.0.0.1:PORT`` replaced by a free port."""
     used = sorted(set(ADDRESS.findall(program)))
     free = dict(zip(used, free_ports(len(used)), strict=True))
     return ADDRESS.sub(lambda found: f"127.0.0.1:{free[found[1]]}", program)
@@ -56,7 +56,7 @@ asyncio.run(main())
 
 
 def run_beside_a_node(program: str, folder: Path) -> None:
-    """``program`` talks to a node at port 7401, which has the machine that it uses."""
+    """Run ``program``, a client of port 7401, against a node that runs the state machine that the program uses."""
     node, program = with_free_ports(
         NODE.replace("MACHINE", "Inventory" if "Inventory" in program else '"kv"') + "# ---\n" + program
     ).split("# ---\n")
@@ -71,7 +71,8 @@ def run_beside_a_node(program: str, folder: Path) -> None:
 
 
 def run_three(program: str, folder: Path) -> None:
-    """As nodes n1, n2 and n3. Each prints a line when it serves, and runs until it is told to end."""
+    """Run ``program`` three times, as nodes n1, n2 and n3. Each process prints a line when it serves, and runs until it
+    is stopped."""
     running = []
     try:
         for node in ("n1", "n2", "n3"):
@@ -89,7 +90,7 @@ def run_three(program: str, folder: Path) -> None:
 
 
 def run_as_described(program: str, folder: Path) -> None:
-    """As three nodes, as a client beside a node, or alone."""
+    """Run ``program`` in the way that it needs: as three nodes, as a client of a node, or alone."""
     if "sys.argv[1]" in program:
         run_three(with_free_ports(program), folder)
     elif "Client(" in program and "open_raft(" not in program:

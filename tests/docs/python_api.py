@@ -72,7 +72,8 @@ PAGES = {
     ),
     "adapter_helpers": ("*",),
 }
-"""The modules of each page, in order. A module is on the first page that names it, and a name at its first module."""
+"""The modules of each page, in order. A module is documented on the first page that lists it, and a name under the
+first module that exports it."""
 
 
 @cache
@@ -136,7 +137,7 @@ def _value(module: ModuleType, name: str) -> list[str]:
 
 
 def unexported_results() -> dict[type, str]:
-    """Our classes that a public call or field gives to its caller, but that no module exports; each with that call."""
+    """Find raftkit classes that a public call or field returns but no module exports. Maps each class to that call."""
     public = {id(thing) for _, _, thing in public_names()}
     found = {}
     for _, name, thing in public_names():
@@ -164,7 +165,8 @@ def _results(thing: Any) -> Iterator[tuple[str, str, str]]:
 
 
 def _described(name: str, thing: Any) -> Iterator[str]:
-    """Fields, and methods without a description, stand within the class; the other methods have headings."""
+    """Yield the Markdown for one name. Fields and undocumented methods are listed inside the class definition, and each
+    documented method gets its own heading."""
     if not inspect.isclass(thing):
         yield from _code(signature(name, thing))
         yield from (markdown_of(thing.__doc__), "")
@@ -196,7 +198,7 @@ def _methods(cls: type) -> Iterator[tuple[str, str, str]]:
     """Name, signature and description of every public method and property."""
     for name in dict.fromkeys(name for base in cls.__mro__ if _is_ours(base) for name in vars(base)):
         value = inspect.getattr_static(cls, name)
-        if name.startswith(("_", "test_")):  # the cases of the kits are the clauses of the contracts
+        if name.startswith(("_", "test_")):  # skip private methods and the test cases of the conformance kits
             continue
         if isinstance(value, property):
             yield name, f"{name}: {value.fget.__annotations__['return']}", markdown_of(_docstring(cls, name))
@@ -205,7 +207,10 @@ def _methods(cls: type) -> Iterator[tuple[str, str, str]]:
 
 
 def _docstring(cls: type, name: str) -> str | None:
-    """The nearest one in our own classes: those of the standard library differ between Pythons."""
+    """Return the docstring of the member ``name`` from the nearest raftkit class in the MRO.
+
+    Docstrings inherited from the standard library are ignored, because they differ between Python versions.
+    """
     members = [vars(base)[name] for base in cls.__mro__ if _is_ours(base) and name in vars(base)]
     return next((text for member in members if (text := getattr(member, "__func__", member).__doc__)), None)
 
@@ -247,7 +252,7 @@ def _declared(cls: type, name: str, node: ast.AnnAssign | ast.Assign) -> str:
 
 
 def signature(name: str, function: Any) -> str:
-    """On one line if it is short, else with a line for each argument."""
+    """Format a signature on one line if it is short, else with one line for each argument."""
     node = ast.parse(textwrap.dedent(inspect.getsource(inspect.unwrap(function)))).body[0]
     assert isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef), name
     node.name, node.decorator_list, node.body = name, [], [ast.Pass()]
@@ -255,7 +260,7 @@ def signature(name: str, function: Any) -> str:
         [each for each in some if each.arg not in ("self", "cls")] for some in (node.args.posonlyargs, node.args.args)
     )
     is_wrapped = inspect.unwrap(function) is not function
-    if is_wrapped and "return" in function.__annotations__:  # a decorator may have changed it
+    if is_wrapped and "return" in function.__annotations__:  # a decorator may have changed the return type
         node.returns = ast.parse(function.__annotations__["return"], mode="eval").body
     text = ast.unparse(node).removesuffix(":\n    pass")
     if is_wrapped and not inspect.iscoroutinefunction(function):

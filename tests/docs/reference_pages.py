@@ -2,7 +2,8 @@
 
     uv run python tests/docs/reference_pages.py --write
 
-A generated part stands between ``<!-- generated: NAME -->`` and ``<!-- end -->``; the test beside this file compares.
+A generated part stands between ``<!-- generated: NAME -->`` and ``<!-- end -->``; test_docs_reference.py checks that
+these parts are up to date.
 """
 
 from __future__ import annotations
@@ -42,7 +43,8 @@ def commands(
     command: click.Command = cli, path: tuple[str, ...] = ()
 ) -> Iterator[tuple[tuple[str, ...], click.Command, click.Context]]:
     """Every command of the tree, parents first, by its path below ``raftkit``."""
-    # With the command's own settings: click remembers the help option that it makes, and with it whether -h is one.
+    # Use the command's own context settings. click caches the help option on first use, so other settings would remove
+    # -h for the rest of the process.
     context = click.Context(command, info_name=" ".join(("raftkit", *path)), **command.context_settings)
     yield path, command, context
     if isinstance(command, click.Group):
@@ -121,7 +123,7 @@ def render_tested() -> str:
 
 
 def render_pages() -> str:
-    """The sections of the index with their pages, seen from the folder above."""
+    """Render the sections of the docs index with their pages. The links are relative to the folder above ``docs/``."""
     lines = ["| | |", "|---|---|"]
     for title, body in SECTION.findall((ROOT / "docs/index.md").read_text()):
         links = [f"[{name}]({posixpath.normpath('docs/' + path)})" for name, path in ITEM.findall(body)]

@@ -1,4 +1,4 @@
-"""Every metric that a node with a peer serves, and the table of them."""
+"""Collects every metric that a node with a peer serves, and renders the table of metrics for the docs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftkit_http.api.metrics import ApiMetrics, Measured
 
 
 def served() -> list[tuple[str, str, str, str]]:
-    """Name, type, labels and meaning of each."""
+    """Return the name, type, labels and description of each metric."""
     figures = NodeStats()
     figures.called("append_entries", "n2", 0.01, True)
     figures.called("append_entries", "n2", 0.01, False)
@@ -36,7 +36,8 @@ def served() -> list[tuple[str, str, str, str]]:
     text = metrics.expose(status, Measured(NodeCounters(), figures, False, 0, 0)).decode()
     found = []
     for family in text_string_to_metric_families(text):
-        if family.name.endswith("_created") or family.name.startswith("process_"):  # those exist on Linux only
+        # The process_ metrics exist only on Linux.
+        if family.name.endswith("_created") or family.name.startswith("process_"):
             continue
         labels = sorted({label for sample in family.samples for label in sample.labels} - {"le"})
         name = f"{family.name}_total" if family.type == "counter" else family.name

@@ -15,7 +15,7 @@ EVENT = re.compile(r"^event: (\w+)$", re.MULTILINE)
 
 
 def differences(example: Example, status: int, text: str) -> list[str]:
-    """What the page shows and the node did not say."""
+    """List the differences between the response that the page shows and the node's real response."""
     shown = example.shown
     if not shown.startswith("{"):
         if shown.startswith("id:"):
@@ -23,7 +23,7 @@ def differences(example: Example, status: int, text: str) -> list[str]:
         return [] if text.split("\n")[0] == shown.split("\n")[0] else [f"begins with {text[:80]!r}"]
     head = re.match(r'\{("schema":"[^"]*","ok":(?:true|false))', shown)
     if head is None:
-        return []  # the OpenAPI document
+        return []  # the OpenAPI document is not compared
     found = [] if text.startswith("{" + head[1]) else [f"the answer is {status} {text[:200]}"]
     return found + [f"there is no {name}" for name in NAMES.findall(shown) if f'"{name}":' not in text]
 

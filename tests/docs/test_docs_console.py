@@ -52,7 +52,8 @@ def test_the_command_exists(page: Path, line: str) -> None:
     while isinstance(command, click.Group) and position < len(words) and not words[position].startswith("-"):
         child = command.get_command(context, words[position])
         assert child is not None, f"{line}: there is no {words[position]}"
-        # With its own settings: click keeps the help option that it makes, and with it whether -h is one.
+        # Use the command's own context settings. click caches the help option on first use, so other settings would
+        # remove -h for the rest of the process.
         context = click.Context(child, info_name=words[position], parent=context, **child.context_settings)
         command = child
         known |= {option for parameter in child.get_params(context) for option in parameter.opts}

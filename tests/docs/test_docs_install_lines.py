@@ -1,4 +1,4 @@
-"""No page and no message makes pip look for one of raftkit's packages on the index, where the names are not ours."""
+"""No page or message tells pip to fetch a raftkit package from the package index, where we do not own the names."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ OUR_FILES = ("dist/*.whl", "dist/raftkit_core-*.whl", "git+")
 
 
 def selects_by_name(text: str) -> list[str]:
-    """The install lines of ``text`` that name one of our packages, or a variable, and not the files for it."""
+    """Return the install lines in ``text`` that select a raftkit package (or a variable) by name, without pointing to
+    our own files."""
     lines = [found.partition("&&")[0] for found in ARGUMENTS.findall(text)]
     return [line for line in lines if BY_NAME.search(line) and not any(files in line for files in OUR_FILES)]
 

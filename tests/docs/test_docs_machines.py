@@ -1,4 +1,4 @@
-"""The pages on operating three machines are done here as somebody would who reads them."""
+"""Follows the pages about operating three machines step by step, as a reader would."""
 
 from __future__ import annotations
 

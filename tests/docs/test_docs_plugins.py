@@ -1,4 +1,4 @@
-"""What ``docs/plugins.md`` tells to do is done here, edit by edit, and ends where it says."""
+"""Follows the tutorial in ``docs/plugins.md`` edit by edit, and checks the results that it promises."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Package:
         (self.folder / path).write_text(text)
 
     def apply(self, diff: str) -> None:
-        """Replace each run of ``-`` lines by the ``+`` lines after it; what is to go must stand there once."""
+        """Replace each run of ``-`` lines by the ``+`` lines after it. The text to replace must occur exactly once."""
         path = self.folder / STORAGE
         text = path.read_text()
         for old, new in re.findall(r"((?:^-.*\n)+)((?:^\+.*\n)*)", diff, re.MULTILINE):
@@ -70,7 +70,7 @@ def package(tmp_path: Path) -> Package:
     return Package(tmp_path / "raftkit-shelf")
 
 
-def test_the_page_has_what_is_done_here() -> None:
+def test_the_page_contains_the_files_and_diffs_that_these_tests_apply() -> None:
     assert set(FILES) == {"src/raftkit_shelf/plugin.py", "tests/test_options.py"}
     assert len(DIFFS) == 2
 
@@ -91,7 +91,7 @@ def test_the_option_works_and_the_kit_passes_with_it(package: Package) -> None:
     assert " passed" in told
 
 
-def test_the_check_of_the_page_is_one_the_doctor_takes(package: Package, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_doctor_check_from_the_page_loads_and_passes(package: Package, monkeypatch: pytest.MonkeyPatch) -> None:
     package.write("src/raftkit_shelf/plugin.py", FILES["src/raftkit_shelf/plugin.py"])
     monkeypatch.syspath_prepend(str(package.folder / "src"))
     from raftkit_core.plugins import load_plugins

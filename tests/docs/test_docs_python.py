@@ -1,9 +1,10 @@
 """Every Python block of README.md and ``docs/``, and every example, runs.
 
-Each in a process and folder of its own; fixed ports are replaced by free ones. What a page says to save as a file is
-there for all blocks. A block with tests runs under pytest, one that takes a node's name as three processes, and one
-with a client and no node beside a node. A block that cannot run here says so, and why, in the line above it:
-``*Not run by the tests: …*``. ``tests/frameworks`` runs those of ``web-frameworks.md``.
+Each runs in a process and folder of its own, and fixed ports are replaced by free ones. A file that a page tells the
+reader to save is available to all blocks. A block with tests runs under pytest. A block that takes a node's name runs
+as three processes. A block that has a client but no node runs against a node that the test starts. A block that cannot
+run here says so, and why, in the line above it: ``*Not run by the tests: …*``. ``tests/frameworks`` runs those of
+``web-frameworks.md``.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ def blocks(language: str) -> list[tuple[str, str]]:
 
 
 def saved_files() -> dict[str, str]:
-    """What pages tell to save, by file name."""
+    """The contents of the files that the pages tell the reader to save, by file name."""
     texts = [page.read_text() for page in pages()]
     found = [(SAVED.search(text[: match.start()]), match) for text in texts for match in FENCE.finditer(text)]
     return {name[1]: textwrap.dedent(match["body"]) for name, match in found if name is not None}

@@ -1,4 +1,4 @@
-"""The pages that list something list all of it, as it is."""
+"""The reference pages are complete and match the code."""
 
 from __future__ import annotations
 
@@ -61,8 +61,9 @@ def test_pages_and_templates_import_only_public_names() -> None:
     assert {(module, name) for module, names in found for name in re.findall(r"\w+", names)} - public == set()
 
 
-def test_looking_at_every_command_changes_none(capsys: pytest.CaptureFixture[str]) -> None:
-    """They are those of this process: what a look left behind, later tests would find."""
+def test_listing_all_commands_keeps_their_short_help_option(capsys: pytest.CaptureFixture[str]) -> None:
+    """The command objects are shared by the whole process, so a change made while listing them would affect later
+    tests."""
     seen = [path for path, _, _ in reference.commands()]
     assert ("kv", "get") in seen
     for path in ((), ("kv",), ("kv", "get"), ("node", "run")):
@@ -78,7 +79,7 @@ def test_the_example_of_raftkit_toml_has_every_section_and_key_and_is_read() -> 
     tables = tomllib.loads(example)
     assert set(tables) == set(SECTIONS)
     for section, table in tables.items():
-        if section != "raft":  # its keys stand in the generated table
+        if section != "raft":  # the keys of [raft] are listed in the generated table
             assert set(table) == set(SECTIONS[section].__struct_fields__), section
     file = parse_node_file(example)
     assert file.node_id == "n1"
@@ -123,8 +124,9 @@ def test_the_index_names_every_page() -> None:
     assert not [str(page) for page in pages if page.name != "index.md" and f"({page})" not in index]
 
 
-def test_what_is_installed_names_no_page() -> None:
-    """Whoever installed a wheel has no docs folder: messages and docstrings say it in words, or name a command."""
+def test_installed_code_refers_to_no_docs_page() -> None:
+    """A wheel does not include the docs folder, so messages and docstrings must explain the matter or name a
+    command."""
     files = [path for path in ROOT.glob("raftkit-*/src/**/*") if path.suffix in (".py", ".tmpl", ".html", ".js")]
     assert len(files) > 200
     pages = {path.name for path in DOCS.rglob("*.md")}

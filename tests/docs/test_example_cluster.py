@@ -1,4 +1,4 @@
-"""The examples in ``docs/examples`` of tests under faults pass with raftkit's pytest plugin alone."""
+"""The fault-injection tests in ``docs/examples`` pass, and need no pytest plugin other than raftkit's."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_the_bank_and_the_warehouse_are_tested_under_faults(tmp_path: Path) -> N
 
 
 def test_a_replicated_class_takes_25_lines_beside_its_logic() -> None:
-    """Everything but methods and exceptions: imports, the class and its state, decorators, the test under faults."""
+    """Counts the imports, the class and its state, the decorators and the fault test, but not methods or exceptions."""
     lines = 0
     for name in ("warehouse.py", "test_warehouse.py"):
         text = (EXAMPLES / name).read_text()

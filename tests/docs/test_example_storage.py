@@ -21,7 +21,7 @@ def _load() -> ModuleType:
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
-    sys.modules[spec.name] = module  # its annotations are looked up there
+    sys.modules[spec.name] = module  # the module's annotations are resolved through sys.modules
     spec.loader.exec_module(module)
     return module
 
@@ -30,7 +30,7 @@ onefile: Any = _load()
 
 
 class FailingStorage(onefile.OneFileStorage):  # type: ignore[misc]
-    """The scratch file cannot be made once."""
+    """A storage whose next commit fails if ``fails_next`` is set, because its temporary file cannot be created."""
 
     fails_next = False
 

@@ -1,8 +1,8 @@
-"""Processes as a container runtime starts them, made of namespaces.
+"""Starts processes in Linux namespaces, as a container runtime does.
 
 Each is process 1 of its own process space, with a root that it cannot write to, a host name of its own, no home folder
-and a user that is in no table. Only ``/data`` is kept. Needs Linux, root, ``unshare``, ``ip`` and a network out of
-``namespaces``.
+and a user that is not in /etc/passwd. Only ``/data`` is kept. Needs Linux, root, ``unshare``, ``ip`` and a network from
+the module ``namespaces``.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ exec chroot --userspec={USER}:{USER} --groups= "$root" env -i PATH=/usr/bin:/bin
 
 
 def why_not() -> str | None:
-    """What this machine lacks, in a sentence; None if it has everything."""
+    """Return a sentence that says why this machine cannot run containers, or None if it can."""
     if (reason := namespaces.why_not(drops=False)) is not None:
         return reason
     if shutil.which("unshare") is None:
@@ -100,7 +100,8 @@ class Container:
             )
 
     def stop(self, *, kill: bool = False) -> int:
-        """End process 1 by SIGTERM, as a runtime does, or by SIGKILL. Its exit status."""
+        """Stop process 1 with SIGTERM, as a container runtime does, or with SIGKILL if ``kill``. Returns its exit
+        status."""
         process, self._process = self._process, None
         assert process is not None, f"{self.name} does not run"
         _signal_children(process, signal.SIGKILL if kill else signal.SIGTERM)

@@ -26,7 +26,7 @@ READY_SECONDS = 10.0
 
 
 def why_not() -> str | None:
-    """What this machine lacks, in a sentence; None if it has everything."""
+    """Return a sentence that says why this machine cannot mount the FUSE disk, or None if it can."""
     if sys.platform != "linux" or not os.access("/dev/fuse", os.R_OK | os.W_OK):
         return "a FUSE folder needs Linux with /dev/fuse that this user may open"
     if os.geteuid() != 0:
@@ -39,7 +39,8 @@ def why_not() -> str | None:
 
 
 class FuseDisk:
-    """``mount`` shows ``below`` through the faulty disk. Start it, and always stop it."""
+    """Mounts the folder ``below`` at ``mount`` through the faulty disk. A test that starts the disk must also stop
+    it."""
 
     def __init__(self, below: Path, mount: Path) -> None:
         self.below = below
@@ -79,8 +80,11 @@ class FuseDisk:
         self.start()
 
     def ask(self, order: str) -> str:
-        """``fail fsync N`` and ``fail write N`` (the next N fail with EIO), ``full`` and ``free``, ``syncs`` (how many
-        there were)."""
+        """Send a control command to the disk, and return its reply.
+
+        ``fail fsync N`` and ``fail write N`` make the next N such calls fail with EIO. ``full`` makes the disk full,
+        and ``free`` undoes that. ``syncs`` returns the number of syncs so far.
+        """
         assert self._process is not None
         assert self._process.stdin is not None
         assert self._process.stdout is not None
@@ -97,7 +101,7 @@ class FuseDisk:
 
 
 class _File:
-    """One inode that is in use: its content in memory, and which parts of it the file below does not have."""
+    """An inode in use: its content in memory, and the parts that are not yet written to the underlying file."""
 
     def __init__(self, path: str) -> None:
         self.fd = os.open(path, os.O_RDWR)

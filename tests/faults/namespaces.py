@@ -1,7 +1,7 @@
 """A network of its own for every node: namespaces, a bridge between them, and packets that are dropped on the way.
 
 Everything is made inside the project's own namespaces (their names begin with ``rk``), the addresses too; the machine's
-own network is not touched, and gone namespaces take their interfaces along. Needs Linux, root, ``ip`` and ``nft``.
+own network is not touched, and deleting a namespace also deletes its interfaces. Needs Linux, root, ``ip`` and ``nft``.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ HUB = "hub"
 
 
 def why_not(*, drops: bool = True) -> str | None:
-    """What this machine lacks, in a sentence; None if it has everything. ``drops``: packets are to be dropped."""
+    """Return a sentence that says why this machine cannot create the network, or None if it can.
+
+    If ``drops`` is true, the machine must also be able to drop packets.
+    """
     if sys.platform != "linux" or os.geteuid() != 0:
         return "network namespaces need Linux and root: run this suite as root"
     if shutil.which("ip") is None:
@@ -42,7 +45,7 @@ def why_not(*, drops: bool = True) -> str | None:
 
 
 class Namespaces:
-    """One namespace per name and one for clients, all on one bridge. Made by ``with``, gone after it."""
+    """One namespace per name and one for clients, all on one bridge. They exist only inside the ``with`` block."""
 
     def __init__(self, names: list[str], *, drops: bool = True) -> None:
         self.names = names
@@ -55,7 +58,7 @@ class Namespaces:
 
     @property
     def hub(self) -> str:
-        """The address of clients, and of servers that are no node."""
+        """The address of the clients, and of servers that are not Raft nodes."""
         return f"10.87.{os.getpid() % 250}.254"
 
     def move(self, name: str) -> None:
@@ -113,7 +116,8 @@ class Namespaces:
     # --- breaking it ------------------------------------------------------------------------------------------------
 
     def drop(self, source: str, target: str) -> None:
-        """No packet of ``source`` reaches ``target``; the other way is open. (TCP needs both, UDP would not.)"""
+        """Drop all packets from ``source`` to ``target``. Packets in the other direction still pass, but TCP stalls in
+        both directions."""
         self._nft(target, f"add rule inet raftkit in ip saddr {self.address(source)} drop")
 
     def isolate(self, name: str) -> None:

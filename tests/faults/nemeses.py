@@ -67,7 +67,7 @@ def fuse_disks(folder: Path, count: int) -> Iterator[dict[str, FuseDisk]]:
 
 
 class PowerCuts:
-    """The power of one node, or of all at once, fails: the process and every byte that was not synced are gone."""
+    """Cuts the power of one node, or of all nodes at once. This kills the process and discards all unsynced data."""
 
     def __init__(self, disks: dict[str, FuseDisk], rounds: int, *, always_all: bool = False) -> None:
         self._disks = disks
@@ -165,7 +165,7 @@ async def repeats(links: Links, cluster: RealCluster, chance: random.Random) -> 
 
 
 async def garbles(links: Links, cluster: RealCluster, chance: random.Random) -> None:
-    """One frame in twenty arrives as garbage: its connection ends, and nothing else."""
+    """Garble one frame in twenty. A garbled frame must close its connection and do no other harm."""
     for source in cluster.nodes:
         for target in others(cluster, source):
             links.link(source, target).garble = 0.05

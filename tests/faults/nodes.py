@@ -64,7 +64,7 @@ class RealNode:
         self.is_paused = False
 
     def start(self, initial_cluster: str, settings: Path) -> None:
-        """Without ``initial_cluster`` the node waits until a cluster adds it."""
+        """Start the node's process. If ``initial_cluster`` is empty, the node waits until a cluster adds it."""
         assert self.process is None, f"{self.id} runs already"
         options = "insecure=true" if not self.listen.startswith("http://127.") else ""
         if self.peer != self.listen:
@@ -89,7 +89,7 @@ class RealNode:
         self.is_paused = False
 
     async def stop(self, limit_s: float = 30.0) -> None:
-        """SIGTERM, and wait until it has ended in order."""
+        """Send SIGTERM, and wait until the node has shut down cleanly."""
         process, self.process = self.process, None
         assert process is not None, f"{self.id} does not run"
         try:
@@ -121,7 +121,7 @@ class RealNode:
 
     @property
     def exit_code(self) -> int | None:
-        """How it ended by itself; None while it runs, and for one that was killed."""
+        """The exit status of a node that ended by itself. None while the node runs, or if the test killed it."""
         return None if self.process is None else self.process.poll()
 
     def tail(self, lines: int = 25) -> str:

@@ -1,8 +1,9 @@
 """A proxy per node that delays, holds, cuts and repeats what one node says to another, on real sockets.
 
-All peers of a node dial one address, the proxy's; who dialled is found by asking the system which process owns the
-other end. So every ordered pair of nodes is a link of its own, also on connections that carry both directions. Held
-bytes come later and in order, as over any network that runs TCP; repeated are whole frames of the dialler.
+All peers of a node dial one address, the proxy's; the proxy identifies the calling node by asking the system which
+process owns the other end of the connection. So every ordered pair of nodes is a link of its own, also on connections
+that carry both directions. Bytes that are held back arrive later and in order, as TCP guarantees. Only whole frames
+from the calling node are repeated.
 """
 
 from __future__ import annotations
@@ -38,10 +39,10 @@ class Link:
 
 @dataclass
 class Links:
-    """Every link of a cluster, by (from, to); ``None`` is whoever is no node."""
+    """Every link of a cluster, by (source, target). ``None`` stands for any process that is not a node."""
 
     owner_of: Callable[[int], str | None]
-    """The node whose process holds the local port, if it is one of ours."""
+    """Returns the id of the node whose process owns a local port, or None if no node owns it."""
     links: dict[tuple[str | None, str | None], Link] = field(default_factory=dict)
     repeated: int = 0
     garbled: int = 0
@@ -67,7 +68,7 @@ class Links:
                 connection.abort()
 
     def heal(self) -> None:
-        """Held bytes arrive now."""
+        """Remove the faults from all links, so that bytes that were held back are delivered."""
         for link in self.links.values():
             link.delay_s, link.repeat, link.garble = (0.0, 0.0), 0.0, 0.0
             link.passage.set()
@@ -188,8 +189,8 @@ class Connection:
 
 
 class Frames:
-    """Cuts what a dialler sends into the frames of a peer connection, if it is one
-    (``raftkit_http.protocol.frames``)."""
+    """Splits the bytes from the connecting side into frames (``raftkit_http.protocol.frames``), if the connection is a
+    peer connection."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
@@ -197,7 +198,7 @@ class Frames:
         self._is_plain = False
 
     def feed(self, data: bytes) -> list[tuple[bytes, bool]]:
-        """Pieces to send on, and whether each is a frame of its own."""
+        """Return the pieces to forward, each with a flag that says whether it is a whole frame."""
         if self._is_plain:
             return [(data, False)]
         self._buffer += data
@@ -225,7 +226,7 @@ class Frames:
 
 
 def owner_among(pids: Callable[[], dict[str, int]]) -> Callable[[int], str | None]:
-    """Which of the processes (by name) holds a local TCP port: Linux tells in /proc."""
+    """Return a function that looks up in /proc which of the named processes owns a local TCP port."""
 
     def owner_of(port: int) -> str | None:
         inodes = set()

@@ -1,4 +1,4 @@
-"""Three nodes on small file systems are written full. They refuse, are freed by deletes, and go on."""
+"""Three nodes fill their small file systems. They refuse further writes, and accept them again after deletes."""
 
 import asyncio
 import contextlib

@@ -1,5 +1,8 @@
-"""A SQLite log whose process is killed as it enters its first system call that writes or syncs, its second, and so on:
-whatever was acknowledged is there, and the store opens. strace does the killing."""
+"""A SQLite log survives a kill at every system call that writes or syncs.
+
+strace kills the writer at its first such call, in the next run at its second, and so on. Each time the store must open
+and contain everything that was acknowledged.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ pytestmark = [
 CALLS = "pwrite64,write,fdatasync,fsync,ftruncate,unlink"
 WRITER = "raftkit_core.testing.conformance.log_writer"
 BATCHES = 4
-"""The sweep ends when a process lived long enough to acknowledge so many."""
+"""The test ends when a writer survives long enough to acknowledge this many batches."""
 
 
 def killed_at(number: int, folder: Path) -> int:

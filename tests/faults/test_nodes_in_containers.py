@@ -136,7 +136,8 @@ def test_a_killed_container_leaves_no_redis_store_locked(machines: Machines, red
 
 
 def _pod_arguments(name: str, more: str) -> list[str]:
-    """``args`` of the manifest, as Kubernetes gives them to a pod, with ``more`` members."""
+    """Return the manifest's ``args`` as Kubernetes passes them to pod ``name``, with ``more`` appended to
+    ``--initial-cluster``."""
     block = re.search(r"\n( +)args:\n((?:\1  - .*\n)+)", (DOCS / "kubernetes.yaml").read_text())
     assert block is not None
     arguments = [line.strip().removeprefix("- ").replace("$(POD)", name) for line in block[2].splitlines()]
@@ -150,7 +151,7 @@ def test_a_stateful_set_starts_serves_and_is_updated_pod_by_pod(machines: Machin
     assert machines.raftkit("certs", "dev", *names, *hosts, "--out", "secrets").returncode == 0
     made = machines.raftkit("token", "new", "ops", "--role", "admin", "--tokens", "secrets/tokens")
     assert made.returncode == 0, made.stderr
-    for file in machines.secrets.iterdir():  # as fsGroup and defaultMode make them
+    for file in machines.secrets.iterdir():  # set group and mode as Kubernetes does for fsGroup and defaultMode
         os.chown(file, 0, USER)
         file.chmod(0o440)
 

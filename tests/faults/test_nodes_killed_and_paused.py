@@ -24,7 +24,7 @@ async def test_killed_nodes_lose_nothing(count: int, machine: str, seed: int, tm
 
 @pytest.mark.parametrize(("seed", "consistency"), [(21, "linearizable"), (22, "lease")])
 async def test_paused_nodes_serve_no_stale_reads(seed: int, consistency: Consistency, tmp_path: Path) -> None:
-    """Reads by lease too: a leader that was stopped for longer than its lease must not count on it."""
+    """This includes lease reads: a leader that was paused for longer than its lease must not rely on that lease."""
     with RealCluster(tmp_path) as cluster:
         cluster.start()
         result = await trial(cluster, pauses, seed=seed, keep=tmp_path, consistency=consistency)

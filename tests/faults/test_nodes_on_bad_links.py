@@ -1,4 +1,4 @@
-"""Real nodes whose links are slow, one-way, breaking, repeat or garble what passes: a proxy stands on every link."""
+"""Real nodes behind proxies that delay, block in one direction, break, repeat or garble their traffic."""
 
 from __future__ import annotations
 

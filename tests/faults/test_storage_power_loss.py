@@ -1,4 +1,4 @@
-"""Power losses under real SQLite and real Redis: what was acknowledged is there when the disk forgets the rest."""
+"""Real SQLite and real Redis keep all acknowledged writes when a power loss discards unsynced data."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def write_until_killed(writer: str, url: str, folder: Path, acknowledged: int) -
 
 
 def write_until_cut(writer: str, url: str, folder: Path, acknowledged: int, disk: FuseDisk) -> int:
-    """As :func:`write_until_killed`, and the power of the disk goes with the writer."""
+    """Like :func:`write_until_killed`, but also cut the power of ``disk`` when the writer is killed."""
     said = write_until_killed(writer, url, folder, acknowledged)
     disk.lose_power()
     return said
@@ -71,7 +71,8 @@ async def state_of(url: str, folder: Path) -> LogState:
 
 
 def assert_holds(state: LogState, acknowledged: int) -> None:
-    """The writer's N-th batch has a vote of term N and entry N-1."""
+    """Assert that the log holds the ``acknowledged`` batches. The writer's N-th batch has a vote of term N and entry
+    N-1."""
     assert state.vote is not None
     assert state.vote.leader_id.term >= acknowledged
     assert index_of(state.last_log_id) >= acknowledged - 1
@@ -164,7 +165,7 @@ def cut_under_redis(server: RedisServer, url: str, folder: Path, acknowledged: i
 @pytest.mark.claim("fault-D6")
 @pytest.mark.parametrize("writes", [1, 30])
 def test_a_snapshot_file_that_was_published_survives(disk: FuseDisk, writes: int) -> None:
-    """The kit cuts the power of Python's own files at every point; here the same once on a real file system."""
+    """The conformance kit only simulates power losses in Python. This test cuts the power of a mounted file system."""
     folder = disk.mount / "snapshots"
     where = context(disk.mount)
 

@@ -1,4 +1,5 @@
-"""The fixture ``raftkit_cluster`` runs its test whatever other plugins do with ``async def``."""
+"""A test that uses the fixture ``raftkit_cluster`` runs even if other pytest plugins also handle ``async def``
+tests."""
 
 from __future__ import annotations
 

@@ -168,7 +168,7 @@ def test_one_fastapi_server_schedules_and_a_standby_takes_over_when_it_stops(pro
     elected = programs.client.elected("scheduler")
     second = programs.start("-m", "uvicorn", "web:app", "--port", "8000")
     until(lambda: programs.waiting("elect/scheduler") and "running on" in programs.said(second))
-    assert "openapi" in programs.get("8000", "/openapi.json")  # a standby serves
+    assert "openapi" in programs.get("8000", "/openapi.json")  # a standby server still serves HTTP requests
     assert "schedules" not in programs.said(second)
     programs.stop(first)
     assert programs.client.elected("scheduler").token > elected.token

@@ -47,7 +47,7 @@ asyncio.run(main())
 
 
 class Shop:
-    """A folder with the files of the page, whose ports are free ones."""
+    """A folder with the example files of the page, in which the ports are replaced by free ones."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder

@@ -2,7 +2,7 @@
 
 Each function describes the installed version. ``python interface.py SOURCE``, run by the Python of a release with the
 folder of its source, writes ``python.txt``, ``commands.txt`` and ``http.json`` into the folder named after that
-release. They stay as they are.
+release. These files must never be changed afterwards.
 """
 
 from __future__ import annotations
@@ -50,7 +50,11 @@ def python_lines(names: Iterable[str]) -> list[str]:
 
 
 def _known_elsewhere(of: type, seen: list[type]) -> set[str]:
-    """Members that a class listed before or a foreign one defines, and fields that are arguments already."""
+    """Return the members of the class ``of`` that need no line of their own.
+
+    These are members inherited from a class in ``seen`` or from a class outside raftkit, and struct fields, which are
+    already listed as constructor arguments.
+    """
     bases = [base for base in of.__mro__[1:] if base in seen or not base.__module__.startswith("raftkit")]
     return {*getattr(of, "__struct_fields__", ()), *(member for base in bases for member in dir(base))}
 
@@ -70,7 +74,10 @@ def resolve(name: str) -> Any:
 
 
 def arguments(of: Any) -> str:
-    """``(first, *, second=0)``: 0 stands for any default. Empty for what is not called, and for what is not ours."""
+    """Format the parameters of ``of``, such as ``(first, *, second=0)``, where 0 stands for any default value.
+
+    Returns an empty string for enums, objects that are not callable, and objects defined outside raftkit.
+    """
     of = of.__func__ if isinstance(of, staticmethod | classmethod) else of
     if isinstance(of, EnumType) or not str(getattr(of, "__module__", "")).startswith("raftkit"):
         return ""
@@ -122,7 +129,7 @@ def _words(command: click.Command) -> list[str]:
 
 
 def http_api() -> dict[str, dict[str, Any]]:
-    """Routes, the fields of their types, and the codes of errors. ``!`` marks what must be there."""
+    """Describe the routes, the fields of their types, and the error codes. ``!`` marks what is required."""
     from raftkit_http.api.routes import routes
 
     from raftkit_core.errors import ERRORS_BY_CODE
@@ -163,7 +170,7 @@ def _fields(schema: dict[str, Any]) -> dict[str, list[str]]:
 
 
 def _types(schema: dict[str, Any]) -> list[str]:
-    """The JSON types and named types that a value may have; ``array of`` and ``object of`` what they hold."""
+    """The JSON types and named types that a value may have. Containers appear as ``array of X`` or ``object of X``."""
     if "$ref" in schema:
         return [schema["$ref"].rpartition("/")[2]]
     if "anyOf" in schema:

@@ -32,7 +32,7 @@ class Release1(SimpleStateMachine):
         self.items: dict[str, Any] = {}
 
     def apply(self, command: Add) -> int:
-        """Return how many there are now."""
+        """Add to the item's stock, and return the new count."""
         stock = self.items.setdefault(command.item, Stock())
         stock.count += command.count
         return stock.count
@@ -99,6 +99,6 @@ class DurableKv(SqliteKvStateMachine):
 
 
 class MemoryKv(KvStateMachine):
-    """``kv`` likewise."""
+    """``kv`` as a later release might have it: it changes what a command does."""
 
     new_in: ClassVar = {2: []}

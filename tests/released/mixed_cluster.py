@@ -33,7 +33,7 @@ snapshot_policy = "logs:100"
 max_in_snapshot_log_to_keep = 20
 purge_batch_size = 1
 """
-"""So small that nodes of one version get snapshots from the other all the time."""
+"""Thresholds so small that nodes of one version constantly receive snapshots from nodes of the other version."""
 
 
 class Release(NamedTuple):
@@ -88,8 +88,11 @@ async def risen(cluster: RealCluster, machine: str) -> None:
 
 
 async def replace(cluster: RealCluster, release: Release) -> None:
-    """Restart the nodes one by one on ``release``; each release leads in between, and the next node to go is leading.
-    They are stopped in order and killed by turns."""
+    """Restart the nodes one by one on ``release``, alternating between a clean stop and a kill.
+
+    After each restart, the restarted node leads for a moment. Then a node that still runs the other release leads, if
+    there is one.
+    """
     for turn, node in enumerate(cluster.nodes.values()):
         if turn % 2:
             cluster.kill(node.id)
@@ -131,7 +134,7 @@ async def upgrade_under_kills(cluster: RealCluster, old: Release, new: Release, 
 @contextlib.asynccontextmanager
 async def session_writers(cluster: RealCluster) -> AsyncIterator[Writers]:
     """Write each key once, under a client session, and watch. At the end the cluster must hold exactly what was
-    acknowledged, and the watch must have told it."""
+    acknowledged, and the watch must have reported every write."""
     async with Client(cluster.addresses, timeout=20) as client, client.open_session() as session:
 
         async def put_once(key: str) -> Any:
@@ -145,7 +148,8 @@ async def session_writers(cluster: RealCluster) -> AsyncIterator[Writers]:
             yield writers
             writers.may_stop.set()
             await asyncio.wait_for(asyncio.gather(*writing), 60)
-            # What took effect twice would be a PreconditionFailed, because a key is written only if it is new.
+            # Each key is written only if it does not exist yet, so a write that was applied twice would raise
+            # PreconditionFailed.
             assert writers.errors == []
             held = {item.key: item.revision for item in await client.kv_list("w", limit=KEYS)}
             assert held == writers.written
@@ -162,7 +166,8 @@ async def session_writers(cluster: RealCluster) -> AsyncIterator[Writers]:
 
 
 async def watch(client: Client, seen: dict[str, int], position: int) -> None:
-    """Follow all keys of the writers from ``position``. Where no node has the next change any more, list them."""
+    """Watch the writers' keys from ``position`` on. If no node retains the next change any more, list the keys
+    instead."""
     while True:
         try:
             async with aclosing(client.watch("w", from_revision=position + 1)) as changes:

@@ -23,7 +23,7 @@ STEP_S = 300
 
 
 def why_not(commit: str) -> str | None:
-    """Return what this machine lacks to install it; None: nothing."""
+    """Return the reason why this machine cannot install the release ``commit``, or None if it can."""
     for tool in ("git", "uv"):
         if shutil.which(tool) is None:
             return f"needs {tool} on PATH"

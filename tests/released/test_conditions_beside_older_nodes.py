@@ -15,7 +15,9 @@ from raftkit_http import Client
 pytestmark = [pytest.mark.timeout(300), pytest.mark.released]
 
 
-async def test_an_older_node_never_drops_the_condition_in_silence(released_python: str, tmp_path: Path) -> None:
+async def test_an_older_node_never_silently_ignores_the_condition_of_a_membership_change(
+    released_python: str, tmp_path: Path
+) -> None:
     with started(tmp_path, Release(TODAY), Release(TODAY), Release(released_python)) as cluster:
         await cluster.serving()
         for leader, asked in (("n3", "n1"), ("n3", "n3"), ("n1", "n3")):

@@ -1,4 +1,5 @@
-"""The commands of README.md work as they are typed, and install our files although a higher version is on offer."""
+"""The install commands of README.md work as written, and install our files even if the index offers a higher
+version."""
 
 from __future__ import annotations
 
@@ -67,7 +68,7 @@ def test_the_first_command_runs_the_demo(source: Path) -> None:
     [FOLDERS, MAKE_ENVIRONMENT + WHEELS, MAKE_ENVIRONMENT + PIP_FROM_GIT, UV_FROM_GIT],
     ids=["folders", "wheels", "pip from git", "uv from git"],
 )
-def test_the_demo_runs_without_the_source_after(block: str, source: Path, tmp_path: Path) -> None:
+def test_the_demo_runs_after_installation_with_the_source_deleted(block: str, source: Path, tmp_path: Path) -> None:
     if "$URL" in block:  # a repository of its own, because this checkout may be shallow
         git = ["git", "-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"]
         for words in (["init", "-q"], ["add", "."], ["commit", "-qm", "all"]):
@@ -81,5 +82,5 @@ def test_the_demo_runs_without_the_source_after(block: str, source: Path, tmp_pa
     plugins = type_in(source, f"{programs}/raftkit plugins list")
     for name in ("raftkit-sqlite", "raftkit-redis", "raftkit-http"):
         assert name in plugins
-    type_in(source, f"{programs}/raftkit certs dev n1")  # needs the extra
+    type_in(source, f"{programs}/raftkit certs dev n1")  # this command needs the optional dependency cryptography
     assert "PASS" in type_in(source, f"{programs}/raftkit demo --deadline 180s")

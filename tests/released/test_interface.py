@@ -1,7 +1,7 @@
 """What each release offered is still there: Python names and arguments, commands and options, HTTP routes.
 
-New names, options, routes and fields may stand beside them. A released program must not have to give more than before,
-nor find less in an answer.
+Names, options, routes and fields may be added. A program written for a release must not need additional arguments, and
+must find every response field that it found before.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def parameters(text: str) -> list[inspect.Parameter]:
 
 
 def breaks(released: str, today: str) -> list[str]:
-    """What a call that suited the ``released`` arguments cannot rely on any more."""
+    """List the ways in which the signature ``today`` breaks calls that were valid for the signature ``released``."""
     before, after = parameters(released), parameters(today)
     by_name = {each.name: each for each in after}
     takes_any = any(each.kind is each.VAR_KEYWORD for each in after)
@@ -118,7 +118,8 @@ def test_every_route_takes_and_gives_what_it_did(release: Path) -> None:
 
 
 def request_breaks(released: Iterable[str], today: Iterable[str]) -> list[str]:
-    """What a released request lacks; ``!`` marks what must be given."""
+    """List the request fields that were removed or have become required since the release. ``!`` marks a required
+    field."""
     old, new = set(released), set(today)
     gone = {name.rstrip("!") for name in old} - {name.rstrip("!") for name in new}
     return [f"{name} is gone" for name in gone] + [f"{name} must be given" for name in new - old if name.endswith("!")]
@@ -136,7 +137,7 @@ def request_breaks(released: Iterable[str], today: Iterable[str]) -> list[str]:
         ("(a)", "(a, b)", ["b is new and must be given"]),
     ],
 )
-def test_breaks_are_found(released: str, today: str, problems: list[str]) -> None:
+def test_incompatible_signature_changes_are_detected(released: str, today: str, problems: list[str]) -> None:
     assert breaks(released, today) == problems
 
 

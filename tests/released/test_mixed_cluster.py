@@ -72,7 +72,7 @@ async def test_a_lock_is_held_while_the_previous_release_is_replaced(previous_py
 async def test_an_upgrade_under_kills_loses_and_doubles_nothing(
     seed: int, released_python: str, tmp_path: Path
 ) -> None:
-    """The new release has a level more: that rises while everybody writes."""
+    """The new release adds a state machine level, and the cluster moves to that level while clients are writing."""
     machines = [("kv", "import:inventory:MemoryKv"), ("sqlite-kv", "import:inventory:DurableKv")][seed % 2]
     old, new = Release(released_python, machines[0]), Release(TODAY, machines[1])
 
@@ -89,7 +89,8 @@ async def test_an_upgrade_under_kills_loses_and_doubles_nothing(
 
 @released
 async def test_an_application_is_upgraded_together_with_raftkit(released_python: str, tmp_path: Path) -> None:
-    """Both releases of it serve, until the last node has the newer one; from then on the older one does not start."""
+    """Both releases of the application serve until the last node is upgraded. After that, the older release refuses to
+    start."""
     old = Release(released_python, "import:inventory:Release1")
     new = Release(TODAY, "import:inventory:Release2")
     counts = {f"item{number}": 0 for number in range(10)}

@@ -1,4 +1,5 @@
-"""The adapters and the command of 0.1.13 work on today's core: their wheels allow it, so users get that mixture."""
+"""The adapters and the CLI of 0.1.13 work with today's core. Their version ranges allow it, so users can end up with
+this combination."""
 
 import clean_commands
 import old_version
@@ -64,11 +65,11 @@ def mixed_python(python_0_1_13, tmp_path_factory):
     return python
 
 
-def test_keys_sessions_watches_and_locks(mixed_python, tmp_path):
+def test_old_adapters_serve_keys_sessions_watches_and_locks(mixed_python, tmp_path):
     (tmp_path / "program.py").write_text(PROGRAM)
     assert "['b', 'c', 'token']" in clean_commands.run(mixed_python, "program.py", cwd=tmp_path, seconds=240)
 
 
-def test_the_demo(mixed_python, tmp_path):
+def test_the_demo_passes_with_old_adapters(mixed_python, tmp_path):
     words = ("-m", "raftkit_cli", "demo", "--deadline", "180s")
     assert "PASS" in clean_commands.run(mixed_python, *words, cwd=tmp_path, seconds=240)

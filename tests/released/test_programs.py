@@ -23,7 +23,7 @@ PYTEST = ("-m", "pytest", "-q", "-n", "0", "-p", "no:cacheprovider")
 
 
 def programs(release: str) -> list[str]:
-    """Those that stand on a page; the other files are modules."""
+    """Return the file names of the programs that come from the release's pages. The other files are helper modules."""
     with tarfile.open(HERE / release / "programs.tar.gz") as archive:
         return [Path(name).name for name in archive.getnames() if Path(name).match("programs/*_[0-9]*.py")]
 
@@ -36,7 +36,7 @@ def unpack(release: str, place: Path) -> Path:
 
 @pytest.fixture(scope="module", params=["0.1.0", "0.1.13"])
 def folder(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Programs and packages; ``site`` has the packages installed."""
+    """Unpack a release's programs and packages into a folder, and install the packages into its subfolder ``site``."""
     place = unpack(request.param, tmp_path_factory.mktemp("written"))
     install = ("uv", "pip", "install", "-q", "--no-deps", "--python", sys.executable, "--target", "site")
     clean_commands.run(*install, *(f"./{name}" for name in PACKAGES), cwd=place, seconds=120)
@@ -44,7 +44,8 @@ def folder(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 
 def python(folder: Path, *words: str | Path, cwd: Path) -> str:
-    """What today's Python prints that finds the packages and examples; first of all, the package in ``cwd``."""
+    """Run today's Python and return its output. It imports from ``cwd/src`` first, then from the installed packages and
+    the examples."""
     path = f"{cwd / 'src'}:{folder / 'site'}:{folder / 'programs'}"
     return clean_commands.run(sys.executable, *words, cwd=cwd, seconds=240, PYTHONPATH=path)
 
@@ -74,7 +75,8 @@ def test_a_package_passes_its_tests(name: str, folder: Path) -> None:
 
 def test_the_package_of_the_tutorial_passes_its_own_tests(folder: Path) -> None:
     place = folder / "tutorial"
-    own = "small_limit or misspelt"  # the kit beside them has run for the package that this one was
+    # Skip the conformance tests, which have already run for the generated package that the tutorial starts from.
+    own = "small_limit or misspelt"
     assert "2 passed" in python(folder, *PYTEST, "tests/test_options.py", "-k", own, cwd=place)
     assert "shelf: file locks" in python(folder, "-m", "raftkit_cli", "doctor", cwd=place)
 

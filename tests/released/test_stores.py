@@ -40,7 +40,7 @@ ONCE = bytes(range(256))
 
 @pytest.fixture
 def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A copy of everything, and the working directory."""
+    """Unpack a copy of all archived stores, and make it the working directory."""
     for name in ("stores", "raised", "0.1.13/stores"):
         with tarfile.open(HERE / f"{name}.tar.gz") as archive:
             archive.extractall(tmp_path, filter="data")
@@ -51,20 +51,21 @@ def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def said(place: Path) -> dict[str, Any]:
-    """What the version that wrote it said of it."""
+    """The expected contents of the stores, as recorded by the version that wrote them."""
     found: dict[str, Any] = json.loads((place / "said.json").read_text())
     return found | json.loads((place / "raised.json").read_text()) | json.loads((place / "with_locks.json").read_text())
 
 
 def raftkit(*words: str) -> Any:
-    """What a command says as JSON."""
+    """Run a raftkit command and return its JSON result."""
     done = CliRunner().invoke(cli, ["--json", *words])
     assert done.exit_code == 0, done.output
     return json.loads(done.stdout)["data"]
 
 
 async def check(nodes: list[Raft], said: dict[str, Any]) -> None:
-    """The nodes hold what ``said`` tells, know the session that wrote ``once``, and take new writes."""
+    """Assert that the nodes hold the state recorded in ``said``, remember the session that wrote the key ``once``, and
+    accept new writes."""
     first = nodes[0]
     await first.write(Put("new", b""))
     new = (await first.read(Get("new"))).revision
@@ -80,7 +81,8 @@ async def check(nodes: list[Raft], said: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize("name", ["cluster", "durable", "killed", "raised-durable"])
 async def test_stores_open_whole(name: str, place: Path, said: dict[str, Any]) -> None:
-    """A cluster on SQLite and file snapshots; a durable machine; a node that was killed, its data still in the WAL."""
+    """Covers a cluster on SQLite with file snapshots, a durable machine, and a killed node whose data is still in the
+    WAL."""
     async with opened(name, place) as nodes:
         assert (await nodes[0].status(digest=True)).digest == said[name]["digest"]
         await check(nodes, said[name])
@@ -88,7 +90,7 @@ async def test_stores_open_whole(name: str, place: Path, said: dict[str, Any]) -
 
 @pytest.fixture(params=sorted(BINARIES) or [None])
 def binary(request: pytest.FixtureRequest) -> Path:
-    """Of a Redis server."""
+    """The path of a Redis server executable."""
     if request.param is None:
         pytest.skip(NO_SERVER)
     return BINARIES[request.param]
@@ -96,7 +98,7 @@ def binary(request: pytest.FixtureRequest) -> Path:
 
 @contextmanager
 def redis(binary: Path, folder: Path) -> Iterator[int]:
-    """The port of a server on the append-only file in ``folder``."""
+    """Run a Redis server on the append-only file in ``folder``, and yield its port."""
     server = RedisServer(binary, folder, dict(STRICT))
     server.start()
     try:
@@ -128,7 +130,8 @@ def test_a_backup_is_restored_whole(name: str, place: Path, said: dict[str, Any]
     before = said[name]["verified"]
     assert (found["entries"], found["log_sha256"]) == (before["entries"], before["log_sha256"])
     assert found["log"]["last"] == before["log"]["last"]
-    if "durable" not in name:  # the backup of a durable machine has a snapshot made for it
+    # Backing up a durable machine creates a new snapshot, which differs from the recorded one.
+    if "durable" not in name:
         assert found["snapshot"] == before["snapshot"]
 
 
@@ -136,7 +139,8 @@ def test_a_backup_is_restored_whole(name: str, place: Path, said: dict[str, Any]
 
 
 async def check_raised(nodes: list[Raft], said: dict[str, Any]) -> None:
-    """The nodes go on at level 2 with what only that has, and know the session that wrote ``once``."""
+    """Assert that the nodes continue at level 2, keep the fields and accept the command that level 2 added, and
+    remember the session that wrote ``once``."""
     first = nodes[0]
     session = SessionSerial(SessionRef(first.cluster_id or "", said["session"][1]), 1)
     again = await first.write(AddTimes("once", 1, times=3), session=session)
@@ -154,7 +158,10 @@ async def test_a_cluster_above_level_1_opens_whole(place: Path, said: dict[str, 
 
 
 async def run_alone(name: str, place: Path, storage: str = "sqlite:raft.db", machine: str = "") -> None:
-    """Start the only member of a cluster on the store at ``place``. It does not raise the level: it finds that."""
+    """Start a single-node cluster on the store at ``place``, and assert that it is at level 2.
+
+    Raising levels is turned off, so the level must come from the store.
+    """
     async with open_raft(
         "n1",
         storage=storage,
@@ -246,7 +253,7 @@ def test_tokens_keep_their_names_and_roles(place: Path, said: dict[str, Any]) ->
         assert (token.name, token.role) == (f"{role}er", role)
 
 
-def test_a_settings_file_says_what_it_said(place: Path, said: dict[str, Any]) -> None:
+def test_a_settings_file_of_a_release_yields_the_same_settings(place: Path, said: dict[str, Any]) -> None:
     found = settings(place / "config" / "raftkit.toml")
     for name, value in said["settings"].items():
         if isinstance(value, dict):
@@ -255,7 +262,7 @@ def test_a_settings_file_says_what_it_said(place: Path, said: dict[str, Any]) ->
             assert value == found[name], name
 
 
-def test_contexts_are_known(place: Path, said: dict[str, Any]) -> None:
+def test_contexts_saved_by_a_release_are_listed_unchanged(place: Path, said: dict[str, Any]) -> None:
     assert raftkit("context", "list") == said["contexts"]
 
 

@@ -1,4 +1,4 @@
-"""Writes ``VERSION/programs.tar.gz``: what people have who followed that release's pages.
+"""Writes ``VERSION/programs.tar.gz``: the files of a user who followed that release's documentation.
 
 ``programs`` holds the Python programs of ``PAGES``, and the examples; ``raftkit-…`` are packages as ``raftkit
 plugins new`` wrote them; ``tutorial`` is one of them as the tutorial changes it.

@@ -57,7 +57,7 @@ def write_all(redis_server: str) -> dict[str, Any]:
     said = {"raised-redis": with_redis(redis_server, "raised-redis", write_store)}
     for name in ("raised", "raised-durable"):
         said[name] = asyncio.run(write_store(name))
-        shutil.copytree(PLACE / name, PLACE / "copy")  # looking into a store writes its WAL back
+        shutil.copytree(PLACE / name, PLACE / "copy")  # inspect a copy, because opening a store checkpoints its WAL
         said[name]["verified"] = raftkit("storage", "verify", *store_options(name, "copy/n1"))
         raftkit("storage", "backup", f"{name}.backup", *store_options(name, "copy/n1"))
         shutil.rmtree(PLACE / "copy")

@@ -1,10 +1,10 @@
-"""Writes ``stores.tar.gz``: what the released version keeps on disk, and in ``said.json`` what it says is in there.
+"""Writes ``stores.tar.gz``: stores of the released version, and ``said.json`` with the contents that it reported.
 
 Run it from ``tests/released`` by a Python that has the released version, and a Redis server to be found::
 
     python write_stores.py /path/to/redis-server
 
-Whatever is kept has the same content (:func:`fill`), so that one test compares all of it.
+Every store has the same content (:func:`fill`), so that one test can check them all.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ from raftkit_core.types.session import SessionSerial
 
 HERE = Path(__file__).parent
 PLACE = Path("/tmp/raftkit-released")
-"""Backups name the folder they come from."""
+"""The folder in which the stores are written. It is a fixed, neutral path, because backups record their source
+folder."""
 CONFIG = Config(
     cluster="released",
     snapshot_policy=SnapshotPolicy.LogsSinceLast(30),
@@ -116,7 +117,7 @@ def settings(path: Path) -> dict[str, Any]:
 
 
 async def fill(raft: Raft) -> dict[str, Any]:
-    """Write what every store holds; return what the node says of it."""
+    """Write the standard test data, and return the node's description of the resulting state."""
     written = [await raft.write(Put(f"k{number:02}", b"value %d" % number)) for number in range(40)]
     await raft.write(Put("k01", b"changed", if_revision=written[1].log_id.index))
     await raft.write(CompareAndSet("k02", b"value 2", b"swapped"))
@@ -174,7 +175,7 @@ def store_options(name: str, data_dir: str) -> list[str]:
 
 
 def raftkit(*words: str) -> Any:
-    """What a command says as JSON."""
+    """Run a raftkit command and return its JSON result."""
     done = subprocess.run(
         [sys.executable, "-m", "raftkit_cli", "--json", *words],
         cwd=PLACE,
@@ -192,7 +193,7 @@ def write_all(redis_server: str) -> dict[str, Any]:
     (PLACE / "killed.json").unlink()
     said["redis"] = with_redis(redis_server, "redis", write_store)
     for name in ("cluster", "durable", "killed"):
-        shutil.copytree(PLACE / name, PLACE / "copy")  # looking into a store writes its WAL back
+        shutil.copytree(PLACE / name, PLACE / "copy")  # inspect a copy, because opening a store checkpoints its WAL
         said[name]["verified"] = raftkit("storage", "verify", *store_options(name, "copy/n1"))
         if name != "killed":
             raftkit("storage", "backup", f"{name}.backup", *store_options(name, "copy/n1"))
@@ -230,7 +231,7 @@ def with_redis(
     command += ["--appendonly", "yes", "--appendfsync", "always"]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:
         try:
-            time.sleep(1)  # until it listens
+            time.sleep(1)  # give the server time to start listening
             return asyncio.run(write(name, REDIS_PORT))
         finally:
             server.terminate()

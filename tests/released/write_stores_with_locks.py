@@ -91,11 +91,12 @@ def write_all(redis_server: str) -> dict[str, Any]:
     said = {"transactions-redis": with_redis(redis_server, "transactions-redis", write_store)}
     server = PLACE / "transactions-redis" / "server"
     (commands,) = server.glob("appendonlydir/*.incr.aof")
-    commands.rename(server / "appendonly.aof")  # the single file that servers before Redis 7 read, too
+    # Use a single append-only file, which Redis servers before version 7 can also read.
+    commands.rename(server / "appendonly.aof")
     shutil.rmtree(commands.parent)
     for name in ON_SQLITE:
         said[name] = asyncio.run(write_store(name))
-        shutil.copytree(PLACE / name, PLACE / "copy")  # looking into a store writes its WAL back
+        shutil.copytree(PLACE / name, PLACE / "copy")  # inspect a copy, because opening a store checkpoints its WAL
         said[name]["verified"] = raftkit("storage", "verify", *store_options(name, "copy/n1"))
         raftkit("storage", "backup", f"{name}.backup", *store_options(name, "copy/n1"))
         shutil.rmtree(PLACE / "copy")
