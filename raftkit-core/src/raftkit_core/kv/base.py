@@ -10,9 +10,12 @@ from raftkit_core.types.kv import KV_MACHINE, Delete
 
 
 class KvMachineBase(RaftStateMachine):
-    """Base of ``kv/1`` machines. A subclass that overrides ``apply`` does not inherit ``new_in``: it may expect every
-    command to have a ``key``, and a transaction would stop all nodes. It gets transactions with ``new_in =
-    KV_NEW_IN``."""
+    """Base class of ``kv/1`` machines.
+
+    A subclass that overrides ``apply`` does not inherit ``new_in``, so it never receives transactions. Its ``apply``
+    may expect every command to have a ``key``, and a transaction would then stop all nodes. To receive transactions,
+    the subclass must set ``new_in = KV_NEW_IN``.
+    """
 
     name = KV_MACHINE
 

@@ -22,11 +22,12 @@ from raftkit_core.types.kv import (
 )
 
 _CERTAINLY_SHORT = MAX_KEY_BYTES // 4
-"""Keys with at most this many characters cannot have too many bytes, so they need no check."""
+"""A key with at most this many characters cannot exceed ``MAX_KEY_BYTES`` in UTF-8, so its size needs no check."""
 _TRANSACTION_TAG = msgspec.msgpack.encode(Transaction.__struct_config__.tag)
 _SHORTEST_BYTES = len(msgspec.msgpack.encode(Put("k", b"")))
 BATCH_COMMANDS = 4096
-"""Limit of commands in a batch, counting those inside transactions: applying them blocks the event loop."""
+"""Maximum number of commands applied in one batch, including those inside transactions. The limit bounds how long one
+batch blocks the event loop."""
 
 
 class KvCodec(MsgspecCodec):
@@ -62,7 +63,7 @@ class KvCodec(MsgspecCodec):
             body, decoded = self._encode_and_decode(command)
         except BadCommand:
             if isinstance(command, Put | Delete | CompareAndSet) and isinstance(command.key, str):
-                check_command(command)  # has a clearer message
+                check_command(command)  # raises a clearer error than the decoder, if it finds the cause
             elif isinstance(command, Transaction):
                 _check_count(command)
             raise
@@ -79,7 +80,7 @@ class KvCodec(MsgspecCodec):
         return command
 
     def decode_commands(self, bodies: list[bytes]) -> list[Any]:
-        """As ``decode_command`` for each. Raises: BadCommand."""
+        """Decode each body as ``decode_command`` does. Raises: BadCommand."""
         try:
             commands = list(map(self._decode_single, bodies))
         except (msgspec.MsgspecError, ValueError, RecursionError):  # a transaction, or a bad command
@@ -92,7 +93,8 @@ class KvCodec(MsgspecCodec):
 
 
 def batch_length(payloads: Sequence[bytes], size_bytes: int) -> int:
-    """How many of these log entries certainly stay within ``BATCH_COMMANDS``. Decodes nothing."""
+    """Return how many leading ``payloads`` can form one batch without their transactions exceeding ``BATCH_COMMANDS``.
+    The count is a safe estimate that decodes nothing."""
     if size_bytes > BATCH_COMMANDS * _SHORTEST_BYTES and _TRANSACTION_TAG in b"".join(payloads):
         commands = 0
         for position, payload in enumerate(payloads):
@@ -104,7 +106,8 @@ def batch_length(payloads: Sequence[bytes], size_bytes: int) -> int:
 
 
 def check_command(command: KvCommand | Transaction) -> None:
-    """Raises: BadCommand for an empty, too long or repeated key, or a revision no entry can have."""
+    """Raises: BadCommand if a key is empty, too long or repeated in a transaction, or if ``if_revision`` is
+    negative."""
     if isinstance(command, Transaction):
         _check_keys(command)
         return

@@ -15,7 +15,8 @@ from raftkit_core.types.ids import MAX_ENTRY_BYTES
 from raftkit_core.types.kv import MAX_KEY_BYTES
 
 STREAM_CHUNK_BYTES = 256 * 1024
-"""A quarter of the 1 MiB limit of snapshot chunks: a chunk of short rows blocks the event loop for about 15 ms."""
+"""Size of a snapshot chunk. It is a quarter of the 1 MiB limit, because even at this size a chunk of short rows blocks
+the event loop for about 15 ms."""
 
 Row = tuple[str, bytes, int]
 """Key, value, revision."""
@@ -51,7 +52,8 @@ class RowDecoder:
         self._last_key: bytes | None = None
 
     def feed(self, chunk: bytes) -> Iterator[Row]:
-        """The rows that ``chunk`` completes. Exhaust it before the next call. Raises: StorageCorrupt."""
+        """Yield the rows that ``chunk`` completes. Exhaust the iterator before the next call. Raises:
+        StorageCorrupt."""
         data = self._buffer + chunk
         position = 0
         while len(data) - position >= _HEAD.size:

@@ -46,14 +46,14 @@ STEP_KEYS = 1000
 
 
 class Overwritten(NoneRefused[WriteResult]):
-    """Results of commands that each replaced a key's value. A result is created only on access, since nodes other than
-    the leader need none."""
+    """Results of commands that each replaced a key's value. A result is created only on access, because followers
+    usually never read the results."""
 
     __slots__ = ("_first", "revisions")
 
     def __init__(self, first: int, revisions: Sequence[int]) -> None:
         self._first = first
-        self.revisions = tuple(revisions)  # tuples are cheaper for the garbage collector: see Entries
+        self.revisions = tuple(revisions)  # unlike a list, a tuple of ints is soon ignored by the garbage collector
 
     def __len__(self) -> int:
         return len(self.revisions)
@@ -175,7 +175,7 @@ class KvStateMachine(KvMachineBase):
         return revisions
 
     async def measure_state_bytes(self) -> int:
-        """The size of the snapshot."""
+        """Return the size that a snapshot of the current state would have."""
         return self._rows_bytes
 
     def query(self, query: Any) -> Any:
@@ -204,17 +204,18 @@ class KvStateMachine(KvMachineBase):
         return self.query(query)
 
     def snapshot(self) -> AsyncIterator[bytes]:
-        """The view is taken at the call, without copying keys or values."""
+        """Stream the state as it is at the time of this call, without copying keys or values."""
         return with_checkpoints(encode_rows(self._view().rows()))
 
     def _view(self) -> KvView:
-        """A new view, which the machine keeps up to date while it is referenced."""
+        """Return a view of the current state. As long as the view is referenced, the machine saves old values in it
+        before changing them."""
         view = KvView(self._cells, self._keys.parts())
         self._views.append(ref(view, self._views.remove))
         return view
 
     def _keep(self, entries: Sequence[AppliedEntry]) -> None:
-        """Save the values that ``entries`` may change in the open views."""
+        """In each open view, save the current values of the keys that ``entries`` may change."""
         commands = entries.commands if type(entries) is AppliedEntries else [entry.command for entry in entries]
         for reference in self._views:
             view = reference()
@@ -234,7 +235,7 @@ class KvStateMachine(KvMachineBase):
                 check_revision(revision, last_index)
                 cells[key] = (value, revision)
         decoder.finish()
-        self._cells, self._keys = cells, OrderedKeys(cells)  # the stream was in ascending order
+        self._cells, self._keys = cells, OrderedKeys(cells)  # snapshot rows are sorted, as OrderedKeys requires
         self._rows_bytes = size_bytes
 
     def digest(self) -> str:

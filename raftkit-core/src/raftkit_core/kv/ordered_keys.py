@@ -13,16 +13,17 @@ _SPLIT_COUNT = 2048
 
 
 class OrderedKeys:
-    """Adding and removing take about a microsecond each with up to a million keys. ``add`` requires an absent key."""
+    """A sorted set of strings. With up to a million keys, adding or removing one takes about a microsecond. The key
+    passed to ``add`` must not be in the set yet."""
 
     def __init__(self, ascending: Iterable[str] = ()) -> None:
         keys = list(ascending)
         half = _SPLIT_COUNT // 2
         self._lists = [keys[start : start + half] for start in range(0, len(keys), half)]
         self._firsts = [part[0] for part in self._lists]
-        """The first key of each list, or a lower one that was removed."""
+        """A lower bound for each list: its first key, or a smaller key that has since been removed from it."""
         self._is_shared = [False] * len(self._lists)
-        """Whether :meth:`parts` has returned the list; then it is copied before a change."""
+        """For each list, whether :meth:`parts` has handed it out. Such a list is copied before it is changed."""
 
     def add(self, key: str) -> None:
         if not self._lists:
@@ -43,7 +44,7 @@ class OrderedKeys:
             del part[half:]
 
     def remove(self, key: str) -> None:
-        """Raises: KeyError if it is absent."""
+        """Remove ``key``. Raises: KeyError if the key is absent."""
         at = bisect_right(self._firsts, key) - 1
         if at >= 0:
             part = self._lists[at]
@@ -71,6 +72,7 @@ class OrderedKeys:
             yield from part[bisect(part, start) :] if index == at else part
 
     def parts(self) -> list[list[str]]:
-        """The current keys as sorted lists, in order. They never change, and must not be changed by the caller."""
+        """Return the current keys as consecutive sorted lists. Later changes to the set do not affect these lists, and
+        the caller must not change them."""
         self._is_shared = [True] * len(self._lists)
         return self._lists.copy()

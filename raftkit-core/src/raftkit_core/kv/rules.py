@@ -34,8 +34,8 @@ TransactionResult: TypeAlias = tuple[WriteResult, ...] | PreconditionFailed
 def decide(command: KvCommand, index: int, cell: Cell | None) -> tuple[KvResult, Cell | None]:
     """Return the result of ``command`` at log index ``index``, and the key's cell after it.
 
-    Returns the same ``cell`` object if nothing changes. Only ``CompareAndSet`` reads its value; for other commands any
-    value will do.
+    Returns the same ``cell`` object if nothing changes. Only ``CompareAndSet`` reads the value in ``cell``, so for
+    other commands the caller may pass a dummy value.
     """
     if type(command) is Put and command.if_revision is None:
         return WriteResult(revision=index, previous_revision=0 if cell is None else cell[1]), (command.value, index)
@@ -80,7 +80,7 @@ def commands_in(command: KvCommand | Transaction) -> Sequence[KvCommand]:
 
 
 def keys_of(entries: Iterable[AppliedEntry]) -> dict[str, bool]:
-    """The keys that ``entries`` touch; True if the value is needed, not just the revision."""
+    """Map each key that ``entries`` touch to whether its stored value is needed (True) or only its revision (False)."""
     keys: dict[str, bool] = {}
     for entry in entries:
         for command in commands_in(entry.command):
@@ -93,7 +93,7 @@ def apply_to_cells(
 ) -> tuple[list[KvResult | TransactionResult], dict[str, Cell | None]]:
     """Return the results of ``entries``, and the new cell of every changed key (None: deleted).
 
-    ``cells`` must have an item for each of :func:`keys_of`, and is updated.
+    ``cells`` must contain every key that :func:`keys_of` returns for ``entries``. It is updated in place.
     """
     results: list[KvResult | TransactionResult] = []
     changed: dict[str, Cell | None] = {}
@@ -127,7 +127,7 @@ def check_query(query: object) -> Get | ListKeys:
 def key_range(query: ListKeys) -> tuple[bytes, bool, bytes | None]:
     """``query`` as a range of UTF-8 keys: start, whether the start is included, and end (excluded; None: no end)."""
     prefix = query.prefix.encode()
-    # A UTF-8 byte is never 0xFF, so one more always fits.
+    # A UTF-8 byte is never 0xFF, so incrementing the last byte cannot overflow.
     end = prefix[:-1] + bytes([prefix[-1] + 1]) if prefix else None
     if query.after is not None and query.after >= query.prefix:
         return query.after.encode(), False, end
@@ -135,12 +135,12 @@ def key_range(query: ListKeys) -> tuple[bytes, bool, bytes | None]:
 
 
 def cut(items: Iterable[KeyValue], query: ListKeys) -> list[KeyValue]:
-    """The first of ``items``, up to the limits of ``query``; consumes no more than these."""
+    """Return the leading ``items`` up to the ``limit`` and ``max_bytes`` of ``query``. No further item is consumed."""
     return list(wanted(items, query))
 
 
 def wanted(items: Iterable[KeyValue], query: ListKeys) -> Iterator[KeyValue]:
-    """As :func:`cut`, one by one."""
+    """Yield the leading ``items`` until the ``limit`` or ``max_bytes`` of ``query`` is reached."""
     size_bytes = 0
     for count, item in enumerate(items, start=1):
         yield item
@@ -161,7 +161,7 @@ def bytes_of(item: KeyValue) -> int:
 
 
 def check_revision(revision: int, last_index: int) -> None:
-    """Check that a snapshot's row belongs to an entry it covers. Raises: StorageCorrupt."""
+    """Check that the revision of a snapshot row is between 1 and the snapshot's last index. Raises: StorageCorrupt."""
     if not 0 < revision <= last_index:
         raise StorageCorrupt(
             f"damaged kv/1 state: revision {revision} in a snapshot at index {last_index}",

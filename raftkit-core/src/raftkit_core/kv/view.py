@@ -17,8 +17,8 @@ Cells = dict[str, Cell]
 class KvView:
     """Keys and cells as they were when the view was created.
 
-    Nothing is copied; instead the machine calls :meth:`keep` before it changes a cell. A copy of a million references
-    would block the event loop, now and at later garbage collections.
+    Nothing is copied; instead the machine calls :meth:`keep` before it changes a cell. Copying a million references
+    would block the event loop, both during the copy and in later garbage collections.
     """
 
     __slots__ = ("__weakref__", "_before", "_cells", "_parts")

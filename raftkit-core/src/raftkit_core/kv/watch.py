@@ -23,9 +23,10 @@ from raftkit_core.types.kv import Delete, KvCommand, KvEvent, Transaction, Write
 
 RING_ENTRIES = 16_384
 RING_BYTES = 16 * 1024 * 1024
-"""Limit of payload bytes. The newest batch stays, whatever its size, so that an up-to-date reader is never cut off."""
+"""Maximum payload bytes in the ring buffer. The newest batch is kept whatever its size, so that an up-to-date reader
+never misses a change."""
 DECODED_BATCHES = 16
-"""Batches whose decoded commands are kept for further readers."""
+"""Number of batches whose decoded commands are cached for other readers."""
 SCAN_ENTRIES = 1024
 """A reader lets other tasks run after this many entries."""
 
@@ -47,7 +48,8 @@ class ChangeRing:
         """Log index of the last applied entry."""
 
     def feed(self, log: Entries, commands: Entries | None, results: Sequence[Any]) -> None:
-        """Add an applied batch: all its entries, those that reached the machine, and the machine's results."""
+        """Add an applied batch. ``log`` is all its entries, ``commands`` is the entries that the state machine applied
+        (None if there are none), and ``results`` is their results."""
         self.position = position = log.last.index
         if commands is not None:
             changes = len(commands.payloads)
@@ -73,7 +75,7 @@ class ChangeRing:
             self.oldest = dropped.last + 1
 
     def continue_after(self, index: int) -> None:
-        """The machine's state was replaced: earlier changes are unknown here."""
+        """Discard all buffered changes and continue after ``index``. Called when the machine's state was replaced."""
         self._parts.clear()
         self._entries = self._bytes = 0
         self.position = index
@@ -86,7 +88,7 @@ class ChangeRing:
         self.wake()
 
     def parts_from(self, index: int) -> Iterator[KvPart]:
-        """Batches with entries at or after ``index``. Add nothing while iterating."""
+        """Yield the batches that have entries at or after ``index``. No batch may be added during the iteration."""
         parts = self._parts
         for at in range(bisect_left(parts, index, key=lambda part: part.last), len(parts)):
             yield parts[at]
@@ -113,10 +115,10 @@ class ChangeRing:
 class KvWatch:
     """Changes of the keys with a prefix, in log order and without gaps: ``async for event in watch``.
 
-    It ends only by an exception: ``Compacted`` if the next change is no longer kept here, ``Stopped`` or ``Fatal`` with
-    the node. ``error.oldest`` is the lowest revision a watch can start from: list the keys again, or continue at
-    another node. ``QuorumNotEnough`` means that the node has lost contact with its cluster; iterate again to continue.
-    A watch needs no closing.
+    The iteration ends with an exception. ``Stopped`` or ``Fatal`` means that the node has stopped. ``Compacted`` means
+    that this node no longer keeps the next change, and its ``oldest`` is the lowest revision a watch can start from. In
+    that case list the keys again, or continue at another node. ``QuorumNotEnough`` means that the node has lost contact
+    with its cluster; iterate again to continue. A watch needs no closing.
     """
 
     def __init__(
@@ -138,7 +140,7 @@ class KvWatch:
 
     @property
     def position(self) -> int:
-        """All changes up to this revision were returned; to continue, start a watch at the next one."""
+        """The revision up to which all changes have been returned. To resume, start a new watch at ``position + 1``."""
         return self._ready[0].revision - 1 if self._ready else self._next - 1
 
     def __aiter__(self) -> KvWatch:
@@ -152,7 +154,7 @@ class KvWatch:
         return self._ready.popleft()
 
     async def aclose(self) -> None:
-        """End the iteration, as for the watch of a remote client."""
+        """End the iteration. This method exists so that local and remote watches have the same interface."""
         self._is_closed = True
 
     async def take(self, limit: int = 256, *, timeout: float | None = None) -> list[KvEvent]:
@@ -168,7 +170,7 @@ class KvWatch:
                     self._check()
                     found, is_at_end = self._scan(limit)
                     if found:
-                        self._ready.extend(found[limit:])  # the rest of a transaction
+                        self._ready.extend(found[limit:])  # a transaction may exceed the limit; keep its other events
                         return found[:limit]
                     if is_at_end:
                         self._check_contact()
@@ -177,7 +179,7 @@ class KvWatch:
             return []
 
     def _check(self) -> None:
-        """Raises: Compacted; Stopped or Fatal."""
+        """Raises: Compacted if the next change is no longer buffered; Stopped or Fatal if the node has stopped."""
         self._check_running()
         if self._ring.is_closed:
             raise Stopped("the node has stopped")
@@ -213,7 +215,7 @@ class KvWatch:
 
 
 def event_of(command: KvCommand, index: int, result: Any) -> KvEvent | None:
-    """What a command applied at ``index`` changed; None if it changed nothing."""
+    """Return the event for ``command``, applied at ``index``; None if the command changed nothing."""
     if isinstance(result, RaftError) or not isinstance(result, WriteResult) or not result.changed:
         return None
     value = None if isinstance(command, Delete) else command.value
@@ -221,7 +223,7 @@ def event_of(command: KvCommand, index: int, result: Any) -> KvEvent | None:
 
 
 def _events_of(transaction: Transaction, index: int, results: Any, prefix: str) -> list[KvEvent]:
-    """What a transaction changed of the keys with ``prefix``; all events but the last have ``more``."""
+    """Return the events of a transaction for the keys with ``prefix``. ``more`` is set on all events but the last."""
     if isinstance(results, RaftError):
         return []
     events = [

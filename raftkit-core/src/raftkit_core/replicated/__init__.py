@@ -3,5 +3,5 @@
 - What applications see: ``base`` (the class), ``methods`` and ``attributes`` (its descriptors), ``calls``.
 - Types and values: ``schema`` (of a class), ``shapes`` (of an attribute), ``values``, ``losses``.
 - Running it: ``machine`` with ``codec``, ``refusals`` and ``frames`` (snapshots). ``state`` makes each call a
-  transaction over ``containers``. ``legacy`` does so for entries below level 4 of the system machine.
+  transaction over ``containers``. ``legacy`` replaces ``state`` while the system machine is below feature level 4.
 """

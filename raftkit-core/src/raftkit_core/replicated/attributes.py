@@ -1,6 +1,7 @@
 """Descriptors for the attributes of a replicated class.
 
-Each delegates to the object's ``_raftkit``: the state when a method runs on a node, the connection in a client.
+Each descriptor delegates to the object's ``_raftkit`` attribute. That is the ``State`` when a method runs on a node,
+and the wrapper of the connection in a caller's object.
 """
 
 from __future__ import annotations
@@ -56,7 +57,8 @@ class Constant:
 
 
 class Cached:
-    """A ``cached_property``. If it reads the state, its value lasts for one call."""
+    """Descriptor for a ``cached_property``. If the property reads the state, its value is cached for one method call
+    only."""
 
     def __init__(self, name: str, original: cached_property[Any]) -> None:
         self._name = name

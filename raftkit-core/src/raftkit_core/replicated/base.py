@@ -17,10 +17,10 @@ from raftkit_core.replicated.schema import Schema
 
 
 class Replicated:
-    """An object whose state every node of a cluster has.
+    """An object whose state is replicated to every node of a cluster.
 
     Annotated attributes are the state: they begin empty, or with the value given. Methods marked with ``@command``
-    change it, methods marked with ``@query`` read it; other methods help these two::
+    change it, methods marked with ``@query`` read it; unmarked methods are ordinary helpers::
 
         class Inventory(Replicated):
             stock: dict[str, int]
@@ -34,13 +34,14 @@ class Replicated:
             def count(self, item: str) -> int:
                 return self.stock.get(item, 0)
 
-    Nodes run it as their state machine: ``open_raft("n1", state_machine=Inventory, …)``. ``Inventory(raft)`` is the
-    object to call, ``Inventory(client)`` in another process: ``await inventory.add("bolt", 10)``. It takes a read
-    ``consistency`` and a ``timeout`` in seconds: ``Inventory(raft, consistency="stale", timeout=2)``.
+    Nodes run the class as their state machine: ``open_raft("n1", state_machine=Inventory, …)``. To call it, create
+    ``Inventory(raft)`` on a node or ``Inventory(client)`` in another process, then ``await inventory.add("bolt", 10)``.
+    The constructor takes a read ``consistency`` and a ``timeout`` in seconds:
+    ``Inventory(raft, consistency="stale", timeout=2)``.
 
     Arguments of the class: ``name`` (default: the name of the class and ``/1``) must never change once there is data;
     ``new_in`` names what each later release has added, as in ``{2: ["rename", "add.note", "stock"]}``; ``oldest_level``
-    is the lowest level that this release still supports.
+    is the lowest feature level that this release still supports.
     """
 
     __raftkit__: ClassVar[Schema]
@@ -95,9 +96,10 @@ class Replicated:
         policy: AnyReadPolicy | None = None,
         timeout: float | None = None,
     ) -> None:
-        """``connection`` is a ``Raft``, a client or a simulated cluster. It may be a session, whose commands take
-        effect once even if they are sent again, or a held leadership, which writes only within it. ``consistency``
-        (alias: ``policy``) applies to queries, ``timeout`` (seconds) to each call.
+        """``connection`` is a ``Raft``, a client or a simulated cluster. It may also be a session, whose commands take
+        effect once even if they are retried, or a held leadership, whose commands are accepted only while that
+        leadership lasts. ``consistency`` (alias: ``policy``) applies to queries, and ``timeout`` (seconds) applies to
+        each call.
 
         Raises: ConfigError.
         """
@@ -121,7 +123,7 @@ class Replicated:
 
     def __delattr__(self, name: str) -> None:
         if isinstance(getattr(type(self), name, None), cached_property):
-            vars(self).pop(name, None)  # the node may have dropped the value already
+            vars(self).pop(name, None)  # the node may have cleared the cached value already
         else:
             super().__delattr__(name)
 
@@ -129,23 +131,28 @@ class Replicated:
 
     @property
     def log_index(self) -> int:
-        """In a command: its log index. It grows with every command, so it can serve as an id."""
+        """The log index of the running command. It grows with every command, so it can serve as an id."""
         return int(vars(self)["_raftkit"].machine.log_index)
 
     @property
     def time_ms(self) -> int:
-        """In a command: cluster time in milliseconds, the same on every node. It never falls, and is not the date."""
+        """The cluster time of the running command in milliseconds. It is the same on every node and never decreases,
+        but it is not wall-clock time."""
         return int(vars(self)["_raftkit"].machine.time_ms)
 
     @property
     def cluster_level(self) -> int:
-        """In a command: the cluster's level. Changed behaviour of a command must depend on it."""
+        """The cluster's feature level during the running command. If a release changes what a command does, the command
+        must check this level, so that old and new nodes compute the same state."""
         return int(vars(self)["_raftkit"].machine.cluster_level)
 
 
 def _evaluate_annotations(cls: type) -> None:
-    """Evaluate and cache the annotations while the class lacks its methods. From Python 3.14 on they are evaluated
-    late, and ``list[str]`` would find a method named ``list``. Raises: ConfigError."""
+    """Evaluate and cache the annotations of ``cls`` with its methods temporarily removed.
+
+    From Python 3.14 on, annotations are evaluated lazily, so ``list[str]`` would resolve to a method named ``list``.
+    Raises: ConfigError.
+    """
     kinds = (MarkedMethod, FunctionType, property, cached_property)
     methods = {name: each for name, each in vars(cls).items() if isinstance(each, kinds) and not name.startswith("__")}
     for name in methods:
@@ -163,7 +170,7 @@ def _evaluate_annotations(cls: type) -> None:
 
 
 def _methods_of(cls: type) -> dict[str, MarkedMethod]:
-    """The marked methods of a class, those of its bases first."""
+    """Return the ``@command`` and ``@query`` methods of ``cls`` by name, inherited methods first."""
     found: dict[str, Any] = {}
     for part in reversed(cls.__mro__):
         found |= {name: each for name, each in vars(part).items() if isinstance(each, MarkedMethod)}

@@ -23,7 +23,8 @@ T_co = TypeVar("T_co", covariant=True)
 class Connection(Protocol):
     """The connection of a replicated object: a node, a client, a session, a leadership or a simulated cluster.
 
-    For queries it needs ``read`` as well, and ``watch_query`` to watch them. All may be blocking.
+    To run queries, it also needs a ``read`` method, and to watch them a ``watch_query`` method. Each of these methods
+    may be blocking or async.
     """
 
     @property
@@ -40,7 +41,8 @@ class Reach(Unguarded):
         self._more = {} if timeout is None else {"timeout": timeout}
         self.is_blocking = not inspect.iscoroutinefunction(connection.write)
         self.loop = asyncio._get_running_loop()
-        """The loop of a connection that is not blocking; None if it was not running when the object was made."""
+        """The event loop for an async connection; None if no loop was running when the replicated object was
+        created."""
 
     @property
     def machine(self) -> Any:
@@ -77,7 +79,7 @@ class Reach(Unguarded):
         return found
 
     def result_of(self, method: Method, done: Any) -> Any:
-        """The result in its declared type. Raises: RaftError if it has another one."""
+        """Convert the result in ``done`` to the method's declared return type. Raises: RaftError if it does not fit."""
         data = done.data if isinstance(done, ClientWriteResponse) else done
         if type(data) in method.result_kinds:
             return data
@@ -100,12 +102,12 @@ class Reach(Unguarded):
         if raised is None:
             return error
         raised.__cause__ = error
-        # If it ran in this process, show where it failed.
+        # If the method ran in this process, keep the traceback of the original exception.
         return raised.with_traceback(origin.__traceback__) if type(origin) is type(raised) else raised
 
 
 class Call(Coroutine[Any, Any, T_co]):
-    """A call of a command. ``await`` it; or take its :meth:`result` where there is no event loop."""
+    """A pending call of a command. ``await`` it, or call :meth:`result` in code without an event loop."""
 
     def __init__(self, reach: Reach, method: Method, call: MethodCall) -> None:
         self._reach = reach
@@ -115,10 +117,12 @@ class Call(Coroutine[Any, Any, T_co]):
         self._is_begun = False
 
     def result(self, timeout: float | None = None) -> T_co:
-        """Wait for the result: with a blocking connection, or in another thread than the event loop's. ``timeout``
-        (seconds) is for the latter.
+        """Block until the result is available, and return it.
 
-        Raises: what the method raises; TimeoutError; ConfigError in the event loop itself.
+        This works with a blocking connection, or from a thread other than the event loop's. ``timeout`` (seconds)
+        applies only to the second case.
+
+        Raises: whatever the method raises; TimeoutError; ConfigError if called from the event loop's own thread.
         """
         self._is_begun = True
         loop = self._reach.loop
@@ -184,15 +188,16 @@ class Query(Call[T_co]):
         return self._reach.read(self._call)
 
     def watch(self) -> Answers[T_co]:
-        """The result now, and again each time it has changed: ``async for count in inventory.count("bolt").watch()``.
-        Results in between may be skipped; an older one never comes after a newer one."""
+        """Yield the query's current result, and then each changed result:
+        ``async for count in inventory.count("bolt").watch()``. Intermediate results may be skipped, but an older result
+        never follows a newer one."""
         self._is_begun = True
         return Answers(self._reach, self._method, self._reach.watch(self._call))
 
 
 class Answers(Generic[T_co]):
-    """Results of a watched query, for ``async for``; for a blocking connection, for ``for``. Unlike a generator, it
-    goes on after a wait for a result was interrupted."""
+    """Iterator over the results of a watched query. Use ``async for``, or plain ``for`` with a blocking connection.
+    Unlike a generator, it can still be used after a wait for the next result was cancelled."""
 
     def __init__(self, reach: Reach, method: Method, found: Any) -> None:
         self._reach = reach
@@ -218,7 +223,7 @@ class Answers(Generic[T_co]):
             raise self._reach.explained(error)  # noqa: B904 - it has its own cause
 
     async def aclose(self) -> None:
-        """End the watch. Dropping it does so too."""
+        """End the watch. The watch also ends when this object is garbage-collected."""
         if (close := getattr(self._found, "aclose", None)) is not None:
             await close()
 
@@ -229,7 +234,7 @@ class Answers(Generic[T_co]):
 
 
 class Done(Call[T]):
-    """The result of a command or query that another method has called: it has run already."""
+    """A finished call. A method gets it when it calls another command or query of its class, which runs at once."""
 
     def __init__(self, value: T) -> None:
         self._value = value

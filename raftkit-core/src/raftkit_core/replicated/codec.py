@@ -1,4 +1,4 @@
-"""Encodes and decodes the calls of a replicated class. No parameter of a new call is ever dropped."""
+"""Encodes and decodes the calls of a replicated class. A new call with an unknown parameter is refused."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, is_deeper, wit
 
 
 class CallCodec(MsgspecCodec):
-    """Results are plain data here; the caller, who knows the method, gives them their type.
+    """Codec for the method calls of a replicated class.
 
-    ``decode_command`` ignores unknown parameters, because logs of earlier releases have them.
+    Results are decoded as untyped data; the caller converts them to the method's return type. ``decode_command``
+    ignores unknown parameters, because logs written by earlier releases may contain some.
     """
 
     def __init__(self, schema: Schema) -> None:
@@ -28,7 +29,8 @@ class CallCodec(MsgspecCodec):
         self._schema = schema
         self._query = msgspec.msgpack.Decoder(schema.query_type)
         self._simple = {each.call_type for each in schema.commands.values() if each.is_immutable and not schema.new_in}
-        """Call types that can skip the checks: their arguments are immutable, and the class has no ``new_in``."""
+        """Call types that need no check for unknown fields: their arguments are immutable, and the class has no
+        ``new_in``."""
 
     def encode_checked(self, command: Any) -> tuple[bytes, Any]:
         if type(command) in self._simple:
@@ -44,7 +46,8 @@ class CallCodec(MsgspecCodec):
         return self.encode_checked(command)[0]
 
     def decode_command(self, body: bytes) -> Any:
-        """Raises: BadCommand, also if the ``__post_init__`` of an argument fails in a way that all nodes share."""
+        """Decode a command. Raises: BadCommand, also if an argument's ``__post_init__`` raises. An error that may occur
+        only on this node, such as OSError, is raised unchanged."""
         try:
             return super().decode_command(body)
         except Exception as error:
@@ -57,8 +60,11 @@ class CallCodec(MsgspecCodec):
         return self._whole(body, self.decode_command(body))
 
     def decode_query(self, query: Any) -> Any:
-        """A query, with its arguments as a command would get them. It may be the result of ``query_as_json``, or
-        a call of a class from another import of the module. Raises: BadCommand."""
+        """Return ``query`` as a call whose arguments were encoded and decoded, like those of a command.
+
+        ``query`` may also be the result of ``query_as_json``, or a call whose class comes from a second import of the
+        same module. Raises: BadCommand.
+        """
         try:
             if not isinstance(query, MethodCall | str):
                 data, query = query, msgspec.convert(query, self._schema.query_type, str_keys=True)
@@ -77,7 +83,7 @@ class CallCodec(MsgspecCodec):
         if with_stack_headroom(encode, call) != body:
             try:
                 data = with_stack_headroom(msgspec.msgpack.decode, body)
-            except ENCODING_ERRORS:  # records as keys cannot be decoded without their type
+            except ENCODING_ERRORS:  # a dict key that is a struct or dataclass cannot be decoded without its type
                 data = msgspec.msgpack.decode(body, type=dict[str, msgspec.Raw])
             self._check_known(data, call)
         return call

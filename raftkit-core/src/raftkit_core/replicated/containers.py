@@ -33,13 +33,14 @@ class Transaction(Protocol):
     """Undo log of the running nested commands; run it in reverse order."""
 
     def enlist(self, container: Container) -> None:
-        """``container`` is about to be touched for the first time in this call."""
+        """Register ``container``, which the current call is about to touch for the first time."""
 
     def refuse_change(self) -> None:
         """Raises: ConfigError, because the state may change only in a command."""
 
     def lend(self, shape: Shape, value: Any) -> Any:
-        """Return a committed value in a form that a method may get: itself if immutable, else a copy."""
+        """Return a committed value that is safe to pass to a method: the value itself if it is immutable, else a
+        copy."""
 
 
 class StateDict(dict[Any, Any], Tracked):
@@ -54,12 +55,12 @@ class StateDict(dict[Any, Any], Tracked):
     seed: int
     """The hash of ``path``."""
     before: dict[Any, Any]
-    """The committed value of each key that the call has touched, or ABSENT."""
+    """The committed value of each key that the current call has touched; ABSENT for a key that did not exist."""
     added: list[Any]
     """The keys that the call has inserted, in order."""
     _order: list[Any] | None
-    """Committed keys in the order of insertion, including removed ones; the last occurrence counts. None until a key
-    is removed."""
+    """Committed keys in insertion order, used to restore the order after a rollback. Removed keys stay in the list, so
+    a key's last occurrence gives its position. None until a key is removed."""
     _is_unsorted: bool
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
@@ -131,7 +132,7 @@ class StateDict(dict[Any, Any], Tracked):
         key = next(reversed(self))
         value = self.pop(key)
         _set(self, key, None)
-        dict.popitem(self)  # drops the empty slots at the end, which the next call would have to pass
+        dict.popitem(self)  # frees the empty slots at the end, which the next popitem() would have to skip
         return key, value
 
     def setdefault(self, key: Any, default: Any = None) -> Any:
@@ -193,7 +194,8 @@ class StateDict(dict[Any, Any], Tracked):
     # --- the end of a call ------------------------------------------------------------------------------------------
 
     def _put_back(self, key: Any, old: Any, added: int) -> None:
-        """Undo one change; ``added`` keys had been inserted before it."""
+        """Undo one change by restoring ``key`` to ``old``. ``added`` is the length of ``self.added`` before that
+        change."""
         del self.added[added:]
         if old is ABSENT:
             _pop(self, key, None)
@@ -211,7 +213,7 @@ class StateDict(dict[Any, Any], Tracked):
         self.before = {}
 
     def replace_added(self, keys: dict[Any, Any]) -> None:
-        """Replace the inserted keys by their stored forms."""
+        """Replace each newly inserted key by ``keys[key]``, the form that the key has after encoding and decoding."""
         values = [_pop(self, key) for key in keys]
         dict.update(self, zip(keys.values(), values, strict=True))
         self.added = list(keys.values())
@@ -226,7 +228,8 @@ class StateDict(dict[Any, Any], Tracked):
             self.added = []
 
     def committed(self) -> tuple[list[Any], list[Any]]:
-        """The committed keys and values. They are in order, unless a call has touched some."""
+        """Return the committed keys and their values as two lists. The lists are in insertion order, unless the current
+        call has touched this dict."""
         if not self.before:
             return list(self.keys()), list(dict.values(self))
         pairs = [pair for pair in dict.items(self) if pair[0] not in self.before]
@@ -285,7 +288,7 @@ class _Items(ItemsView[Any, Any]):
 
 
 class StateSet(set[Any], Tracked):
-    """A set of the state. Its attributes are those of :class:`StateDict`."""
+    """A change-tracking set in the state. Its attributes mean the same as those of :class:`StateDict`."""
 
     __slots__ = ("before", "entries", "path", "seed", "transaction")
 
@@ -392,7 +395,7 @@ class StateSet(set[Any], Tracked):
         self.before = {}
 
     def committed(self) -> tuple[list[Any], None]:
-        """The committed items."""
+        """Return the committed items, and None in place of the list of values that a dict returns."""
         if not self.before:
             return list(self), None
         kept = [item for item in self if item not in self.before]
@@ -403,11 +406,11 @@ Container = StateDict | StateSet
 
 
 def _stored(container: Container, key: Any) -> Any:
-    """The key of ``container`` that equals ``key``, such as 1.0 for 1; ``key`` itself if there is none."""
+    """Return the key object in ``container`` that equals ``key``, such as 1.0 for 1. If none does, return ``key``."""
     if type(key) in container.entries.exact_keys:
         return key
     probe = _Probe(key)
-    with suppress(AttributeError):  # an __eq__ that expects its own type
+    with suppress(AttributeError):  # a stored key's __eq__ may read attributes that the probe lacks
         container.__contains__(probe)
     return probe.key
 

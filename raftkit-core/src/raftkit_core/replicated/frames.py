@@ -1,6 +1,7 @@
-"""The snapshot of a replicated class: frames, each its length and ``[attribute, part]`` in MessagePack.
+"""The snapshot format of a replicated class: a sequence of frames. Each frame is a 4-byte length followed by
+``[attribute, part]`` in MessagePack.
 
-A dict or list may come in several parts, each a valid value of the attribute's type.
+A dict or list may be split into several parts. Each part is a valid value of the attribute's type.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ def frame(name: str, part: bytes) -> bytes:
 
 
 def frames_of(name: str, items: Iterable[Any], encode: Callable[[list[Any]], bytes]) -> Iterator[bytes]:
-    """The frames of a collection; ``encode`` makes a part of some of its ``items``."""
+    """Yield the frames of the collection attribute ``name``. ``encode`` converts a slice of ``items`` to the payload of
+    one frame."""
     count, rest = 256, iter(items)
     while True:
         taken = list(islice(rest, count))

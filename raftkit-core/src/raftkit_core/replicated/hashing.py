@@ -1,7 +1,8 @@
-"""The hash of a state: the sum of a hash for each value with its path.
+"""Computes the hash of a state as a sum: each value is hashed together with its path, and the hashes are added.
 
-So the order of keys does not count, and a command changes the hash by what it writes minus what it replaces. Nodes
-compare these numbers, also with other releases: a change here needs a new level of the system machine.
+The order of keys therefore does not matter. A command updates the sum by adding the hashes of the values that it writes
+and subtracting those of the values that it replaces. Nodes of different releases compare these sums, so any change to
+the computation needs a new feature level of the system machine.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from raftkit_core.state_machine.nesting import with_stack_headroom
 STEP_ENTRIES = 1024
 
 Content: TypeAlias = Callable[[Container], tuple[list[Any], list[Any] | None]]
-"""Gives the keys and values of a container; a set has no values."""
+"""A function that returns the keys and the values of a container. For a set, it returns the items and None."""
 
 committed: Content = methodcaller("committed")
 
@@ -30,7 +31,7 @@ def seed_below(seed: int, key: Any, newer: NewerFields) -> int:
 
 
 def entry_hash(seed: int, key: Any, value: Any, newer: NewerFields) -> int:
-    """The hash of an entry of a dict. The item of a set has the value None."""
+    """Return the hash of one dict entry. To hash an item of a set, pass it as ``key`` with the value None."""
     if isinstance(value, Tracked):
         return sum(partial_hashes(value, newer, committed))
     # A CRC is linear; its square keeps two changes from cancelling each other in the sum.
@@ -38,7 +39,7 @@ def entry_hash(seed: int, key: Any, value: Any, newer: NewerFields) -> int:
 
 
 def items_hash(seed: int, items: list[Any], newer: NewerFields) -> int:
-    """The hash of some items of a set."""
+    """Return the sum of the hashes of ``items``, which belong to the set with the path hash ``seed``."""
     if are_plain(items):
         return _plain_hash(seed, zip(items, repeat(None)))
     return sum(entry_hash(seed, item, None, newer) for item in items)

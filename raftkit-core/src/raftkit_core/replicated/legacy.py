@@ -1,9 +1,11 @@
-"""The state of a replicated class as releases up to 0.1.13 keep it, for entries below level 4 of the system machine.
+"""The state of a replicated class under the rules of releases up to 0.1.13. These rules apply while the system machine
+is below feature level 4.
 
-Such entries must give the state that those releases give, including their faults: older nodes apply them too, and
-their results were acknowledged. So no bug here may be fixed. ``replicated/state.py`` has the current rules.
+Log entries from that time must produce exactly the state that those releases produce, bugs included, because older
+nodes apply the same entries and clients have already received the results. So no bug here may be fixed.
+``replicated/state.py`` has the current rules.
 
-A journal records what a command changes, for each key of a :class:`StateDict` and by a copy of other objects.
+A journal records what a command changes. It records a :class:`StateDict` key by key, and copies other objects whole.
 """
 
 from __future__ import annotations
@@ -76,7 +78,7 @@ _LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "p
 
 
 def _is_sound(value: Any, kinds: frozenset[type]) -> bool:
-    """Whether ``value`` is certainly stored and restored as it is."""
+    """Whether ``value`` has one of the types ``kinds`` and is certain to survive encoding and decoding unchanged."""
     if type(value) not in kinds:
         return False
     if isinstance(value, int):
@@ -105,7 +107,8 @@ class Journal:
         self._steps: list[Callable[[], Any]] = []
         """Undo steps; run them in reverse order."""
         self._copied: dict[int, tuple[Any, Any]] = {}
-        """Objects that were recorded, with a copy, by id. The references keep the ids unique."""
+        """Each object that the command has accessed and its backup copy, by the object's id. Keeping a reference to the
+        object prevents reuse of its id."""
 
     def begin(self) -> None:
         self.end()
@@ -126,7 +129,7 @@ class Journal:
         self.end()
 
     def record(self, step: Callable[[], Any]) -> None:
-        """``step`` undoes the change that follows. Raises: ConfigError outside a command."""
+        """Record ``step``, which undoes the change that is about to be made. Raises: ConfigError outside a command."""
         if not self.is_open:
             raise ConfigError(
                 "the state changes in a command only", hint="mark the method that changes it with @command"
@@ -144,7 +147,7 @@ class Journal:
         return self._copied.get(id(value), (None, None))[1]
 
     def is_first(self, value: Any, copied: Any = None) -> bool:
-        """Whether the current command asks for ``value`` for the first time."""
+        """Remember ``value``, and return whether the current command had not accessed it before."""
         if id(value) in self._copied:
             return False
         self._copied[id(value)] = value, copied
@@ -197,7 +200,8 @@ class _Fields(NamedTuple):
 @cache
 def _fields(kind: Any) -> _Fields:
     """The fields of a struct or dataclass."""
-    is_enum = isinstance(kind, type) and issubclass(kind, Enum)  # Box[int] is no class; 0.1.13 cannot define it
+    # The isinstance check is needed because a generic alias such as Box[int] is not a class.
+    is_enum = isinstance(kind, type) and issubclass(kind, Enum)
     fields: Iterable[Any] = () if is_enum else getattr(inspect.type_info(kind), "fields", ())
     settings = getattr(kind, "__struct_config__", None) or getattr(kind, "__dataclass_params__", None)
     names = tuple(field.name for field in fields)
@@ -211,7 +215,8 @@ ORDERED_KEYS = 10_000
 
 
 class StateDict(dict[K, V]):
-    """A dict of the state that journals changes per key, so that a command pays only for the keys it changes."""
+    """A dict in the state that journals changes per key, so that a command's cost depends only on the keys it
+    changes."""
 
     __slots__ = ("_attribute", "_inserted", "_journal", "touched")
 
@@ -222,7 +227,8 @@ class StateDict(dict[K, V]):
         self.touched: dict[K, None] = {}
         """Keys whose values must be re-encoded when the command ends."""
         self._inserted: list[K] | None = None
-        """Keys in insertion order, including removed ones; the last occurrence counts. None if unknown."""
+        """Keys in insertion order; None if the order is not being tracked. Removed keys stay in the list, so a key's
+        last occurrence gives its position."""
 
     def __setitem__(self, key: K, value: V) -> None:
         before = super().get(key, _MISSING)
@@ -242,7 +248,8 @@ class StateDict(dict[K, V]):
         self.touched[key] = None
 
     def take_over(self) -> None:
-        """Replace the touched values by what another node would restore. Raises: TypeError if it cannot."""
+        """Encode and decode the touched values, so that they equal what a snapshot would restore. Raises: TypeError if
+        a value does not fit the declared type."""
         get = super().__getitem__
         before = {key: get(key) for key in self.touched if key in self}
         self._journal.record(partial(super().update, before))
@@ -302,7 +309,7 @@ class StateDict(dict[K, V]):
         """Return an undo step that restores the current key order. Call it before removing a key."""
         size = len(self)
         if not self._journal.is_first(self):
-            return _nothing  # the first removal of a command does it
+            return _nothing  # the undo step of the command's first removal restores the order
         if size > ORDERED_KEYS:
             self._inserted = None
             return _nothing
@@ -320,7 +327,7 @@ class StateDict(dict[K, V]):
 
 
 def _nothing() -> None:
-    """An undo step that does nothing, where the key order need not be restored."""
+    """An empty undo step, used when the key order need not be restored."""
 
 
 class LendingDict(StateDict[K, V]):
@@ -329,7 +336,7 @@ class LendingDict(StateDict[K, V]):
     __slots__ = ()
 
     def references(self) -> dict[K, V]:
-        # Python copies a dict at once only if its class leaves __iter__ alone: 30 times as fast.
+        # dict.copy() is 30 times as fast if the class does not override __iter__, so switch the class temporarily.
         self.__class__ = StateDict  # type: ignore[assignment]
         try:
             return dict.copy(self)
@@ -385,14 +392,14 @@ class StateAttribute:
         self._is_dict = bool(dicts)
         self._is_lending = any(may_change(each.value_type) for each in dicts)
         self._is_flat = len(members) == 1 and not any(map(may_change, _inside(info)))
-        """Whether the value is mutable but all its items are immutable."""
+        """Whether the type is not a union and all its items or fields are immutable."""
         self._kinds = plain_kinds(info)
         self._key_kinds = plain_kinds(dicts[0].key_type) if dicts else frozenset()
         self._value_kinds = plain_kinds(dicts[0].value_type) if dicts else frozenset()
         self._decoder = msgspec.msgpack.Decoder(type_)
 
     def is_sound(self, key: Any, value: Any) -> bool:
-        """Whether a dict with this entry is certainly restored as it is."""
+        """Whether ``key`` and ``value`` are certain to survive encoding and decoding unchanged."""
         return _is_sound(value, self._value_kinds) and _is_sound(key, self._key_kinds)
 
     def restored(self, value: Any) -> Any:
@@ -403,13 +410,15 @@ class StateAttribute:
             raise TypeError(f"{self._owner}.{self.name}: {error}") from error
 
     def take_over(self, held: dict[str, Any], journal: Journal) -> None:
-        """Replace the attribute in ``held`` by what another node would restore. Raises: TypeError if it cannot."""
+        """Encode and decode this attribute's value in ``held``, so that it equals what a snapshot would restore.
+        Raises: TypeError if the value does not fit the declared type."""
         value = held[self.name]
         before = journal.copy_of(value)
         if _is_sound(value, self._kinds) or (self._is_flat and before is not None and _is_same(before, value)):
             return
         if self._is_flat and isinstance(value, list) and before is not None and all(map(is_, before, value)):
-            value[len(before) :] = self.restored(value[len(before) :])  # it was extended, at most
+            # The old items are unchanged; check only new ones.
+            value[len(before) :] = self.restored(value[len(before) :])
             return
         journal.record(partial(held.__setitem__, self.name, value))
         held[self.name] = self.adopted(journal, self.restored(value))
@@ -422,13 +431,13 @@ class StateAttribute:
 
 
 def _inside(info: Any) -> list[Any]:
-    """The types of what a collection, struct or dataclass holds."""
+    """Return the item, key, value or field types of a collection, struct or dataclass type."""
     fields = [field.type for field in getattr(info, "fields", ())]
     return fields + [getattr(info, name) for name in ("item_type", "key_type", "value_type") if hasattr(info, name)]
 
 
 def _is_same(before: Any, value: Any) -> bool:
-    """Whether ``value`` holds the same objects as its copy from ``before``."""
+    """Whether ``value`` still contains the same objects as ``before``, an earlier shallow copy of it."""
     if isinstance(value, set):
         return set(map(id, before)) == set(map(id, value))
     if isinstance(value, list):
@@ -438,7 +447,8 @@ def _is_same(before: Any, value: Any) -> bool:
 
 
 def _is_in_parts(info: inspect.DictType | inspect.ListType) -> bool:
-    """Whether a part of the collection is a valid value as well, and can be encoded later than the rest."""
+    """Whether a snapshot may split a collection of this type into parts and encode them later. That requires a type
+    without length limits and, for a list, immutable items."""
     if info.min_length is not None or info.max_length is not None:
         return False
     return isinstance(info, inspect.DictType) or not may_change(info.item_type)
@@ -448,18 +458,20 @@ _NOTHING: dict[Any, Any] = {}
 
 
 class View:
-    """The state as it was when the view was made. Nodes go on applying commands while it is written.
+    """The state at the moment when the view was created. The node keeps applying commands while the view is encoded.
 
-    Large collections are encoded in parts. Their references are copied at once; a value that is about to change is
-    encoded before.
+    Large collections are encoded in parts, from a shallow copy made at the start. If a command is about to change one
+    of their values in place, that value is encoded first.
     """
 
     def __init__(self, state: Iterable[tuple[StateAttribute, Any]], encode: Callable[[Any], bytes]) -> None:
         self._encode = encode
         self._state: list[tuple[StateAttribute, Any]] = []
-        """Copies of the collections to encode in parts; other values are encoded."""
+        """Each attribute with its value: a shallow copy for a collection that is encoded in parts, else the encoded
+        bytes."""
         self._dicts: dict[int, tuple[dict[Any, Any], dict[Any, msgspec.Raw]]] = {}
-        """The copy of each dict by the id of the original, and the values that were encoded before they changed."""
+        """For each dict, by its id: its shallow copy, and the values that were encoded early because a command was
+        about to change them."""
         for each, value in state:
             if each.is_in_parts and isinstance(value, StateDict):
                 copied = value.references()
@@ -524,7 +536,8 @@ class LegacyState(Unguarded):
         return Done(function(self.instance, *args, **kwargs))
 
     def apply(self, method: Method, command: Any, log: Callable[[Method, Exception], None]) -> Any:
-        """Run a command. Raises: CommandRejected if it raises; any error that may differ from node to node."""
+        """Run a command and return its result. Raises: CommandRejected if the method raises. An error that may occur
+        only on this node, such as MemoryError, is raised unchanged."""
         journal = self._journal
         journal.begin()
         try:
@@ -554,10 +567,10 @@ class LegacyState(Unguarded):
         return self._levels.as_read_at(level, value) if level < self._levels.newest else value
 
     def begin(self, is_command: bool) -> None:
-        """Queries run without a journal."""
+        """Do nothing: only queries call this method here, and they run without a journal."""
 
     def roll_back(self) -> None:
-        """See :meth:`begin`."""
+        """Do nothing: only queries call this method here, and they record no changes to undo."""
 
     def in_order(self, value: Any) -> Any:
         return value
@@ -586,7 +599,8 @@ class LegacyState(Unguarded):
         return self._view(msgspec.msgpack.encode).frames()
 
     def digested(self) -> Iterator[bytes]:
-        """The state as nodes with older code encode it as well. Sets are sorted, dicts keep their order."""
+        """Return the bytes to hash for the state digest, encoded exactly as older releases encode them. Sets are
+        sorted, and dicts keep their order."""
         level = self.machine.cluster_level
 
         def encode(value: Any) -> bytes:
@@ -594,7 +608,7 @@ class LegacyState(Unguarded):
             pairs = list(value.items()) if type(value) is dict else value
             try:
                 return msgspec.msgpack.encode(pairs, order="deterministic")
-            except TypeError:  # msgspec cannot sort it, so older nodes give no digest
+            except TypeError:  # msgspec cannot sort this value, so older nodes have no digest to match
                 return msgspec.msgpack.encode(canonical(pairs, {}))
 
         hidden = self._schema.hidden_at(level)
@@ -608,7 +622,7 @@ def _returns_sets(method: Method) -> bool:
 
 
 def _may_differ(error: Exception) -> bool:
-    """Whether an error depends on the node, so that others may have no such error: no memory, or I/O that failed."""
+    """Whether ``error`` may occur on this node but not on others: lack of memory or stack, or an I/O error."""
     return isinstance(error, MemoryError | RecursionError) or (isinstance(error, OSError) and error.errno is not None)
 
 

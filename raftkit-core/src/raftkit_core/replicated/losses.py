@@ -1,4 +1,4 @@
-"""Finds what a value loses when it is encoded and decoded. Conversions, such as from int to float, lose nothing."""
+"""Detects data that is lost when a value is encoded and decoded. A conversion, such as int to float, is not a loss."""
 
 from __future__ import annotations
 
@@ -25,17 +25,21 @@ ENCODING_ERRORS = (msgspec.MsgspecError, TypeError, ValueError, OverflowError)
 class Losses:
     """Detects data that a command wrote and that would not survive a snapshot and restore.
 
-    ``__post_init__`` runs at each decoding. It may recompute a field, unless the command has written that field. So
-    this class remembers what such records held when they were made.
+    A record's ``__post_init__`` runs at each decoding and may recompute a field. That is a loss only if the command has
+    written the field. To tell the two cases apart, this class remembers the field values that such records had when
+    they were created.
     """
 
     def __init__(self) -> None:
         self._made: dict[int, tuple[Any, dict[str, bytes | None]]] = {}
         self.is_unsure = False
-        """Whether a loss was reported for a record that was not remembered; it may be just a stale derived field."""
+        """Whether a loss was reported for a record whose original field values are unknown. Such a report may be wrong:
+        ``__post_init__`` may only have refreshed a derived field."""
 
     def remember(self, value: Any, *, is_anew: bool = False) -> None:
-        """Remember the fields of the new records in ``value``. ``is_anew``: its ``__post_init__`` has run again."""
+        """Remember the field values of each record in ``value`` that has a ``__post_init__`` and is not known yet. With
+        ``is_anew``, also replace what is remembered of ``value`` itself, because its ``__post_init__`` has run
+        again."""
         if is_anew:
             self._made.pop(id(value), None)
         for each in objects_in(value, {}):
@@ -44,12 +48,14 @@ class Losses:
                 self._made[id(each)] = each, {name: _mark(held) for name, held in attributes_of(each, record).items()}
 
     def remember_copy(self, original: Any, copied: Any) -> None:
-        """Give ``copied`` the remembered fields of ``original``; the module ``copy`` runs no ``__post_init__``."""
+        """Remember for ``copied`` the same field values as for ``original``, because copying does not run
+        ``__post_init__``."""
         if id(original) in self._made:
             self._made.setdefault(id(copied), (copied, self._made[id(original)][1]))
 
     def find(self, given: Any, restored: Any) -> str | None:
-        """Describe the first thing that ``given`` has and ``restored`` has not; None if there is none."""
+        """Describe the first piece of data in ``given`` that is missing or changed in ``restored``; None if nothing is
+        lost."""
         if type(given) in PLAIN and given == restored:
             return None
         record, other = record_type(type(given)), record_type(type(restored))
@@ -104,7 +110,7 @@ class Losses:
 
 
 def _mark(value: Any) -> bytes | None:
-    """Bytes that are equal for equal values; None for what cannot be encoded."""
+    """Return a canonical encoding of ``value`` for comparisons; None if it cannot be encoded."""
     try:
         return encode(canonical(value, {}))
     except ENCODING_ERRORS:
@@ -130,18 +136,18 @@ def unknown_field(data: Any, decoded: Any) -> str | None:
                 return f"{name!s:.60}"
         pairs = ((name, data[name], getattr(decoded, field)) for name, field in record.fields.items() if name in data)
     elif isinstance(data, dict) and isinstance(decoded, Mapping):
-        if len(data) > len(decoded):  # a TypedDict
+        if len(data) > len(decoded):  # decoding to a TypedDict drops unknown keys
             return next(f"{name!s:.60}" for name in data if name not in decoded)
         pairs = zip(data, data.values(), decoded.values(), strict=False)
     elif isinstance(data, list | tuple):
-        if isinstance(decoded, msgspec.Struct) and record is not None:  # array_like
+        if isinstance(decoded, msgspec.Struct) and record is not None:  # an array_like struct
             decoded = (record.tag,) * (record.tag is not None) + msgspec.structs.astuple(decoded)
             if len(data) > len(decoded):
                 return str(len(decoded))
         if isinstance(decoded, list | tuple):
             pairs = zip(range(len(data)), data, decoded, strict=False)
         elif isinstance(decoded, set | frozenset) and decoded and not are_plain(data):
-            # The order is lost, so an item must fit any one of the decoded items.
+            # A set has no order, so an item has lost a field only if it matches none of the decoded items.
             unfit = (each for each in data if all(unknown_field(each, other) for other in decoded))
             pairs = (("item", each, next(iter(decoded))) for each in unfit)
     for name, inner, decoded_inner in pairs:

@@ -46,7 +46,7 @@ _COPYING = (copy.copy.__code__, copy.deepcopy.__code__)
 
 
 class ReplicatedMachine(SimpleStateMachine, HashingMachine):
-    """The state machine of a replicated class; :func:`machine_type` makes the subclass for one."""
+    """Base class of the state machines of replicated classes. :func:`machine_type` creates one subclass per class."""
 
     schema: ClassVar[Schema]
     codec: CallCodec
@@ -66,7 +66,8 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
     # --- commands and queries ---------------------------------------------------------------------------------------
 
     def apply(self, command: Any) -> Any:
-        """Run a command. Raises: CommandRejected if it raises, and the state is as before; MemoryError."""
+        """Run a command and return its result. Raises: CommandRejected if the method raises, in which case the state is
+        unchanged; MemoryError."""
         return self._apply(command)[0]
 
     def frees_space(self, command: Any) -> bool:
@@ -91,7 +92,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
             return state.apply(method, command, self._log), 0
         body = (
             None if method.is_immutable else with_stack_headroom(encode, command)
-        )  # the method may change its arguments
+        )  # encoded now for a possible second run, because the method may change its arguments
         try:
             state.begin(True)
             result = method.run(state.instance, command)
@@ -102,7 +103,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         if isinstance(error, RecursionError) or not isinstance(error, Exception) or state.losses.is_unsure:
             again = _in_new_thread(self._run_again, state, body or encode(command))
             if not isinstance(error, Exception) and type(again) is not type(error):
-                raise error  # it came from a signal handler
+                raise error  # the second run did not raise it, so it came from a signal handler
             if not isinstance(again, BaseException):
                 return again
             error = again
@@ -118,8 +119,10 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
     def _run_again(self, state: State, body: bytes) -> tuple[Any, int] | BaseException:
         """Run a failed command again in a new thread, to learn whether the command itself caused the failure.
 
-        The stack is empty there, so the recursion limit is the same at every run. No signal handler runs there. And a
-        profile function can see what ``__post_init__`` leaves in new records, without disturbing a profiler.
+        A new thread has an empty stack, so a RecursionError does not depend on the caller's depth. Signal handlers do
+        not run in it, so they cannot raise. It also has its own ``sys.setprofile`` hook, so setting one does not
+        replace a user's profiler. The hook records the field values of each new record when its ``__post_init__``
+        returns.
         """
 
         def remember_records(frame: FrameType, event: str, result: Any) -> None:
@@ -143,7 +146,8 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
             return error
 
     def query(self, query: Any) -> Any:
-        """Run a query. Raises: BadCommand if it is none; CommandRejected if it raises."""
+        """Run a query. Raises: BadCommand if ``query`` is not a query of this class; CommandRejected if the method
+        raises."""
         query = self.codec.decode_query(query)
         method = self._methods[type(query)]
         result = self._run_query(method, query)
@@ -155,7 +159,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         if not isinstance(result, Exception) and type(_in_new_thread(self._run_query, method, query)) is not type(
             result
         ):
-            raise result  # it came from a signal handler
+            raise result  # a second run did not raise it, so it came from a signal handler
         self._log(method, result)
         raise refusal_of(result) from None
 
@@ -171,17 +175,19 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
             state.roll_back()
 
     def _log(self, method: Method, error: BaseException) -> None:
-        """Log an exception with its traceback, as a warning if it is the first one that looks like a mistake."""
+        """Log a method's exception with its traceback. A likely bug, such as a TypeError, is a warning the first time
+        that the method raises that type. Everything else is logged at debug level."""
         is_mistake = isinstance(error, _MISTAKES) or (isinstance(error, OSError) and error.errno is not None)
         is_news = is_mistake and (method.name, type(error)) not in self._mistakes
         if is_news:
             self._mistakes.add((method.name, type(error)))
-        with suppress(Exception):  # the error may fail to show itself
+        with suppress(Exception):  # formatting a user's exception may itself raise
             level = logging.WARNING if is_news else logging.DEBUG
             log.log(level, "%s: %s() failed and changed nothing", self.name, method.name, exc_info=error)
 
     def _plain(self, method: Method, result: Any) -> Any:
-        """A result as data that shares nothing with the state. Its sets are sorted, if they can be."""
+        """Convert ``result`` to builtin types that share no mutable object with the state. Sets are sorted if
+        possible."""
         if type(result) in PLAIN:
             return result
         result = self._state.in_order(result)
@@ -230,7 +236,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         misfits: dict[str, str | None] = {}
 
         def take(name: str, encoded: msgspec.Raw) -> None:
-            if name in attributes:  # else it is of a newer release, which has not used it yet
+            if name in attributes:  # an unknown attribute comes from a newer release and is still unused
                 part, misfit = attributes[name].shape.decode(encoded)
                 state.load(name, part)
                 misfits[name] = misfits.get(name) or misfit

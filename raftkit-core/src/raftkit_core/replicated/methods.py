@@ -30,7 +30,8 @@ def command(method: Any = None, *, frees_space: bool = False) -> Any:
     So it must be deterministic: no clock, no randomness, no files, no iteration over a set. If it raises an
     exception, the state stays as it was, and the caller gets the exception.
 
-    ``@command(frees_space=True)`` marks one that removes data. It is accepted while others get ``NoSpace``.
+    ``@command(frees_space=True)`` marks a command that removes data. Such a command is accepted even while other
+    commands are refused with ``NoSpace``.
     """
     if method is None:
         return lambda method: _marked(method, is_query=False, frees_space=frees_space)
@@ -44,7 +45,8 @@ def query(method: Callable[Concatenate[S, P], R]) -> Callable[Concatenate[S, P],
 
 
 class MarkedMethod:
-    """A method with ``@command`` or ``@query``. On an object it is a function that begins a call."""
+    """Descriptor for a ``@command`` or ``@query`` method. Calling the method on an instance returns a ``Call``
+    object."""
 
     def __init__(self, function: Any, *, is_query: bool, frees_space: bool = False) -> None:
         self.function = function
@@ -69,7 +71,8 @@ class MarkedMethod:
 
 
 def _marked(method: Any, *, is_query: bool, frees_space: bool = False) -> Any:
-    """Raises: ConfigError if it is no method, or if the class that is being defined has one of this name already."""
+    """Wrap ``method`` in a :class:`MarkedMethod`. Raises: ConfigError if ``method`` is not a function, or if the class
+    being defined already has a command or query of that name."""
     if not hasattr(method, "__code__"):
         raise ConfigError(f"{method!r} is no method", hint="write @command or @query directly above its def")
     if isinstance(sys._getframe(2).f_locals.get(method.__name__), MarkedMethod):

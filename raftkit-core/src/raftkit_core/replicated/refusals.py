@@ -10,7 +10,8 @@ _CAUSES = 16
 
 
 def refusal_of(error: BaseException) -> CommandRejected:
-    """Convert ``error`` to a ``CommandRejected`` that can always be encoded, whatever the error does or holds."""
+    """Convert ``error`` to a ``CommandRejected`` that can always be encoded, even if ``str(error)`` fails or is
+    huge."""
     name = type(error).__name__
     if isinstance(error, CommandRejected) and type(error).__module__ == CommandRejected.__module__:
         refusal = type(error)(_text(error.message), hint=None if error.hint is None else _text(error.hint))
@@ -33,7 +34,7 @@ def _text(thing: object) -> str:
 
 
 def may_be_local(error: BaseException | None) -> bool:
-    """Whether ``error`` or one that led to it may depend on this process, so that other nodes may not have it."""
+    """Whether ``error`` or one of its causes may be specific to this process, so that other nodes may not raise it."""
     for _ in range(_CAUSES):
         if error is None:
             break

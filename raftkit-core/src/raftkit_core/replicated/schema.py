@@ -33,7 +33,7 @@ class MethodCall(msgspec.Struct, frozen=True):
     """Base class of the calls of all methods: a command or a query as data."""
 
     __levels__: ClassVar[Callable[[], Levels] | None] = None
-    """Returns the feature levels of the replicated class; None if it has only one."""
+    """A function that returns the feature levels of the replicated class; None if the class has no ``new_in``."""
 
     @classmethod
     def name_in_new_in(cls, parameter: str | None) -> str:
@@ -41,7 +41,8 @@ class MethodCall(msgspec.Struct, frozen=True):
 
 
 def for_older_nodes(call: Any) -> Any:
-    """The call without the newer parameters and fields that have their default: older nodes would refuse them."""
+    """Return ``call`` without the parameters and fields that were added after level 1 and have their default value.
+    Older nodes would refuse a call that contains them."""
     levels = getattr(type(call), "__levels__", None)
     return call if levels is None else levels().as_read_at(1, call)
 
@@ -55,8 +56,11 @@ def encode_call(call: MethodCall) -> bytes:
 
 
 def query_as_json(query: Any) -> Any:
-    """What to send in a JSON body for ``query``. If JSON would change an argument, such as an integer key in an untyped
-    dict, it is the MessagePack of the call, which becomes base64. Raises: BadCommand."""
+    """Return the value to send in a JSON body for ``query``.
+
+    If JSON would change an argument, such as an integer key in an untyped dict, return the call as MessagePack bytes,
+    which JSON carries as base64. Raises: BadCommand.
+    """
     if not isinstance(query, MethodCall):
         return query
     body, data = encode_call(query), for_older_nodes(query)
@@ -68,7 +72,7 @@ def query_as_json(query: Any) -> Any:
 
 
 class _Attributes(msgspec.Struct):
-    """Base class of the state, and of the results of all commands."""
+    """Base class of two generated structs: the state, and the struct that lists the result type of each command."""
 
     @classmethod
     def name_in_new_in(cls, name: str | None) -> str:
@@ -106,7 +110,7 @@ class Method:
         """Plain types of results that need no conversion."""
         self.parameters = [parameter.name for parameter in parameters]
         self.is_immutable = all(is_immutable(type_info(hints[name])) for name in self.parameters)
-        """Whether no argument can be changed in place."""
+        """Whether all parameters have immutable types."""
         self._has_keywords = any(parameter.kind is parameter.KEYWORD_ONLY for parameter in parameters)
         self._signature = inspect.signature(function).replace(
             parameters=parameters, return_annotation=inspect.Signature.empty
@@ -115,8 +119,8 @@ class Method:
         self.call_type = self._struct(fields)
         given = [(*field[:2], msgspec.UNSET)[: len(field)] for field in fields]
         self.sent_type = self._struct(given) if marked.is_query else self.call_type
-        """The type of a caller's call. A query has only the arguments that were given: ``new_in`` need not name its
-        newer parameters, and older nodes would refuse them."""
+        """The struct type that a caller sends. For a query, it omits arguments that the caller did not pass, because an
+        older node would refuse a parameter that it does not know, and ``new_in`` need not list query parameters."""
 
     def _struct(self, fields: Sequence[Any]) -> Any:
         return msgspec.defstruct(
@@ -133,7 +137,7 @@ class Method:
         """The call as data. Raises: TypeError, as Python does for wrong arguments."""
         made: MethodCall
         if not self._has_keywords:
-            with suppress(TypeError):  # explained below
+            with suppress(TypeError):  # on failure, bind() below raises a clearer error
                 made = self.sent_type(*args, **kwargs)
                 return made
         try:
@@ -144,7 +148,7 @@ class Method:
         return made
 
     def run(self, instance: Any, call: MethodCall) -> Any:
-        """Run the method on the state. Raises: what it raises."""
+        """Call the method on ``instance`` with the arguments in ``call``. Its exceptions propagate."""
         if self._has_keywords:
             return self.function(instance, **{name: getattr(call, name) for name in self.parameters})
         return self.function(instance, *msgspec.structs.astuple(call))
@@ -203,7 +207,7 @@ class Schema:
         }
         functions = [each.fget if isinstance(each, property) else each for each in others.values()]
         self.cache_clearers = [each.cache_clear for each in functions if isinstance(each, _CACHED_FUNCTION)]
-        """Clear the ``functools.cache`` of each method that has one."""
+        """The ``cache_clear`` functions of all methods that use ``functools.cache``."""
 
     @cached_property
     def _levels(self) -> Levels:
@@ -234,14 +238,14 @@ class Schema:
                 yield self.result_type, part
             elif method in self.commands and parameter in self.commands[method].parameters:
                 yield self.commands[method].call_type, parameter
-            elif method not in self.queries:  # queries are no part of the log
+            elif method not in self.queries:  # queries are not logged, so they need no feature level
                 raise _refused(
                     f"new_in of {self.owner.__name__} names {part!r}, which is no command, parameter or attribute",
                     'write it like new_in={2: ["rename", "add.note", "prices"]}',
                 )
 
     def hidden_at(self, level: int) -> set[str]:
-        """The attributes that code of ``level`` does not know."""
+        """Return the names of the attributes that were added after feature level ``level``."""
         return {
             part
             for since, parts in self.given_new_in.items()
@@ -251,7 +255,8 @@ class Schema:
         }
 
     def exception(self, refusal: CommandRejected) -> Exception | None:
-        """The exception that a method raised, by its name in the module or the class. None if it is not known here."""
+        """Rebuild the exception that a method raised, from the class name and message in ``refusal``. Return None if
+        this process has no such exception class or cannot format the rebuilt exception."""
         kind = _named(self.owner, refusal.raised or "")
         if kind is None:
             return None
@@ -259,7 +264,7 @@ class Schema:
         error.args = (refusal.message.removeprefix(f"{refusal.raised}: "),)
         try:
             str(error)
-        except Exception:  # its text needs attributes that only the original has
+        except Exception:  # its __str__ needs attributes that the rebuilt exception lacks
             return None
         return error
 
@@ -282,7 +287,8 @@ _CACHED_FUNCTION: Any = type(_named)
 
 
 def _code_hash(owner: type, methods: Mapping[str, Marked]) -> int:
-    """A hash of the modules that define the class and its bases; without their source, of the methods' bytecode."""
+    """Return a hash of the source files that define the class and its bases. If a source file is unavailable, the
+    bytecode of the commands and queries is hashed in its place."""
     found = crc32(owner.__qualname__.encode())
     for part in owner.__mro__:
         if part.__module__.partition(".")[0] not in ("raftkit_core", *sys.stdlib_module_names):
@@ -324,7 +330,8 @@ def _attributes(owner: type, names: Mapping[str, Any]) -> Iterator[Attribute]:
 
 
 def _empty(type_: Any, where: str) -> Any:
-    """The initial value of an attribute without one. Raises: ConfigError."""
+    """Return the empty value of ``type_``, for an attribute declared without an initial value. Raises: ConfigError if
+    the type has no empty value."""
     members = members_of(type_info(type_))
     info = members[0] if len(members) == 1 else None
     if any(type(member).__name__ == "NoneType" for member in members):

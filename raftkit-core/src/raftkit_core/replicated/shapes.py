@@ -20,7 +20,7 @@ from raftkit_core.replicated.values import PLAIN, canonical, encode, record_type
 from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, is_deeper, with_stack_headroom
 
 TRACKED_DEPTH = 8
-"""Dicts and sets are tracked down to this many dicts below an attribute; ``Any`` could nest them without end."""
+"""Maximum nesting depth at which dicts and sets are tracked. A limit is needed because ``Any`` can nest without end."""
 
 _SCALARS: dict[type, type] = {
     inspect.NoneType: type(None),
@@ -46,9 +46,11 @@ _LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "p
 
 
 class Shape:
-    """A declared type. Its dicts and sets are tracked key by key; other mutable values are copied as a whole.
+    """Decodes, copies and checks the values of one declared type. Dicts and sets are tracked key by key; other mutable
+    values are copied as a whole.
 
-    ``first`` is the initial value. If it is a ``defaultdict`` or another subclass of dict, all values behave like it.
+    ``first`` is the initial value. If it is a ``defaultdict`` or another subclass of dict, later values behave like
+    that class too.
     """
 
     def __init__(self, info: Any, first: Any = None, depth: int = 0) -> None:
@@ -58,7 +60,8 @@ class Shape:
         self.plain_types = plain_types(info)
         self.is_immutable = is_immutable(info)
         self.is_frozen = all(map(_is_frozen, inside))
-        """Whether values are immutable, unless a frozen record is changed by force."""
+        """Whether values are immutable, counting frozen records as immutable although ``object.__setattr__`` can change
+        them."""
         self.has_post_init = any(map(_has_post_init, inside))
         is_list = [type(each) for each in members] == [inspect.ListType]
         self._has_immutable_items = is_list and is_immutable(members[0].item_type)
@@ -67,7 +70,8 @@ class Shape:
         self._subclass = first if isinstance(first, dict) and type(first) not in (dict, defaultdict) else None
         self.has_length_limit = any(_limits(each) for each in members)
         self.tracked: dict[type, Entries] = {}
-        """The types of the entries, if a value may be a dict or a set."""
+        """If the type allows a dict or a set: the key and value types of that container, under the key ``dict`` or
+        ``set``."""
         for each in members if depth < TRACKED_DEPTH and self._subclass is None else ():
             if isinstance(each, inspect.AnyType):
                 each = inspect.type_info(dict)
@@ -78,8 +82,11 @@ class Shape:
                 self.tracked[set] = Entries(each, each.item_type, self, self)
 
     def decode(self, encoded: bytes | msgspec.Raw) -> tuple[Any, str | None]:
-        """Return a stored value, and why it does not fit the type (None: it fits). Releases up to 0.1.13 let such
-        values into the state; they are kept. Raises: what decoding raises, if it is another kind of value."""
+        """Decode a stored value. Return it with the reason why it does not fit the type, or with None if it fits.
+
+        Releases up to 0.1.13 could store collections and records whose content does not fit, so these are kept. Raises:
+        the decoder's error if even the outermost kind of the value is wrong, such as a list for a dict.
+        """
         try:
             return with_stack_headroom(self._decode, encoded), None
         except msgspec.ValidationError as error:
@@ -95,7 +102,7 @@ class Shape:
         try:
             value = self._decode(encode(value))
         except msgspec.ValidationError:
-            value = copy.deepcopy(value)  # see decode()
+            value = copy.deepcopy(value)  # an old value that does not fit its type; see decode()
         if self._subclass is None or type(value) is not dict:
             return value
         made = copy.copy(self._subclass)
@@ -117,7 +124,7 @@ class Shape:
             restored = self._decode(encoded)
         except msgspec.ValidationError:
             if before is not None and encode(canonical(before, {})) == encode(canonical(value, {})):
-                return before, len(encoded)  # the command has only read a value that did not fit; see decode()
+                return before, len(encoded)  # an old ill-typed value that the command did not change; see decode()
             raise
         loss = with_stack_headroom(partial(losses.find, value), restored)
         if loss is None and self.has_post_init and (again := encode(restored)) != encoded:
@@ -132,11 +139,12 @@ class Entries:
 
     def __init__(self, info: Any, key: Any, value: Shape, owner: Shape | None) -> None:
         self._keys = Shape(inspect.FrozenSetType(key))
-        """Keys are decoded within a set, where an untyped array becomes a tuple."""
+        """Keys are decoded as items of a frozenset, so that an untyped array becomes a hashable tuple."""
         self.value = value
         self.default_factory = None if owner is None else owner.default_factory
         self.exact_keys = plain_types(key) & ({str, bytes, int} if len(members_of(key)) == 1 else {str, bytes})
-        """Types of keys that are stored as they are, and that equal no stored key of another type."""
+        """Key types that need no conversion: such a key survives encoding unchanged and never equals a stored key of
+        another type, as 1 equals 1.0."""
         self.has_length_limit = bool(_limits(info))
         self._info = info
 
@@ -149,7 +157,7 @@ class Entries:
         return restored
 
     def check_length(self, length: int) -> None:
-        """Raises: ValueError."""
+        """Raises: ValueError if ``length`` is outside the type's ``min_length`` and ``max_length``."""
         least, most = self._info.min_length, self._info.max_length
         if least is not None and length < least:
             raise ValueError(f"Expected a length >= {least}")
@@ -190,7 +198,8 @@ def is_immutable(info: Any) -> bool:
 
 
 def plain_types(info: Any) -> frozenset[type]:
-    """The plain types whose values fit this type, if they can be encoded."""
+    """Return the plain types (None, bool, int, float, str, bytes) of which every encodable value fits the type
+    ``info``."""
     kinds = (_SCALARS.get(type(each), object) for each in members_of(info) if not _limits(each))
     return frozenset(kind for kind in kinds if kind in PLAIN)
 
@@ -245,7 +254,8 @@ def _has_post_init(info: Any) -> bool:
 
 
 def _member_for(info: Any, data: Any) -> Any:
-    """The member of the type that is encoded like the untyped collection ``data``; None if there is none."""
+    """Return the member of the union ``info`` (or ``info`` itself) whose encoding has the same form as the untyped
+    collection ``data``; None if there is no such member."""
     for each in members_of(info):
         is_array = getattr(each, "array_like", False) or isinstance(
             each, inspect.CollectionType | inspect.TupleType | inspect.NamedTupleType

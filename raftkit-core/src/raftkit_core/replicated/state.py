@@ -1,7 +1,8 @@
 """The state of a replicated class on one node. Each call of a method is a transaction.
 
-A query is always rolled back. A command commits what a node would restore from a snapshot: values of the declared
-types, and no object referenced twice. If that would lose something, the command fails.
+A query is always rolled back. A command's changes are encoded and decoded before they are committed, so the state
+always equals what a node would restore from a snapshot: values have their declared types, and no mutable object is
+shared. If this round trip would lose data, the command fails.
 """
 
 from __future__ import annotations
@@ -30,17 +31,17 @@ log = logging.getLogger("raftkit")
 
 LARGE_BYTES = 64 * 1024
 LARGE_ITEMS = 10_000
-"""Above these sizes, a value that each call must copy gets a warning."""
+"""A warning is logged if every call that uses a value must copy more than this many bytes or items."""
 SORTED_AT_ONCE = 1000
-"""A rollback puts removed keys back at the end of their dict. Up to this size the dict is sorted at once; a larger one
-when its order is next needed."""
+"""A rollback re-inserts removed keys at the end of their dict. A dict with at most this many keys gets its original
+order back at once. A larger dict is reordered when its order is next needed."""
 
 _SHARED = PLAIN | {StateDict, LendingDict, StateSet}
 _get = dict.get
 
 
 class _Attributes(Entries):
-    """The entries of the root dict, each with a type of its own."""
+    """Type information for the root dict, whose keys are the attribute names. Each attribute has its own value type."""
 
     def __init__(self, schema: Schema) -> None:
         super().__init__(None, type_info(str), Shape(type_info(list)), None)
@@ -51,7 +52,11 @@ class _Attributes(Entries):
 
 
 class State:
-    """Implements ``containers.Transaction``. ``newer`` is fixed, because the hashes of paths depend on it."""
+    """The state of one replicated object; implements ``containers.Transaction``.
+
+    ``newer`` lists the fields above the cluster's feature level. It must not change, because stored path hashes depend
+    on it.
+    """
 
     set_type = StateSet
 
@@ -80,7 +85,8 @@ class State:
         self._touched: list[Container] = []
         self._guarded: dict[str, Backup] = {}
         self._rekeyed: dict[int, Container] = {}
-        """By id, the containers put back under an equal key of another form, such as Decimal 1.00 for 1.0."""
+        """Containers that the call has re-inserted under an equal key with a different encoding, such as Decimal 1.00
+        for 1.0. They are listed by id."""
 
     # --- for the methods of the class -------------------------------------------------------------------------------
 
@@ -100,7 +106,7 @@ class State:
         return self._machine
 
     def guard(self, name: str, value: Any) -> None:
-        """Save the constant ``name``, so that the end of the call can see a change and undo it."""
+        """Back up the constant ``name``, so that a change to it can be detected and undone when the call ends."""
         if self.is_open and name not in self._guarded:
             backup = self._guarded[name] = Backup()
             backup.add(value)
@@ -109,7 +115,7 @@ class State:
 
     def cached(self, name: str, compute: Callable[[Any], Any], instance: Any) -> Any:
         if name not in self._constants:
-            self._drop_caches()  # they would hide reads of the state
+            self._drop_caches()  # a cached value would hide that this property reads the state
             was_read, self._was_read = self._was_read, False
             try:
                 value = compute(instance)
@@ -126,7 +132,7 @@ class State:
         if not self.is_command or function.__name__ in self._schema.queries:
             return Done(function(self.instance, *args, **kwargs))
         backup, depth, steps = Backup(), len(self.savepoints), len(self.undo_steps)
-        backup.add((args, kwargs))  # they may be parts of the state, and so may cached values
+        backup.add((args, kwargs))  # arguments and cached values may be mutable parts of the state
         backup.add(tuple(self._caches.values()))
         self.savepoints.append(backup)
         try:
@@ -134,7 +140,8 @@ class State:
         except BaseException:
             while len(self.undo_steps) > steps:
                 self.undo_steps[-1]()
-                self.undo_steps.pop()  # only now: after a RecursionError in the step, the caller repeats it
+                # Pop only after success, so that the caller retries a step that hit the recursion limit.
+                self.undo_steps.pop()
             backup.restore()
             self._sort_small_dicts()
             self._drop_caches()
@@ -193,8 +200,11 @@ class State:
         return change
 
     def prepare(self, writes: list[Callable[[], Any]]) -> int:
-        """Check the call's changes, and return its change of the hash. ``writes`` gets the steps that store the
-        re-decoded values. Raises: TypeError if something cannot be stored; the call must be rolled back then."""
+        """Validate the call's changes, and return by how much they change the state's hash.
+
+        Functions that store the encoded and decoded values are appended to ``writes``. Raises: TypeError if a value
+        cannot be stored; the caller must then roll back.
+        """
         self.is_open = self.is_command = False
         if self._guarded and (names := self._restore_constants()):
             raise TypeError(
@@ -205,7 +215,7 @@ class State:
         if self._rekeyed:
             self._rekeyed.clear()
         if len(self._touched) > 1:
-            self._touched.sort(key=lambda each: len(each.path))  # a dict before the containers in it
+            self._touched.sort(key=lambda each: len(each.path))  # parents before the containers nested in them
         for container in self._touched:
             found: Any = self._root
             for key in container.path:
@@ -213,7 +223,7 @@ class State:
                 if self._rekeyed and id(found) in self._rekeyed:
                     found = None
             if found is not container:
-                continue  # it was removed, or moved to a key that is checked as a whole
+                continue  # the container was removed, or moved to a key whose whole value is checked anyway
             if isinstance(container, StateDict):
                 change += self._prepare_dict(container, writes)
             else:
@@ -233,7 +243,8 @@ class State:
                 new_key = stored.get(key, key) if stored else key
                 if new is old and (new_key is key or encode(new_key) == encode(key)):
                     continue
-                # The calls of crc32 are entry_hash() for plain values. Encoding them checks their range.
+                # The crc32 calls below inline entry_hash() for plain values. encode() also rejects out-of-range
+                # integers.
                 if type(new) in shape.plain_types and type(new_key) in exact:
                     change += crc32(encode((new_key, new)), seed) ** 2
                 elif new is not ABSENT:
@@ -255,7 +266,7 @@ class State:
         return change
 
     def _stored_keys(self, container: StateDict) -> dict[Any, Any]:
-        """The keys that the call has inserted, in order, each with the key that a node would restore."""
+        """Map each key that the call has inserted to the key that a snapshot would restore, in insertion order."""
         added = [key for key in reversed(dict.fromkeys(reversed(container.added))) if key in container]
         stored = {key: self._restored_key(container, key) for key in added}
         if len({key for key in stored.values() if key in stored or key not in container}) < len(stored):
@@ -278,7 +289,7 @@ class State:
         return key if type(key) in container.entries.exact_keys else container.entries.restored_key(key, self.losses)
 
     def _restored(self, container: StateDict, key: Any, value: Any, old: Any) -> Any:
-        """``value`` as a node that restores it would hold it at ``key``."""
+        """Return ``value`` in the form that ``container[key]`` would have after a restore from a snapshot."""
         before = None if old is ABSENT or isinstance(old, Tracked) else old
         value, size_bytes = container.entries.value_at(key).restored(self.in_order(value), before, self.losses)
         value = self._adopted(container, key, value)
@@ -315,7 +326,8 @@ class State:
         self.unsorted.clear()
 
     def in_order(self, value: Any) -> Any:
-        """Sort the dicts of the state that ``value`` contains: msgspec reads them without calling their methods."""
+        """Restore the insertion order of all state dicts in ``value``, and return ``value``. This must precede
+        encoding, because msgspec reads dicts directly and bypasses the methods that restore the order lazily."""
         stack, seen = [value] * self._has_unsorted, dict[int, Any]()
         while stack:
             stack += [
@@ -378,8 +390,11 @@ class State:
         return self._view().frames()
 
     def digested(self) -> Iterator[bytes]:
-        """Yield an empty part for each step of work, then the hash of the state as it is now. An attribute that the
-        cluster's level does not have yet, or whose initial value is simple, counts only if it has changed."""
+        """Yield empty byte strings while hashing, so that the caller can pause, and then the hash of the current state.
+
+        Two kinds of attribute affect the hash only once they differ from their initial value: those above the cluster's
+        feature level, and those whose initial value passes ``is_simple_default``.
+        """
         hidden = self._schema.hidden_at(self._machine.cluster_level)
         hidden |= {name for name, each in self._schema.attributes.items() if is_simple_default(each.initial)}
         firsts = [

@@ -26,14 +26,14 @@ encode = msgspec.msgpack.encode
 
 class RecordType(NamedTuple):
     fields: dict[str, str]
-    """The Python name of each field by its encoded name, sorted by the latter."""
+    """Maps the encoded name of each field to its Python name, sorted by encoded name."""
     tag_field: str | None
     tag: str | int | None
     has_post_init: bool
     caches: frozenset[str]
-    """Names of its cached properties."""
+    """Names of the record type's cached properties."""
     defaults: dict[str, Any]
-    """The defaults of its fields, as far as they are simple."""
+    """The default of each field whose default passes :func:`is_simple_default`."""
 
 
 def _record_type(kind: Any) -> RecordType | None:
@@ -59,7 +59,7 @@ def _record_type(kind: Any) -> RecordType | None:
 
 def _simple_defaults(kind: Any) -> dict[str, Any]:
     defaults = {}
-    with suppress(TypeError, NameError):  # a record that is no declared type may have any annotations
+    with suppress(TypeError, NameError):  # msgspec may not understand the annotations of an undeclared type
         for field in getattr(type_info(kind), "fields", ()):
             defaults[field.name] = (
                 field.default_factory() if field.default_factory in (list, dict, set) else field.default
@@ -68,8 +68,12 @@ def _simple_defaults(kind: Any) -> dict[str, Any]:
 
 
 def is_simple_default(value: Any) -> bool:
-    """Whether hashes leave out a field or attribute while it has this default, so that adding it changes no hash. Such
-    a default cannot change unnoticed: it is empty, or the description of a level has it."""
+    """Whether ``value`` is an empty collection, a plain value or an enum member.
+
+    Hashes omit a field or attribute while it equals such a default, so adding one to a class changes no hash. This is
+    safe because a release cannot change such a default unnoticed: a collection default that stops being empty is
+    hashed, and plain and enum defaults are part of the schema that nodes compare.
+    """
     is_empty = isinstance(value, list | dict | set | frozenset | tuple) and not value
     return is_empty or type(value) in PLAIN or isinstance(value, Enum)
 
@@ -78,7 +82,7 @@ record_type: Callable[[Any], RecordType | None] = lru_cache(4096)(_record_type)
 
 
 def attributes_of(value: Any, record: RecordType) -> dict[str, Any]:
-    """The fields of a record, and the attributes that it has beside them. Cached properties are left out."""
+    """Return the fields of a record and any other instance attributes, by name. Cached properties are left out."""
     found = {name: getattr(value, name, msgspec.UNSET) for name in record.fields.values()}
     own = getattr(value, "__dict__", None)
     if own and not own.keys() <= found.keys():
@@ -93,7 +97,8 @@ def are_plain(values: Collection[Any]) -> bool:
 def canonical(value: Any, newer: NewerFields) -> Any:
     """``value`` as data whose encoding is the same on every node: sets, dicts and fields are sorted.
 
-    Nodes compare hashes of this, also with other releases. A change needs a new level of the system machine.
+    Nodes of different releases compare hashes of the result, so any change to this function needs a new feature level
+    of the system machine.
     """
     kind = type(value)
     if kind in PLAIN:
@@ -121,8 +126,8 @@ class Tracked:
 
 
 def objects_in(value: Any, seen: dict[int, Any]) -> Iterator[Any]:
-    """``value`` and the objects in it, except plain ones and those in ``seen``, to which they are added. Tracked
-    containers are returned, but not entered."""
+    """Yield ``value`` and all objects nested in it, and add them to ``seen``. Plain values and objects already in
+    ``seen`` are skipped. A tracked container is yielded, but its content is not."""
     stack = [value]
     while stack:
         value = stack.pop()
@@ -169,7 +174,8 @@ class Backup:
 
 
 def _content(value: Any) -> Any:
-    """A shallow copy of what can change in ``value``; None if nothing can, or if it is tracked."""
+    """Return a shallow copy of the mutable content of ``value``; None if ``value`` is immutable or a tracked
+    container."""
     if isinstance(value, Tracked | tuple):
         return None
     if isinstance(value, dict):

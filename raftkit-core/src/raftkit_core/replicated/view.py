@@ -12,7 +12,8 @@ from raftkit_core.state_machine.nesting import with_stack_headroom
 
 
 class View:
-    """A copy-on-write view. Committed values never change, so it copies only the references of a touched container."""
+    """A copy-on-write view of the state. Before a command changes a container, the view saves a shallow copy of it. A
+    shallow copy is enough because committed values are never changed in place."""
 
     def __init__(self, root: StateDict) -> None:
         self.root = root

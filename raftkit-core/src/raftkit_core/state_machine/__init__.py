@@ -1,1 +1,1 @@
-"""State machines: the contract, and the ones that core ships."""
+"""The state machine interface, feature levels, and a base class for simple state machines."""

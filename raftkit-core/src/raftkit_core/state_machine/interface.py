@@ -1,4 +1,4 @@
-"""Contract of state machines, as numbered clauses."""
+"""The interface that state machines implement. Its rules are numbered M1 to M5 in :class:`RaftStateMachine`."""
 
 from __future__ import annotations
 
@@ -30,10 +30,11 @@ class Codec(Protocol):
     - ``decode_commands(bodies) -> list``: as ``decode_command`` for each body, in one call. It raises BadCommand if one
       of them is bad.
     - ``encode_checked(command) -> (body, decoded)``: as ``encode_command``, plus the result of ``decode_command`` for
-    that body, which must not change later. It saves the leader from decoding its own proposals.
-    - ``decode_request(body)``: as ``decode_command``, for a command that is not in the log yet; it may refuse more.
+      that body. The decoded command must not change later. This saves the leader from decoding its own proposals.
+    - ``decode_request(body)``: as ``decode_command``, for a command that is not in the log yet. It may be stricter.
     - ``decode_query(data)``: makes a query from the JSON data of another process. It raises BadCommand.
-    - ``optional_types``: commands that it can encode, but that are written only if the machine's ``new_in`` has them.
+    - ``optional_types``: command types that the codec can encode, but that are accepted only if the machine's
+      ``new_in`` lists them.
     """
 
     def encode_command(self, command: Any) -> bytes:
@@ -50,14 +51,14 @@ class Codec(Protocol):
 
 
 def decoder_of(codec: Codec) -> Callable[[list[bytes]], list[Any]]:
-    """A function that decodes many bodies, each on its own, and raises BadCommand if one is bad."""
+    """Return a function that decodes a list of command bodies. It raises BadCommand if any body is invalid."""
     together: Callable[[list[bytes]], list[Any]] | None = getattr(codec, "decode_commands", None)
     return together if together is not None else lambda bodies: list(map(codec.decode_command, bodies))
 
 
 def checked_encoder_of(codec: Codec) -> Callable[[Any], tuple[bytes, Any]]:
-    """A function that encodes a command and returns body and decoded command (None if the codec does not give it). It
-    raises BadCommand."""
+    """Return a function that encodes a command and returns ``(body, decoded command)``. The decoded command is None if
+    the codec has no ``encode_checked``. The function raises BadCommand for an invalid command."""
     checked: Callable[[Any], tuple[bytes, Any]] | None = getattr(codec, "encode_checked", None)
     return checked if checked is not None else lambda command: (codec.encode_command(command), None)
 
@@ -88,10 +89,11 @@ class MsgspecCodec:
             raise BadCommand(f"the command cannot be encoded: {error}") from error
 
     def decode_command(self, body: bytes) -> Any:
-        """Raises: BadCommand, but not for its depth: logs of earlier versions may have deeper commands."""
+        """Decode a command. Raises: BadCommand. ``MAX_COMMAND_DEPTH`` is not enforced here, because logs written by
+        earlier releases may contain deeper commands."""
         try:
             return with_stack_headroom(self._command.decode, body)
-        except (*DECODE_ERRORS, TypeError) as error:  # TypeError: a value in a set or a key that cannot be hashed
+        except (*DECODE_ERRORS, TypeError) as error:  # TypeError: a set item or dict key is unhashable
             raise BadCommand(f"the command cannot be decoded: {error}") from error
 
     def encode_result(self, result: Any) -> bytes:
@@ -110,8 +112,8 @@ class AppliedEntry(msgspec.Struct, frozen=True, gc=False):
 
 
 class AppliedEntries(Sequence[AppliedEntry]):
-    """Commands of consecutive entries. An :class:`AppliedEntry` is created only on access; ``commands`` and
-    ``first_index`` are faster."""
+    """The commands of consecutive entries. An :class:`AppliedEntry` is created only on access, so it is faster to read
+    ``commands`` and ``first_index`` directly."""
 
     __slots__ = ("_log", "commands", "first_index")
 
@@ -146,8 +148,8 @@ class AppliedEntries(Sequence[AppliedEntry]):
 
 
 class NoneRefused(Sequence[T]):
-    """Marks the results of a batch in which no command was rejected, so that the node need not scan them for errors. A
-    machine may return a subclass if it is certain of that; the conformance kit checks it."""
+    """Marks the results of a batch in which no command was rejected, so that the node need not scan them for errors.
+    ``apply`` may return an instance of a subclass only if no result is an error; the conformance kit checks this."""
 
     __slots__ = ()
 
@@ -171,12 +173,13 @@ class ApplyBatch(Protocol):
         ...
 
     def seal(self, results: Sequence[Any]) -> Sequence[tuple[bytes, bytes | None]]:
-        """Changed records of the system machine: a value to store for each key, or None to delete it.
+        """Return the records of the system machine that this batch changed: a value to store for each key, or None to
+        delete it.
 
-        A durable machine calls it once and stores the records in the same transaction as its data and applied position;
-        it returns all of them in :class:`AppliedState`. May be called from any thread, because the node waits for
-        ``apply``. If a durable machine does not call it, the node stops, since the results of client sessions would be
-        lost.
+        A durable machine calls this method once and stores the records in the same transaction as its data and applied
+        position. After a restart it returns all stored records in :class:`AppliedState`. This method may be called from
+        any thread, because the node waits for ``apply``. If a durable machine does not call it, the node stops, since
+        the results of client sessions would be lost.
         """
         ...
 
@@ -199,7 +202,7 @@ class AppliedState(msgspec.Struct, frozen=True):
 
 
 if TYPE_CHECKING:
-    from typing_extensions import TypeVar as DefaultingTypeVar  # only type checkers need it
+    from typing_extensions import TypeVar as DefaultingTypeVar  # only type checkers need TypeVar defaults
 
     BatchT = DefaultingTypeVar("BatchT", default=ApplyBatch, contravariant=True)
     ResultsT = DefaultingTypeVar("ResultsT", default=Sequence[Any] | Awaitable[Sequence[Any]], covariant=True)
@@ -217,7 +220,8 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
     - **M2** ``apply`` gives exactly one result per entry of ``batch.entries``; a refusal is a ``CommandRejected`` *as a
       result*. Any exception is Fatal for the node.
     - **M3** ``snapshot`` is a consistent view of the moment it is called and does not block ``apply``.
-    - **M4** ``restore`` replaces everything or nothing; for a durable machine, position, membership and records too.
+    - **M4** ``restore`` replaces the whole state or nothing. For a durable machine, that includes the applied position,
+      the membership and the records.
     - **M5** A durable machine stores data, applied position, membership and ``batch.seal(results)`` in one transaction.
       It is durable when ``apply`` returns, and ``applied_state`` returns what was stored last.
     """
@@ -233,7 +237,8 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
     query_type: ClassVar[Any] = None
     """Type of the queries that remote clients may send; None if they may send none."""
     cluster_level: int = 1
-    """During ``apply``, the cluster's feature level, the same on every node. New behaviour must depend on it."""
+    """During ``apply``, the cluster's feature level, which is the same on every node. If a release changes what a
+    command does, ``apply`` must check this level, so that old and new nodes compute the same state."""
 
     async def open(self, context: AdapterContext) -> None:
         """Called once before anything else."""
@@ -242,7 +247,7 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
         """Called once after everything else. Idempotent."""
 
     async def applied_state(self) -> AppliedState:
-        """Durable machines only: the state to continue from."""
+        """Return the saved position, membership and records, from which the node resumes. Only for durable machines."""
         return AppliedState()
 
     @abstractmethod
@@ -255,17 +260,20 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
 
     @abstractmethod
     async def restore(self, meta: SnapshotMeta, chunks: AsyncIterator[bytes]) -> None:
-        """Replace the state by a snapshot's.
+        """Replace the state with the state in a snapshot.
 
-        ``chunks`` may raise at any time, even at its end, so change nothing before. Raises: StorageCorrupt for an
-        unreadable stream; the state is then unchanged.
+        ``chunks`` may raise at any time, even after the last chunk, so do not change the state until the iteration has
+        finished. Raises: StorageCorrupt for an unreadable stream; the state is then unchanged.
         """
 
     async def restore_all(
         self, meta: SnapshotMeta, chunks: AsyncIterator[bytes], records: Mapping[bytes, bytes]
     ) -> None:
-        """Called by the node. A durable machine overrides it: in one transaction it stores the data, the position and
-        membership of ``meta``, and ``records`` in place of all earlier ones."""
+        """Restore a snapshot together with the system machine's ``records``. The node calls this method.
+
+        A durable machine overrides it to store, in one transaction, the data, the position and membership from
+        ``meta``, and ``records``, which replace all earlier records.
+        """
         await self.restore(meta, chunks)
 
     def digest(self) -> str | Awaitable[str | None] | None:
@@ -284,12 +292,13 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
         raise CommandRejected(f"the machine {self.name} answers no queries")
 
     def frees_space(self, command: Any) -> bool:
-        """Whether ``command`` only removes data. Such commands are accepted while others get ``NoSpace``."""
+        """Whether ``command`` only removes data. Such a command is accepted even while other commands are refused with
+        ``NoSpace``."""
         return False
 
     async def measure_state_bytes(self) -> int | None:
-        """About how many bytes the state takes; None if unknown. Called every second under writes, so it must be
-        cheap. The quota ``max_state_bytes`` applies to this number."""
+        """Return the approximate size of the state in bytes; None if unknown. The node calls this every second while
+        writes arrive, so it must be cheap. The quota ``max_state_bytes`` applies to this number."""
         return None
 
     def digest_in_steps(self) -> str | Awaitable[str | None] | None:

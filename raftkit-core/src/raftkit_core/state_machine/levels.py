@@ -23,16 +23,17 @@ from raftkit_core.errors import ConfigError, LevelMismatch
 from raftkit_core.state_machine.interface import RaftStateMachine
 
 Description: TypeAlias = dict[str, str]
-"""A schema: the type (``int = 0``) of each field path (``command[add].count``) in commands, results and state."""
+"""A schema of commands, results and state. It maps each field path, such as ``command[add].count``, to its type and
+default, such as ``int = 0``."""
 
 
 class Difference(NamedTuple):
-    """A difference between this code and a description."""
+    """A difference between the schema of the running code and a stored schema."""
 
     what: str
     hint: str
     is_addition: bool = False
-    """Whether this code only adds to the description."""
+    """Whether the running code only adds to the stored schema, and changes or removes nothing."""
 
 
 _NOTHING: Mapping[int, Sequence[Any]] = MappingProxyType({})
@@ -41,7 +42,8 @@ _NOTHING: Mapping[int, Sequence[Any]] = MappingProxyType({})
 class Levels:
     """The levels that the code of one machine supports, ``oldest`` to ``newest``.
 
-    ``optional`` types that ``new_in`` does not have need a level above ``newest``, which this code never reaches.
+    A type in ``optional`` that ``new_in`` does not list is assigned a level above ``newest``, so commands of that type
+    are never accepted.
 
     Raises: ConfigError for an invalid ``new_in`` or ``oldest``.
     """
@@ -99,8 +101,11 @@ class Levels:
         )
 
     def with_annotated_types(self) -> Levels:
-        """These levels with the types inside ``Annotated[…, Meta(description=…)]`` described too. Nodes and stores
-        describe them as "metadata", which cannot change while older releases compare it."""
+        """Return a copy whose descriptions also cover the types inside ``Annotated[…, Meta(description=…)]``.
+
+        The descriptions that nodes exchange and store show such a type only as "metadata". That must stay so, because
+        older releases compare those descriptions.
+        """
         detailed = copy.copy(self)
         detailed._described, detailed._enters_metadata = {}, True
         return detailed
@@ -150,9 +155,11 @@ class Levels:
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 
     def difference(self, known: Mapping[str, str], level: int, released: int | None = None) -> Difference | None:
-        """The difference of this code at ``level`` to ``known``; None if there is none.
+        """Compare this code's schema at ``level`` with the schema ``known``. Return a difference, or None if they are
+        equal.
 
-        ``released`` is the newest level of code already in use; additions need a later one. Default: ``level``.
+        ``released`` is the newest level of the code already in use (default: ``level``). The hint for an addition
+        suggests a level above it.
         """
         description, sources = self._describe(level)
         if description == known:
@@ -174,7 +181,7 @@ class Levels:
         return Difference(f"{news[0]} is new", f"say so in the newer code: new_in = {declared}", is_addition=True)
 
     def _declaration(self, released: int, additions: Iterable[str]) -> str:
-        """The whole ``new_in`` as Python text, with ``additions`` in the first release after level ``released``."""
+        """Return the whole ``new_in`` as Python source, with ``additions`` listed under a level above ``released``."""
         added = dict.fromkeys(additions)
         lines = {
             level: [text for text in dict.fromkeys(map(_source, old)) if text not in added]
@@ -221,7 +228,8 @@ class Levels:
         }
 
     def as_read_at(self, level: int, value: Any) -> Any:
-        """``value`` without newer fields that have their default value, so that it encodes as in code of ``level``."""
+        """Return ``value`` without the fields that were added after ``level`` and still have their default. The result
+        encodes to the same bytes as in a release whose newest level is ``level``."""
         if not self._new_fields:
             return value
         kind: Any = type(value)
@@ -243,7 +251,7 @@ class Levels:
         if names and config is not None and config.array_like:
             names = kind.__struct_fields__[
                 : kind.__struct_fields__.index(names[-1]) + 1
-            ]  # the order of fields matters, not their names
+            ]  # an array identifies fields by position, so only trailing fields can be left out
         return _shape(kind, names)(*(self.as_read_at(level, getattr(value, name)) for name in names))
 
 
@@ -260,7 +268,8 @@ def _source(addition: Any) -> str:
 
 
 class _Describer:
-    """Builds a description in ``paths``. ``sources`` has the Python name for each field path."""
+    """Builds a description in ``paths``. ``sources`` maps each field path to the text that declares it in
+    ``new_in``."""
 
     def __init__(
         self, level: int, new: Mapping[Any, int], new_fields: Mapping[type, Mapping[str, int]], enters_metadata: bool
@@ -374,7 +383,7 @@ def _defaults(kind: Hashable) -> dict[str, Any]:
 
 
 def _default(kind: type, name: str) -> Any:
-    """The default of a field; for a field without one, a value that equals nothing."""
+    """Return the default of the field ``name``, or ``msgspec.NODEFAULT`` if the field is required."""
     field = _defaults(kind).get(name)
     if field is None:
         return msgspec.NODEFAULT

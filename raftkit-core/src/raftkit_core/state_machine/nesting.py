@@ -1,7 +1,7 @@
 """A fixed depth limit for new commands, and enough stack to read any command in the log.
 
-Python's own recursion limit depends on its version and the caller's depth. If it decided about an entry, one node could
-apply what another refuses.
+Python's own recursion limit depends on its version and the caller's depth. If that limit determined whether an entry
+can be decoded, one node could apply an entry that another node refuses.
 """
 
 from __future__ import annotations
@@ -20,15 +20,16 @@ MAX_COMMAND_DEPTH: Final = 500
 
 _STACK_LEVELS: Final = 100_000
 _STACK_BYTES: Final = 64 * 1024 * 1024
-"""Stack size for 100,000 levels; msgspec needs less than 500 bytes for each."""
+"""Stack size for 100,000 nesting levels; msgspec needs less than 500 bytes per level."""
 _ONE_AT_A_TIME = threading.Lock()
 """Guards the recursion limit and the thread stack size, which are both process-wide."""
 
 
 def with_stack_headroom(function: Callable[[Any], T], argument: Any) -> T:
-    """Call ``function(argument)``; if the stack is too small, again in a thread with a large one.
+    """Call ``function(argument)``. After a RecursionError, call it again in a thread with a large stack.
 
-    Raises: RecursionError if that is too small as well. Python 3.12 stops at about 1,500 levels with any stack.
+    Raises: RecursionError if the second call also runs out of stack. Python 3.12 stops at about 1,500 levels with any
+    stack.
     """
     try:
         return function(argument)
@@ -53,7 +54,7 @@ def is_deeper(data: bytes, levels: int) -> bool:
     at, left = 0, 1
     """Remaining items of the innermost open array or map."""
     outer: list[int] = []
-    """Remaining items of the outer ones."""
+    """Remaining items of each enclosing array or map."""
     while True:
         left -= 1
         size = _SIZES[data[at]]
@@ -73,7 +74,8 @@ def is_deeper(data: bytes, levels: int) -> bool:
 
 
 def _begin(data: bytes, at: int) -> tuple[int, int]:
-    """Number of items in the array or map at ``at``, and their start; for other values 0, and their end."""
+    """Parse the MessagePack header at offset ``at``. For an array or map, return the number of items (keys and values
+    both count) and the offset of the first item. For any other value, return 0 and the offset after it."""
     head = data[at]
     if head < 0x90:
         return 2 * (head - 0x80), at + 1
@@ -93,7 +95,7 @@ _HEADS: Final = bytes([*range(0x80, 0xA0), *range(0xDC, 0xE0)])
 _LENGTHS: Final = dict(
     zip((*range(0xC4, 0xCA), *range(0xD9, 0xE0)), (1, 2, 4, 1, 2, 4, 1, 2, 4, 2, 4, 2, 4), strict=True)
 )
-"""Bytes of the length field of binary data, extensions, text, arrays and maps."""
+"""Size in bytes of the length field, by MessagePack type byte, for binary data, extensions, text, arrays and maps."""
 _SIZES: Final = (
     *[1] * 0x80,  # small numbers
     *[0] * 0x20,
@@ -105,5 +107,5 @@ _SIZES: Final = (
     *[0] * 7,
     *[1] * 0x20,  # small negative numbers
 )
-"""Size of a MessagePack value by its first byte; 0 if that does not determine it."""
+"""Total size of a MessagePack value, indexed by its first byte; 0 if the first byte does not determine the size."""
 assert len(_SIZES) == 256

@@ -48,13 +48,14 @@ class SimpleStateMachine(RaftStateMachine[Any, Any]):
     ``apply`` must be deterministic: no clock, no randomness, no files, no iteration over sets. To refuse a command,
     raise ``CommandRejected`` before changing anything; any other exception stops the node. Types are whatever msgspec
     can encode. Snapshots keep the order of a dict, so ``apply`` may rely on it. Large dicts and lists of plain values
-    (text, bytes, numbers) are encoded in steps for a snapshot, anything else at once: keep that below some tens of MiB.
+    (text, bytes, numbers) are encoded in steps for a snapshot. The rest of the state is encoded in one step that blocks
+    the event loop, so keep it below some tens of MiB.
     """
 
     command_type: ClassVar[Any] = Any
     result_type: ClassVar[Any] = Any
     state_type: ClassVar[Any] = Any
-    """Type of ``get_state``; ``set_state`` gets a value checked against it."""
+    """The type that ``get_state`` returns. The value passed to ``set_state`` is validated against this type."""
 
     log_index: int = 0
     """During ``apply``, the log index of the command. It grows with every command, so it can serve as an id."""
@@ -85,7 +86,7 @@ class SimpleStateMachine(RaftStateMachine[Any, Any]):
 
     @abstractmethod
     def set_state(self, state: Any) -> None:
-        """Replace the state by the result of ``get_state``, of this or another node."""
+        """Replace the state with ``state``, a value that ``get_state`` returned on this node or another one."""
 
     def snapshot(self) -> AsyncIterator[bytes]:
         # Keep the order of dicts: with sorted keys, a machine that iterates over one would behave differently after a
@@ -121,7 +122,7 @@ class SimpleStateMachine(RaftStateMachine[Any, Any]):
     def _digested(self) -> Iterator[bytes]:
         state, levels = self.get_state(), Levels.of(self)
         if self.cluster_level < levels.newest:
-            state = levels.as_read_at(self.cluster_level, state)  # as nodes with older code encode it
+            state = levels.as_read_at(self.cluster_level, state)  # omit unused new fields, to match older nodes
         return encoded_parts(state, "deterministic")  # sorted, because equal sets may differ in order
 
     def _apply_batch(self, batch: ApplyBatch) -> Sequence[Any]:
@@ -137,7 +138,8 @@ class SimpleStateMachine(RaftStateMachine[Any, Any]):
 
 
 def _batch_or_command(plain: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
-    """An ``apply`` that accepts a batch from the node, or a command from tests and ``super().apply(command)``."""
+    """Wrap ``plain`` in an ``apply`` method that accepts either a batch or a single command. The node passes batches;
+    tests and ``super().apply(command)`` pass single commands."""
 
     def apply(self: SimpleStateMachine, command: Any) -> Any:
         if hasattr(command, "entries") and hasattr(command, "seal") and hasattr(command, "last_log_id"):

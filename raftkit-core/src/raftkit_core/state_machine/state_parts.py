@@ -21,15 +21,15 @@ PART_BYTES = 1024 * 1024
 _PLAIN = {str, bytes, int, float, bool, type(None)}
 """Immutable types."""
 _HEADS = {dict: 0xDE, list: 0xDC}
-"""MessagePack type bytes of a map and an array with 16 to 65,535 items; add 1 for more items."""
+"""MessagePack type bytes of a map and an array with 16 to 65,535 items. The type byte for more items is one higher."""
 
 
 def encoded_parts(state: Any, order: Order = None) -> Iterator[bytes]:
     """The bytes of ``msgspec.msgpack.encode(state, order=order)``, in parts of at most 1 MiB; some are empty.
 
-    The state is taken at the call: a large dict or list of plain values (text, bytes, numbers) is copied by reference
-    and encoded part by part; everything else is encoded at once, because a command may change it. Such a collection may
-    be the state itself, or an attribute or item of it.
+    The result reflects the state at the time of the call. A large dict or list of plain values (text, bytes, numbers)
+    is copied shallowly and encoded part by part. Everything else is encoded at once, because a command may change it. A
+    large collection is recognized only if it is the state itself, or a direct field or dict value of the state.
     """
     for attempt in count():
         large: dict[bytes, dict[Any, Any] | list[Any]] = {}
@@ -75,7 +75,7 @@ def _encode(value: Any, order: Order) -> bytes:
         except TypeError:
             if order is None:
                 raise
-        # msgspec sorts only names that are text.
+        # msgspec can sort only string keys, so convert the other keys to strings first.
         plain = msgspec.to_builtins(value, builtin_types=(bytes,), str_keys=True, order=order)
         return msgspec.msgpack.encode(plain, order=order)
 

@@ -1,4 +1,4 @@
-"""What an adapter gets when it is created."""
+"""The context that is passed to an adapter's factory."""
 
 from __future__ import annotations
 

@@ -9,10 +9,10 @@ from raftkit_core.types.vote import LeaderId
 
 
 class WriteCondition(msgspec.Struct, frozen=True, kw_only=True):
-    """Checked by the leader before the entry enters its log; None accepts any value.
+    """Conditions that the leader checks before it appends an entry. A field that is None is not checked.
 
-    ``leader_id``: the same leadership, so that no other leader has decided anything in between. ``last_log_id``: the
-    log has not grown. ``membership_log_id``: the effective membership has not changed.
+    ``leader_id`` requires the same leader and term, so that no other leader has written in between. ``last_log_id``
+    requires that the log has not grown. ``membership_log_id`` requires that the effective membership has not changed.
     """
 
     leader_id: LeaderId | None = None

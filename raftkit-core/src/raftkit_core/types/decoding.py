@@ -1,4 +1,4 @@
-"""Turns all errors of msgspec decoders into one."""
+"""Converts the various errors of msgspec decoders to ``msgspec.DecodeError``."""
 
 from __future__ import annotations
 

@@ -14,8 +14,9 @@ OUTCOMES, DIGEST, REPLAY = "outcomes", "digest", "replay"
 class Divergence(msgspec.Struct, frozen=True):
     """The state of ``node`` began to differ at the entry ``first_index`` or later; it was noticed at ``last_index``.
 
-    ``check`` found it: ``outcomes`` or ``digest`` (compared with other nodes), or ``replay`` (compared with what the
-    node did before its restart). ``is_minority`` says that a majority of the voters agrees on another state.
+    ``check`` names the check that found the difference: ``outcomes`` or ``digest`` (compared with other nodes), or
+    ``replay`` (compared with what the node did before its restart). ``is_minority`` is True if a majority of the voters
+    agrees on a state other than this node's.
     """
 
     node: NodeId
@@ -26,7 +27,7 @@ class Divergence(msgspec.Struct, frozen=True):
 
     @property
     def entries(self) -> str:
-        """The range of entries, in words."""
+        """The range of entries as text for messages, such as "entries 5 to 9"."""
         first, last = self.first_index, self.last_index
         return f"entry {last}" if first == last else f"entries {first} to {last}"
 

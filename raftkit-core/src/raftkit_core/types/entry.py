@@ -25,8 +25,9 @@ MEMBERSHIP = 2
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One log entry.
 
-    ``time_ms`` is *cluster time*: 0 at initialize, then the time of the leader's last entry plus its own monotonic
-    time. It never falls and stops while there is no leader; it is not wall time.
+    ``time_ms`` is *cluster time*. It starts at 0 when the cluster is initialized. Each leader continues from the time
+    of its last entry, using its own monotonic clock. Cluster time never decreases, and it pauses while there is no
+    leader. It is not wall-clock time.
     """
 
     log_id: LogId
@@ -40,11 +41,13 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Entries(Sequence[Entry]):
-    """Immutable consecutive entries, as passed between log, network and state machine. Equal to a list of them.
+    """Immutable consecutive entries, as passed between log, network and state machine. An instance compares equal to a
+    list of the same entries.
 
-    This class has entries of one leader and kind, usually proposed together, stored in columns: an :class:`Entry` is
-    created only on access. ``times`` is the cluster time of each; None if all have ``time_ms``, which is always the
-    last one's. :func:`entries_of` converts any entries.
+    This base class stores entries of one leader and kind, usually proposed together, in columns: an :class:`Entry` is
+    created only on access. ``times`` lists the cluster time of each entry, or is None if all entries have the same
+    time. ``time_ms`` is always the time of the last entry. :func:`entries_of` converts any sequence of entries to this
+    type.
     """
 
     __slots__ = ("_only", "first", "kind", "last", "payloads", "size_bytes", "time_ms", "times")
@@ -58,7 +61,7 @@ class Entries(Sequence[Entry]):
         self.first = first
         self.time_ms = time_ms
         self.kind = kind
-        # A tuple of bytes costs the garbage collector nothing after its first run, a list does.
+        # The garbage collector stops tracking a tuple of bytes after one pass, but would scan a list every time.
         self.payloads = payloads = tuple(payloads)
         self.times = times
         self._only: Entry | None = None
@@ -189,8 +192,8 @@ def entries_of(entries: Sequence[Entry]) -> Entries:
 
 
 def with_kinds(entries: Sequence[Entry]) -> Sequence[Entry]:
-    """``entries`` from a store. raftkit 0.1.4 and older may have stored ``MIXED`` as the kind of some: their payloads
-    tell the right one."""
+    """Return ``entries`` from a store with their kinds repaired. raftkit 0.1.4 and older may have stored ``MIXED`` as
+    an entry's kind; the right kind is derived from the payload."""
     if all(entry.kind != MIXED for entry in entries):
         return entries
     return [entry if entry.kind != MIXED else _with_kind(entry) for entry in entries]
@@ -198,7 +201,8 @@ def with_kinds(entries: Sequence[Entry]) -> Sequence[Entry]:
 
 def _with_kind(entry: Entry) -> Entry:
     payload = entry.payload
-    kind = MEMBERSHIP if payload[:1] and payload[0] & 0xF0 == 0x80 else NORMAL  # MessagePack: a map, or an array
+    # A membership is encoded as a MessagePack map, and an envelope as an array.
+    kind = MEMBERSHIP if payload[:1] and payload[0] & 0xF0 == 0x80 else NORMAL
     return msgspec.structs.replace(entry, kind=kind if payload else BLANK)
 
 
@@ -294,7 +298,7 @@ def plain_decoder(machine: str) -> Callable[[bytes], Envelope]:
     """A faster :data:`decode_envelope` that accepts only envelopes for ``machine`` without a session. It raises any of
     ``DECODE_ERRORS``."""
     fields: list[tuple[str, Any]] = [(field.name, field.type) for field in msgspec.structs.fields(Envelope)]
-    known = {"machine": Literal[machine], "session": Literal[0]}  # a Literal creates no new string
+    known = {"machine": Literal[machine], "session": Literal[0]}  # decoding a Literal allocates no new string
     plain = msgspec.defstruct(
         "PlainEnvelope",
         [(name, known.get(name, type_)) for name, type_ in fields],

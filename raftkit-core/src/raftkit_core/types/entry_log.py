@@ -13,7 +13,7 @@ from raftkit_core.types.entry import Entries, Entry, MixedEntries, entries_of, t
 from raftkit_core.types.log_id import LogId
 
 RUN_ENTRIES = 4096
-"""Longer runs are not extended, because removing their first entries moves all others."""
+"""A run with this many entries is not extended, because removing entries from its front shifts all the others."""
 SHARED_ENTRIES = 64
 """Batches this large are stored without copying."""
 
@@ -80,8 +80,8 @@ def _times_of(run: _Run | Entries) -> Iterable[int]:
 
 
 class EntryLog(MutableSequence[Entry]):
-    """A list of entries for a log, with two references per entry. Appending, removing at either end and reading a slice
-    are fast; every other change copies the whole list.
+    """A list of log entries that stores only two references per entry: its payload and its time. Appending, removing at
+    either end and reading a slice are fast; every other change copies the whole list.
 
     A slice is an :class:`Entries`, or a list if it is empty.
     """
@@ -91,12 +91,14 @@ class EntryLog(MutableSequence[Entry]):
     def __init__(self, entries: Iterable[Entry] = ()) -> None:
         self._runs: list[_Run | Entries] = []
         self._starts: list[int] = []
-        """Number of entries ever stored before each run."""
+        """For each run, the position of its first entry. Positions also count entries that were removed from the
+        front."""
         self._fresh: list[Sequence[Entry]] = []
         """Newly appended batches, merged into runs on the next read, or when there are many."""
         self._begin = 0
         self._end = 0
-        """Positions of the first entry and after the last one; ``_next_index`` is the log index after the last one."""
+        """``_begin`` is the position of the first entry, and ``_end`` is the position after the last entry.
+        ``_next_index`` is the log index after the last entry."""
         self._next_index = 0
         self.extend(entries)
 
@@ -153,7 +155,8 @@ class EntryLog(MutableSequence[Entry]):
         return _joined(self._runs[number : bisect_left(starts, stop)], start - before, stop - start)
 
     def head(self, count: int, enough_bytes: float = inf) -> tuple[int, int]:
-        """Return number and size of the shortest prefix with ``enough_bytes`` of payload, at most ``count`` entries."""
+        """Return the entry count and payload size of the shortest prefix that has at least ``enough_bytes`` of payload.
+        The prefix is limited to ``count`` entries."""
         self._settle()
         found = size_bytes = 0
         for run in self._runs:
@@ -246,7 +249,7 @@ class EntryLog(MutableSequence[Entry]):
             self._add(entry.log_id, entry.kind, [entry.payload], (entry.time_ms,))
 
     def _add(self, first: LogId, kind: int, payloads: Sequence[bytes], times: Iterable[int]) -> None:
-        """Add to the last run if ``first`` continues it, else start a new one."""
+        """Append entries to the last run if the entry ``first`` continues that run; otherwise start a new run."""
         last = self._runs[-1] if self._runs else None
         if (
             type(last) is not _Run

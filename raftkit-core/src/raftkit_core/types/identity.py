@@ -13,8 +13,8 @@ from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import StoredMembership
 
 STORE_FORMAT = 2
-"""The newest supported store format. A new store has format 1. It gets 2 before the level of a machine rises, so that
-older code, which would ignore the level, refuses to open it."""
+"""The newest supported store format. A new store has format 1. The store is marked as format 2 before a machine's
+feature level rises, so that older releases, which would ignore the level, refuse to open it."""
 
 
 class StoreIdentity(msgspec.Struct, frozen=True):
@@ -24,8 +24,9 @@ class StoreIdentity(msgspec.Struct, frozen=True):
     ``largest_lease_ms`` is the largest lease this node ever acknowledged: after a restart it grants no vote for that
     long. ``retired`` is the reason why no node may open the store again, such as a migration. ``needs_rejoin`` is set
     while the store is empty but a cluster names another store for this node: until it has joined, the node must not
-    initialize a cluster. ``addresses`` are new member addresses set while the node was stopped; they replace those of
-    every membership up to their log id. Both are omitted if not set.
+    initialize a cluster. ``addresses`` are new member addresses set while the node was stopped; they replace the
+    addresses in every membership up to ``addresses.log_id``. ``needs_rejoin`` and ``addresses`` are omitted from the
+    encoding if they are not set.
     """
 
     node_id: NodeId
@@ -45,10 +46,11 @@ class StoreIdentity(msgspec.Struct, frozen=True):
     skipped: tuple[LogId, ...] | UnsetType = UNSET
     """Entries that are refused instead of applied, because they crash the state machine."""
     needs_index_jump: bool | UnsetType = UNSET
-    """Set by a restore or a recovery: at its next start the node moves its log index beyond the former cluster's."""
+    """Set by a restore or a recovery. At its next start, the node advances its log index beyond the indexes that the
+    former cluster used."""
 
     def skipping(self, log_ids: Iterable[LogId]) -> StoreIdentity:
-        """This identity with more skipped entries."""
+        """Return a copy of this identity with ``log_ids`` added to ``skipped``."""
         merged = dict.fromkeys((*(self.skipped or ()), *log_ids))
         return msgspec.structs.replace(self, skipped=tuple(merged))
 

@@ -11,10 +11,11 @@ INT_MAX = 2**63 - 1
 """The largest integer that may be stored or sent."""
 
 Natural: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=INT_MAX)]
-"""Integer type for decoders; others are refused."""
+"""An integer from 0 to ``INT_MAX``. Decoders refuse values outside this range."""
 
 NodeId: TypeAlias = str
-"""1 to 63 of ``[A-Za-z0-9._-]``, starting with a letter or digit; compared as bytes. ``""`` is reserved for index 0."""
+"""1 to 63 characters of ``[A-Za-z0-9._-]``, starting with a letter or digit. Ids are compared as bytes. The empty id is
+reserved for the log id of entry 0."""
 
 RequestId: TypeAlias = int
 """Identifies a waiting request in the engine."""
@@ -33,7 +34,7 @@ MAX_FRAME_BYTES = 64 * 1024 * 1024
 """Protocol constant: maximum size of a frame between peers."""
 
 MAX_ENTRY_BYTES = 16 * 1024 * 1024
-"""Protocol constant: maximum size of an entry. ``Config.max_entry_bytes`` limits only new ones."""
+"""Protocol constant: maximum size of an entry. ``Config.max_entry_bytes`` applies only to newly proposed entries."""
 
 
 def is_node_id(text: str) -> bool:

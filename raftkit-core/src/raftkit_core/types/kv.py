@@ -10,17 +10,18 @@ import msgspec
 KV_MACHINE = "kv/1"
 
 MAX_KEY_BYTES = 4096
-"""A longer key (in UTF-8) is a ``BadCommand``."""
+"""Maximum size of a key in UTF-8. A command with a longer key is refused with ``BadCommand``."""
 
 MAX_TRANSACTION_COMMANDS = 128
 
 Key: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_KEY_BYTES)]
-"""Type for decoding. Its limit is in characters; the limit in bytes is checked separately."""
+"""The type as which keys are decoded. Its length limit counts characters; the limit in bytes is checked separately."""
 Revision: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class Put(msgspec.Struct, frozen=True, tag="put", array_like=True, gc=False):
-    """Set ``key``. ``if_revision`` must be the key's revision (0: it must not exist); None accepts any."""
+    """Set the value of ``key``. If ``if_revision`` is given, the key must be at that revision; 0 means that the key
+    must not exist."""
 
     key: Key
     value: bytes
@@ -47,16 +48,17 @@ KvCommand: TypeAlias = Put | Delete | CompareAndSet
 
 
 class Transaction(msgspec.Struct, frozen=True, tag="transaction", array_like=True):
-    """Apply all of ``commands``, or none if a precondition fails: 1 to 128, each for another key.
+    """Apply all of ``commands``, or none of them if a precondition fails.
 
-    The result is a tuple with a :class:`WriteResult` for each. All changes have the same revision.
+    There must be 1 to 128 commands, each for a different key. The result is a tuple with one :class:`WriteResult` per
+    command. All changes have the same revision.
     """
 
     commands: Annotated[Sequence[KvCommand], msgspec.Meta(min_length=1, max_length=MAX_TRANSACTION_COMMANDS)]
 
 
 KV_NEW_IN = {2: [Transaction]}
-"""Value of ``new_in`` for a ``kv/1`` machine that supports transactions. Other machines never receive one."""
+"""Value of ``new_in`` for a ``kv/1`` machine that supports transactions. Other machines never receive a transaction."""
 
 
 class Get(msgspec.Struct, frozen=True):

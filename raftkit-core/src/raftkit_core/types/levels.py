@@ -6,11 +6,12 @@ import msgspec
 
 
 class CodeLevels(msgspec.Struct, frozen=True, array_like=True):
-    """The levels of one machine in a node's hello. ``reached`` is the cluster's level, as far as the node knows.
+    """The feature levels of one state machine, as a node reports them in its hello message.
 
-    ``known`` has a fingerprint for each level that the node's code supports. ``is_held``: the operator keeps the level
-    low, so that a downgrade stays possible. ``is_proven``: a quorum has worked with this code; if another node's code
-    differs, that one must stop.
+    ``reached`` is the cluster's level, as far as the node knows. ``known`` maps each level that the node's code
+    supports to its schema fingerprint. ``is_held`` is True if the operator keeps the level low, so that a downgrade
+    stays possible. ``is_proven`` is True if this code has already worked with a quorum; a node whose code differs from
+    proven code must stop.
     """
 
     reached: int
@@ -28,7 +29,7 @@ class CodeLevels(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StoredLevel(msgspec.Struct, frozen=True, array_like=True):
-    """A feature level and its schema (by field path, in ``places``), from the code that last used the store."""
+    """The feature level and schema of the code that last used the store. ``places`` maps field paths to their types."""
 
     level: int
     places: dict[str, str]

@@ -29,7 +29,8 @@ class Enter(msgspec.Struct, frozen=True, array_like=True, tag="place_enter"):
 
 
 class Entered(msgspec.Struct, frozen=True, array_like=True):
-    """State of a lock request. ``token`` is 0 while it waits, and None if it was not queued."""
+    """State of a lock request. ``token`` is the fencing token once the lock is granted, 0 while the request waits, and
+    None if the request was not queued."""
 
     token: int | None
     slot: int = 0
@@ -57,7 +58,7 @@ class Line(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     revision: int
     holders: list[Holder]
-    """In the order in which they were granted."""
+    """The current holders, in the order in which they acquired the lock."""
     waiting: int
 
 

@@ -53,12 +53,12 @@ def max_log_id(left: LogId | None, right: LogId | None) -> LogId | None:
 
 
 def index_of(log_id: LogId | None) -> int:
-    """The index, or -1 for none: so that ``index_of(x) + 1`` is the next index."""
+    """Return the index of ``log_id``, or -1 for None, so that ``index_of(x) + 1`` is always the next index."""
     return -1 if log_id is None else log_id.index
 
 
 def next_index(log_id: LogId | None) -> int:
-    """The index after ``log_id``: 0 for none."""
+    """Return the index after ``log_id``, or 0 if ``log_id`` is None."""
     return 0 if log_id is None else log_id.index + 1
 
 

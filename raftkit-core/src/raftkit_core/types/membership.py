@@ -15,8 +15,8 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     """Addresses and store of a member.
 
     ``peer`` is parsed only by the network plugin; ``client=None`` means that clients use the same address. ``store_id``
-    binds the member to one store (32 hex digits): votes and acknowledgements of any other store do not count. None
-    accepts any store, without this protection (``bind=False``).
+    binds the member to one store (32 hex digits): votes and acknowledgements of any other store do not count. If
+    ``store_id`` is None, any store is accepted and this protection is off (``bind=False``).
     """
 
     peer: str
@@ -30,7 +30,7 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.peer if self.client is None else self.client
 
     def with_store_of(self, known: Node) -> Node:
-        """This address with the store and tags of the member ``known``."""
+        """Return a node with this node's addresses, and with the store id and tags of ``known``."""
         return Node(self.peer, self.client, known.store_id, known.tags)
 
 
@@ -99,7 +99,7 @@ class Membership(msgspec.Struct, frozen=True):
         return any(node_id in config for config in self.configs)
 
     def has_members_of(self, other: Membership) -> bool:
-        """Whether both are equal but for client addresses, which members add by themselves."""
+        """Whether the two memberships are equal apart from client addresses, which members publish automatically."""
         return self.configs == other.configs and self._without_clients() == other._without_clients()
 
     def _without_clients(self) -> dict[NodeId, Node]:
@@ -120,7 +120,11 @@ class StoredMembership(msgspec.Struct, frozen=True):
     membership: Membership = Membership()
 
     def condition_after(self, log_id: LogId, membership: Membership) -> LogId:
-        """``if_membership`` for the next step of a caller whose last step made ``membership`` at ``log_id``."""
+        """Return the ``if_membership`` value for the next step of a multi-step membership change.
+
+        The caller's previous step wrote ``membership`` at ``log_id``. If only client addresses have changed since then,
+        return the log id of this membership, so that the next step does not fail. Otherwise return ``log_id``.
+        """
         is_same = log_id_le(log_id, self.log_id) and self.membership.has_members_of(membership)
         return self.log_id if is_same and self.log_id is not None else log_id
 
@@ -154,7 +158,7 @@ class RemoveVoters(msgspec.Struct, frozen=True, tag="RemoveVoters"):
 
 
 class ReplaceAllVoters(msgspec.Struct, frozen=True, tag="ReplaceAllVoters"):
-    """Voters become exactly ``ids``, as for a plain collection of ids."""
+    """Make exactly ``ids`` the voters. Passing a plain collection of ids as the change has the same effect."""
 
     ids: tuple[NodeId, ...]
 

@@ -1,4 +1,5 @@
-"""Messages between peers. Responses carry the sender's store id: only the store named in the membership counts."""
+"""Messages between peers. A response carries its sender's store id, and counts only if the membership names that
+store."""
 
 from __future__ import annotations
 
@@ -17,10 +18,11 @@ from raftkit_core.types.vote import Vote
 class HelloRequest(msgspec.Struct, frozen=True, array_like=True):
     """The first message of every connection, for each group.
 
-    ``target_store_id`` is the store that the sender's membership names for the target; ``""`` for a member bound to
-    none, None for a node that is not a member. A pristine node joins ``cluster_id`` at the first hello that names its
-    node id *and* its store id (or ``""``). If another store is named, this node has lost its data and must rejoin.
-    ``start`` is a random name of the sending process (16 hex digits); "" if it sends none.
+    ``target_store_id`` is the store that the sender's membership names for the target. It is ``""`` if the target is a
+    member that is not bound to a store, and None if the target is not a member. A pristine node joins ``cluster_id`` at
+    the first hello that names its node id *and* its store id (or ``""``). If another store is named, the target has
+    lost its data and must rejoin. ``start`` is a random name of the sending process (16 hex digits); "" if it sends
+    none.
     """
 
     cluster: str
@@ -40,7 +42,7 @@ class HelloRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HelloResponse(msgspec.Struct, frozen=True, array_like=True):
-    """The response to a hello, with the identity of the target. ``start`` as in the request."""
+    """The response to a hello, with the identity of the target. ``start`` is a random id of the responding process."""
 
     cluster: str
     cluster_id: str | None
@@ -55,8 +57,8 @@ class HelloResponse(msgspec.Struct, frozen=True, array_like=True):
 
 
 class AppendEntriesRequest(msgspec.Struct, frozen=True, gc=False):
-    """Entries after ``prev_log_id``, or none (Raft paper, section 5.3). The receiver grants no vote for
-    ``lease_ms``."""
+    """Replicates the entries after ``prev_log_id``; the list may be empty (Raft paper, section 5.3). The receiver then
+    grants no vote for ``lease_ms``."""
 
     vote: Vote
     prev_log_id: LogId | None
@@ -66,7 +68,8 @@ class AppendEntriesRequest(msgspec.Struct, frozen=True, gc=False):
 
 
 class HeartbeatRequest(msgspec.Struct, frozen=True, array_like=True):
-    """An append without entries, sent separately. ``prev_log_id`` is the last one known to match.
+    """An append request without entries, sent independently of replication. ``prev_log_id`` is the last log id that is
+    known to match the follower's log.
 
     ``reverted_store_id`` tells the store with that id that it has lost acknowledged entries (``LogReversion``) and must
     retire.
@@ -95,14 +98,15 @@ class Conflict(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class HigherVote(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Refused: this node follows ``vote``."""
+    """The request was refused because the responder has accepted ``vote``, which the request's vote cannot replace."""
 
     store_id: str
     vote: Vote
 
 
 class Busy(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """The vote was accepted and is durable, the entries were not accepted: try again later. Changes no progress."""
+    """The responder has durably accepted the vote, but not the entries. The leader retries later and leaves the
+    follower's replication progress unchanged."""
 
     store_id: str
 
@@ -120,7 +124,7 @@ class VoteRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class VoteResponse(msgspec.Struct, frozen=True, array_like=True):
-    """``granted`` counts only together with ``vote`` equal to the candidate's."""
+    """The response to a vote request. ``granted`` counts only if ``vote`` equals the candidate's vote."""
 
     store_id: str
     vote: Vote
@@ -129,7 +133,8 @@ class VoteResponse(msgspec.Struct, frozen=True, array_like=True):
 
 
 class InstallSnapshotRequest(msgspec.Struct, frozen=True):
-    """Announces a snapshot. Its bytes are sent beside it; a transfer can resume at an offset."""
+    """Announces a snapshot. The snapshot's bytes are sent separately, and an interrupted transfer can resume at an
+    offset."""
 
     vote: Vote
     meta: SnapshotMeta

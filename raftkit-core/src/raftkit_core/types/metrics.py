@@ -37,7 +37,7 @@ class PeerMetrics(msgspec.Struct, frozen=True):
 
 
 class RaftMetrics(msgspec.Struct, frozen=True):
-    """All metrics at one moment. Positions are durable, except ``last_log_id`` and ``committed``."""
+    """All metrics at one moment. Each log position is already durable, except ``last_log_id`` and ``committed``."""
 
     id: NodeId = ""
     running: bool = True

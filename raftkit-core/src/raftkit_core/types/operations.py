@@ -28,7 +28,7 @@ class WriteDone(msgspec.Struct, frozen=True, array_like=True):
 
 
 class AddLearner(msgspec.Struct, frozen=True, array_like=True, tag="add_learner"):
-    """Result: :class:`MembershipDone`."""
+    """Add the node ``node_id`` as a learner. Result: :class:`MembershipDone`."""
 
     node_id: NodeId
     node: Node
@@ -56,7 +56,8 @@ class IfMembership(msgspec.Struct, frozen=True, array_like=True, tag="if_members
 
 
 class TransferLeader(msgspec.Struct, frozen=True, array_like=True, tag="transfer_leader"):
-    """``to`` None: the most up-to-date voter. Result: :class:`TransferDone`."""
+    """Transfer leadership to the voter ``to``, or to the most up-to-date voter if ``to`` is None. Result:
+    :class:`TransferDone`."""
 
     to: NodeId | None = None
 
@@ -96,7 +97,7 @@ class KeepSession(msgspec.Struct, frozen=True, array_like=True, tag="keep_sessio
 
 
 class CloseSession(msgspec.Struct, frozen=True, array_like=True, tag="close_session"):
-    """Close a session. Result: :class:`SessionClosed`, even if it does not exist."""
+    """Close a session. Result: :class:`SessionClosed`, even if the session does not exist."""
 
     session: SessionRef
 
@@ -145,8 +146,11 @@ class SessionClosed(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CompareState(msgspec.Struct, frozen=True, array_like=True, tag="compare_state"):
-    """Ask any member for its hash of outcomes at ``index``. It also begins a digest at ``digest_index`` and takes
-    ``alarms`` as those of the cluster, if they are given. Result: :class:`StateReport`."""
+    """Ask any member for its hash of the command outcomes at ``index``. Result: :class:`StateReport`.
+
+    If ``digest_index`` is given, the member also computes a state digest at that index. If ``alarms`` is given, the
+    member adopts it as the cluster's list of divergence alarms.
+    """
 
     index: int
     digest_index: int | None = None
@@ -154,7 +158,8 @@ class CompareState(msgspec.Struct, frozen=True, array_like=True, tag="compare_st
 
 
 class StateReport(msgspec.Struct, frozen=True, array_like=True):
-    """``index`` is lower than requested if the node lags. ``digest`` is its latest state digest: (index, digest)."""
+    """Response to :class:`CompareState`. ``index`` is lower than requested if the node lags. ``digest`` is the node's
+    latest state digest as (index, digest)."""
 
     index: int
     outcome_hash: int | None
@@ -167,7 +172,7 @@ class MeasureSpace(msgspec.Struct, frozen=True, array_like=True, tag="measure_sp
 
 
 class SpaceReport(msgspec.Struct, frozen=True, array_like=True):
-    """The space of a node that had applied the log up to ``applied``."""
+    """The disk and quota usage of a node, measured when it had applied the log up to ``applied``."""
 
     space: Space
     applied: int
@@ -185,14 +190,15 @@ class LevelsPrepared(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RequestLevel(msgspec.Struct, frozen=True, array_like=True, tag="request_level"):
-    """Raise the feature level that the encoded command ``body`` needs without the usual delay. Writes nothing. Result:
-    :class:`LevelReached`, or ``LevelTooLow``, which is retryable while the level rises."""
+    """Ask the leader to raise the feature level now, without the usual delay, to the level that the encoded command
+    ``body`` needs. The command itself is not written. Result: :class:`LevelReached`, or ``LevelTooLow``, which is
+    retryable while the level rises."""
 
     body: bytes
 
 
 class LevelReached(msgspec.Struct, frozen=True, array_like=True):
-    """A node that has applied the log up to ``index`` accepts the command."""
+    """Response to :class:`RequestLevel`: a node accepts the command once it has applied the log up to ``index``."""
 
     index: int
 
@@ -208,7 +214,7 @@ class SetClientAddress(msgspec.Struct, frozen=True, array_like=True, tag="set_cl
 
 
 class ClientAddressSet(msgspec.Struct, frozen=True, array_like=True):
-    """The membership has a client address for the node."""
+    """Response to :class:`SetClientAddress`: the membership now contains a client address for the node."""
 
 
 Operation = (

@@ -10,7 +10,7 @@ from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import Membership
 
 if TYPE_CHECKING:
-    from typing_extensions import TypeVar  # only type checkers need the default
+    from typing_extensions import TypeVar  # only type checkers need TypeVar defaults
 
     T = TypeVar("T", default=Any)
 else:

@@ -37,7 +37,7 @@ class SessionRef(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     def parse(cls, token: str) -> SessionRef:
-        """Raises: ValueError."""
+        """Parse the text form that ``token`` returns. Raises: ValueError if it is malformed."""
         found = _TOKEN.fullmatch(token)
         if found is None or int(found[2]) > MAX_SERIAL:
             raise ValueError("a session is 32 hex digits of its cluster, '-' and a number")
@@ -45,7 +45,7 @@ class SessionRef(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Owner(msgspec.Struct, frozen=True, array_like=True):
-    """The process that opened a session, as it reported itself. For display only; empty and 0 if unknown."""
+    """The process that opened a session, as it reported itself. For display only; unknown fields are empty or 0."""
 
     host: Annotated[str, msgspec.Meta(max_length=MAX_HOST_CHARS)] = ""
     pid: Annotated[int, msgspec.Meta(ge=0, le=MAX_PID)] = 0

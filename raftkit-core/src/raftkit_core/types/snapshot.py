@@ -20,10 +20,10 @@ def is_snapshot_id(text: str) -> bool:
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True):
-    """State up to and including ``last_log_id``.
+    """Metadata of a snapshot, which contains the state up to and including ``last_log_id``.
 
     ``snapshot_id`` (hex digits and dashes) identifies the exact bytes, so that a transfer resumes only with the same
-    ones. ``time_ms`` is the cluster time of the last applied entry. ``size_bytes`` and ``sha256`` (hex) describe the
+    bytes. ``time_ms`` is the cluster time of the last applied entry. ``size_bytes`` and ``sha256`` (hex) describe the
     whole container ``raftkit-snapshot/1``.
     """
 
@@ -46,7 +46,7 @@ class SnapshotSource(ABC):
 
     @abstractmethod
     async def close(self) -> None:
-        """Release the bytes; they can be deleted when a newer snapshot has replaced them."""
+        """Release the snapshot, so that it can be deleted once a newer snapshot has replaced it."""
 
 
 __all__ = ["SnapshotMeta", "SnapshotSource"]

@@ -10,11 +10,11 @@ from raftkit_core.types.units import human_bytes
 
 WARNING_SHARE = 0.1
 WARNING_BYTES_MAX = 10 * 1024**3
-"""A node warns when less than this share of its disk or quota is spare. A large disk warns at this size instead."""
+"""A node warns when the spare space is below both ``WARNING_SHARE`` of its disk or quota and ``WARNING_BYTES_MAX``."""
 
 
 class UsesDisk:
-    """Optional calls of storages and state machines that keep files on the node's host."""
+    """Optional methods of storages and state machines that keep files on the node's host."""
 
     def local_folder(self) -> Path | None:
         """The folder with the files of the opened adapter. The node watches the free space of its disk."""

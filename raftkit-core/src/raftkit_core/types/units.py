@@ -49,7 +49,7 @@ def parse_size_bytes(text: str | int) -> int:
 
 
 def size_text(size: int) -> str:
-    """``1MiB`` for 1048576; :func:`parse_size_bytes` converts it back exactly."""
+    """Format ``size`` exactly, such as ``1MiB`` for 1048576. :func:`parse_size_bytes` is the inverse."""
     unit = next((unit for unit in ("GiB", "MiB", "KiB") if size and size % BYTES[unit.lower()] == 0), None)
     return str(size) if unit is None else f"{size // BYTES[unit.lower()]}{unit}"
 
@@ -72,8 +72,8 @@ def _whole(text: str | int, units: dict[str, int], default_unit: str, expected: 
 
 
 def _quantity(text: object, units: dict[str, int], default_unit: str, expected: str) -> tuple[int, int]:
-    """``text`` in the smallest unit, as an exact fraction, since floats are inexact for some sizes. Raises:
-    ValueError."""
+    """Parse ``text`` to a (numerator, denominator) pair in the smallest unit. A fraction is used because floats are
+    inexact for some sizes. Raises: ValueError."""
     if isinstance(text, int) and not isinstance(text, bool) and text >= 0:
         return text * units[default_unit], 1
     match = _QUANTITY.match(text) if isinstance(text, str) else None

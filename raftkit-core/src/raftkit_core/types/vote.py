@@ -45,7 +45,7 @@ class Vote(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return Vote(self.leader_id, True)
 
     def as_uncommitted(self) -> Vote:
-        """The same vote, without the quorum."""
+        """The same vote, marked as not granted by a quorum."""
         return Vote(self.leader_id, False)
 
     def __str__(self) -> str:
@@ -58,7 +58,7 @@ ZERO_VOTE = Vote(ZERO_LEADER_ID, False)
 
 
 def vote_ge(new: Vote, mine: Vote, single_term_leader: bool) -> bool:
-    """Whether ``new`` may replace ``mine``, or repeats it. All incoming messages are checked by this.
+    """Whether ``new`` equals ``mine`` or may replace it. Every incoming message must pass this check.
 
     Incomparable votes (single-term mode, same term, different nodes) are not ``>=`` unless only ``new`` is committed.
     """
