@@ -76,14 +76,14 @@ async def _stream(chunks: Sequence[bytes]) -> AsyncIterator[bytes]:
 # --- Commands ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_put_sets_the_value_at_the_log_index_as_revision() -> None:
+def test_a_put_sets_the_value_and_uses_the_log_index_as_its_revision() -> None:
     machine = _machine()
     assert _apply(machine, 5, Put("k", b"v")) == WriteResult(revision=5, previous_revision=0)
     assert _apply(machine, 9, Put("k", b"w")) == WriteResult(revision=9, previous_revision=5)
     assert machine.query(Get("k")) == KeyValue(key="k", value=b"w", revision=9)
 
 
-def test_a_delete_removes_the_key_and_an_absent_one_changes_nothing() -> None:
+def test_a_delete_removes_the_key_and_changes_nothing_if_it_is_absent() -> None:
     machine = _machine(Put("k", b"v"))
     assert _apply(machine, 2, Delete("k")) == WriteResult(revision=2, previous_revision=1)
     assert _apply(machine, 3, Delete("k")) == WriteResult(revision=3, changed=False)
@@ -138,12 +138,12 @@ def test_equal_batches_give_equal_results_and_digests() -> None:
 @pytest.mark.parametrize(
     "command", [Put("k", b"v"), Put("k", b"", 3), Delete("ключ"), CompareAndSet("k", None, b"v"), Put("k" * 4096, b"")]
 )
-def test_commands_travel_as_bytes(command: Any) -> None:
+def test_commands_survive_encoding_and_decoding(command: Any) -> None:
     codec = KvStateMachine().codec
     assert codec.decode_command(codec.encode_command(command)) == command
 
 
-def test_results_travel_as_bytes() -> None:
+def test_results_survive_encoding_and_decoding() -> None:
     codec = KvStateMachine().codec
     result = WriteResult(revision=4, previous_revision=2)
     assert codec.decode_result(codec.encode_result(result)) == result
@@ -235,7 +235,7 @@ async def test_a_snapshot_restores_the_same_state() -> None:
     assert _apply(other, 1001, Put("k1", b"")) == _apply(machine, 1001, Put("k1", b""))
 
 
-async def test_a_stream_can_be_cut_anywhere_and_hold_large_values() -> None:
+async def test_a_snapshot_stream_can_be_split_anywhere_and_contain_large_values() -> None:
     machine = _machine(Put("a", b"x" * (3 * MIB)), Put("b", b"y"))
     data = b"".join(await _snapshot(machine))
     for size in (MIB // 2, len(data)):
@@ -251,7 +251,7 @@ async def test_an_empty_machine_has_an_empty_stream() -> None:
     assert (len(machine), machine.digest()) == (0, hashlib.sha256().hexdigest())
 
 
-async def test_a_snapshot_is_the_view_of_the_moment_it_was_asked_for() -> None:
+async def test_a_snapshot_has_the_state_at_the_time_of_the_call() -> None:
     machine = _machine(Put("a", b"old"), Put("b", b"old"))
     digest = machine.digest()
     chunks = machine.snapshot()
@@ -261,7 +261,7 @@ async def test_a_snapshot_is_the_view_of_the_moment_it_was_asked_for() -> None:
     assert taken == digest != machine.digest()
 
 
-async def test_a_damaged_stream_is_refused_and_the_state_stays() -> None:
+async def test_a_damaged_snapshot_is_refused_and_the_state_is_unchanged() -> None:
     [good] = await _snapshot(_machine(Put("a", b"1"), Put("b", b"2")))
     half = len(good) // 2
     machine = _machine(Put("mine", b"v"))
@@ -312,7 +312,8 @@ SOME_COMMANDS = st.builds(
 @settings(max_examples=40)
 @given(st.integers(0, 2**32))
 async def test_a_snapshot_is_unaffected_by_later_commands(seed: int) -> None:
-    """Commands are applied, other snapshots asked for, read on, given up, and the machine is restored meanwhile."""
+    """While a snapshot is being read, commands are applied, the machine is restored, and other snapshots are started,
+    read and abandoned."""
     random = Random(seed)
     machine, index = KvStateMachine(), 0
     under_way: list[tuple[Any, bytes, list[bytes]]] = []
@@ -347,7 +348,7 @@ async def test_a_snapshot_is_unaffected_by_later_commands(seed: int) -> None:
     under_way, stream = [], None
     gc.collect()
     for _ in range(5):
-        await asyncio.sleep(0)  # the loop ends those that were given up on the way
+        await asyncio.sleep(0)  # let the event loop finalize the abandoned snapshot streams
     assert machine._views == [], "nothing is kept for snapshots that are written or given up"
 
 
@@ -364,7 +365,7 @@ async def test_a_snapshot_is_unaffected_by_later_commands(seed: int) -> None:
     )
 )
 def test_the_command_kept_by_the_leader_equals_the_decoded_one(command: Any) -> None:
-    """A leader applies the one, everybody else the other."""
+    """The leader applies the command object that it kept, while followers apply the decoded one."""
     codec = KvCodec()
     try:
         body, decoded = codec.encode_checked(command)
@@ -409,7 +410,7 @@ COMMANDS_ON_FEW_KEYS = st.one_of(
 
 
 @given(st.lists(st.lists(COMMANDS_ON_FEW_KEYS, min_size=1, max_size=9), max_size=4))
-def test_a_batch_gives_what_its_commands_give_one_by_one(batches: list[list[Any]]) -> None:
+def test_applying_a_batch_equals_applying_its_commands_one_by_one(batches: list[list[Any]]) -> None:
     together, alone = KvStateMachine(), KvStateMachine()
     index = 1
     for machine in (together, alone):
@@ -421,7 +422,7 @@ def test_a_batch_gives_what_its_commands_give_one_by_one(batches: list[list[Any]
         batch.entries = AppliedEntries(entries_of(log), commands)  # type: ignore[assignment]
         results = together.apply(batch)
         one_by_one = [_apply(alone, index + at, command) for at, command in enumerate(commands)]
-        # A refusal is an error, equal to no other one: compared by its words.
+        # Refusals are exceptions, which compare by identity, so compare their text.
         assert list(map(repr, results)) == list(map(repr, one_by_one))
         assert [repr(results[at]) for at in range(len(commands))] == list(map(repr, one_by_one))
         assert len(results) == len(commands)

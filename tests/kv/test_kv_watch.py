@@ -25,7 +25,7 @@ def log_id(index: int) -> LogId:
 
 
 def feed(ring: ChangeRing, *commands: KvCommand | None, result: Any = None, size: int = 10) -> None:
-    """One batch behind what is there; None is an entry that is not for the machine."""
+    """Append one batch to ``ring``. A command of None stands for an entry that does not reach the state machine."""
     start = ring.position + 1
     log = [entry(index, command, size) for index, command in enumerate(commands, start)]
     entries = [each for each in log if each.kind == NORMAL]
@@ -175,7 +175,7 @@ async def test_iterating_yields_single_events_and_lets_other_tasks_run() -> None
     assert turns >= 2
 
 
-async def test_a_cancelled_reader_is_forgotten() -> None:
+async def test_a_cancelled_reader_is_removed_from_the_waiters() -> None:
     ring = ChangeRing()
     readers = [asyncio.ensure_future(KvWatch(ring).take()) for _ in range(3)]
     await asyncio.sleep(0)

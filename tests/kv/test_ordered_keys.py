@@ -55,7 +55,7 @@ def test_removing_an_absent_key_is_a_key_error(content: list[str]) -> None:
     assert list(keys.iterate_from("")) == content
 
 
-def test_a_copy_of_the_parts_does_not_change_with_the_set() -> None:
+def test_lists_returned_by_parts_are_unaffected_by_later_changes() -> None:
     keys = OrderedKeys(["a"])
     parts = keys.parts()
     keys.add("b")

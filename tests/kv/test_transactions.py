@@ -1,4 +1,4 @@
-"""Transactions of ``kv/1`` in a cluster: their level, their limits, their events."""
+"""Transactions of ``kv/1`` in a cluster: the feature level they need, their limits, and their watch events."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class KeyByKey(KvStateMachine):
 
 
 @pytest.mark.parametrize("way", ["write", "session", "write_many", "client_write", "client_write_many"])
-async def test_the_first_transaction_raises_the_level_without_settling(way: str) -> None:
+async def test_the_first_transaction_raises_the_feature_level_without_delay(way: str) -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
         follower = next(raft for raft in cluster.rafts.values() if raft is not leader)
@@ -88,7 +88,7 @@ async def test_every_node_names_the_member_that_prevents_transactions(older: dic
         assert [result.previous_revision for result in await newer.kv_transaction(BOTH)] == [0, 0]
 
 
-async def test_a_member_that_is_down_before_the_level_rises_is_named() -> None:
+async def test_the_error_names_a_member_that_is_down_before_the_level_rises() -> None:
     async with memory_cluster(3) as cluster:
         await cluster.stop("n3")
         await cluster.leader()
@@ -140,7 +140,7 @@ def test_a_bad_transaction_is_neither_encoded_nor_decoded(commands: Any, why: st
         codec.decode_commands([body])
 
 
-async def test_a_snapshot_has_nothing_of_a_later_transaction() -> None:
+async def test_a_snapshot_is_unaffected_by_a_later_transaction() -> None:
     machine = KvStateMachine()
     machine.apply(batch_of(1, BOTH))
     before, view = await chunks_of(machine), machine.snapshot()
@@ -148,7 +148,7 @@ async def test_a_snapshot_has_nothing_of_a_later_transaction() -> None:
     assert [chunk async for chunk in view] == before
 
 
-async def test_a_watch_marks_the_events_of_a_transaction_and_passes_its_revision_with_the_last() -> None:
+async def test_a_watch_sets_more_and_holds_its_position_until_the_last_event_of_a_transaction() -> None:
     async with memory_cluster(1) as cluster:
         raft = await cluster.leader()
         watch = raft.watch("k")

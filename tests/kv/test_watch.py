@@ -18,7 +18,7 @@ EAGER = Config(snapshot_policy=SnapshotPolicy.Never(), max_in_snapshot_log_to_ke
 
 
 async def collect(raft: Raft, into: list[KvEvent], prefix: str = "", from_revision: int | None = 1) -> RaftError:
-    """Watch to the end; gives what ended it."""
+    """Append watch events to ``into`` until the watch ends, and return the error that ended it."""
     try:
         async for event in raft.watch(prefix, from_revision):
             into.append(event)
@@ -28,7 +28,7 @@ async def collect(raft: Raft, into: list[KvEvent], prefix: str = "", from_revisi
 
 
 async def write(cluster: MemoryCluster, count: int, tag: str = "k") -> int:
-    """Through any node, whoever leads."""
+    """Write ``count`` keys through any node, whichever node is the leader."""
     index = 0
     for number in range(count):
         raft = next(iter(cluster.rafts.values()))

@@ -1,4 +1,4 @@
-"""A class whose commands do on chosen nodes what tests need: differ, fail, or crash."""
+"""A replicated class whose commands can be made to diverge, fail or crash on chosen nodes."""
 
 import errno
 import os
@@ -54,11 +54,13 @@ class Account(Replicated, name="account/1"):
 
 
 def variant(name="Variant", **attributes):
-    """``Account`` with other constants. Classes of different names count as different code."""
+    """Return a subclass of ``Account`` with other constants. Subclasses with different names get different code
+    hashes."""
     return type(name, (Account,), attributes)
 
 
 def machines(*kinds):
-    """Makes the machines of nodes in the order they start; then that of ``Account``."""
+    """Return a machine factory. Nodes get the classes ``kinds`` in the order in which they start; later ones get
+    ``Account``."""
     rest = iter(kinds)
     return lambda: machine_type(next(rest, Account))()

@@ -1,7 +1,7 @@
 """Random replicated classes, and random programs that work on any of them.
 
-A program is a seed. It draws each step from what the declared types allow and from what it finds in the state, so the
-same function runs on a replicated object and on a plain one.
+A program is defined by its seed. It chooses each step at random from the operations that the declared types and the
+current state allow, so the same function runs on a replicated object and on a plain one.
 """
 
 import copy
@@ -62,7 +62,7 @@ class Doubled:
 
 @dataclasses.dataclass(eq=False)
 class Type:
-    """``parts`` are the types inside: ``key``, ``item``, or by field."""
+    """A randomly generated type. ``parts`` has its nested types, under ``key``, ``item`` or a field name."""
 
     annotation: Any
     make: abc.Callable[[Random], Any]
@@ -140,7 +140,7 @@ def key_type(random):
 
 
 def any_type(random, known, depth):
-    """A type, often one of the ``known``, so that values can be put in two places."""
+    """Return a random type. It is often taken from ``known``, so that one value fits several places in the state."""
     if known and random.random() < 0.3:
         return random.choice(known)
     made = new_type(random, known, depth)
@@ -180,7 +180,8 @@ def new_type(random, known, depth):
 
 
 def shown(value):
-    """A value with its types and the order of its dicts, but not that of its sets."""
+    """Return a comparable form of ``value`` that includes its types and the order of its dicts, but not the order of
+    its sets."""
     if isinstance(value, dict):
         return "{" + ", ".join(f"{shown(key)}: {shown(each)}" for key, each in value.items()) + "}"
     if isinstance(value, set | frozenset):
@@ -199,7 +200,8 @@ class Failed(Exception):
 
 
 class Program:
-    """``inner(state, seed, held)`` runs an inner command. ``held`` are references into the state, with their types."""
+    """A random sequence of operations on a state. ``inner(state, seed, held)`` runs a nested command. ``held`` lists
+    references into the state, each with its type."""
 
     def __init__(self, state, root, seed, inner, held=()):
         self.state, self.root, self.inner = state, root, inner
@@ -224,7 +226,8 @@ class Program:
         return self.seen
 
     def value(self, type_):
-        """A new value; one that is in the state already; or, rarely, one that no node can store."""
+        """Return a value of ``type_``: a new value, a value that is already in the state, or rarely one that cannot be
+        stored."""
         same = [value for value, each in self.held if each is type_ and each not in (ANY, TREE, TREE.parts["a"])]
         if same and self.random.random() < 0.6:
             return self.random.choice(same)
@@ -282,7 +285,8 @@ class Program:
 
     def in_set(self, value, key):
         one, others = key.make(self.random), set(some(self.random, key))
-        kept = {each for each in value if each in others}  # which of two equal items an intersection has is open
+        # Python does not define which of two equal items an intersection keeps.
+        kept = {each for each in value if each in others}
         steps = [
             *[lambda: value.add(one)] * 3,
             lambda: value.discard(one),
@@ -338,7 +342,7 @@ def first_value(random, type_):
 
 
 def random_class(random):
-    """A class that runs programs, the type of its state, and its first values."""
+    """Return a replicated class that runs programs, the type of its state, and the initial values of its attributes."""
     known = []
     root = Type(None, None, "record", {name: any_type(random, known, random.randint(1, 3)) for name in "abcd"})
     try:

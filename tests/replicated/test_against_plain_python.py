@@ -30,7 +30,7 @@ class Model:
         self.state = round_trip(firsts, self.type)
 
     def inner(self, state, seed, held):
-        """Try it on a copy first, so that a failure leaves nothing."""
+        """Run a nested command on a copy first, so that a failure leaves the real state unchanged."""
         trial, objects = copy.deepcopy((state, [value for value, _ in held]))
         Program(trial, self.root, seed, self.inner, zip(objects, [each for _, each in held], strict=True)).run()
         return Program(state, self.root, seed, self.inner, held).run()
@@ -80,12 +80,12 @@ async def check(seed, monkeypatch):
         if snapshot is None and random.random() < 0.15:
             snapshot, since = replayed.snapshot(), []
         if random.random() < 0.3:
-            with suppress(ConfigError):  # it tried to change a dict or a set
+            with suppress(ConfigError):  # the query tried to change a dict or a set
                 assert look(replayed, program + 1) == model.look(program + 1), where
         expected = model.run(program)
         assert apply(replayed, program) == expected, where
         expected_hash += replayed.outcomes[0] if isinstance(expected, list) else 0
-        if snapshot is not None and random.random() < 0.4:  # it is read some commands after it was taken
+        if snapshot is not None and random.random() < 0.4:  # read the snapshot some commands after it was taken
             restored = make()
             await restored.restore(meta_at(1), snapshot)
             snapshot = None
@@ -109,12 +109,12 @@ async def test_random_programs_agree_with_plain_python(first, monkeypatch):
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("seed", [7000666, 7000941, 7000992])
-async def test_programs_that_once_differed_agree(seed, monkeypatch):
+async def test_programs_of_regression_seeds_agree_with_plain_python(seed, monkeypatch):
     await check(seed, monkeypatch)
 
 
-def test_every_class_has_a_first_state_under_the_rules_of_0_1_13():
-    """A node begins with those rules, until the first entries have raised the level."""
+def test_every_random_class_can_be_initialized_under_the_rules_of_0_1_13():
+    """A node uses the rules of 0.1.13 until the first log entries have raised the feature level."""
     for seed in range(FIRST, FIRST + COUNT):
         machine = machine_type.__wrapped__(random_class(Random(seed))[0])()
         machine.system_level = 1

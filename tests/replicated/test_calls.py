@@ -20,14 +20,14 @@ pytestmark = pytest.mark.virtual_time
 
 @asynccontextmanager
 async def warehouses() -> AsyncIterator[tuple[MemoryCluster, list[Warehouse]]]:
-    """A cluster of three, and the object on every node, the leader's first."""
+    """Yield a cluster of three nodes and a ``Warehouse`` for each node, the leader's first."""
     async with memory_cluster(3, machine=Warehouse) as cluster:
         leader = await cluster.leader()
         yield cluster, [Warehouse(leader), *(Warehouse(raft) for raft in cluster.rafts.values() if raft is not leader)]
 
 
 async def states(cluster: MemoryCluster) -> set[str | None]:
-    """The digests of all nodes, once all have applied the same."""
+    """Return the state digests of all nodes, once all have applied the same entries."""
     await cluster.applied(max(raft.metrics().value.last_log_index or 0 for raft in cluster.rafts.values()))
     return {(await raft.status(digest=True)).digest for raft in cluster.rafts.values()}
 
@@ -95,7 +95,7 @@ async def test_exceptions_are_found_by_name_wherever_they_are_defined() -> None:
                 await gate.open(how)
 
 
-async def test_a_mistake_in_a_method_is_shown_where_it_is(caplog: pytest.LogCaptureFixture) -> None:
+async def test_the_traceback_and_the_log_show_where_a_method_raised(caplog: pytest.LogCaptureFixture) -> None:
     async with warehouses() as (_, objects):
         with pytest.raises(KeyError) as raised:
             await objects[0].take("screw")
@@ -147,7 +147,7 @@ async def test_a_read_policy_and_a_timeout_can_be_given() -> None:
             Warehouse(alone, policy="fast")  # type: ignore[arg-type]
 
 
-async def test_a_call_that_is_not_awaited_says_so() -> None:
+async def test_a_call_that_is_never_awaited_warns_and_sends_nothing() -> None:
     async with warehouses() as (_, objects):
         with pytest.warns(RuntimeWarning, match=r"add\(\) was never awaited, so nothing was sent"):
             objects[0].add("bolt")
@@ -227,7 +227,7 @@ async def test_an_object_needs_a_node_or_a_client() -> None:
             Warehouse(await cluster.leader())
 
 
-def test_another_thread_takes_the_result() -> None:
+def test_result_blocks_in_another_thread_and_is_refused_in_the_event_loop() -> None:
     async def main() -> int:
         async with memory_cluster(1, machine=Warehouse, clock=SystemClock()) as cluster:
             warehouse = Warehouse(await cluster.leader())

@@ -1,4 +1,4 @@
-"""Nodes notice by themselves that their states differ, and no caller gets a wrong outcome for a local error."""
+"""Nodes detect that their states differ, and an error on only one node never gives a caller a wrong result."""
 
 import asyncio
 
@@ -58,7 +58,7 @@ async def test_a_node_in_the_minority_is_named_and_stops_answering(odd):
         assert await Account(cluster.raft(odd)).left() == 95
 
 
-async def test_an_isolated_leader_gives_no_result():
+async def test_a_leader_isolated_for_divergence_reports_writes_as_outcome_unknown():
     async with memory_cluster(3, machine=machines(variant(fee=1), variant(fee=2)), config=ISOLATE) as cluster:
         await Account(cluster.raft("n1")).pay(1)
         await alarmed(cluster, "n1", "n2", "n3")
@@ -116,7 +116,7 @@ async def test_a_machine_that_is_no_replicated_class_gets_the_alarm_and_keeps_se
         assert await cluster.raft("n2").read(lambda machine: machine.total) == 7
 
 
-async def test_a_difference_from_below_level_4_is_an_alarm_once_the_level_rises():
+async def test_a_divergence_from_before_level_4_raises_an_alarm_once_the_level_rises():
     held = Config(hold_levels=True)
     async with memory_cluster(3, machine=machines(Account, Account, variant(fee=1)), initialize=False) as cluster:
         await cluster.stop("n2")
@@ -148,7 +148,7 @@ async def test_equal_nodes_raise_no_alarm_and_write_nothing(monkeypatch):
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-async def test_an_error_that_a_majority_has_is_a_refusal(nodes):
+async def test_an_os_error_raised_on_a_majority_of_nodes_reaches_the_caller(nodes):
     async with memory_cluster(nodes, machine=Account) as cluster:
         if nodes == 3:
             await cluster.kill("n3")

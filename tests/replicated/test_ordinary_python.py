@@ -1,4 +1,4 @@
-"""What ordinary Python does in a class either works on every node, or fails that one call."""
+"""Ordinary Python code in a replicated class either works on every node or fails only the call that runs it."""
 
 import asyncio
 import copy
@@ -123,7 +123,7 @@ def test_a_memory_error_stops_the_node():
 
 
 @pytest.mark.parametrize("call", [Replica.run, Replica.look])
-def test_ctrl_c_during_a_call_is_no_refusal(call):
+def test_ctrl_c_during_a_call_propagates_as_keyboard_interrupt(call):
     signals = [signal.SIGINT]
     with pytest.raises(KeyboardInterrupt):
         call(Replica(Counts), lambda app: signals and signal.raise_signal(signals.pop()))
@@ -224,7 +224,7 @@ def test_a_command_whose_change_would_be_lost_is_refused(change, message):
     Replica(Books).refuses(change, f"TypeError: Books.*{message}")
 
 
-def test_derived_fields_and_cached_properties_of_records_follow_their_source():
+def test_derived_fields_and_cached_properties_of_records_are_recomputed():
     replica = Replica(Books)
     replica.run(lambda app: app.orders.update(a=changed(app.orders["a"], size=3), b=changed(Order(1), size=4)))
     assert replica.look(lambda app: [each.left for each in app.orders.values()]) == [3, 4]
@@ -233,7 +233,7 @@ def test_derived_fields_and_cached_properties_of_records_follow_their_source():
 
 
 @pytest.mark.parametrize("copied", [copy.copy, copy.deepcopy, lambda order: copy.deepcopy([order])[0]])
-def test_a_derived_field_follows_its_source_in_a_copy(copied):
+def test_a_derived_field_is_recomputed_in_a_changed_copy_of_a_record(copied):
     replica = Replica(Books)
     replica.run(lambda app: app.orders.update(b=changed(copied(app.orders["a"]), size=3)))
     assert replica.look(lambda app: [each.left for each in app.orders.values()]) == [10, 3]
@@ -293,7 +293,7 @@ def test_an_attribute_without_annotation_can_be_read_but_not_changed():
     assert replica.run(lambda app: [app.RATES, app.squares]) == [{"eur": [1]}, [0, 1, 4]]
 
 
-def test_only_a_cache_of_constants_outlives_its_call():
+def test_only_cached_values_that_do_not_read_the_state_outlive_a_call():
     replica = Replica(Habits)
     Habits.computed.clear()
     for top in (1, 2):
@@ -320,7 +320,7 @@ def test_a_method_may_have_the_name_of_a_type():
     assert names.list().result() == ["a", "b"]
 
 
-def test_check_upgrade_sees_a_change_behind_a_description():
+def test_check_upgrade_detects_a_type_change_inside_annotated():
     class Old(Scripted):
         stock: Annotated[dict[str, int], msgspec.Meta(description="pieces")]
 
@@ -367,7 +367,7 @@ class Large(Scripted):
     row: list[str]
 
 
-def test_a_command_costs_what_it_touches_also_after_a_query_or_a_failure():
+def test_a_command_hashes_only_the_keys_it_touches_even_after_a_query_or_a_failure():
     def fill(app):
         keys = [Key(number) for number in range(2000)]
         app.flat, app.tags = dict.fromkeys(keys, 0), set(keys)

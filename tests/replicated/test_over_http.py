@@ -1,4 +1,4 @@
-"""The same class in another process: ``Client`` and ``SyncClient`` call it as a node does."""
+"""``Client`` and ``SyncClient`` can call a replicated class over HTTP, with the same behaviour as on a node."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def test_a_client_calls_a_replicated_class() -> None:
             await warehouse.take("screw")
 
 
-async def test_a_cluster_with_another_machine_is_named() -> None:
+async def test_calling_a_cluster_that_runs_another_machine_fails_with_a_hint() -> None:
     async with node("kv") as (_, url), Client([url]) as client:
         for call in (Warehouse(client).add("bolt"), Warehouse(client).count("bolt")):
             with pytest.raises((BadCommand, BadRequest)) as refused:
@@ -52,7 +52,7 @@ async def test_a_cluster_with_another_machine_is_named() -> None:
             assert str(refused.value.hint).endswith("the nodes run another class or release: warehouse/1")
 
 
-async def test_a_blocking_client_takes_results() -> None:
+async def test_a_blocking_client_can_call_and_watch_a_replicated_class() -> None:
     async with node("import:warehouse:Warehouse") as (_, url):
 
         def blocking() -> None:
@@ -79,7 +79,7 @@ async def test_a_watched_query_gives_each_new_answer() -> None:
                 found.append(count)
                 if len(found) == 3:
                     break
-                await warehouse.add("nut")  # changes another answer
+                await warehouse.add("nut")  # does not change the watched result
                 await warehouse.add("bolt")
             assert found == [before, before + 1, before + 2]
 
@@ -123,7 +123,7 @@ class Total(msgspec.Struct, frozen=True, tag="total"):
 
 
 class Counter(SimpleStateMachine):
-    """Commands and queries as data."""
+    """A state machine whose commands and queries are data types, not methods of a replicated class."""
 
     command_type = Add
     query_type = Total
@@ -170,7 +170,7 @@ async def test_a_machine_without_a_query_type_takes_no_queries_from_outside() ->
             await client.read(Total())
 
 
-async def test_keys_are_read_by_their_queries() -> None:
+async def test_client_read_accepts_get_and_list_keys_for_the_kv_machine() -> None:
     async with node("kv") as (_, url), Client([url]) as client:
         await client.write(Put("a", b"1"))
         item = await client.read(Get("a"))

@@ -1,4 +1,4 @@
-"""What cannot be replicated is refused when the class is defined, by name and with advice."""
+"""A class that cannot be replicated is refused when it is defined. The error names the cause and gives a hint."""
 
 from __future__ import annotations
 

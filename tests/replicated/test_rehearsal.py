@@ -33,7 +33,7 @@ class Tagged(msgspec.Struct):
 
 
 class Careless(Replicated):
-    """Every method does something that nodes would not have alike."""
+    """Every method is nondeterministic, so nodes that ran it would diverge."""
 
     tags: set[str]
     inside: dict[str, Tagged]
@@ -143,14 +143,14 @@ def _today() -> str:
         (Careless.by_cache, r"by_cache\(\) gives False on one node and True on another"),
     ],
 )
-def test_a_nondeterministic_method_is_named(call: Any, message: str) -> None:
+def test_a_nondeterministic_method_is_reported_by_name(call: Any, message: str) -> None:
     careless = rehearse(Careless)
     careless.tag(names=["a", "b", "c"]).result()
     with pytest.raises(AssertionError, match=message):
         call.__get__(careless, Careless)().result()
 
 
-def test_the_order_of_a_set_is_noticed_whatever_the_hashes_are() -> None:
+def test_dependence_on_set_order_is_detected_for_any_item_hashes() -> None:
     for number in range(40):
         careless = rehearse(Careless)
         careless.tag(names=[f"a{number}", f"b{number}"]).result()
@@ -158,7 +158,7 @@ def test_the_order_of_a_set_is_noticed_whatever_the_hashes_are() -> None:
             careless.by_order().result()
 
 
-def test_nondeterministic_methods_with_arguments_are_named() -> None:
+def test_nondeterministic_methods_with_arguments_are_reported_by_name() -> None:
     careless = rehearse(Careless)
     with pytest.raises(AssertionError, match="depends on a hash"):
         careless.by_hash("x").result()

@@ -1,4 +1,4 @@
-"""A replay never changes acknowledged outcomes in silence, and a command that crashes every node can be skipped."""
+"""A replay that changes an acknowledged result is reported, and a command that crashes every node can be skipped."""
 
 import asyncio
 import re
@@ -63,7 +63,7 @@ async def test_edited_code_that_changes_an_outcome_starts_only_if_that_is_accept
         await balance(tmp_path, variant("Later", fee=5), accept_replay=accepted)
 
 
-async def test_a_harmless_edit_starts_and_any_edit_after_a_snapshot(tmp_path):
+async def test_a_node_starts_after_a_harmless_code_edit_or_any_edit_after_a_snapshot(tmp_path):
     await pay(tmp_path)
     async with running(tmp_path, variant(limit=60)) as raft:
         assert await Account(raft).left() == 89
@@ -116,7 +116,7 @@ async def test_the_alarm_of_a_replay_ends_when_its_cause_is_undone(tmp_path, mon
         await balance(tmp_path, variant(fee=1))
 
 
-async def test_a_new_assertion_about_an_old_argument_is_a_replay_that_differs(tmp_path):
+async def test_a_new_assertion_that_rejects_a_logged_argument_is_reported_as_a_replay_difference(tmp_path):
     @dataclass
     class Amount:
         cents: int
@@ -143,7 +143,7 @@ async def test_a_new_assertion_about_an_old_argument_is_a_replay_that_differs(tm
         await balance(tmp_path, New)
 
 
-async def test_old_and_damaged_receipts_are_covered_by_later_ones(tmp_path, monkeypatch):
+async def test_a_replay_difference_is_detected_despite_overwritten_and_damaged_receipts(tmp_path, monkeypatch):
     monkeypatch.setattr(receipts, "RING_RECORDS", 2)
     await pay(tmp_path)
     file = tmp_path / "n1" / "receipts"

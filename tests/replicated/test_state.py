@@ -1,4 +1,4 @@
-"""A failed command changes nothing, whatever it did before it failed; snapshots are of one moment."""
+"""A failed command changes nothing, whatever it did before it failed. A snapshot captures the state at one moment."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ steps = st.lists(st.tuples(st.integers(0, len(CHANGES) - 1), small, small), max_
 
 
 def state_of(machine: Any) -> Any:
-    """Everything, with the order of dicts and without that of sets."""
+    """Return the whole state in a comparable form that includes the order of dicts, but not the order of sets."""
     state = machine.get_state()
     held = {name: getattr(state, name) for name in state.__struct_fields__}
     held["tags"] = sorted(held["tags"])
@@ -127,7 +127,7 @@ def test_a_failed_command_changes_nothing(before: list[Any], failing: Any) -> No
 
 @settings(max_examples=40)
 @given(st.lists(steps, max_size=4), st.lists(steps, max_size=4))
-def test_a_restored_machine_goes_on_like_the_original(before: list[Any], after: list[Any]) -> None:
+def test_a_restored_machine_applies_later_commands_like_the_original(before: list[Any], after: list[Any]) -> None:
     async def run() -> None:
         machine, other = machine_type(Room)(), machine_type(Room)()
         for index, each in enumerate(before, 1):
@@ -165,7 +165,7 @@ def test_an_attribute_that_is_not_declared_is_refused() -> None:
 
 
 class Loose(Replicated):
-    """Its methods put something into the state that could not be stored, or not be read again."""
+    """Each method puts a value into the state that cannot be encoded, or cannot be decoded again."""
 
     counts: dict[str, int]
     stock: dict[str, Annotated[int, msgspec.Meta(ge=0)]]
@@ -201,7 +201,7 @@ class Loose(Replicated):
 
 
 @pytest.mark.parametrize("change", range(17))
-def test_what_could_not_be_restored_is_refused_and_undone(change: int) -> None:
+def test_a_command_that_stores_an_unrestorable_value_is_refused_and_undone(change: int) -> None:
     machine = machine_type(Loose)()
     put = Loose.__raftkit__.methods["put"]
     before = machine.digest()
@@ -223,7 +223,7 @@ async def test_a_large_dict_is_written_in_parts() -> None:
 
 
 class Stored(Replicated):
-    """What is stored of it must be read by all later releases of raftkit."""
+    """All later releases of raftkit must be able to read the commands, results and snapshots of this class."""
 
     numbers: dict[str, int]
     boxes: dict[int, Box]
@@ -242,7 +242,7 @@ class Stored(Replicated):
         return self.row
 
 
-async def test_commands_results_and_snapshots_are_stored_as_they_were() -> None:
+async def test_commands_results_and_snapshots_match_the_golden_file() -> None:
     body, result, snapshot = (bytes.fromhex(line) for line in GOLDEN.read_text().split())
     machine, restored = machine_type(Stored)(), machine_type(Stored)()
     call = Stored.__raftkit__.methods["fill"].call(("ü",), {})

@@ -85,14 +85,14 @@ def test_a_declared_upgrade_passes() -> None:
     check_upgrade(Stock1, Stock2, use)
 
 
-def test_undeclared_additions_are_named_as_they_are_written() -> None:
+def test_check_upgrade_reports_undeclared_additions_in_new_in_syntax() -> None:
     with pytest.raises(AssertionError, match="is new") as found:
         check_upgrade(Stock1, Undeclared, use)
     expected = "say so in the newer code: new_in = {2: ['rename', 'add.note', (ItemWithNote, 'note'), 'renamed']}"
     assert expected in str(found.value)
 
 
-def test_behaviour_that_is_too_new_is_named() -> None:
+def test_check_upgrade_reports_a_command_whose_result_has_changed() -> None:
     class Hasty(Replicated, name="stock/1"):
         items: dict[str, Item]
 
@@ -145,8 +145,9 @@ FIRST, COUNT = map(int, os.environ.get("UPGRADE_SEEDS", "0:3").split(":"))
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("seed", range(FIRST, FIRST + COUNT))
-async def test_an_upgrade_under_faults_raises_no_alarm_but_a_difference_does(seed, monkeypatch) -> None:
-    """Every other seed begins with the rules of 0.1.13. The simulator checks all the time that there is no alarm."""
+async def test_an_upgrade_under_faults_raises_no_alarm_but_a_real_divergence_does(seed, monkeypatch) -> None:
+    """Odd seeds start under the rules of 0.1.13. The simulator continuously checks that no divergence alarm is
+    raised."""
     monkeypatch.setattr(level_raising, "SETTLING_SECONDS", 1.0)
     random = Random(seed)
     config = Config(snapshot_policy=SnapshotPolicy.LogsSinceLast(25), max_in_snapshot_log_to_keep=0, purge_batch_size=1)
@@ -158,7 +159,7 @@ async def test_an_upgrade_under_faults_raises_no_alarm_but_a_difference_does(see
             await asyncio.sleep(0.05)
 
     async with Simulation(seed, machine=Stock1, config=replace(config, hold_levels=seed % 2 == 1)) as sim:
-        await sim.settle()  # a crash must not take the first entry: nobody would initialize the cluster again
+        await sim.settle()  # if a crash lost the first entry, nobody would initialize the cluster again
         writing = asyncio.ensure_future(write())
         sim.config = config
         for node in random.sample(sim.ids, 3):

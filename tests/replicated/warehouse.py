@@ -1,4 +1,4 @@
-"""A replicated class with every kind of state: what the tests of this folder call."""
+"""A replicated class with every kind of state, used by the tests in this folder."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from raftkit_core import Replicated, command, errors, query
 
 
 class OutOfStock(Exception):
-    """A free item was wanted, and there is none."""
+    """The shelf has too few unreserved pieces for the request."""
 
 
 class Shelf(msgspec.Struct):
@@ -34,7 +34,7 @@ class Warehouse(Replicated, name="warehouse/1"):
 
     @command
     def take(self, item: str, count: int = 1) -> int:
-        shelf = self.shelves.pop(item)  # on purpose: everything is changed before the check
+        shelf = self.shelves.pop(item)  # changes precede the check on purpose, to test the rollback
         shelf.count -= count
         self.visits.append(self.log_index)
         self.tags.add(item)

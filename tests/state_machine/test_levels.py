@@ -42,7 +42,7 @@ class Tree(msgspec.Struct):
 
 
 class OlderPart(msgspec.Struct, frozen=True):
-    """As ``Part`` was before it had a colour."""
+    """The earlier version of ``Part``, without the colour field."""
 
     name: str
     weight: int = 0
@@ -120,8 +120,8 @@ def test_types_that_only_the_codec_understands_are_left_out() -> None:
     assert "result" not in levels(result=Any).description(1)
 
 
-# Stores and nodes compare these across releases, versions of Python and of msgspec. They never change; a level that is
-# new gets a line of its own.
+# Stores and nodes compare these fingerprints across releases of raftkit, Python and msgspec, so they must never change.
+# Add a line for each new feature level.
 @pytest.mark.parametrize(
     ("machine", "level", "fingerprint"),
     [
@@ -168,7 +168,7 @@ def test_declared_additions_are_not_part_of_earlier_levels() -> None:
         (Shelf({"bolt": Part("bolt", colour=Colour.BLUE)}), 3),
     ],
 )
-def test_a_command_needs_the_level_of_what_it_uses(command: Any, level: int) -> None:
+def test_a_command_needs_the_level_of_the_newest_type_or_field_it_uses(command: Any, level: int) -> None:
     assert newer().needed(command) == level
 
 
@@ -226,7 +226,7 @@ def test_an_array_like_struct_keeps_its_field_positions() -> None:
     ]
 
 
-def test_tags_names_and_arrays_are_encoded_as_they_were() -> None:
+def test_encoding_for_an_older_level_keeps_tags_renamed_fields_and_array_layout() -> None:
     place = levels({2: [(Point, "y"), (Place, "second_point")]}, command=Place)
 
     assert msgspec.json.encode(place.as_read_at(1, Place(Point(1)))) == b'{"kind":"place","firstPoint":["p",1]}'
@@ -273,7 +273,9 @@ def test_an_undeclared_command_or_member_is_named_once_not_with_its_fields() -> 
     ],
     ids=["level 2 is not out yet", "level 2 is held", "level 2 is reached", "added to a level that is reached"],
 )
-def test_the_hint_is_the_whole_declaration(more: list[Any], level: int, released: int | None, whole: str) -> None:
+def test_the_hint_shows_the_complete_new_in_declaration(
+    more: list[Any], level: int, released: int | None, whole: str
+) -> None:
     known = [(Add, "note"), Colour.BLUE]
     newer = levels({2: [*known, *more]}, command=Add | Remove | Move)
 

@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 CODEC = MsgspecCodec(Any, Any)
 DEEP = 950
-"""Levels that Python 3.11 reads from a short stack only."""
+"""A nesting depth that Python 3.11 can decode only if the call stack is nearly empty."""
 
 
 def nested(levels: int) -> Any:
@@ -60,7 +60,7 @@ stacks = pytest.mark.parametrize("on_stack", [on_a_short_stack, on_a_long_stack]
 
 
 @stacks
-def test_the_limit_of_a_new_command_is_the_same_on_every_stack(on_stack: Callable[..., Any]) -> None:
+def test_the_nesting_limit_of_a_new_command_is_the_same_at_any_stack_depth(on_stack: Callable[..., Any]) -> None:
     body = on_stack(lambda: CODEC.encode_command(nested(MAX_COMMAND_DEPTH)))
     assert body == b"\x91" * MAX_COMMAND_DEPTH + b"\x00"
     for levels in (MAX_COMMAND_DEPTH + 1, DEEP, 5000):
@@ -82,7 +82,7 @@ def test_deep_commands_of_earlier_versions_decode_at_any_stack_depth(on_stack: C
 
 
 @stacks
-def test_a_result_is_the_same_on_every_stack(on_stack: Callable[..., Any]) -> None:
+def test_a_deeply_nested_result_is_encoded_and_decoded_at_any_stack_depth(on_stack: Callable[..., Any]) -> None:
     body = on_stack(lambda: CODEC.encode_result(nested(DEEP)))
     assert body == b"\x91" * DEEP + b"\x00"
     assert levels_of(on_stack(lambda: CODEC.decode_result(body))) == DEEP
@@ -105,7 +105,9 @@ class Last(SimpleStateMachine):
 
 
 @stacks
-async def test_a_state_is_kept_and_restored_on_every_stack(on_stack: Callable[..., Any]) -> None:
+async def test_a_deeply_nested_state_is_snapshotted_and_restored_at_any_stack_depth(
+    on_stack: Callable[..., Any],
+) -> None:
     machine, other = Last(), Last()
     machine.apply(nested(DEEP))
     chunks: AsyncIterator[bytes] = on_stack(machine.snapshot)
@@ -147,7 +149,7 @@ def depth_of(value: Any) -> int:
 
 
 @given(VALUES)
-def test_the_depth_of_encoded_data_is_that_of_the_data(value: Any) -> None:
+def test_the_depth_check_on_encoded_bytes_matches_the_depth_of_the_value(value: Any) -> None:
     encoded, depth = msgspec.msgpack.encode([value]), depth_of([value])
     assert (is_deeper(encoded, depth - 1), is_deeper(encoded, depth)) == (True, False)
 

@@ -96,7 +96,7 @@ def test_a_batch_is_applied_command_by_command() -> None:
     assert machine.apply(_Batch(Add(2), Add(3), Reset(), Add(1))) == [2, 5, 0, 1]
 
 
-def test_a_command_can_be_applied_by_hand() -> None:
+def test_apply_accepts_a_single_command_outside_a_batch() -> None:
     counter = Counter()
     assert counter.apply(Add(2)) == 2
     with pytest.raises(CommandRejected):
@@ -118,7 +118,7 @@ def test_a_subclass_may_call_its_parent_s_apply() -> None:
     assert LoudCounter().apply(_Batch(Add(2), Add(1))) == [200, 300]  # type: ignore[arg-type, comparison-overlap]
 
 
-def test_index_and_cluster_time_are_there_while_a_command_is_applied() -> None:
+def test_log_index_and_cluster_time_are_set_while_a_command_is_applied() -> None:
     journal = Journal()
     journal.apply(_Batch("a", {"b": 1}))
     assert journal.lines == [(3, 3000, "a"), (4, 4000, {"b": 1})]
@@ -143,7 +143,7 @@ def test_a_set_with_unhashable_items_is_a_bad_command() -> None:
         codec.decode_command(b"\x91\x80")
 
 
-async def test_the_state_travels_in_snapshots_of_bounded_chunks() -> None:
+async def test_the_state_is_restored_from_a_snapshot_with_bounded_chunks() -> None:
     journal = Journal()
     journal.apply(_Batch(*(["x" * 500_000] * 5)))
     snapshot = journal.snapshot()
@@ -159,7 +159,7 @@ async def test_the_state_travels_in_snapshots_of_bounded_chunks() -> None:
 
 
 class Waiting(SimpleStateMachine):
-    """Who came first is served first; a number leaves the queue, text enters it."""
+    """A first-in, first-out queue. A string command joins the queue; an integer command removes the first item."""
 
     command_type = str | int
     result_type = str | None
@@ -184,7 +184,8 @@ class Waiting(SimpleStateMachine):
 
 
 async def test_a_restored_dict_has_the_order_it_had() -> None:
-    """It came back sorted, and a machine that goes through it took another key than the other nodes."""
+    """If a restore sorted the keys, a machine that iterates over the dict would pick another key than the other
+    nodes."""
     machine, restored = Waiting(), Waiting()
     machine.apply(_Batch("zoe", "ann", "bob"))
     await restored.restore(META, _stream(*[chunk async for chunk in machine.snapshot()]))
@@ -236,7 +237,7 @@ def test_cluster_time_never_falls() -> None:
     assert system.time_ms == 9
 
 
-def test_the_system_machine_comes_back_from_a_snapshot_and_from_records() -> None:
+def test_the_system_machine_is_restored_from_a_snapshot_and_from_records() -> None:
     system, restored, recovered = SystemMachine(), SystemMachine(), SystemMachine()
     system.observe(77)
     records = {key: value for key, value in system.seal() if value is not None}
