@@ -13,7 +13,7 @@ from raftkit_core.types.vote import Vote
 
 
 class Candidate:
-    """Counts the votes granted for ``vote``. In a pre-vote (``is_pre_vote``) nothing is saved."""
+    """Counts the votes granted for ``vote``. In a pre-vote (``is_pre_vote``), no node saves its vote."""
 
     __slots__ = ("granted", "is_pre_vote", "last_log_id", "membership", "started_at", "transfer_of", "vote", "vote_io")
 

@@ -80,9 +80,9 @@ class SendPreVote(msgspec.Struct, frozen=True):
 class Replicate(msgspec.Struct, frozen=True, gc=False):
     """Send entries ``(prev_log_id, last_index]`` to ``target`` (``RaftNetwork.append_entries``).
 
-    Sent in order, in as many requests as their size needs; a probe (``single``) is one request with what fits. With
-    ``last_index == prev_log_id.index`` the request is empty. ``seq`` and ``sent_at`` come back with the response, and
-    determine which reads it confirms and how far it extends the lease.
+    The entries are sent in order, in as many requests as their size needs. A probe (``single``) is sent as one request,
+    with as many entries as fit. With ``last_index == prev_log_id.index`` the request is empty. ``seq`` and ``sent_at``
+    come back with the response, and determine which reads it confirms and how far it extends the lease.
     """
 
     when: IoId
@@ -111,7 +111,8 @@ class ReplicateSnapshot(msgspec.Struct, frozen=True):
 
 
 class SendHeartbeat(msgspec.Struct, frozen=True):
-    """Send a heartbeat to ``peers`` (``RaftNetwork.heartbeat``), each with the last log id known to match there."""
+    """Send a heartbeat to ``peers`` (``RaftNetwork.heartbeat``). Each peer is paired with the last log id at which its
+    log is known to match the leader's."""
 
     when: IoId
     session: int
@@ -121,13 +122,14 @@ class SendHeartbeat(msgspec.Struct, frozen=True):
     vote: Vote
     leader_commit: LogId | None
     reverted: tuple[tuple[NodeId, str], ...] = ()
-    """Peers that lost acknowledged entries, with their store ids; the heartbeat tells them."""
+    """Peers that lost acknowledged entries, with their store ids. The heartbeat informs these peers of the loss."""
 
 
 class ReplicateCommitted(msgspec.Struct, frozen=True, gc=False):
     """Call ``on_commit_notice_due`` soon: an idle peer has not heard of the new commit index.
 
-    Usually the next append carries it first. Not emitted again before that call.
+    Usually the next append carries the commit index before that call. The engine does not emit this command again until
+    the call is made.
     """
 
     when: ClassVar[IoId] = 0
@@ -135,7 +137,7 @@ class ReplicateCommitted(msgspec.Struct, frozen=True, gc=False):
 
 
 class ConfirmRead(SendHeartbeat, frozen=True):
-    """Heartbeats that confirm the leader for all reads that arrived before."""
+    """Send heartbeats that confirm this node's leadership for all reads that arrived before they were sent."""
 
 
 class SendTransferLeader(msgspec.Struct, frozen=True):
@@ -164,7 +166,7 @@ class BecomeLeader(msgspec.Struct, frozen=True, gc=False):
 
 
 class QuitLeader(msgspec.Struct, frozen=True, gc=False):
-    """This node is no longer leader: end streams and transfers."""
+    """This node is no longer leader: close the replication streams and cancel the snapshot transfers."""
 
     when: ClassVar[IoId] = 0
     session: int
@@ -204,8 +206,8 @@ class InstallSnapshot(msgspec.Struct, frozen=True):
 
 
 class Respond(msgspec.Struct, frozen=True):
-    """Send the response to ``request_id``. It is dropped if ``under`` is set and is no longer this node's vote by the
-    time the response can be sent."""
+    """Send the response to ``request_id``. If ``under`` is set, the response is valid only for that vote: it is dropped
+    if this node's vote changes before the response can be sent."""
 
     when: IoId
     request_id: RequestId

@@ -154,17 +154,18 @@ class Engine:
         return acked + self._parts.config.leader_lease * (1 - self._parts.config.max_clock_drift)
 
     def quorum_lease_until(self, now: float) -> float:
-        """The time until which this node may propose, given the last responses of a quorum; minus infinity if it does
-        not lead."""
+        """The time until which this leader may propose entries, given the last responses of a quorum. Returns minus
+        infinity if this node does not lead."""
         return float("-inf") if self._parts.leader is None else self._vote.quorum_lease_until(now)
 
     def is_foreign_store(self, node_id: NodeId, store_id: str) -> bool:
-        """Whether the membership binds ``node_id`` to another store than ``store_id``."""
+        """Whether the membership binds ``node_id`` to a store other than ``store_id``."""
         return self._parts.is_foreign_store(node_id, store_id)
 
     def refuses_store(self, node_id: NodeId, store_id: str, its_log_id: LogId | None) -> bool:
-        """Whether to refuse the candidate ``node_id``: the membership binds it to another store, and its log is not
-        newer than this node's, so it cannot have rejoined unnoticed."""
+        """Whether to refuse the candidate ``node_id`` because the membership binds it to a store other than
+        ``store_id``. A candidate with a newer log is not refused: it may have rejoined through an entry that this node
+        lacks."""
         return self._parts.refuses_store(node_id, store_id, its_log_id)
 
     def log_id_at(self, index: int) -> LogId | None:
@@ -173,8 +174,8 @@ class Engine:
     # --- startup and timers -------------------------------------------------------------------------------------------
 
     def startup(self, now: float) -> None:
-        """Start as follower or learner, even if the saved vote is this node's own: the earlier process may have sent
-        entries as leader that it had not flushed."""
+        """Start as follower or learner, never as leader, even if the saved vote names this node. The previous process
+        may have sent entries that it had not flushed, and leading under the same vote would use their log ids again."""
         parts = self._parts
         state = parts.state
         state.check()
@@ -201,7 +202,7 @@ class Engine:
         parts = self._parts
         if parts.effective.voter_ids == (parts.config.id,):
             return now if parts.candidate is None else float("inf")
-        # After a campaign that met a longer log, let the better candidate go first.
+        # If the last campaign found a node with a longer log, wait longer, so that that node campaigns first.
         extra = parts.config.election_timeout_max if parts.seen_greater_log else 0.0
         return parts.state.election_deadline + extra
 
@@ -249,11 +250,12 @@ class Engine:
         self._membership.tick(leader, now)
 
     def _is_removed(self) -> bool:
-        """Whether this node's removal is committed and applied here; until then it stays leader."""
+        """Whether the entry that removes this node is committed and applied here. Until then, a removed leader keeps
+        leading."""
         return self._parts.config.id not in self._parts.effective.nodes and self._is_membership_applied()
 
     def _is_demoted(self) -> bool:
-        """Whether the loss of this node's vote is committed and applied here."""
+        """Whether this node is no longer a voter, and the membership that says so is committed and applied here."""
         return not self._parts.is_voter and self._is_membership_applied()
 
     def _is_membership_applied(self) -> bool:
@@ -261,7 +263,8 @@ class Engine:
         return state.membership.is_settled and index_of(state.applied) >= index_of(state.membership.effective.log_id)
 
     def _tick_reads(self, now: float) -> None:
-        """Refuse reads that no quorum has confirmed in time; repeat a round whose responses are late."""
+        """Refuse reads that no quorum has confirmed in time. Send the confirming heartbeats again if their responses
+        are late."""
         parts = self._parts
         leader = parts.leader
         assert leader is not None
@@ -285,8 +288,8 @@ class Engine:
         payloads: Sequence[bytes] = (),
         levels: Mapping[str, int] | None = None,
     ) -> RaftError | None:
-        """Write the first membership with the machines' first ``levels``, and ``payloads``; then campaign. Returns None
-        on success; the leader comes later."""
+        """Append the first membership, which carries the machines' initial feature versions (``levels``), and then
+        ``payloads``. Start a campaign. Returns the refusal, or None on success, without waiting for the election."""
         refusal = self._membership.refuse_first(membership)
         if refusal is not None:
             return refusal
@@ -303,7 +306,8 @@ class Engine:
     def handle_client_write(
         self, payloads: list[bytes], now: float, condition: WriteCondition | None = None
     ) -> LogId | RaftError:
-        """Propose a batch of payloads. Returns the first log id (the others follow), or the refusal of all."""
+        """Propose a batch of payloads. Returns the log id of the first payload, which the others follow consecutively,
+        or an error that refuses the whole batch."""
         return self._leader.write(NORMAL, payloads, now, condition)
 
     def handle_change_membership(
@@ -316,7 +320,8 @@ class Engine:
         now: float,
         after: LogId | None = None,
     ) -> LogId | RaftError:
-        """Propose the next membership. With ``after``, only if the membership at that log id is still effective."""
+        """Propose the next membership. If ``after`` is given, the change is refused unless the membership at that log
+        id is still the effective one."""
         return self._membership.change(change, retain=retain, force=force, store_ids=store_ids, now=now, after=after)
 
     def handle_read(self, request_ids: Sequence[RequestId], by_lease: bool, now: float) -> None:
@@ -337,8 +342,8 @@ class Engine:
                 parts.output.push(Respond(0, request_id, read_log_id))
             return
         if by_lease and now >= self._vote.quorum_lease_until(now):
-            # The lease for reads is over. A heartbeat round could confirm the leader right after its election, near the
-            # end of the lease, or after a transfer. But no quorum has responded recently, so refuse.
+            # The read lease has ended and no quorum has responded recently, so refuse the reads instead of trying to
+            # confirm them with a heartbeat round.
             for request_id in request_ids:
                 parts.output.push(Respond(0, request_id, self._leader.no_quorum(leader, now)))
             return
@@ -400,8 +405,9 @@ class Engine:
         self._following.handle_install_snapshot(request, request_id, now)
 
     def handle_transfer_request(self, request: TransferLeaderRequest, request_id: RequestId, now: float) -> None:
-        """Campaign at once for the leader that asks, if it is still leader and this node has its whole log, durably.
-        The vote requests carry the leader's vote as proof, so that its followers may vote despite their lease."""
+        """Campaign at once at the leader's request, if this node still follows that leader and has flushed the leader's
+        whole log. The vote requests carry the leader's vote as proof, so that its followers may vote despite their
+        lease."""
         parts = self._parts
         state = parts.state
         accepted = (
@@ -474,7 +480,7 @@ class Engine:
         self._replication.on_append_response(session, target, epoch, seq, sent_at, response, now)
 
     def on_replication_failed(self, session: int, target: NodeId, epoch: int, now: float) -> None:
-        """A request failed, and its back-off time is over."""
+        """Handle a failed replication request to ``target``. The runtime calls this after the back-off time is over."""
         self._replication.on_failure(session, target, epoch, now)
 
     def on_heartbeat_response(

@@ -42,8 +42,8 @@ class EngineConfig:
         self.id = node_id
         self.store_id = store_id
         self.machine_is_durable = machine_is_durable
-        """Whether the machine saves its applied position itself. Then a restart needs no snapshot, and the policy
-        builds none."""
+        """Whether the state machine saves its applied position itself. If so, a restart needs no snapshot, and the
+        snapshot policy builds none."""
         self.single_term_leader = config.single_term_leader
         self.pre_vote = config.pre_vote
         self.heartbeat_interval = config.heartbeat_interval_ms / 1000

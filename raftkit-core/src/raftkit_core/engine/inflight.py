@@ -12,7 +12,8 @@ from raftkit_core.types.log_id import LogId
 
 
 class Inflight(msgspec.Struct, frozen=True, gc=False):
-    """A request with the entries ``(prev_index, last_index]``, or a snapshot, whose last index is in both fields."""
+    """One request in flight, with the entries ``(prev_index, last_index]``. For a snapshot, both fields hold the
+    snapshot's last index."""
 
     prev_index: int
     last_index: int

@@ -76,8 +76,8 @@ class IoState:
         return self.last_io
 
     def flush(self, io_id: int, now: float) -> None:
-        """Everything up to ``io_id`` is durable. Reports may come out of order; the greatest counts. An io_id may be
-        reported several times, when parts of its write are finished."""
+        """Record that all writes up to ``io_id`` are durable. Calls may come out of order; the greatest io_id counts.
+        The same io_id may be reported again to show that the storage has finished part of a large write."""
         self.finished_at = now
         if io_id <= self.flushed_io:
             return
@@ -93,5 +93,6 @@ class IoState:
         self.flushed_log_id = flushed
 
     def idle_since(self) -> float | None:
-        """Since when the storage has finished no write although one is in progress; None if everything is durable."""
+        """The time since which the storage has had a write in progress without finishing any; None if everything is
+        durable."""
         return max(self._pending[0][1], self.finished_at) if self._pending else None

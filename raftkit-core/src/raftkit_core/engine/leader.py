@@ -38,7 +38,8 @@ class Transfer:
         self.sent = False
         """Whether the target was asked to campaign."""
         self.chosen = chosen
-        """Whether this leader chose the target; then it tries the next voter if that one does not take over."""
+        """Whether this leader chose the target itself. If so, it tries the next voter when the target does not take
+        over."""
         self.tried: set[NodeId] = set()
 
 
@@ -84,7 +85,8 @@ class Leader:
         self.session = session
         self.noop_log_id = noop_log_id
         self.progress: dict[NodeId, ProgressEntry] = {}
-        """All other members, and removed ones for a while."""
+        """Replication progress of all other members. A removed member stays here for a while, to learn of its
+        removal."""
         self.established_at = now
         self.membership_since = now
         """When the effective membership was appended here."""
@@ -123,7 +125,8 @@ class Leader:
         return self.epoch
 
     def time_ms(self, now: float, last_time_ms: int) -> int:
-        """Cluster time: that of the last entry at the election plus this leader's monotonic time; never falls."""
+        """The current cluster time: the time of the last entry at the election, plus the monotonic time elapsed since.
+        It never decreases."""
         return max(last_time_ms, self.base_time_ms + int((now - self.established_at) * 1000))
 
     def committed_to(self, index: int) -> None:

@@ -44,14 +44,16 @@ class LogSizes:
         return self.total - self._totals[max(position, 0)]
 
     def start_of_last(self, size_bytes: int, until: int) -> int:
-        """The first index of the entries up to ``until`` that take about ``size_bytes``; 0 if all take less."""
+        """The index at which the last ``size_bytes`` of the log up to ``until`` begin, approximately. Returns 0 if the
+        log up to ``until`` is smaller than that."""
         least = self.total - self.after(until) - size_bytes
         if least <= self._totals[0]:
             return 0
         return min(self._indexes[bisect_left(self._totals, least)], until) + 1
 
     def truncate(self, since: int) -> None:
-        """Remove entries from ``since`` on. Their bytes count until the entries before them are purged."""
+        """Remove entries from ``since`` on. Their bytes stay in the estimate until the entries before them are
+        purged."""
         keep = max(bisect_left(self._indexes, since), 1)
         del self._indexes[keep:], self._totals[keep:]
 

@@ -11,7 +11,7 @@ from raftkit_core.types.membership import StoredMembership
 
 
 class MembershipState:
-    """``committed`` is never newer than ``effective``."""
+    """The committed and the effective membership of a node. ``committed`` is never newer than ``effective``."""
 
     __slots__ = ("committed", "effective")
 
@@ -58,8 +58,9 @@ class MembershipState:
     def install(self, snapshot_last: LogId, membership: StoredMembership) -> None:
         """A snapshot replaced the log up to ``snapshot_last``; later entries stay.
 
-        Compares indexes, since the local entry may come from a conflicting leader. If the snapshot covers the effective
-        membership's entry, both memberships become the snapshot's; the local one may exist on no other node.
+        Indexes are compared instead of log ids, because the local membership entry may come from a conflicting leader.
+        If the snapshot covers the index of the effective membership, the snapshot's membership becomes both the
+        committed and the effective one, because the local entry may never have been committed.
         """
         if snapshot_last.index >= index_of(self.effective.log_id):
             self.replace(membership)

@@ -70,7 +70,8 @@ class EngineParts:
         self.candidate: Candidate | None = None
         self.sessions = 0
         self.seen_greater_log = False
-        """Whether the last campaign met a longer log; then the next one waits longer."""
+        """Whether the last campaign found a node with a longer log. If so, this node waits longer before its next
+        campaign."""
         self.term_hint = 0
         """The greatest term in a refused pre-vote; the next campaign starts above it."""
         self.installing: SnapshotMeta | None = None
@@ -104,8 +105,8 @@ class EngineParts:
         return self.view.bound.get(node_id)
 
     def is_foreign_store(self, node_id: NodeId, store_id: str) -> bool:
-        """Whether the membership names another store than ``store_id``; votes and acknowledgements of that one do not
-        count."""
+        """Whether the membership binds ``node_id`` to a store other than ``store_id``. If so, votes and
+        acknowledgements from ``store_id`` do not count."""
         view = self._view
         if view.stored is not self.state.membership.effective:
             view = self.view
@@ -121,7 +122,7 @@ class EngineParts:
 
     @property
     def needs_rejoin(self) -> bool:
-        """Whether the membership names another store than this one for this node."""
+        """Whether the membership binds this node to a store other than the one that it runs on."""
         return self.view.needs_rejoin
 
     def redraw_election_timeout(self, now: float) -> None:
@@ -129,7 +130,8 @@ class EngineParts:
         self.state.election_deadline = now + (self._least_timeout + self._timeout_spread * self._random())
 
     def known_leader(self) -> NodeId | None:
-        """The leader as far as this node knows: itself if it leads, else the node with its granted vote."""
+        """The leader as far as this node knows: itself if it leads, otherwise the other node that its committed vote
+        names. Returns None if there is no such node, or during a campaign."""
         if self.leader is not None:
             return self.config.id
         vote = self.state.vote

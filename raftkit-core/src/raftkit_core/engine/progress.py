@@ -65,7 +65,7 @@ class ProgressEntry:
         self.inflight: deque[Inflight] = deque()
         self.epoch = epoch
         self.probed = False
-        """Whether the peer answered a probe with a conflict; further probes carry no entries."""
+        """Whether the peer answered a probe with a conflict. If so, further probes carry no entries."""
         self.sent_committed: LogId | None = None
         self.node = node
         """The peer's address; a removed node keeps its last one."""
@@ -83,7 +83,8 @@ class ProgressEntry:
         return acked_seq > self.removal_commit_seq
 
     def reset(self, epoch: int) -> None:
-        """Drop what is in flight and probe again: after ``matching``, or at the end of the snapshot in flight."""
+        """Forget the requests in flight and return to state PROBE. The next probe starts after ``matching``, or at the
+        end of the snapshot if one was in flight."""
         if self.state is ProgressState.PIPELINE:
             self.searching_end = index_of(self.matching) + 1
         elif self.state is ProgressState.SNAPSHOT:
@@ -94,7 +95,8 @@ class ProgressEntry:
         self.state = ProgressState.PROBE
 
     def ack(self, matching: LogId | None) -> bool:
-        """The peer holds everything up to ``matching``; return whether that is more than was known."""
+        """Record that the peer holds everything up to ``matching``. Returns whether that raised the peer's known
+        position."""
         acked = -1 if matching is None else matching.index
         end = -1 if self.matching is None else self.matching.index
         has_advanced = acked > end
@@ -126,7 +128,8 @@ class ProgressEntry:
         self.searching_end = max(self.searching_end, index_of(self.matching) + 1)
 
     def probe_index(self) -> int:
-        """The next index to probe: the end first, then by bisection while the gap is wide."""
+        """The next index to probe. The first probe tries the end of the range that may match; later probes bisect that
+        range while it is wide."""
         if not self.probed:
             return self.searching_end
         start = index_of(self.matching) + 1
@@ -135,5 +138,6 @@ class ProgressEntry:
 
     @property
     def lowest_prev_inflight(self) -> int | None:
-        """Index before the first request in flight, or last index of the snapshot in flight; None if nothing is."""
+        """The index before the first request in flight, or the last index of the snapshot in flight. Returns None if
+        nothing is in flight."""
         return self.inflight[0].prev_index if self.inflight else None

@@ -80,7 +80,8 @@ class RaftState:
         self.last_contact: float | None = None
         self.election_deadline = 0.0
         self.hold_until = 0.0
-        """Until then this node grants no vote and starts no campaign."""
+        """Until this time, the node grants no vote and starts no campaign, because it has acknowledged a leader's
+        lease."""
         self.largest_lease_ms = largest_lease_ms
         self.lease_io = 0
         self.log_sizes = LogSizes(index_of(self.log.purged)) if log_sizes is None else log_sizes
@@ -100,14 +101,14 @@ class RaftState:
         committed = self.committed
         if committed is not None and log_id.index <= committed.index:
             known = self.log.get(log_id.index)
-            # A contradiction to a committed entry means lost data: stop, never overwrite.
+            # If a log id contradicts a committed entry, some node has lost data. Stop instead of overwriting the entry.
             assert known is None or known == log_id, f"{log_id} contradicts committed {known}"
             return True
         return self.log.get(log_id.index) == log_id
 
     def accept(self, leader_id: LeaderId, log_id: LogId | None) -> None:
-        """The leader ``leader_id`` has verified this log up to ``log_id``. The position only rises, except for a new
-        leader."""
+        """Record that this log matches that of the leader ``leader_id`` up to ``log_id``. The recorded position only
+        rises under one leader, and is replaced when the leader changes."""
         accepted = self.accepted
         if self.accepted_under != leader_id:
             self.accepted_under = leader_id

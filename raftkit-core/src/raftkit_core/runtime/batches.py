@@ -91,8 +91,8 @@ class Batch:
     raises_level = False
     """Whether the batch is a single entry that raises a feature version."""
     outcomes = b""
-    """The packed outcomes of all entries, set by :meth:`settle`; empty if the cluster's feature version does not hash
-    outcomes."""
+    """The packed outcomes of all entries, set by :meth:`settle`. Empty if the cluster's feature version is too old to
+    hash outcomes."""
 
     def __init__(
         self, log: Entries, entries: Sequence[AppliedEntry], system: SystemMachine, read_outcomes: OutcomeReader
@@ -104,7 +104,7 @@ class Batch:
         self._system = system
 
     def commands(self) -> Entries | None:
-        """The log entries behind ``entries``; None if there are none."""
+        """The log entries from which the commands in ``entries`` were decoded; None if the batch has no commands."""
         if self.is_all_plain:
             return self.log
         indexes = {entry.log_id.index for entry in self.entries}
@@ -139,7 +139,8 @@ class MixedBatch(Batch):
         self.refused = self.refusals = dict[int, Any]()
         self.positions = self.positions_found = dict[int, int]()
         self.other_outcomes: dict[int, int] = {}
-        """Outcomes of entries that the machine does not apply, by index; 0 for those not listed."""
+        """Outcomes of the entries that the machine does not apply, by index. An entry that is not listed has the
+        outcome 0."""
 
     def settle(self, results: Sequence[Any]) -> None:
         super().settle(results)
@@ -176,8 +177,8 @@ class BatchMaker:
         self._codec: object = None
         self._decode_commands: Callable[[list[bytes]], list[Any]] = list
         self.commands_of: Callable[[LogId, LogId], list[Any] | None] = _unknown
-        """Get the decoded commands of the entries between two log ids, if all are plain commands proposed here; else
-        None."""
+        """Returns the decoded commands of the entries between two log ids, if all are plain commands that this node
+        proposed. Otherwise it returns None."""
 
     def prepare(self, entries: Entries, applied_index: int) -> Batch:
         """Decode a batch from the first of ``entries``, which must follow ``applied_index``.
@@ -230,7 +231,7 @@ class BatchMaker:
         )
 
     def _decode_if_all_plain(self, entries: Entries) -> list[Any] | None:
-        """Decode all at once if all are plain commands; else None."""
+        """Decode ``entries`` in one call if all of them are plain commands for the machine; otherwise return None."""
         machine = self._machine
         try:
             if entries.kind != NORMAL:
@@ -314,7 +315,8 @@ class BatchMaker:
             self._add_command(batch, entry, command)
 
     def _encode_result(self, result: Any) -> bytes:
-        """Encode a result in the form of the cluster's feature version, so that every node remembers the same bytes."""
+        """Encode a result in the format of the cluster's feature version, so that every node stores the same bytes for
+        the session."""
         codec, level = self._machine.codec, self._machine.cluster_level
         if level < self._levels.newest and isinstance(codec, MsgspecCodec):
             result = self._levels.as_read_at(level, result)

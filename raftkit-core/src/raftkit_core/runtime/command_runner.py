@@ -56,11 +56,12 @@ from raftkit_core.types.messages import AppendEntriesResponse, InstallSnapshotRe
 
 SWEEP_SECONDS = 0.25
 COMMIT_NOTICE_SECONDS = 0.003
-"""How long a commit notice waits for an append that can carry the commit index instead. Reads do not wait for it."""
+"""How long a commit notice waits for an append that can carry the commit index instead. If a read needs the commit
+index, the notice is sent without this delay."""
 APPLY_SECONDS = 0.003
 """How long a follower collects committed entries before it applies them, if no caller waits."""
 PARKED_KEPT = 256
-"""Above this many parked commands, drop the abandoned ones."""
+"""When more commands than this wait for the log, those that would no longer have an effect are dropped."""
 
 
 class CommandRunner:
@@ -94,8 +95,8 @@ class CommandRunner:
         self._waiting = waiting
         self._instruments = instruments
         self._notify = notify
-        """Report a finished effect to the engine; ``_notify_now`` also runs a loop iteration at once if none is
-        scheduled."""
+        """Queues a finished effect for the engine. ``_notify_now`` does the same, and also runs a loop iteration at
+        once if none is scheduled."""
         self._notify_now = notify_now
         self._failed = failed
         self._parked: list[tuple[int, Command]] = []
@@ -105,7 +106,8 @@ class CommandRunner:
         self._commands = engine.commands
         self._io = engine.state.io
         self.is_running = False
-        """Whether :meth:`run` is active; if so, it reports entries applied meanwhile to the engine itself."""
+        """Whether :meth:`run` is active. If so, :meth:`run` itself reports to the engine the entries that are applied
+        meanwhile."""
         self.applied: LogId | None = None
         """Last entry applied during :meth:`run`, still to be reported to the engine."""
         self._requests = RequestCache()
@@ -171,7 +173,7 @@ class CommandRunner:
         writer, worker = self._writer, self._worker
         self.is_running = True
         while commands and not self._halted:
-            for command in commands:  # halt() empties the list
+            for command in commands:  # halt() empties this list, which ends the loop
                 when = command.when
                 if when > self._released and self.must_wait(when):
                     self._parked.append((when, command))
@@ -185,7 +187,7 @@ class CommandRunner:
                 if self._parked:
                     self.release()
             if worker.has_new_commits:
-                self.apply()  # after the responses to the leader, which need only the log
+                self.apply()  # Apply last, so that the responses to the leader do not wait for the state machine.
             applied = self.applied
             if applied is not None:
                 self.applied = None
@@ -193,8 +195,8 @@ class CommandRunner:
         self.is_running = False
 
     def must_wait(self, io_id: IoId) -> bool:
-        """Whether a command must wait until ``io_id`` is durable, or behind earlier parked ones. Starts queued writes
-        first, since a storage may finish at once."""
+        """Whether a command that needs the write ``io_id`` must be parked, because that write is not durable or earlier
+        commands are still parked. Queued writes are started first, since a storage may finish them at once."""
         writer = self._writer
         if self._write_queue:
             writer.kick()
@@ -238,7 +240,8 @@ class CommandRunner:
     def _replicate(self, command: Replicate) -> None:
         stream = self._streams.get(command.target)
         if stream is not None and stream.session == command.session:
-            stream.replicate(command)  # else its leadership is over, or the peer is gone
+            # Without such a stream the command is dropped: its leadership has ended, or the peer is not connected.
+            stream.replicate(command)
 
     def _commit(self, command: Commit) -> None:
         upto = command.upto
@@ -309,7 +312,7 @@ class CommandRunner:
             return None
 
     def _send_vote(self, command: SendVote) -> None:
-        if self._is_wanted(command):  # drop it if a newer campaign has begun
+        if self._is_wanted(command):  # a vote request is dropped if a newer campaign has begun
             self._ask_for_votes(command.targets, command.request, is_pre_vote=False)
 
     def _send_pre_vote(self, command: SendPreVote) -> None:
@@ -318,8 +321,8 @@ class CommandRunner:
     def _ask_for_votes(self, targets: Sequence[NodeId], request: VoteRequest, *, is_pre_vote: bool) -> None:
         """Call ``targets`` in parallel, with a timeout; only an explicit grant counts.
 
-        A campaign opens new connections, because another process may have taken over a peer's address. It keeps those
-        younger than the base timeout, which may still be opening if the peers are distant.
+        A campaign opens new connections, because another process may have taken over a peer's address. Connections that
+        were renewed within the base timeout are kept, because a connection to a distant peer may still be opening.
         """
         begins = is_pre_vote or not (self._config.pre_vote or request.transfer_of)
         timeout = self._base_timeout if begins else self._vote_timeout

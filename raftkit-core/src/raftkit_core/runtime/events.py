@@ -115,14 +115,16 @@ class Announcements:
 
     def __init__(self, engine: Engine, instruments: Instruments) -> None:
         self.revision = -1
-        """Revision of the engine state at the last check; nothing has changed while it is the same."""
+        """Revision of the engine state at the last check. While the revision stays the same, there is nothing to
+        report."""
         self._engine = engine
         self._instruments = instruments
         self._role: tuple[ServerState, str | None, int] | None = None
         self._membership: LogId | None = None
 
     def tell(self) -> None:
-        """Report changes of role, vote (the leader follows from both) or membership."""
+        """Report changes of the role, the vote or the membership. A change of leader is derived from the role and the
+        vote."""
         engine = self._engine
         state = engine.state
         self.revision = state.revision

@@ -23,8 +23,8 @@ from raftkit_core.types.ids import RequestId
 MAX_QUEUED = 65536
 """Limit of queued requests; above it, new ones get ``Overloaded``."""
 MAX_QUEUED_BYTES = 128 * 1024 * 1024
-"""Limit of queued writes in bytes; at it, new ones get ``Overloaded``. It is larger than the default
-``max_uncommitted_bytes``, so that this setting, not the queue, limits a burst of writes."""
+"""Limit of queued writes in bytes. Once it is reached, new writes get ``Overloaded``. The limit is larger than the
+default ``max_uncommitted_bytes``, so that a burst of writes is limited by that setting, not by the queue."""
 MAX_JOINED = 256
 """Limit of single writes joined into one request, so that one loop iteration stays short."""
 
@@ -77,7 +77,8 @@ class Read(msgspec.Struct, frozen=True):
 
 
 class Call(msgspec.Struct, frozen=True):
-    """Call ``function(*arguments, now)`` in the loop. ``future`` gets the error if that never happens."""
+    """A request to call ``function(*arguments, now)`` in the node's loop. If the node stops before the call, ``future``
+    gets the error."""
 
     function: Callable[..., None]
     arguments: tuple[Any, ...] = ()
@@ -88,7 +89,8 @@ Request: TypeAlias = ClientWrite | Read | Call
 
 
 class Balancer:
-    """Splits a loop iteration between requests and effects; a side that uses its whole share gets a larger one."""
+    """Divides each loop iteration between requests and finished effects. Whichever of the two uses its whole share gets
+    a larger share next time."""
 
     def __init__(self, total: int = 10000) -> None:
         self._total = total
@@ -118,8 +120,8 @@ class Inbox:
         self._open: ClientWrite | None = None
         """The last request, while single writes may still join it."""
         self.in_progress: Sequence[Request] = ()
-        """Requests the loop is working on: they may be in the log already, though no caller waits under a log id
-        yet."""
+        """Requests that the loop is processing. Their writes may be in the log already, although their callers are not
+        registered under a log id yet."""
         self._thread_id = get_ident()
 
     def __len__(self) -> int:
@@ -158,8 +160,8 @@ class Inbox:
             )
 
     def put(self, request: Request) -> None:
-        """Append ``request``. A conditional write is never joined with others, which would change the log that its
-        condition is checked against.
+        """Append ``request``. A conditional write is never joined with other writes, because they would change the log
+        that its condition is checked against.
 
         Raises: Overloaded for a write if the queued writes are at their limit in bytes.
         """
@@ -250,8 +252,8 @@ class Inbox:
         self._open = None
 
     def refuse_all(self, make_error: Callable[[], RaftError]) -> None:
-        """Fail all waiting callers. Requests that were being processed may be in the log; for the others
-        ``not_applied`` is certain."""
+        """Fail all waiting callers. Queued requests get an error with ``not_applied`` set. Requests that were being
+        processed do not, because they may be in the log already."""
         for request in self.in_progress:
             refuse(_futures_of(request), make_error)
         for request in self.requests:

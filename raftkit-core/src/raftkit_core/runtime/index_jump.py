@@ -33,13 +33,15 @@ def index_after_jump(last_index: int, wall: float) -> int:
 
 
 def jumped_at(index: int) -> float | None:
-    """The wall time of the jump before ``index``, or a little later; None if there was no jump."""
+    """The approximate wall time at which the log jumped ahead, derived from a later ``index``. The result may be
+    slightly late. Returns None if the log has not jumped."""
     return index / INDEXES_PER_SECOND if index >= JUMP_MIN else None
 
 
 def may_jump(identity: StoreIdentity, state: RaftState) -> bool:
-    """Whether this node may jump its log index: it is the sole voter, runs on the store that the membership names, and
-    has applied its whole log. A copied store may belong to a cluster that is still running."""
+    """Whether this node may jump its log index: it must be the sole voter, run on the store that the membership names,
+    and have applied its whole log. The store is checked because copied data may belong to a cluster that is still
+    running."""
     membership = state.membership.effective.membership
     return (
         tuple(membership.voter_ids) == (identity.node_id,)

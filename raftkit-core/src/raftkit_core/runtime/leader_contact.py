@@ -31,7 +31,8 @@ class LeaderContact:
         self._has_heard = False
 
     def tick(self, now: float) -> bool:
-        """Returns whether waiting callers must check the contact: once per election timeout while it is lost."""
+        """Record whether a leader is heard. Returns True if waiting callers must be woken to call :meth:`check`, which
+        happens once per election timeout while no leader is heard or the storage hangs."""
         if self._engine.is_leader or self._engine.hears_leader(now):
             self._heard_at = now
             if not self._is_stalled(now):
@@ -58,8 +59,8 @@ class LeaderContact:
         return can_fail_over.get() and self._is_silent_for(1)
 
     def check(self) -> None:
-        """Raise ``QuorumNotEnough`` if this node cannot follow its cluster, so that a waiting caller would miss
-        changes."""
+        """Raise ``QuorumNotEnough`` if this node cannot follow its cluster, because a caller that kept waiting here
+        would miss changes."""
         if can_fail_over.get() and self._is_stalled(self._now()):
             raise QuorumNotEnough(
                 f"{self._engine.config.id} cannot follow its cluster: its storage hangs", hint="ask another node"
@@ -72,7 +73,7 @@ class LeaderContact:
             )
 
     def check_once_joined(self) -> None:
-        """As :meth:`check`, but a node that has just started may wait for its first leader."""
+        """Like :meth:`check`, but never raises before this node has heard its first leader since the start."""
         if self._has_heard:
             self.check()
 

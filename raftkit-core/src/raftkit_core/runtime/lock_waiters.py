@@ -12,7 +12,8 @@ from raftkit_core.errors import Stopped
 from raftkit_core.system.machine import SystemMachine
 
 CHANGES_KEPT = 50_000
-"""Limit of lock names whose last change is remembered. For the others only an upper bound of the index is known."""
+"""Maximum number of lock names for which the index of the last change is remembered. For all other names, only an upper
+bound of that index is known."""
 
 
 class LockWaiters:
@@ -25,7 +26,7 @@ class LockWaiters:
         requests)."""
         self._changed_at: dict[str, int] = {}
         self._known_since = 0
-        """Names without an entry have not changed since this index."""
+        """Lock names that are missing from ``_changed_at`` have not changed since this index."""
         self._is_closed = False
 
     def changed_at(self, name: str) -> int:

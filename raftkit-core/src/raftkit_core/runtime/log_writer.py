@@ -47,10 +47,11 @@ class LogTail:
         self._first = next_index
         self._entries = EntryLog()
         self.end_bytes = 0
-        """Bytes ever appended; ``_begin_bytes`` of them are dropped again at the front."""
+        """Total bytes ever appended. ``_begin_bytes`` counts the bytes dropped from the front, so the difference is the
+        size of the tail."""
         self._begin_bytes = 0
         self.trim_at = TRIM_ABOVE_BYTES
-        """:meth:`trim` has work if ``end_bytes`` is above this."""
+        """:meth:`trim` needs to be called only when ``end_bytes`` exceeds this value."""
         self.end = next_index
         """Index after the last entry."""
 
@@ -197,8 +198,8 @@ class LogWriter:
         self.queue.append(command)
 
     async def in_turn(self, write: Callable[[], Awaitable[None]]) -> None:
-        """Run ``write`` after the queued commands, since the storage takes one write at a time. If it fails, the node
-        stops.
+        """Run ``write`` after the queued commands, since the storage takes one write at a time. If ``write`` fails, the
+        node stops.
 
         Raises: what ``write`` raises; StorageError if the log has already failed.
         """
@@ -210,8 +211,8 @@ class LogWriter:
         await store_write.done
 
     def save_committed(self, committed: LogId) -> None:
-        """Save the commit index with the next batch, or at close; it gets no write of its own. Only durable entries may
-        be saved as committed, because others could still be replaced."""
+        """Save the commit index with the next batch, or at close; the commit index never causes a write of its own
+        before that. Only durable entries may be saved as committed, because others could still be replaced."""
         assert committed.index <= self.durable_index, (
             f"committed {committed} is not durable; the log is up to {self.durable_index}"
         )
@@ -285,7 +286,7 @@ class LogWriter:
         if self.tail.end_bytes > self.tail.trim_at:
             self.tail.trim(last_index)
         if not self._dead:
-            self._flushed(io_id)  # also for a part of a large append, to show that the storage is not stalled
+            self._flushed(io_id)  # Report each part of a large append too, to show that the storage is not stalled.
         before = self.written
         try:
             self.kick()
@@ -326,7 +327,7 @@ class LogWriter:
         )
 
     def _joined_batch(self) -> tuple[IoId, LogBatch, int]:
-        """As :meth:`_next_batch`, for any queue."""
+        """The general case of :meth:`_next_batch`, which handles any mix of queued commands."""
         vote: Vote | None = None
         truncate_since: int | None = None
         purge_upto: LogId | None = None
@@ -352,7 +353,8 @@ class LogWriter:
                     vote = command.vote
                 case DeleteConflictLog(since=since):
                     if purge_upto is not None:
-                        break  # a batch truncates before it purges
+                        # The storage truncates before it purges, so a truncation after a purge needs a new batch.
+                        break
                     if gathered and since > gathered[0].first.index:
                         gathered = [joined(gathered).part(0, since - gathered[0].first.index)]
                         count, size_bytes = len(gathered[0]), gathered[0].size_bytes
@@ -362,7 +364,7 @@ class LogWriter:
                         truncate_since = since if truncate_since is None else min(truncate_since, since)
                 case PurgeLog():
                     if gathered:
-                        break  # a batch purges before it appends
+                        break  # The storage purges before it appends, so a purge after an append needs a new batch.
                     purge_upto = command.upto
                 case SaveLease() | _StoreWrite():
                     break
@@ -381,8 +383,8 @@ class LogWriter:
         return io_id, batch, last_index
 
     def _to_store(self, entries: Entries) -> Sequence[Entry]:
-        """``entries`` in the form the storage takes. A list is a copy that it may change; the tail keeps the
-        original."""
+        """Convert ``entries`` to the form that the storage accepts. If that form is a list, it is a copy that the
+        storage may change without affecting the in-memory tail."""
         return entries if self.storage.takes_columns else list(entries)
 
     def _take_committed(self, last_index: int) -> LogId | None:
@@ -400,7 +402,8 @@ class LogWriter:
         return self._first_index
 
     def retire(self, save: Callable[[], Awaitable[None]], error: BaseException) -> None:
-        """Write nothing more. After the write in progress, ``save`` the retirement and stop with ``error``."""
+        """Accept no more writes. When the write in progress has ended, call ``save`` to mark the store as retired, then
+        stop the node with ``error``."""
         if self._dead:
             return
         self._stop()
@@ -448,7 +451,8 @@ class LogWriter:
 
 
 def _fitting(entries: Entries, count: int, size_bytes: int) -> int:
-    """How many of ``entries`` fit into a batch of ``count`` entries and ``size_bytes``; at least one if it is empty."""
+    """How many of ``entries`` can be added to a batch that already holds ``count`` entries and ``size_bytes`` bytes. An
+    empty batch always takes at least one entry."""
     if count + len(entries) <= MAX_BATCH_ENTRIES and size_bytes + entries.size_bytes <= MAX_BATCH_BYTES:
         return len(entries)
     for taken, payload in enumerate(entries.payloads):

@@ -20,7 +20,7 @@ T = TypeVar("T")
 
 
 class Watchers:
-    """Tasks that wait for a change of a node; several watches may share them."""
+    """The tasks that wait for a change of a node. Several :class:`Watch` objects may share one instance."""
 
     __slots__ = ("waiting",)
 
@@ -68,7 +68,8 @@ class Watch(Generic[T]):
     async def changed(self) -> None:
         """Wait for the next :meth:`publish`. Returns at once when closed.
 
-        Raises: RuntimeError if called in another event loop than the node's, where nothing would wake it.
+        Raises: RuntimeError if called in another event loop than the node's, because the caller would never be woken
+        there.
         """
         if self._closed is not None:
             return

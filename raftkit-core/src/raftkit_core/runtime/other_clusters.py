@@ -34,7 +34,8 @@ def refusal(peer: NodeId, theirs: str, mine: str) -> IdentityError:
 
 
 class OtherClusters:
-    """The nodes of other clusters that this node has met lately. Each is logged once, until its alarm has ended."""
+    """The nodes of other clusters that this node has met recently. Each node is logged once, and again only if it is
+    met after its alarm has expired."""
 
     def __init__(self, identity: Callable[[], StoreIdentity], now: Callable[[], float]) -> None:
         self._identity = identity

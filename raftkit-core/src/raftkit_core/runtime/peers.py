@@ -138,7 +138,8 @@ Done = Callable[[Any, BaseException | None, Any], None]
 
 
 class PeerCalls:
-    """Single calls. ``done`` is called once for each, unless :meth:`cancel` came first."""
+    """Runs independent calls to peers. Each call's ``done`` callback runs once, unless :meth:`cancel` is called
+    first."""
 
     def __init__(self, stalls: StallDetector) -> None:
         self._stalls = stalls
@@ -197,15 +198,15 @@ class PeerTable:
         self._service = service
         self._clients: dict[NodeId, tuple[Node, RaftNetwork]] = {}
         self._replaced: dict[RaftNetwork, asyncio.TimerHandle] = {}
-        """Replaced clients, which close soon."""
+        """Clients that were replaced by new ones, each with the timer that closes it."""
         self._closing: dict[asyncio.Task[None], None] = {}
         self.last_error: dict[NodeId, str] = {}
         """Message of the last failed call to a peer; removed by the next success."""
         self.on_failure: Callable[[NodeId, BaseException], None] = lambda target, error: None
 
     def get(self, target: NodeId, node: Node) -> RaftNetwork:
-        """Return the client for ``target`` at ``node``. If address or store have changed, open a new connection: only a
-        new hello lets a pristine store join.
+        """Return the client for ``target`` at ``node``. If the peer's address or store has changed, open a new
+        connection, because an empty store joins the cluster only through the handshake of a new connection.
 
         Raises: ConfigError if the address does not fit this transport.
         """

@@ -84,8 +84,8 @@ class WaitingClients:
         self._request_id = 0
         self._swept_at = float("-inf")
         self.hold: Callable[[asyncio.Future[Any], RaftError, float], None] | None = None
-        """Called with a caller's future, a refusal and the caller's deadline if the refusal may be a fault of this node
-        alone. It withholds the refusal until a majority has confirmed it."""
+        """A callback for refusals that may be caused by a fault of this node alone. It gets the caller's future, the
+        refusal and the caller's deadline, and withholds the refusal until a majority has confirmed it."""
 
     def __len__(self) -> int:
         return sum(len(writers.futures) for queue in self.writers.values() for writers in queue)
@@ -128,14 +128,15 @@ class WaitingClients:
         all_done = isinstance(results, NoneRefused)
         taken = self._take(first.index, last.index)
         if len(taken) > 1:
-            results = list(results)  # to slice it
+            results = list(results)  # the results are sliced below
         for writers in taken:
             futures, leader_id = writers.futures, writers.leader_id
             count = len(futures)
             start, stop = writers.first - first.index, writers.first - first.index + count
             their_results = results if count == len(results) else results[start:stop]
             assert len(their_results) == count, "one result for each entry"
-            # Leader ids never decrease along the log: if both ends are equal, so are all between.
+            # Leader ids never decrease along the log. So if the first and the last entry have the same leader id, all
+            # entries between them have it too.
             if not (first.leader_id == leader_id == last.leader_id):
                 for entry, result in zip(log[start:stop], their_results, strict=True):
                     response = result if isinstance(result, RaftError) else ClientWriteResponse(entry.log_id, result)
@@ -214,7 +215,7 @@ class WaitingClients:
         return self._request_id, reply
 
     def waits(self, request_id: RequestId) -> bool:
-        """Whether the request has no response yet and was not given up."""
+        """Whether the request is still waiting: it has no response yet, and its caller has not given up."""
         return request_id in self._requests
 
     def respond(self, request_id: RequestId, response: Any) -> None:
@@ -250,7 +251,7 @@ class WaitingClients:
         return late
 
     def _expire_writers(self, writers: _Writers, now: float) -> bool:
-        """Fail the expired writers; return whether no others are left."""
+        """Fail the writers whose deadline has passed. Returns True if none of ``writers`` is still waiting."""
         over = True
         for index, future, deadline in writers.waiting():
             if deadline > now:

@@ -23,8 +23,8 @@ from raftkit_core.types.response import ClientWriteResponse
 LATE_SECONDS = 0.05
 """Check the deadlines of writes only if they have waited longer than this to be proposed."""
 AFTER_ONE_AT_ONCE = -1000
-"""Value of ``_alone`` after a write finished within its own call; the next 1000 writes then wait for a loop
-iteration."""
+"""The value that ``_alone`` is set to when a write finishes within its own call. The counter must climb back before
+writes are proposed at once again, so later writes wait for a loop iteration."""
 
 
 class ClientWrites:
@@ -43,11 +43,13 @@ class ClientWrites:
         return self._alone > 1 and not self._waiting.writers
 
     def note_immediate_result(self) -> None:
-        """Batch the next 1000 writes: a caller whose writes never wait would leave no time to other tasks."""
+        """Record that a write finished within its own call. Later writes then wait for a loop iteration, because a
+        caller whose writes never wait would starve all other tasks."""
         self._alone = AFTER_ONE_AT_ONCE
 
     def append(self, writes: Sequence[ClientWrite], now: float) -> None:
-        """Propose ``writes`` as one append. If that is ``Overloaded``, try them one by one; other errors refuse all."""
+        """Propose ``writes`` as one append. If the engine refuses the append with ``Overloaded``, propose the writes
+        one by one. Any other error refuses all of them."""
         if now - writes[0].since > LATE_SECONDS:
             writes = [timely for write in writes if (timely := _in_time(write, now)) is not None]
             if not writes:

@@ -53,7 +53,8 @@ T = TypeVar("T")
 
 TICKS_PER_HEARTBEAT = 5
 ITERATION_BYTES = 1024 * 1024
-"""A loop iteration ends after this many bytes of writes, about what the sockets to the peers accept at once."""
+"""A loop iteration ends after this many bytes of writes. That is about as much as the sockets to the peers accept at
+once."""
 SHUTDOWN_GRACE = 2.0
 
 
@@ -102,9 +103,10 @@ class RaftCore:
         self.fatal: BaseException | None = None
         """Why the node has stopped; :class:`Stopped` after a shutdown."""
         self.isolated: Divergence | None = None
-        """Why the node must not answer from its state. It still votes and stores entries."""
+        """The divergence that forbids this node to answer from its state; None if there is none. An isolated node still
+        votes and stores entries."""
         self.refused_snapshot: str | None = None
-        """Why the last snapshot that a leader offered did not fit on the disk; None if it did."""
+        """The reason why the last snapshot that a leader offered did not fit on the disk; None if it fitted."""
         self.write_limit = WriteLimit(engine, worker.machine, worker.system)
         self._writes = ClientWrites(engine, self.inbox, waiting, self.write_limit)
         self._max_write_bytes = min(ITERATION_BYTES, config.max_uncommitted_bytes)
@@ -186,7 +188,7 @@ class RaftCore:
             self._stop()
 
     async def shutdown(self) -> None:
-        """Stop in order, within a bounded time. Idempotent."""
+        """Stop the node gracefully, within a bounded time. Idempotent."""
         if self.fatal is None:
             self.fatal = Stopped(f"{self.engine.config.id} was shut down")
         self._stop()
@@ -317,8 +319,8 @@ class RaftCore:
     def propose(
         self, payload: bytes, timeout: float, condition: WriteCondition | None = None, command: Any = None
     ) -> Future[ClientWriteResponse]:
-        """Queue one write, joined with the last ones unless their request is full; the future gives its result.
-        ``command`` is the decoded body of ``payload``, if known. Raises: as :meth:`call`."""
+        """Queue one write and return the future of its result. The write joins the last queued request if that is an
+        open batch of writes. ``command`` is the decoded body of ``payload``, if known. Raises: as :meth:`call`."""
         future: Future[ClientWriteResponse] = Future(loop=self._loop)
         if condition is None and self.inbox.join(payload, command, future, timeout):
             return future
@@ -345,7 +347,8 @@ class RaftCore:
             except (Exception, asyncio.CancelledError) as error:
                 failure = error
             if not future.done():
-                future.set_result((result, failure))  # as a value, because a future cannot carry StopIteration
+                # Pass the exception as a value, because a future cannot carry StopIteration.
+                future.set_result((result, failure))
 
         self.call(run, future=future)
         result, failure = await future
@@ -365,8 +368,8 @@ class RaftCore:
         self._corks += 1
 
     def uncork(self) -> None:
-        """Run the loop iteration that :meth:`cork` held back. One that was scheduled earlier stays scheduled, so that
-        more work can gather for it."""
+        """Run the loop iteration that :meth:`cork` held back. An iteration that was scheduled before :meth:`cork` is
+        not run early, so that more work can gather for it."""
         self._corks -= 1
         if self._is_corked and not self._corks:
             self._is_corked = False
@@ -478,7 +481,8 @@ class RaftCore:
         self.worker.watch(now, self.config.storage_stall_timeout_ms / 1000)
 
     def _watch_storage(self, now: float) -> None:
-        """Report a storage write that takes too long; the engine steps down because of it."""
+        """Report a storage write that takes too long to the log and the instruments. The engine detects the stall by
+        itself and steps down."""
         since = self.engine.state.io.idle_since()
         if since is None or now - since < self.config.storage_stall_timeout_ms / 1000:
             return

@@ -91,15 +91,17 @@ async def fit_log_to_snapshot(storage: RaftLogStorage, snapshot: SnapshotMeta | 
     truncate = next_index(log.committed) if index_of(log.last_log_id) > index_of(log.committed) else None
     if truncate is not None:
         truncate = max(truncate, next_index(log.last_purged))
-    # The snapshot's sender may have a vote that was not saved yet, and a log with a later term than its vote counts as
-    # a lost vote. Saving this vote is safe: a quorum has granted it.
+    # The node may have crashed before it saved the vote of the snapshot's sender. A log with a later term than the
+    # saved vote would look as if the store had lost a vote. So save the vote of the leader that wrote the snapshot's
+    # last entry; that is safe, because a quorum has granted it.
     vote = Vote(last.leader_id) if log.vote is None or log.vote.term < last.leader_id.term else None
     await write_log(storage, LogBatch(vote=vote, truncate_since=truncate, purge_upto=last, committed=None))
     return await storage.read_state()
 
 
 def _contradiction(one: str, other: str) -> StoreLostWrites:
-    """Two committed entries at one index. Never repaired: either one may be the right one."""
+    """Build the error for two different committed entries at one index. Recovery never repairs this, because it cannot
+    tell which entry is right."""
     return StoreLostWrites(
         f"{one}, but {other}: the parts of this node's data do not belong together",
         hint=rejoin_hint(),
@@ -157,16 +159,17 @@ class _Replay:
         while worker.applied_index < last:
             began, start = now(), worker.applied_index + 1 - first
             await worker.replay(entries[start : min(start + self._step_entries, last + 1 - first)])
-            await asyncio.sleep(0)  # also updates the time of uvloop
+            await asyncio.sleep(0)  # yielding also refreshes uvloop's cached time
             if now() - began < STEP_SECONDS:
                 self._step_entries = min(2 * self._step_entries, APPLY_ENTRIES)
-            elif not worker.machine.durable:  # a durable machine syncs each batch, however small it is
+            # Smaller steps would not help a durable machine: it syncs each batch, however small.
+            elif not worker.machine.durable:
                 self._step_entries = max(self._step_entries // 2, 1)
 
 
 async def count_applied(storage: RaftLogStorage, worker: StateMachineWorker, log: LogState) -> LogSizes:
-    """Size of the log that the machine has applied, for the snapshot policy. The policy of a volatile machine counts
-    from its snapshot instead."""
+    """Measure the applied part of the log, for the snapshot policy. For a volatile machine nothing is counted, because
+    its policy counts only the entries after the snapshot."""
     if not worker.machine.durable:
         return LogSizes(worker.applied_index)
     log_sizes = LogSizes(index_of(log.last_purged))
@@ -219,7 +222,8 @@ async def recover(
     if identity.addresses:
         memberships = [each.with_addresses(identity.addresses) for each in memberships]
     last_time_ms = max(worker.system.time_ms, scanned_ms)
-    # With two memberships beyond `applied`, the first is committed: a second is proposed only after that.
+    # If the log has two memberships after `applied`, the first is committed, because a leader proposes a membership
+    # only after the previous one is committed.
     effective = memberships[-1]
     settled = effective if index_of(effective.log_id) <= index_of(committed) else memberships[0]
     return RaftState(

@@ -28,8 +28,8 @@ def skip_hint(index: int) -> str:
 
 
 class ReplayCheck:
-    """Compares the replay with the receipts of earlier runs. ``accepted`` is the setting ``accept_replay``;
-    ``last_index`` is the end of the log at the start."""
+    """Compares the replay of the log with the receipts (outcome hashes by log index) that earlier runs have saved.
+    ``accepted`` is the setting ``accept_replay``; ``last_index`` is the end of the log at the start."""
 
     def __init__(
         self, node_id: NodeId, file: ReceiptFile, machine: RaftStateMachine, *, accepted: str, last_index: int
@@ -57,8 +57,11 @@ class ReplayCheck:
             self._expected.popleft()
 
     def batch_stop(self, start: int, stop: int, batch_entries: int) -> int:
-        """Where the batch from ``start`` must end, at ``stop`` or before. If the last run has crashed, it did so in
-        the batch after its last receipt: those entries are applied one by one, and each is recorded first."""
+        """The index before which the batch that begins at ``start`` must end; at most ``stop``.
+
+        If an entry crashed the last run, it is in the batch after the last receipt. Those entries are applied one by
+        one, and each index is recorded first, so that another crash identifies the entry.
+        """
         if start > self._last_index:
             return stop
         if self._suspects is None:
@@ -78,7 +81,7 @@ class ReplayCheck:
                 self._matched = receipt.log_index
             else:
                 self._differs(receipt)
-        # During an alarm there are no new receipts: a replay with the cause fixed would differ from them.
+        # Save no new receipts during an alarm. Once the cause is fixed, a correct replay would differ from them.
         if index > self._receipted and not self._is_outvoted and self.alarm is None:
             self._file.add(index, outcome_hash, self._code_hash)
 

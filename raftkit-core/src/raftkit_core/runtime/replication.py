@@ -30,7 +30,8 @@ from raftkit_core.types.messages import AppendEntriesRequest, AppendEntriesRespo
 RETRY_SECONDS = 0.02
 """Minimum pause after a failure, so that a broken connection causes no busy loop."""
 HINT_LASTS = 10
-"""Number of successful requests after which a peer's ``entries_hint`` expires and larger ones are tried again."""
+"""Number of successful requests after which a peer's ``entries_hint`` expires, so that larger requests are tried
+again."""
 
 
 LOST_BEFORE_SHRINKING = 2
@@ -46,10 +47,10 @@ class Outgoing(msgspec.Struct, frozen=True, gc=False):
     request: AppendEntriesRequest
     last: LogId | None
     last_index: int
-    """Last log index of a peer that has accepted the request."""
+    """The index up to which a peer's log matches once the peer has accepted the request."""
     size_bytes: int
     timeout: float
-    """In seconds."""
+    """The timeout of the request, in seconds."""
 
 
 class RequestCache:
@@ -161,7 +162,7 @@ class ReplicationStream:
         queue = self._queue
         while queue and self._reading is None:
             if self._inflight_bytes >= self._max_bytes_inflight and self._inflight:
-                return  # continues when a response frees the window
+                return  # a response frees capacity and calls this method again
             command, prev = queue[0]
             start = 0 if prev is None else prev.index + 1
             stop = command.last_index + 1
@@ -191,7 +192,8 @@ class ReplicationStream:
             return
         error = task.exception()
         if isinstance(error, StorageError) and start < self._writer.first_index:
-            # Purged meanwhile: the engine will send a snapshot instead, unless it has dropped this command already.
+            # The entries were purged during the read. Fail the epoch, so that the engine sends a snapshot instead. That
+            # is unnecessary if the command is no longer queued.
             if self._queue and self._queue[0][0] is command:
                 self._fail_epoch(command.epoch, RETRY_SECONDS)
         elif error is not None:
@@ -226,7 +228,8 @@ class ReplicationStream:
             self._append.failed()
             self._on_error(response, command.epoch, len(outgoing.request.entries))
             if self._queue:
-                self._pump()  # commands of a later epoch that waited for the window
+                # Send the commands of a later epoch that waited for the capacity that this request has freed.
+                self._pump()
             return
         self._append.observe(reply.seconds)
         if isinstance(response, Busy):
@@ -236,7 +239,8 @@ class ReplicationStream:
             self._backoff = None
             self._lost = 0
             if self._entries_limit_left:
-                # Count responses, not sent requests: those of a failed epoch are sent again.
+                # Count successful responses instead of sent requests, because the requests of a failed epoch are sent
+                # again.
                 self._entries_limit_left -= 1
         if self._peers.last_error:
             self._peers.succeeded(self.target)

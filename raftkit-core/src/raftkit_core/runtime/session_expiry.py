@@ -50,13 +50,15 @@ class SessionKeeper:
         self._newest = 0
         self._deadlines: dict[int, float] = {}
         self._order: list[tuple[float, int]] = []
-        """A heap of the deadlines when they were pushed; each session is in it once."""
+        """A heap of ``(deadline, session id)``, with each session in it once. A renewal does not update the heap, so a
+        deadline here may be earlier than the real one."""
         self._expiring: dict[int, LogId] = {}
         self._inherited: _Inherited | None = None
         self._passed_on = (0, -1)
-        """The leadership and the last log index with which remaining times were passed on."""
+        """The leadership number and the last log index of the last transfer request that carried the sessions'
+        remaining times to live."""
         self._noted = 0
-        """The last leadership that wrote its wall clock into the log."""
+        """The number of the last leadership in which this node wrote its wall clock into the log."""
 
     def pass_on(self, leadership: int, request: TransferLeaderRequest, now: float) -> TransferLeaderRequest:
         """Add the sessions' remaining times to live to a leadership transfer request."""
@@ -69,12 +71,14 @@ class SessionKeeper:
         return replace(request, sessions_left_ms={known: left[known] for known in silent})
 
     def has_passed_on(self, applied: LogId | None) -> bool:
-        """Whether another node may still use times that this leader passed on. Then no renewal may be confirmed."""
+        """Whether the target of a leadership transfer may still use the remaining times to live that this leader sent
+        it. If so, this leader must not confirm a renewal, because the target would not know of it."""
         leadership, last_index = self._passed_on
         return leadership == self._leadership and index_of(applied) <= last_index
 
     def inherit(self, request: TransferLeaderRequest, now: float) -> None:
-        """Keep the remaining times of a transfer request for the election that it starts."""
+        """Keep the sessions' remaining times to live from a transfer request. They are used if this node wins the
+        election that the request starts."""
         self._inherited = _Inherited(request, now)
 
     def _inherited_deadlines(self, engine: Engine, noop: LogId, now: float) -> dict[int, float]:
@@ -102,7 +106,8 @@ class SessionKeeper:
         return self._expiring.get(session_id)
 
     def follow(self, engine: Engine, applied: LogId | None, now: float) -> bool:
-        """Follow changes of the role and of open sessions. Returns whether this node may expire sessions now."""
+        """Update the session deadlines after changes of this node's role and of the open sessions. Returns whether this
+        node may expire sessions now."""
         checked_at, self._checked_at = self._checked_at, now
         if engine.session != self._leadership:
             self._leadership = engine.session
@@ -150,7 +155,8 @@ class SessionKeeper:
                 self.proposed(due, first)
 
     def due(self, engine: Engine, applied: LogId | None, now: float) -> tuple[int, ...]:
-        """Sessions to expire now. They are returned again until :meth:`proposed` or :meth:`renew`."""
+        """The sessions to expire now. Later calls return a session again until it is passed to :meth:`proposed` or
+        :meth:`renew`."""
         if not self.follow(engine, applied, now):
             return ()
         sessions, heap = self._system.sessions, self._order

@@ -55,13 +55,13 @@ class SnapshotBuilder:
         self.published: LogId | None = None
         """Last log id of the last snapshot built or restored here."""
         self.busy: Busy | None = None
-        """The machine's call in progress; one for each chunk."""
+        """The state machine call that the build is waiting for. Each chunk counts as a new call."""
         self._began = 0.0
 
     def begin(self, applied: LogId | None, membership: StoredMembership) -> None:
         """Take a consistent view of the machine at ``applied``, then write it in a task. Call between two batches."""
         if applied is None or self.task is not None or applied == self.published:
-            # A snapshot would add nothing.
+            # There is nothing to build: nothing was applied since the last snapshot, or a build is in progress.
             self._built(None)
             return
         meta = SnapshotMeta(applied, membership, self._new_snapshot_id(applied), self._system.time_ms)
@@ -98,7 +98,7 @@ async def write_snapshot(
     system: bytes,
     chunks: AsyncIterator[bytes],
 ) -> SnapshotMeta:
-    """Write and publish a snapshot, or leave nothing of it."""
+    """Write and publish a snapshot. If that fails, the partial snapshot is discarded."""
     sink = await snapshots.sink(meta.snapshot_id)
     try:
         async for piece in encode_snapshot(header, system, chunks):
@@ -161,7 +161,7 @@ class _SmallChunks(SnapshotSource):
 
 
 class SnapshotTransfers:
-    """Sends the published snapshot to peers; the newest one at the start of each transfer."""
+    """Sends snapshots to peers. Each transfer sends the newest snapshot that is published when it starts."""
 
     def __init__(
         self,

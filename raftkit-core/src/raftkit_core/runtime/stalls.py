@@ -72,7 +72,7 @@ async def timed_chunks(
             async for chunk in timed:
                 yield chunk
                 waits_again()
-        ended()  # the rest is the storage's work
+        ended()  # the machine is done; any further time is spent in the storage
     except Exception as error:
         raise Fatal(
             f"the state machine {machine.name} failed to write a snapshot: {type(error).__name__}: {error}",
@@ -90,7 +90,7 @@ def _timed(awaitable: Awaitable[Any], stalls: StallDetector, plugin: object, met
     """As ``await awaitable``, with each step timed."""
     steps: Any = awaitable.__await__()
     if not hasattr(steps, "send"):
-        return (yield from steps)  # a bare iterator
+        return (yield from steps)  # a plain iterator has no `send`, so it is not timed
     value: Any = None
     error: BaseException | None = None
     while True:
@@ -116,7 +116,7 @@ log = logging.getLogger("raftkit.runtime")
 STALL_SECONDS = 0.25
 """Plugin code that runs longer than this without a break delays heartbeats and is reported."""
 QUIET_SECONDS = 10.0
-"""Interval between warnings about one plugin method; the next one gives the number of skipped ones."""
+"""Minimum interval between warnings about one plugin method. Each warning says how many were skipped since the last."""
 
 
 class StallDetector:
@@ -130,7 +130,7 @@ class StallDetector:
         self._logged: dict[str, tuple[float, int]] = {}
         """Time of the last warning for each method, and the number skipped since."""
         self._has_reported = False
-        """Whether a method was reported since the loop was last late."""
+        """Whether a blocking method was reported since the last time that a timer of the event loop fired late."""
 
     def call(self, plugin: object, method: str, *arguments: Any) -> Any:
         """Call ``plugin.method(*arguments)``; if it returns a coroutine, that is timed too."""
@@ -150,8 +150,8 @@ class StallDetector:
         return self.watched(result, plugin, method)
 
     def watched(self, result: Any, plugin: object, method: str) -> Any:
-        """Wrap ``result`` of ``plugin.method`` if awaiting it runs plugin code; else return it. The caller times the
-        call itself."""
+        """If awaiting ``result`` of ``plugin.method`` runs plugin code, wrap it so that its steps are timed. Otherwise
+        return it unchanged. The caller must time the call that produced ``result``."""
         kind = type(result)
         if kind is not types.CoroutineType and (kind in _UNWRAPPED_TYPES or not _must_be_awaited(result)):
             return result
@@ -174,7 +174,8 @@ class StallDetector:
             self._report(name, seconds, f"{name} blocked the event loop for {seconds * 1000:.0f} ms: it must not block")
 
     def unfinished(self, plugin: object, method: str, seconds: float) -> None:
-        """Report that ``plugin.method`` is still awaited after ``seconds``. The caller does so once per call."""
+        """Report that ``plugin.method`` has not finished after ``seconds``. The caller must report each call only
+        once."""
         name = _name(plugin, method)
         self._report(name, seconds, f"{name} has not finished for {seconds:.1f} s")
 

@@ -34,9 +34,11 @@ from raftkit_core.types.snapshot import SnapshotMeta
 
 APPLY_BYTES = 1024 * 1024
 APPLY_ENTRIES = 1024
-"""Limits of one batch for the state machine. A backlog is applied one batch for each iteration of the event loop."""
+"""The size limits of one batch for the state machine. A backlog is applied at one batch per iteration of the event
+loop."""
 JOBS_KEPT = 64
-"""Limit of callers that wait for the machine, so that one that hangs does not fill the memory."""
+"""Maximum number of callers that wait for the state machine, so that a hanging machine does not fill the memory with
+them."""
 
 Found = TypeVar("Found")
 
@@ -86,13 +88,13 @@ class StateMachineWorker:
         self._batches = BatchMaker(machine, system, skipped)
         self.history = OutcomeHistory(self.applied_index, system.outcome_hash)
         self.replay_check = replay_check
-        """None on a node without a data folder."""
+        """Checks the replay of the log against earlier runs; None on a node without a data folder."""
         self._hashing = machine if isinstance(machine, HashingMachine) else None
         if self._hashing is not None:
             self._hashing.system_level = 1
             self._hashing.reset()
         self._job_at: tuple[int, Callable[[], None]] | None = None
-        """A job that waits for an index, at which a batch must end."""
+        """A log index, and the job to run as soon as that index is applied. A batch must end at that index."""
         self._prepare = self._batches.prepare
         self.membership = membership
         self._is_durable = machine.durable
@@ -107,7 +109,7 @@ class StateMachineWorker:
         self.has_new_commits = False
         """Whether entries were committed since the last :meth:`go_on`."""
         self._listener: Listener | None = None
-        """None during recovery."""
+        """Receives the reports of finished work; None during recovery."""
         self._builder = SnapshotBuilder(
             machine,
             system,
@@ -146,8 +148,8 @@ class StateMachineWorker:
     # --- commands and waiting callers ---------------------------------------------------------------------------------
 
     def commit(self, upto: LogId) -> None:
-        """Mark everything up to ``upto`` for applying at the next :meth:`go_on`, so that commands that need only the
-        log run first."""
+        """Mark everything up to ``upto`` as committed. The entries are applied only at the next :meth:`go_on`, so that
+        engine commands that do not need the state machine run first."""
         self._upto = upto.index
         self.has_new_commits = True
 
@@ -219,7 +221,8 @@ class StateMachineWorker:
 
     def _pump(self) -> None:
         if self._is_pumping:
-            return  # the machine proposed while it applied; the outer call goes on
+            # The machine proposed a write from within `apply`. The outer call of this method continues the work.
+            return
         self._is_pumping = True
         try:
             while self._task is None and not self._dead:
@@ -227,7 +230,8 @@ class StateMachineWorker:
                     work = self._jobs.popleft()()
                 elif self.applied_index < self._upto and not self._is_pausing:
                     work = self._apply_next()
-                    if 0 < self.applied_index < self._upto:  # entry 0 may be a batch of its own
+                    # No pause follows entry 0, which may be a batch of its own.
+                    if 0 < self.applied_index < self._upto:
                         self._pause()
                 else:
                     return
@@ -258,7 +262,7 @@ class StateMachineWorker:
             self._pump()
 
     def watch(self, now: float, seconds: float) -> None:
-        """Report a machine call that takes longer than ``seconds``, once each."""
+        """Report each state machine call that takes longer than ``seconds``. A call is reported only once."""
         for busy in (self._busy, self._builder.busy):
             if busy is not None and not busy.is_reported and now - busy.since >= seconds:
                 busy.is_reported = True
@@ -293,7 +297,7 @@ class StateMachineWorker:
         return None
 
     def _batch_stop(self, stop: int) -> int:
-        """The index after the next batch, at most ``stop``."""
+        """The index before which the next batch must end; at most ``stop``."""
         start = self.applied_index + 1
         if stop - start > APPLY_ENTRIES:
             stop = start + APPLY_ENTRIES
@@ -309,7 +313,7 @@ class StateMachineWorker:
             await self.replay(entries)
 
     async def replay(self, entries: Sequence[Entry]) -> None:
-        """Apply a batch from the first of ``entries`` and wait for the machine."""
+        """Apply one batch that starts with the first of ``entries``, and wait until the machine has finished it."""
         count = self._batch_stop(entries[-1].index + 1) - entries[0].index
         batch = self._prepare(entries_of(entries[:count]), self.applied_index)
         results = self._apply(batch)
@@ -347,7 +351,9 @@ class StateMachineWorker:
     async def _enter_level(self, machine: HashingMachine, batch: Batch) -> Sequence[Any]:
         assert isinstance(batch, MixedBatch), "a raise is no command"
         if not batch.last_log_id.index:
-            machine.reset()  # under the earlier rules, a stale query may have changed the first values
+            # Start from a clean state: before this feature version, a stale query could change the machine's initial
+            # values.
+            machine.reset()
         batch.other_outcomes[batch.last_log_id.index] = await machine.enter_level()
         return ()
 

@@ -14,7 +14,8 @@ BOUNDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 
 
 
 class Durations:
-    """A histogram of durations. ``observe`` only appends, to be fast; :meth:`count_new` sorts them into buckets."""
+    """A histogram of durations. For speed, ``observe`` only appends to a list; :meth:`count_new` sorts the listed
+    durations into buckets."""
 
     __slots__ = ("_counts", "_new", "_sum_seconds", "observe")
 
@@ -42,7 +43,7 @@ class Durations:
 
     @property
     def counts(self) -> list[int]:
-        """Number of durations per bucket; the last one is for longer ones."""
+        """The number of durations in each bucket. The last bucket counts the durations above the greatest bound."""
         self.count_new()
         return self._counts
 

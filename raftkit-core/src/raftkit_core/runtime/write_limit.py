@@ -24,13 +24,14 @@ and in the next snapshot."""
 
 
 class Limit(NamedTuple):
-    """The log may grow until ``LogSizes.total`` reaches ``total_bytes``. ``reason`` says what is full then."""
+    """A limit on log growth: the log may grow until ``LogSizes.total`` reaches ``total_bytes``. ``reason`` names the
+    disk or quota that is full at that point."""
 
     total_bytes: float
     reason: str = ""
     hint: str = ""
     is_used_up: bool = False
-    """Whether nothing was left when it was measured."""
+    """Whether the disk or quota was already full when it was measured."""
 
 
 NO_LIMIT = Limit(inf)
@@ -49,7 +50,8 @@ class WriteLimit:
         """Called when half of the reported space is used up, so that it is measured again."""
 
     def limit_of(self, node: NodeId, report: SpaceReport) -> Limit:
-        """The limit that a report of ``node`` gives. Entries that it had not applied count as already written."""
+        """Compute the limit on log growth from the space report of ``node``. Entries that the node had not applied at
+        the time of the report are subtracted from its free space."""
         state, space = self._engine.state, report.space
         unapplied_bytes = 0 if report.applied >= state.log.last_index else state.log_sizes.after(report.applied)
         start = state.log_sizes.total - unapplied_bytes
@@ -65,8 +67,9 @@ class WriteLimit:
         return min(limits)
 
     def set(self, limits: Mapping[NodeId, Limit], in_contact: Collection[NodeId]) -> None:
-        """Take the highest limit that a quorum of the nodes ``in_contact`` allows. A node without a limit allows
-        everything. If they are no quorum, the lowest limit counts."""
+        """Use the highest limit that a quorum of the nodes ``in_contact`` allows. A node that is missing from
+        ``limits`` counts as unlimited. If the nodes in contact do not form a quorum, the lowest of their limits is
+        used."""
         allowing = sorted(((limits.get(node, NO_LIMIT), node) for node in in_contact), reverse=True)
         quorum: set[NodeId] = set()
         for limit, node in allowing:

@@ -43,9 +43,9 @@ class RaiseLevel(msgspec.Struct, frozen=True, array_like=True, tag="level_raise"
 
 
 class Leave(msgspec.Struct, frozen=True, array_like=True, tag="place_leave"):
-    """Release or withdraw the lock request whose sequence number in the session is ``place``; if that request arrives
-    later, it is refused. ``floor`` acknowledges results of the session, as with its writes. Safe to retry. Result:
-    ``(existed, was_granted)``, or ``SessionFull`` if nothing was changed."""
+    """Release or withdraw the session's lock request with the sequence number ``place``. If that request arrives later,
+    it is refused. As in a session write, ``floor`` acknowledges the results that the client has received. Safe to
+    retry. Result: ``(existed, was_granted)``, or ``SessionFull`` if nothing was changed."""
 
     session: SessionId
     place: Serial
@@ -53,30 +53,32 @@ class Leave(msgspec.Struct, frozen=True, array_like=True, tag="place_leave"):
 
 
 class RaiseTokens(msgspec.Struct, frozen=True, array_like=True, tag="tokens_raise"):
-    """Raise all later fencing tokens above those of earlier clusters with this state. Proposed by a leader whose
-    ``cluster`` has not done so yet; ``base`` comes from the wall clock. Result: the base in force."""
+    """Make all later fencing tokens greater than those of any cluster that this state was restored from. A leader
+    proposes this if its ``cluster`` has not set the token base yet; ``base`` comes from the wall clock. Result: the
+    base in force."""
 
     cluster: str
     base: Annotated[int, msgspec.Meta(ge=0, le=MAX_SERIAL)]
 
 
 class OpenOwnedSession(OpenSession, frozen=True, tag="session_open_owned"):
-    """As :class:`OpenSession`, with the client's process and the leader's wall clock, for display."""
+    """Like :class:`OpenSession`, but also records the client's process and the leader's wall clock, which are only
+    shown to operators."""
 
     owner: Owner
     wall_ms: int
 
 
 class EvictSession(msgspec.Struct, frozen=True, array_like=True, tag="session_evict"):
-    """No leader renews the session from now on. It keeps its locks until it expires. Result: its time to live in
-    milliseconds; None if there is no such session."""
+    """Evict a session: no leader renews it from now on. The session keeps its locks until it expires. Result: its time
+    to live in milliseconds; None if there is no such session."""
 
     session: SessionId
 
 
 class NoteWallClock(msgspec.Struct, frozen=True, array_like=True, tag="wall_clock"):
-    """The leader's wall clock at this entry, for the ages of locks. Cluster time alone cannot give them: each election
-    drops the time since the last entry."""
+    """Record the leader's wall clock at this entry, to compute the ages of locks. Cluster time alone cannot give these
+    ages, because it stands still between the last entry of one leader and the election of the next."""
 
     wall_ms: int
 

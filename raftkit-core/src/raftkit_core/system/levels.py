@@ -46,7 +46,8 @@ def check_stored_levels(identity: StoreIdentity, machine: RaftStateMachine) -> N
 
 
 def first_payloads(machine: RaftStateMachine) -> list[bytes]:
-    """The first entries of a new cluster's log; they set the level if this code does not support level 1."""
+    """The payloads that follow the first membership in a new cluster's log. If this code no longer supports level 1,
+    they raise the machine to its oldest supported level; otherwise the list is empty."""
     levels = Levels.of(machine)
     return [system_payload(RaiseLevel(levels.name, levels.oldest))] if levels.oldest > 1 else []
 
@@ -81,14 +82,15 @@ class ClusterLevels:
         }
         self._state_machine = machine
         self.built_in = (SYSTEM_MACHINE, machine.name) if machine.new_in == KV_NEW_IN else (SYSTEM_MACHINE,)
-        """The machines whose levels come with raftkit. These rise after a settling time, or when they are needed."""
+        """The machines whose feature versions raftkit itself defines. Their versions rise after a settling time, or
+        earlier if a caller needs the new version."""
         self.needed: set[str] = set()
         """The built-in machines whose newest feature version a caller needs, so that it rises without the settling
         time."""
         self.is_typed = isinstance(machine.codec, MsgspecCodec)
         """Whether the codec encodes commands by their types alone."""
         self.never_new = frozenset((Put, Delete, CompareAndSet) if isinstance(machine.codec, KvCodec) else ())
-        """Types of commands that every level has, so that they need no check."""
+        """Command types that exist in every feature version, so that they need no version check."""
         self.unprepared: set[NodeId] = set()
         """Members that have not responded to this leader's last ``PrepareLevels`` request."""
         self._system = system
@@ -136,7 +138,8 @@ class ClusterLevels:
         return stored is not None and self._codes[name].difference(stored.places, stored.level) is None
 
     def checking(self, encode: Callable[[Any], tuple[bytes, Any]]) -> Callable[[Any], tuple[bytes, Any]]:
-        """Make ``encode`` refuse commands above the cluster's level. Raises: LevelTooLow."""
+        """Wrap ``encode`` so that it raises ``LevelTooLow`` for commands that need a higher level than the
+        cluster's."""
         levels = self._machine
         if levels.most_needed == 1:
             return encode
@@ -152,7 +155,8 @@ class ClusterLevels:
         return encode_checked
 
     def decode(self, body: bytes) -> Any:
-        """Decode a client's command. Raises: BadCommand, which says if another member's code may know the command."""
+        """Decode a client's command. Raises: BadCommand. Its text mentions it if another member's newer code may be
+        able to decode the command."""
         codec = self._state_machine.codec
         try:
             return getattr(codec, "decode_request", codec.decode_command)(body)
@@ -170,10 +174,14 @@ class ClusterLevels:
         return self._machine.as_read_at(1, command)
 
     def check(self, command: Any) -> None:
-        """Check that a command may be written. Raises: LevelTooLow, which is retryable if the level only waits for its
-        settling time; this call ends that wait."""
+        """Check that the cluster's feature version allows ``command``.
+
+        Raises: LevelTooLow. The error is retryable if only the settling time delays the needed version; in that case
+        this call makes the version rise without waiting any longer.
+        """
         levels = self._machine
-        reached = max(self._system.level(levels.name), levels.oldest)  # this code runs in no cluster below that
+        # This code never runs in a cluster below its oldest supported level.
+        reached = max(self._system.level(levels.name), levels.oldest)
         if reached < levels.most_needed and (needed := levels.needed(command)) > reached:
             silent = [f"{member} does not answer" for member in sorted(self.unprepared) if member in self._members()]
             behind = ", ".join(self._behind(levels.name, needed) or silent)
@@ -190,8 +198,11 @@ class ClusterLevels:
             )
 
     def check_locks(self, level: int = LOCKS_LEVEL, *, must_be_reached: bool) -> None:
-        """Check that the system machine can still reach ``level``, or with ``must_be_reached``, that it has. Raises:
-        LevelTooLow, which is retryable if no member is known to prevent it."""
+        """Check that no member prevents the system machine from reaching ``level``. With ``must_be_reached``, check
+        that it has reached ``level`` already.
+
+        Raises: LevelTooLow, which is retryable if no member is known to prevent that level.
+        """
         reached = self._system.level(SYSTEM_MACHINE)
         behind = self._behind(SYSTEM_MACHINE, level, count_unheard=must_be_reached)
         if reached < level and (behind or must_be_reached):
@@ -219,8 +230,9 @@ class ClusterLevels:
         return peer in self._heard and self._heard[peer].get(SYSTEM_MACHINE, OLDER).newest < level
 
     def is_at_fault(self, peer: NodeId) -> bool:
-        """Whether this node is the one that must stop: its code does not support the cluster's level, or a quorum works
-        with the peer's code but never did with this one's."""
+        """Whether this node, rather than ``peer``, must stop because their feature versions conflict. That is so if
+        this node's code does not support the cluster's level, or if a quorum works with the peer's code but has never
+        worked with this node's code."""
         return any(conflict.is_own_fault for conflict in self._conflicts(peer))
 
     def _conflicts(self, peer: NodeId) -> list[_Conflict]:
@@ -283,7 +295,8 @@ class ClusterLevels:
         return all(self._system.level(name) >= levels.newest for name, levels in self._codes.items())
 
     def to_begin_at(self, founders: Sequence[Mapping[str, CodeLevels]]) -> dict[str, int]:
-        """The levels above 1 for the first entry of a cluster with these other ``founders``: the newest that all know.
+        """The feature versions that a new cluster with these other ``founders`` starts at: for each machine, the newest
+        version that all founders support. Machines at version 1 are left out.
 
         Empty if a founder is set to hold its levels back, or runs a release that does not read levels from the first
         entry. In the second case they rise through ``RaiseLevel`` entries, without a settling time.
@@ -310,7 +323,8 @@ class ClusterLevels:
         }
 
     def _hint(self, name: str, level: int, condition: str) -> str:
-        """The hint of a LevelTooLow. ``condition`` is what every member must do, besides not holding the level."""
+        """Build the hint of a ``LevelTooLow`` error. ``condition`` says what every member must do before the level can
+        rise. If members have ``hold_levels`` set, the hint names them."""
         codes = {member: self._heard.get(member, {}).get(name, OLDER) for member in self._members()}
         codes[self._node_id] = self.said()[name]
         holders = sorted(member for member, code in codes.items() if code.is_held)
@@ -330,7 +344,7 @@ class ClusterLevels:
             heard = self._heard.get(member)
             theirs = mine if member == self._node_id else OLDER if heard is None else heard.get(name, OLDER)
             if heard is None and theirs is not mine:
-                silent.append(member)  # two followers need not have met
+                silent.append(member)  # no hello from this member yet, which is normal between two followers
             elif theirs.newest < level:
                 found.append(f"{member} knows {theirs.newest}" if theirs.known else f"{member} runs an older raftkit")
             elif level in mine.known and theirs.known.get(level) != mine.known[level]:

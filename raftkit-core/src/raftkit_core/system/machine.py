@@ -76,8 +76,9 @@ OUTCOMES_RECORD = b"outcomes"
 """Key of the record with the hash of all outcomes."""
 
 TOKENS_APART = 2**10
-"""A restored cluster's token base is at least this far above that of its source data. The gap is small, so that the
-base from the wall clock normally decides: two clusters made from one backup must not get the same base."""
+"""A restored cluster's base for fencing tokens is at least this far above the base in its backup. The gap is small, so
+that the base derived from the wall clock is normally the greater one and is used. Otherwise two clusters made from one
+backup would get the same base."""
 
 
 class _SystemState(msgspec.Struct, frozen=True):
@@ -95,7 +96,8 @@ class Reached(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Tokens(msgspec.Struct, frozen=True, array_like=True):
-    """A fencing token is ``base`` plus the index of an entry. ``cluster`` is the id of the cluster that has set it."""
+    """The base of fencing tokens: a token is ``base`` plus the index of an entry. ``cluster`` is the id of the cluster
+    that set the base."""
 
     cluster: str = ""
     base: int = 0
@@ -129,7 +131,8 @@ class SystemMachine:
         return self._levels[machine].level if machine in self._levels else 1
 
     def raise_level(self, machine: str, level: int, index: int) -> None:
-        """The entry ``index`` raises the level of ``machine``, unless that is as high already."""
+        """Record that the entry ``index`` raises ``machine`` to ``level``. Does nothing if the machine has already
+        reached that level."""
         if level > self.level(machine):
             self._levels[machine] = Reached(level, index)
             self._is_level_sealed = False
@@ -152,7 +155,7 @@ class SystemMachine:
         except (msgspec.MsgspecError, ValueError, RecursionError):
             return _unknown(log_id)
         if isinstance(command, Enter | Leave | RaiseTokens) and self.level(SYSTEM_MACHINE) < LOCKS_LEVEL:
-            return _unknown(log_id)  # as older members do
+            return _unknown(log_id)  # Refuse it like members with older code, so that all states stay equal.
         if (
             isinstance(command, OpenOwnedSession | EvictSession | NoteWallClock)
             and self.level(SYSTEM_MACHINE) < EVICTION_LEVEL
@@ -197,8 +200,8 @@ class SystemMachine:
                 assert_never(command)
 
     def _end(self, log_id: LogId, sessions: Sequence[int]) -> int:
-        """End ``sessions``; return how many there were. All their lock requests are removed before others are granted,
-        so no session that ends in this entry gets a token."""
+        """End ``sessions``; return how many of them existed. All their lock requests are removed before any waiting
+        request is granted, so no session that ends in this entry gets a token."""
         names = [name for session in sessions for name in self.places.end(session)]
         ended = sum(self.sessions.end(session) for session in sessions)
         self.places.grant(names, self.tokens.base + log_id.index)
@@ -249,7 +252,7 @@ class SystemMachine:
         return changes
 
     def drop_changes(self) -> None:
-        """Forget which records changed, if no durable machine stores them."""
+        """Forget which records changed. Call this instead of :meth:`seal` if no durable machine stores the records."""
         self.sessions.drop_changes()
         self.places.drop_changes()
 
@@ -328,7 +331,7 @@ class SystemMachine:
 
 
 def _unknown(log_id: LogId) -> CommandRejected:
-    # Sessions remember this text, so it must be the same in all releases of a cluster.
+    # Sessions store this text in the replicated state, so it must be the same in every release.
     return CommandRejected(f"entry {log_id} has a command for {SYSTEM_MACHINE} that this version does not know")
 
 
@@ -337,7 +340,8 @@ def _starting_with(prefix: bytes, records: Mapping[bytes, bytes]) -> dict[bytes,
 
 
 def raises_level(payload: bytes) -> bool:
-    """Whether the payload is a ``RaiseLevel``. The quick search for its tag rules out nearly all others."""
+    """Whether the payload is a ``RaiseLevel`` command. A quick search for the command's tag avoids decoding nearly all
+    other payloads."""
     if _RAISE not in payload:
         return False
     try:

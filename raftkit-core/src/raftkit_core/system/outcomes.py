@@ -18,7 +18,8 @@ from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.types.kv import KV_MACHINE, WriteResult
 
 OUTCOMES_LEVEL = 4
-"""The level of the system machine that added the hash of outcomes, and today's rules for replicated classes."""
+"""The level of the system machine that added the hash of outcomes. Replicated classes also follow their current rules
+only from this level on."""
 
 OUTCOME_BYTES = 8
 MASK = (1 << 8 * OUTCOME_BYTES) - 1
@@ -26,8 +27,8 @@ REFUSED = MASK
 """The outcome of a refused command. An entry that is no command of the machine has the outcome 0."""
 
 MAY_BE_LOCAL = "this kind of error can depend on the host: a command must not do I/O or recurse deeply"
-"""The hint that marks a refusal which is reported only after a majority has confirmed it. Sessions remember hints, so a
-retried write carries the mark too."""
+"""The hint for a refusal that may be caused by this host alone. A refusal with this hint is reported only after a
+majority has confirmed it. Sessions store hints, so the result of a retried write has the hint too."""
 
 HISTORY_ENTRIES = 128 * 1024
 
@@ -35,12 +36,14 @@ OutcomeReader = Callable[[Sequence[Any]], Sequence[int]]
 
 
 class HashingMachine(ABC):
-    """A volatile state machine that hashes its own changes: that of a replicated class."""
+    """A volatile state machine that hashes its own changes. The machine of a replicated class implements this
+    interface."""
 
     code_hash: ClassVar[int] = 0
-    """Changes when the application's code does."""
+    """A hash of the application's code; it changes when that code changes."""
     system_level = OUTCOMES_LEVEL
-    """The cluster's level of the system machine. The node sets it before a restore and before the calls below."""
+    """The cluster's level of the system machine. The node sets it before a restore, and before it calls :meth:`reset`
+    or :meth:`enter_level`."""
     outcomes: Sequence[int] = ()
     """The outcomes of the last batch."""
     log_index = time_ms = 0
@@ -66,8 +69,8 @@ def outcome_reader(machine: RaftStateMachine) -> OutcomeReader:
 
 
 def _kv_outcomes(results: Sequence[Any]) -> Sequence[int]:
-    """The outcome of a kv command is the revision that it replaced; the new value is in the log, so it needs no
-    hash."""
+    """The outcomes of key-value commands: for each command, the revision that it replaced. The new value need not be
+    hashed, because every node reads it from the same log entry."""
     if type(results) is Overwritten:
         return results.revisions
     return [each.previous_revision if type(each) is WriteResult else _kv_outcome(each) for each in results]
@@ -84,7 +87,8 @@ def packed(outcomes: Sequence[int]) -> bytes:
 
 
 class OutcomeHistory:
-    """The recent outcomes of one node. They give the hash at any index, wherever its batches have ended."""
+    """The outcomes of the entries that this node applied recently. They allow computing the outcome hash at any recent
+    index, even in the middle of a batch."""
 
     def __init__(self, index: int, hash_at_index: int) -> None:
         self._index = index

@@ -37,8 +37,8 @@ class EstablishHandler:
         self._replication = replication
 
     def may_campaign(self, now: float) -> bool:
-        """Whether this node may campaign: only a voter with the store named in the membership, outside any lease and
-        any snapshot installation.
+        """Whether this node may campaign. It must be a voter, run on the store that the membership names, be bound by
+        no leader's lease, and not be installing a snapshot.
 
         A removed voter may campaign until its removal is committed: the remaining voters may need entries that only it
         holds (Raft dissertation, section 4.2.2).
@@ -83,12 +83,12 @@ class EstablishHandler:
         parts.redraw_election_timeout(now)
         self._server_state.refresh()
         parts.output.push(SendPreVote(self._others(), VoteRequest(vote, last)))
-        # Cannot be a quorum yet: `campaign` skips the pre-vote for a single voter.
+        # This vote cannot be a quorum by itself: `campaign` skips the pre-vote for a single voter.
         parts.candidate.grant(parts.config.id)
 
     def elect(self, now: float, transfer_of: Vote | None = None) -> None:
-        """Vote for itself in a new term and ask the others. This node's own vote counts only after it is flushed, even
-        for a single voter."""
+        """Start a new term, vote for this node, and request the votes of the other voters. This node's own vote counts
+        only after it is flushed, even for a single voter."""
         parts = self._parts
         vote = self._next_vote()
         last = self._vote.compared_log_id()
@@ -101,14 +101,16 @@ class EstablishHandler:
             parts.output.push(SendVote(vote_io, others, VoteRequest(vote, last, transfer_of)))
 
     def handle_vote_response(self, sender: Vote, target: NodeId, response: VoteResponse, now: float) -> None:
-        """Count a granted vote, or learn from a refusal. Responses to another campaign than ``sender`` are dropped."""
+        """Count a granted vote, or adopt a greater vote from a refusal. ``sender`` is the vote that the request was
+        sent with; the response is dropped if that is not the vote of the current campaign."""
         parts = self._parts
         candidate = parts.candidate
         if candidate is None or candidate.is_pre_vote or candidate.vote != sender:
             return
         if parts.is_foreign_store(target, response.store_id):
             return
-        # An equal vote alone is no grant: the node may only have copied it from another message.
+        # An equal vote in the response does not prove a grant: the peer may have adopted the vote from another message,
+        # without checking this node's log.
         if response.granted and response.vote == candidate.vote:
             if candidate.grant(target):
                 self._establish(candidate, now)

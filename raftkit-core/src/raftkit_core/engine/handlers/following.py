@@ -54,7 +54,7 @@ class FollowingHandler:
     def _accept_leader(self, vote: Vote, lease_ms: int, now: float) -> bool:
         """Follow the sender if it is the leader; return whether it is.
 
-        Checked before anything else: an older leader must not commit or truncate entries.
+        Callers must check this before anything else, because an older leader must not commit or truncate entries.
         """
         parts = self._parts
         state = parts.state
@@ -128,7 +128,8 @@ class FollowingHandler:
         self._answer(request_id, Success(config.store_id, matching), entries_io)
 
     def handle_heartbeat(self, request: HeartbeatRequest, request_id: RequestId, now: float) -> None:
-        """Handle an append without entries: contact, lease and commit index."""
+        """Handle a heartbeat like an append without entries: record the leader's contact, renew its lease, and update
+        the commit index."""
         parts = self._parts
         if not self._accept_leader(request.vote, request.lease_ms, now):
             self._refuse(request_id)
@@ -175,7 +176,7 @@ class FollowingHandler:
         memberships = self._log.append(missing, now)
         if memberships:
             for membership in memberships[-2:]:
-                # only the last two matter: one committed, one not
+                # Only the last two memberships are kept: the committed one and the effective one.
                 state.membership.append(membership)
             self._server_state.refresh()
 
@@ -184,7 +185,8 @@ class FollowingHandler:
             self._server_state.refresh()
 
     def _commit(self, leader_commit: LogId) -> None:
-        """Commit up to the leader's commit index, but not beyond what this leader has verified here."""
+        """Commit up to the leader's commit index, but not beyond the last entry that is known to match this leader's
+        log."""
         state = self._parts.state
         assert state.accepted_under == state.vote.leader_id, "commit only under the leader that verified the log"
         accepted, committed = state.accepted, state.committed
@@ -236,8 +238,8 @@ class FollowingHandler:
         if is_held:
             state.membership.install(last, meta.membership)
         else:
-            # Memberships in the log are removed with it, perhaps even the one taken for committed: after a restart a
-            # node knows memberships from its log before it knows how far the log is committed.
+            # Truncate without restoring the committed membership, because its entry may be truncated too. After a
+            # restart, a node reads memberships from its log before it learns the commit index.
             self._log.cut(index_of(state.committed) + 1, now)
             state.membership.replace(meta.membership)
         state.committed = last
@@ -255,7 +257,7 @@ class FollowingHandler:
         self._snapshot.look_again()
 
     def on_snapshot_install_failed(self, request_id: RequestId, error: RaftError) -> None:
-        """Answer with the error; nothing was changed."""
+        """Respond to the snapshot's sender with ``error``. The failed installation has changed no state."""
         self._parts.installing = None
         self._parts.output.push(Respond(0, request_id, error))
         self._snapshot.look_again()

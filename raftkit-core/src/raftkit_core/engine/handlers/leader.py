@@ -48,8 +48,8 @@ class LeaderHandler:
                 hint=f"ask {target}, or try again in a moment",
             )
         if now >= leader.quorum_known_until:
-            # The lease only grows while the membership is the same, so compute it again only when the known one is
-            # over.
+            # The end of the quorum lease never moves back while the membership is the same, so recompute it only when
+            # the cached end has passed.
             leader.quorum_known_until = self._vote.quorum_lease_until(now)
             if now >= leader.quorum_known_until:
                 return self.no_quorum(leader, now)
@@ -100,7 +100,7 @@ class LeaderHandler:
     def write(
         self, kind: int, payloads: list[bytes], now: float, condition: WriteCondition | None = None
     ) -> LogId | RaftError:
-        """Propose a batch, in one append. Returns the first log id, or the refusal of all."""
+        """Propose a batch in one append. Returns the first log id, or an error that refuses the whole batch."""
         refusal = self.refusal(now, sum(map(len, payloads)))
         if refusal is None and condition is not None:
             refusal = self._unmet(condition)

@@ -102,8 +102,9 @@ class MembershipHandler:
         return self._leader.write(MEMBERSHIP, [encode_membership(membership)], now)
 
     def tick(self, leader: Leader, now: float) -> None:
-        """Leave a joint configuration if the caller has not done so within an election timeout; it may have died.
-        Removed voters stay as learners, because only the caller knows whether to remove them."""
+        """Leave a joint configuration if the caller that requested the change has not finished it within an election
+        timeout, since that caller may have died. Removed voters stay as learners, because only the caller knows whether
+        to remove them."""
         members = self._parts.effective
         if members.is_joint and now - leader.membership_since >= self._parts.config.election_timeout_max:
             self.change(ReplaceAllVoters(members.configs[-1]), retain=True, force=False, store_ids={}, now=now)
@@ -130,8 +131,9 @@ def next_membership(
 ) -> Membership | ChangeMembershipError:
     """The next membership after ``change``, or why there is none.
 
-    The change applies to the *last* configuration, so repeating it after the joint step gives the uniform one.
-    ``store_ids`` has store ids reported by nodes; they bind members that are new or not bound yet.
+    The change applies to the *last* configuration of the membership. So the same change, repeated on the joint
+    membership, yields the final membership with one configuration. ``store_ids`` contains the store ids that nodes have
+    reported. Members that are new or not bound to a store yet are bound to these ids.
     """
     if not state.is_settled:
         return InProgress(
@@ -143,7 +145,8 @@ def next_membership(
         return nodes
     for node_id, store_id in store_ids.items():
         node = nodes.get(node_id)
-        # The store id reported by the node wins over the caller's; an existing binding stays.
+        # The store id that a node reports overrides the one that the caller gave. A member that is already bound to a
+        # store stays bound to that store.
         if node is not None and (node.store_id is None or node_id not in current.nodes):
             nodes[node_id] = _bind(node, store_id)
     configs: tuple[tuple[NodeId, ...], ...] = current.configs
@@ -198,7 +201,8 @@ def _apply_to_nodes(current: Membership, change: ChangeMembers) -> dict[NodeId, 
         case SetNodes(nodes=added):
             for node_id, node in added.items():
                 known = nodes.get(node_id)
-                # Keep the store id of a known node: with a new one, a voter that lost its data would count again.
+                # Keep the store id of an existing member. If the id could be replaced here, a voter that lost its data
+                # would count towards quorums again.
                 nodes[node_id] = node if known is None else Node(node.peer, node.client, known.store_id, node.tags)
         case RemoveNodes(ids=ids):
             for node_id in ids:

@@ -64,7 +64,7 @@ class ReplicationHandler:
                 continue
             entry = leader.progress.get(node_id)
             if entry is None or entry.leaving_until is not None or not _same_store(entry.node, node):
-                # A node that returns or has a new store starts from nothing.
+                # Track a node from scratch if it is new, was added again, or has a new store.
                 self._forget(leader, node_id)
                 # Probe at the log's end first: after an election most peers match there.
                 end = parts.state.log.last_index + 1
@@ -78,7 +78,8 @@ class ReplicationHandler:
         self._push_streams(leader)
 
     def drop_left(self, now: float) -> None:
-        """Close the streams of removed nodes that have learned of their removal, or whose time is over."""
+        """Close the replication stream of each removed node that has learned of its removal, or whose grace period has
+        ended."""
         leader = self._leader()
         gone = [
             node_id
@@ -108,13 +109,14 @@ class ReplicationHandler:
     # --- sending ----------------------------------------------------------------------------------------------------
 
     def initiate(self, now: float) -> None:
-        """Send every peer what can be sent now."""
+        """Send each peer the entries, probe or snapshot that its progress allows now."""
         leader = self._leader()
         for target, entry in leader.progress.items():
             self._send_next(leader, target, entry, now)
 
     def _send_next(self, leader: Leader, target: NodeId, entry: ProgressEntry, now: float) -> None:
-        """Fill the window of a peer in PIPELINE; send one probe to a peer in PROBE."""
+        """Send requests to a peer in state PIPELINE until its limit of requests in flight is reached. Send one probe to
+        a peer in state PROBE."""
         if entry.state is PIPELINE:
             last_index = self._parts.state.log.last_index
             config = self._parts.config
@@ -199,8 +201,8 @@ class ReplicationHandler:
         committed = self._parts.state.committed
         for entry in leader.progress.values():
             if not entry.inflight and entry.state is PIPELINE:
-                # Peers with requests in flight may get the heartbeat before those entries, and then cannot commit them
-                # by it.
+                # Record the commit index as delivered only for idle peers. A heartbeat may overtake entries in flight,
+                # and a peer cannot commit entries that it has not received yet.
                 entry.sent_committed = committed
         reverted = tuple(
             (target, store_id)
@@ -228,8 +230,9 @@ class ReplicationHandler:
             self._parts.output.push(ReplicateCommitted(leader.session))
 
     def tell_committed(self, upto: int, now: float) -> None:
-        """Send the commit index to idle peers that do not know that ``upto`` is committed. For later commits, schedule
-        another notice instead, since an append usually carries them first."""
+        """Send the commit index to idle peers that have not been sent a commit index of at least ``upto``. For idle
+        peers that lack only later commits, schedule another notice, since an append usually delivers those commits
+        first."""
         leader = self._leader()
         leader.is_notice_scheduled = False
         state = self._parts.state
@@ -253,8 +256,9 @@ class ReplicationHandler:
     # --- responses ----------------------------------------------------------------------------------------------------
 
     def _entry_of(self, session: int, target: NodeId, response: AppendEntriesResponse) -> ProgressEntry | None:
-        """The progress that a response belongs to. None if it comes from an earlier leadership, or from another store
-        than the member's: acknowledgements of a node that lost its data must not count."""
+        """The progress entry of the peer that sent ``response``. Returns None if the response belongs to an earlier
+        leadership, or comes from a store other than the one that the membership names: acknowledgements of a node that
+        lost its data must not count."""
         parts = self._parts
         leader = parts.leader
         if leader is None or leader.session != session:
@@ -274,8 +278,8 @@ class ReplicationHandler:
         response: AppendEntriesResponse,
         now: float,
     ) -> None:
-        """Handle the response to a ``Replicate``. ``Success`` covers what was sent, which may be less than the command
-        asked for."""
+        """Handle the response to a ``Replicate``. ``Success`` acknowledges the entries of one request, which may be
+        fewer than the command asked for."""
         entry = self._entry_of(session, target, response)
         if entry is None:
             return
@@ -315,7 +319,8 @@ class ReplicationHandler:
 
     def _on_conflict(self, leader: Leader, target: NodeId, entry: ProgressEntry, response: Conflict) -> None:
         if entry.state is ProgressState.PIPELINE:
-            # Not evidence of lost data: answers can overtake each other. The next probe is sent alone and will tell.
+            # This conflict does not prove that the peer lost data, because pipelined responses can overtake each other.
+            # The next probe is the only request in flight, so its response is reliable.
             entry.reset(leader.next_epoch())
         elif entry.state is ProgressState.PROBE:
             if response.index <= index_of(entry.matching):
@@ -324,8 +329,9 @@ class ReplicationHandler:
                 entry.conflict(response.index, index_of(response.last_log_id))
 
     def _on_lost_data(self, leader: Leader, target: NodeId, entry: ProgressEntry) -> None:
-        """The peer has lost entries that it had acknowledged, so a commit may have lost its quorum. Send nothing more
-        to a member bound to its store. An unbound member (``bind=False``) starts over, without that protection."""
+        """Handle a peer that has lost entries that it had acknowledged. A member that is bound to its store gets no
+        more entries, so that it cannot count towards a quorum again. An unbound member (``bind=False``) is replicated
+        to from scratch."""
         entry.reset(leader.next_epoch())
         if self._parts.bound_store(target) is not None:
             entry.state = ProgressState.REVERTED
@@ -354,8 +360,8 @@ class ReplicationHandler:
         self._after_response(leader, target, entry, now)
 
     def on_snapshot_sent(self, target: NodeId, epoch: int, installed: LogId | None, now: float) -> None:
-        """The peer holds everything up to ``installed``. Does not count as contact, because a snapshot carries no
-        lease."""
+        """Record that the peer holds everything up to ``installed``. The response does not extend the leader's lease,
+        because a snapshot request carries no lease."""
         leader = self._leader()
         entry = leader.progress.get(target)
         if entry is None or entry.epoch != epoch:
@@ -394,7 +400,8 @@ class ReplicationHandler:
     def _after_response(self, leader: Leader, target: NodeId, entry: ProgressEntry, now: float) -> None:
         if leader.reads:
             self.confirm_reads(now)
-        # Send before purging: this peer has nothing in flight that would keep the entries it needs.
+        # Send before purging. Only entries that a request in flight needs are protected from a purge, and this peer may
+        # have no request in flight now.
         if entry.next_index <= self._parts.state.log.last_index or entry.state is not PIPELINE:
             self._send_next(leader, target, entry, now)
         if self._snapshot.purge_upto is not None:
@@ -436,7 +443,8 @@ class ReplicationHandler:
             self._replicate_committed(leader)
 
     def commit_to(self, committed: LogId) -> None:
-        """Set the commit index, settle the membership, and apply what is durable here."""
+        """Set the commit index, mark the membership as committed if the index covers it, and apply the committed
+        entries that are flushed on this node."""
         state = self._parts.state
         before = state.committed
         assert before is None or committed.index > before.index, f"commit falls from {before} to {committed}"
@@ -470,7 +478,8 @@ class ReplicationHandler:
     # --- reads ------------------------------------------------------------------------------------------------------
 
     def confirm_reads(self, now: float) -> None:
-        """Answer reads that a quorum has confirmed; start a heartbeat round for the others if there is none."""
+        """Answer the reads that a quorum has confirmed. If other reads still wait and no heartbeat round is in
+        progress, start one."""
         leader = self._parts.leader
         if leader is None or not leader.reads:
             return

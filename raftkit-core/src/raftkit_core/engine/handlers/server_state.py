@@ -24,7 +24,8 @@ class ServerStateHandler:
         leader = parts.leader
         if leader is not None:
             parts.leader = None
-            # The election timeout is old: without a new one this node would campaign against its successor at once.
+            # Restart the election timer, which ran out long ago. Otherwise this node would campaign against its
+            # successor at once.
             parts.redraw_election_timeout(now)
             parts.output.push(QuitLeader(leader.session, reason))
             for read in leader.reads:
@@ -50,7 +51,8 @@ class ServerStateHandler:
 
 
 def forward_to_leader(parts: EngineParts) -> ForwardToLeader:
-    """The refusal of a node that does not lead; names the leader if it is a known member."""
+    """Build the error with which a node that does not lead refuses a request. The error names the leader if that is a
+    known member."""
     leader = parts.known_leader()
     node = None if leader is None else parts.effective.nodes.get(leader)
     if leader is None or node is None or leader == parts.config.id:

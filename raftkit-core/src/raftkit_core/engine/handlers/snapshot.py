@@ -26,8 +26,8 @@ from raftkit_core.types.snapshot import SnapshotMeta
 
 PURGE_STEP_ENTRIES = 1024
 PURGE_STEP_BYTES = 64 * 1024
-"""Limits of one purge step. A store deletes this much in about the time of two small writes, so writes queued behind
-the step are barely delayed."""
+"""The base size of one purge step, in entries and in bytes; the smaller limit applies. A store deletes this much in
+about the time of two small writes, so writes queued behind the step are barely delayed."""
 KEPT_SNAPSHOTS = 2
 KEPT_LEAST_BYTES = 128 * 1024 * 1024
 """A leader keeps at least this many bytes of log for a peer that is catching up: twice the log size at which the
@@ -40,7 +40,7 @@ class SnapshotHandler:
         self._log = log
         self._purge_upto: LogId | None = None
         self.step_io: IoId = 0
-        """The last write of a purge that has more steps to come; 0 if no purge is in progress."""
+        """The io_id of the latest step of an unfinished purge; 0 if no purge is in progress."""
         self._step_at = 0.0
         self._last_at_step = 0
         """The last index of the log when the previous purge step was taken."""
@@ -48,7 +48,8 @@ class SnapshotHandler:
         self.needs_on_applied = parts.config.machine_is_durable
         """Whether :meth:`on_applied` must be called."""
         self._due_at_bytes = 0
-        """While ``log_sizes.total`` is below this, the policy's limit in bytes cannot be reached."""
+        """The snapshot policy's limit in bytes cannot be reached while ``log_sizes.total`` is below this value, so the
+        check is skipped until then."""
 
     @property
     def purge_upto(self) -> LogId | None:
@@ -56,7 +57,8 @@ class SnapshotHandler:
         return self._purge_upto
 
     def startup(self, now: float) -> None:
-        """Finish a purge behind the snapshot, in case the node stopped between the two."""
+        """Purge the entries that the snapshot covers, in case the node stopped after building the snapshot but before
+        purging."""
         if self._parts.state.snapshot is not None:
             self.plan_purge()
             self.try_purge(now)
@@ -64,8 +66,8 @@ class SnapshotHandler:
     def check_policy(self, *, after_build: bool = False) -> None:
         """Build a snapshot if the policy asks for one at this commit.
 
-        A snapshot covers applied entries only. If they lag behind, a second build right away would give the same
-        snapshot, endlessly, so it waits until more is applied.
+        A snapshot covers applied entries only. If applying lags behind the commit index, building again at once would
+        produce the same snapshot endlessly. So the next build waits until more entries are applied.
         """
         state = self._parts.state
         if state.log_sizes.total < self._due_at_bytes or self._parts.config.machine_is_durable:
@@ -78,7 +80,8 @@ class SnapshotHandler:
             self.build()
 
     def _has_grown(self, since: int, until: int) -> bool:
-        """Whether the log after ``since`` has reached the policy's limit. A limit in entries counts up to ``until``."""
+        """Whether the log after index ``since`` has reached the snapshot policy's limit. If the policy counts entries,
+        only those up to index ``until`` are counted."""
         policy = self._parts.config.snapshot_policy
         if isinstance(policy, LogsSinceLast):
             return until - since >= policy.count
@@ -100,7 +103,8 @@ class SnapshotHandler:
         self.needs_on_applied = due or self._parts.config.machine_is_durable
 
     def on_applied(self, now: float) -> None:
-        """The machine has applied more: start a build that waited for it, or purge behind a durable machine."""
+        """Handle newly applied entries: start a snapshot build that was waiting for them, or purge the entries that a
+        durable machine has applied."""
         if self._parts.config.machine_is_durable:
             self._purge_behind_machine(now)
         elif self._due_when_applied:
@@ -109,7 +113,7 @@ class SnapshotHandler:
     def _purge_behind_machine(self, now: float) -> None:
         """Purge entries that a durable machine has applied, as often as the policy would build snapshots.
 
-        Not during a snapshot build: the peer that gets the snapshot needs the entries after it.
+        Nothing is purged during a snapshot build, because the peer that gets the snapshot needs the entries after it.
         """
         parts = self._parts
         state = parts.state
@@ -151,8 +155,8 @@ class SnapshotHandler:
         state = self._parts.state
         self._parts.building_snapshot = False
         if meta is None or index_of(meta.last_log_id) > index_of(state.committed):
-            # A snapshot beyond the commit index is not this build's: it is being installed and counts after that. Until
-            # then this log may hold other entries there.
+            # A snapshot beyond the commit index was received from a leader, not built here. It is adopted only when its
+            # installation ends, because until then this log may hold different entries at its indexes.
             self.look_again()
             return
         self.adopt(meta)
@@ -179,8 +183,8 @@ class SnapshotHandler:
             self._due_at_bytes = 0
 
     def plan_purge(self) -> None:
-        """Plan to purge behind the snapshot, but keep some entries for peers that lag a little, and purge in
-        batches."""
+        """Plan to purge the entries that the snapshot covers. The newest of them are kept for peers that lag a little,
+        and the purge waits until a whole batch of entries can be removed."""
         snapshot = self._parts.state.snapshot
         assert snapshot is not None, "purging is planned after a snapshot"
         self._plan_purge_behind(snapshot.last_log_id)
@@ -196,8 +200,8 @@ class SnapshotHandler:
             self._raise_purge(parts.state.log.get(end - 1))
 
     def request_purge(self, index: int) -> None:
-        """Purge up to ``index`` on request and keep no extra entries; never beyond the snapshot, or what a durable
-        machine has applied."""
+        """Plan a requested purge up to ``index``, without keeping extra entries for peers. The purge never goes beyond
+        the snapshot or, for a durable machine, beyond the last applied entry."""
         state = self._parts.state
         covered = -1 if state.snapshot is None else index_of(state.snapshot.last_log_id)
         if self._parts.config.machine_is_durable:
@@ -236,8 +240,9 @@ class SnapshotHandler:
         self._last_at_step = state.log.last_index
 
     def _step_entries(self) -> int:
-        """How many entries the next step of a purge deletes. It also deletes as many as were appended since the last
-        step, up to one full message, so that the purge keeps up with large batches."""
+        """The number of entries that the next purge step deletes. The fixed step size is increased by the number of
+        entries appended since the last step, at most ``max_payload_entries``, so that the purge keeps up with large
+        batches."""
         state = self._parts.state
         held = state.log.last_index - index_of(state.log.purged)
         fitting = PURGE_STEP_BYTES * held // max(state.log_sizes.held, 1)
@@ -252,7 +257,7 @@ class SnapshotHandler:
             for entry in leader.progress.values():
                 prev = entry.lowest_prev_inflight
                 if prev is not None and prev < upto and self._is_kept_after(prev):
-                    # if a probe fails, the peer needs earlier entries
+                    # Purge nothing while a probe is in flight: if the probe fails, the peer needs even earlier entries.
                     end = -1 if entry.state is ProgressState.PROBE else min(end, prev)
         return end
 

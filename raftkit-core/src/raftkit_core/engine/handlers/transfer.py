@@ -26,8 +26,8 @@ class TransferHandler:
         self._parts = parts
 
     def begin(self, leader: Leader, to: NodeId | None, request_id: RequestId, now: float) -> None:
-        """Transfer leadership to ``to``; None: to the best voter that answers, then to the next one if it does not take
-        over."""
+        """Transfer leadership to ``to``. If ``to`` is None, choose the most up-to-date voter that responds, and try the
+        next best voter if the chosen one does not take over."""
         parts = self._parts
         if to == parts.config.id:
             parts.output.push(Respond(0, request_id, to))
@@ -41,8 +41,8 @@ class TransferHandler:
         self._start(leader, target, request_id, now, chosen=to is None)
 
     def on_removal(self, leader: Leader, now: float) -> None:
-        """Let the best voter campaign at once when this leader is removed, unless a requested transfer is in
-        progress."""
+        """Ask the most up-to-date voter to campaign at once, because this leader was removed. Does nothing if a
+        requested transfer is in progress."""
         target = self._best_voter(leader, now)
         if target is not None and leader.transfer is None:
             leader.transfer = Transfer(target, None, float("inf"))
@@ -89,12 +89,13 @@ class TransferHandler:
         transfer = leader.transfer
         if transfer is None or now < transfer.deadline:
             return
-        # A target that agreed may still win, so do not report a failure.
+        # Report a failure only if the target was never asked to campaign. A target that was asked may still win.
         late = TransferFailed(f"{transfer.target} did not catch up in time")
         self._go_on(leader, transfer, transfer.target if transfer.sent else late, now)
 
     def _go_on(self, leader: Leader, transfer: Transfer, outcome: NodeId | TransferFailed, now: float) -> None:
-        """The target did not take over: ask the next voter if this leader chose it, else answer and accept writes."""
+        """Handle a target that did not take over. If this leader chose the target itself, try the next voter.
+        Otherwise, or if no voter is left, answer the transfer request and accept writes again."""
         leader.transfer = None
         if transfer.chosen:
             transfer.tried.add(transfer.target)

@@ -46,8 +46,8 @@ class VoteHandler:
         return io_id
 
     def compared_log_id(self) -> LogId | None:
-        """The log id that candidates are compared with. Includes a snapshot being installed, since a candidate must
-        have what it holds."""
+        """The log id that a candidate's last log id must reach to get this node's vote. A snapshot that is being
+        installed counts as part of the log, because the candidate must have the entries that it covers."""
         parts = self._parts
         installing = None if parts.installing is None else parts.installing.last_log_id
         published = None if parts.state.snapshot is None else parts.state.snapshot.last_log_id
@@ -66,8 +66,8 @@ class VoteHandler:
         return max(self.last_quorum_acked(now), leader.established_at) + parts.config.leader_lease
 
     def quits_at(self, now: float) -> float:
-        """When a leader without a quorum steps down: one election timeout after its lease. After a membership change it
-        gets a full lease to hear the new quorum."""
+        """The time at which a leader without a quorum steps down: one election timeout after its quorum lease ends.
+        After a membership change, the leader gets a full lease period to hear from the new quorum."""
         parts = self._parts
         leader = parts.leader
         assert leader is not None, "only a leader needs a quorum"
@@ -101,13 +101,18 @@ class VoteHandler:
             return
         state.last_contact = now
         parts.redraw_election_timeout(now)
-        # The grant vouches for the vote and for the compared log: both must be durable before it is sent.
+        # A grant promises that this node keeps the vote and the log that it compared, so both must be durable before
+        # the grant is sent.
         when = max(state.vote_io, 0 if mine is None else state.io.io_of(index_of(mine)))
         parts.output.push(Respond(when, request_id, VoteResponse(parts.config.store_id, state.vote, True, mine)))
 
     def _is_no_candidate(self, request: VoteRequest, store_id: str) -> bool:
-        """Whether the request is invalid: a wrong store on either side, a leader's vote, or this node's own name. The
-        last comes only from a wrong address, and would count as a second voter."""
+        """Whether the vote request is invalid.
+
+        It is invalid if this node or the candidate runs on a store that the membership does not name, if its vote is
+        already committed, or if it names this node as the candidate. A node receives its own request only through a
+        wrong address, and granting it would count one voter twice.
+        """
         parts = self._parts
         candidate = request.vote.node_id
         return (
@@ -118,7 +123,8 @@ class VoteHandler:
         )
 
     def _withholds(self, request: VoteRequest, now: float) -> bool:
-        """Whether a lease that this node acknowledged forbids the vote. A transfer by that same leader is allowed."""
+        """Whether this node must refuse the vote because it has acknowledged a leader's lease. The lease does not apply
+        to a candidate to which that same leader is transferring leadership."""
         if now >= self._parts.state.hold_until:
             return False
         return request.transfer_of is None or request.transfer_of != self._parts.state.vote
