@@ -1,4 +1,4 @@
-"""A node before an election."""
+"""Helpers for tests of elections: they build a voter or a candidate."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MINE = vote(2, "n2", committed=True)
 
 
 def voter(members: Membership = THREE, **kwargs: object) -> Engine:
-    """n1 has voted for n2 in term 2; its log ends with entry 3 of that term."""
+    """Build an engine n1 that has voted for n2 in term 2. Its log ends with entry 3 of that term."""
     defaults: dict[str, object] = {"vote": MINE, "log": [ZERO, log_id(1, "n1", 1), log_id(2, "n2", 2), LAST]}
     defaults["committed"] = ZERO
     return engine_with("n1", members, **(defaults | kwargs))  # type: ignore[arg-type]

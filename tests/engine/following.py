@@ -1,4 +1,4 @@
-"""A follower of three with a log of several terms."""
+"""Helpers that build a follower in a three-node cluster, with a log that spans several terms."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ LEADER = vote(3, "n3", committed=True)
 
 
 def following(**kwargs: object) -> Engine:
-    """n1 follows n3 of term 3. Its log: the first entry, 1..2 of term 1, 3..5 of term 2; all durable, 2 committed."""
+    """Build an engine n1 that follows n3 in term 3. Its log has entry 0, entries 1..2 of term 1 and entries 3..5 of
+    term 2. All entries are durable, and the commit index is 2."""
     defaults: dict[str, object] = {
         "vote": LEADER,
         "log": [ZERO, log_id(1, "n1", 1), log_id(2, "n2", 3), log_id(2, "n2", 5)],

@@ -1,4 +1,4 @@
-"""A leader of three nodes whose peers answer as the test says."""
+"""Helpers that build the leader of a three-node cluster and let a test play its peers."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def answer(
     sent_at: float = 0.0,
     session: int | None = None,
 ) -> list[Command]:
-    """``peer`` answers an append."""
+    """Deliver the response of ``peer`` to an append request."""
     progress = engine.progress
     assert progress is not None
     epoch = progress[peer].epoch if epoch is None else epoch
@@ -73,7 +73,8 @@ def targets(commands: list[Command]) -> dict[str, tuple[LogId | None, int]]:
 
 
 def lagging(**settings: object) -> tuple[Engine, list[Command]]:
-    """Make n2 need purged entries; return the commands that its conflict causes."""
+    """Build a leader whose peer n2 needs purged entries. Returns the leader and the commands that n2's conflict
+    response causes."""
     at = log_id(1, "n2", 9)
     engine = engine_with(
         "n1",

@@ -16,7 +16,8 @@ LEADER = vote(3, "n3", committed=True)
 
 
 def leading(members: Membership = THREE, **settings: object) -> Engine:
-    """n1 leads in term 1 since 10.0; its blank is durable here; nobody has answered yet."""
+    """Build an engine n1 that has led in term 1 since time 10.0. Its blank entry is durable on n1, and no peer has
+    responded yet."""
     engine = engine_with("n1", members, log=[ZERO], committed=ZERO, settings=settings, now=9.0)
     elect(engine, 10.0)
     flush(engine, 10.0)
@@ -31,7 +32,7 @@ def heard(engine: Engine, peer: str, *, seq: int = 0, sent_at: float, now: float
 
 
 def following(**kwargs: object) -> Engine:
-    """n1 follows n3, which it heard at 1.0."""
+    """Build an engine n1 that follows n3 and last heard from it at time 1.0."""
     engine = engine_with("n1", THREE, vote=LEADER, log=[ZERO], committed=ZERO, **kwargs)  # type: ignore[arg-type]
     engine.handle_heartbeat(HeartbeatRequest(LEADER, None, None, 500), 1, 1.0)
     flush(engine, 1.0)
@@ -39,7 +40,7 @@ def following(**kwargs: object) -> Engine:
 
 
 def ask(engine: Engine, now: float, *, transfer_of: Vote | None = None, pre_vote: bool = False) -> bool:
-    """Whether n2 would get this vote for term 4."""
+    """Whether ``engine`` grants n2 a vote (or pre-vote) for term 4."""
     handle = engine.handle_pre_vote if pre_vote else engine.handle_vote
     handle(VoteRequest(vote(4, "n2"), log_id(3, "n3", 9), transfer_of), store_of("n2"), 7, now)
     answer = engine.take_commands()[-1]

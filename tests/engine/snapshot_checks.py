@@ -1,4 +1,4 @@
-"""A follower that is sent a snapshot."""
+"""Helpers for tests in which a follower receives a snapshot."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from raftkit_core.types.metrics import ServerState
 
 @pytest.mark.claim("rule-acks-current-epoch")
 def test_a_response_of_an_earlier_epoch_counts_as_contact_but_not_as_progress() -> None:
-    """An ack for a request that was given up must not count."""
+    """An acknowledgement of a request that the leader has given up must not advance the peer's progress."""
     engine = leading()
     write(engine)
     progress = engine.progress
@@ -50,8 +50,9 @@ def test_a_failure_probes_again_after_matching_and_only_once_per_epoch() -> None
 
 
 @pytest.mark.claim("api-append-entries-req-2")
-def test_busy_changes_no_progress_and_is_not_asked_again_before_the_back_off_is_over() -> None:
-    """A probe at once would ask a full disk in a busy loop; the stream reports the failure when its back-off ends."""
+def test_a_busy_peer_keeps_its_progress_and_is_probed_only_after_the_back_off() -> None:
+    """Probing again at once would hit a peer with a full disk in a busy loop. Instead, the stream reports the failure
+    when its back-off ends."""
     engine = leading()
     write(engine)
     assert answer(engine, "n2", Busy(store_of("n2")), sent_at=3.0) == []
@@ -65,8 +66,9 @@ def test_busy_changes_no_progress_and_is_not_asked_again_before_the_back_off_is_
 
 @pytest.mark.claim("rule-any-conflict-error")
 def test_a_conflict_in_the_pipeline_probes_again_and_is_no_evidence_of_lost_data() -> None:
-    """The second of two requests may conflict, and the first be acknowledged before that conflict arrives. The second's
-    prev matches by then, but did not when the peer checked it."""
+    """The second of two pipelined requests may arrive first and conflict, and the leader may get the first one's
+    acknowledgement before that conflict. The conflict then names an acknowledged entry, although the peer lost
+    nothing."""
     engine = leading()
     write(engine)
     write(engine)
@@ -81,7 +83,7 @@ def test_a_conflict_in_the_pipeline_probes_again_and_is_no_evidence_of_lost_data
 
 
 @pytest.mark.claim("rule-conflicts-count-probe")
-def test_a_conflict_of_a_probe_at_what_was_acknowledged_is_lost_data() -> None:
+def test_a_probe_conflict_at_an_acknowledged_entry_is_evidence_of_lost_data() -> None:
     engine = leading()
     progress = engine.progress
     assert progress is not None
@@ -137,7 +139,7 @@ def test_a_response_repeated_while_a_snapshot_is_sent_changes_nothing() -> None:
 
 @pytest.mark.claim("api-internal")
 @pytest.mark.parametrize("reported", [vote(3, "n3"), vote(3, "n3", committed=True)])
-def test_a_higher_vote_ends_leadership_and_is_taken_uncommitted(reported: object) -> None:
+def test_a_higher_vote_ends_leadership_and_is_adopted_as_uncommitted(reported: object) -> None:
     engine = leading()
     commands = answer(engine, "n2", HigherVote(store_of("n2"), reported))  # type: ignore[arg-type]
     io_id = engine.state.io.last_io
@@ -145,14 +147,14 @@ def test_a_higher_vote_ends_leadership_and_is_taken_uncommitted(reported: object
     assert (engine.state.server_state, engine.known_leader) == (ServerState.FOLLOWER, None)
 
 
-def test_the_vote_of_a_store_that_is_no_member_ends_nothing() -> None:
+def test_a_higher_vote_from_a_foreign_store_does_not_end_leadership() -> None:
     engine = leading()
     assert answer(engine, "n2", HigherVote("wiped", vote(3, "n3"))) == []
     assert engine.is_leader
 
 
 def test_a_former_leader_waits_a_whole_timeout_before_it_campaigns() -> None:
-    """Its election timer ran out long ago; campaigning at once would disturb its successor."""
+    """The former leader's election timer ran out long ago. If it campaigned at once, it would disturb its successor."""
     engine = leading()
     answer(engine, "n2", HigherVote(store_of("n2"), vote(3, "n3")), now=30.0)
     engine.handle_tick(30.1)

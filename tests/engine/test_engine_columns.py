@@ -1,4 +1,4 @@
-"""A follower handles entries in columns and in lists alike."""
+"""A follower behaves the same whether an append carries its entries as columns or as a list."""
 
 from __future__ import annotations
 

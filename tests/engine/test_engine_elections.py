@@ -32,8 +32,8 @@ from raftkit_core.types.vote import ZERO_VOTE, Vote
 @pytest.mark.parametrize(
     ("members", "held", "state"),
     [
-        (THREE, vote(2, "n1", committed=True), ServerState.FOLLOWER),  # its own granted vote: never led again
-        (THREE, vote(2, "n1"), ServerState.FOLLOWER),  # its own campaign: not continued
+        (THREE, vote(2, "n1", committed=True), ServerState.FOLLOWER),  # a former leader does not resume its leadership
+        (THREE, vote(2, "n1"), ServerState.FOLLOWER),  # a former candidate does not resume its campaign
         (membership("n2 n3", learners="n1"), MINE, ServerState.LEARNER),
         (membership("n2 n3"), vote(2, "n1", committed=True), ServerState.LEARNER),
     ],
@@ -49,7 +49,8 @@ def test_a_node_starts_as_follower_or_learner_with_any_saved_vote(
 
 @pytest.mark.claim("rule-process-leads-under")
 def test_a_restarted_leader_leads_only_in_a_new_term() -> None:
-    """It may have sent entries it never flushed: under the old leader id one log id could get two payloads."""
+    """The leader may have sent entries that it never flushed. If it led again in the old term, it could assign one log
+    id to two payloads."""
     engine = voter(membership("n1"), vote=vote(2, "n1", committed=True), started=False)
     engine.startup(0.0)
     assert engine.take_commands() == [SaveVote(1, vote(3, "n1"))]
@@ -185,8 +186,8 @@ def test_a_refused_pre_vote_only_raises_the_term_of_the_next_campaign() -> None:
 @pytest.mark.parametrize(
     "response",
     [
-        VoteResponse(store_of("n2"), vote(3, "n1"), False, None),  # an equal vote is no grant
-        VoteResponse(store_of("n2"), vote(4, "n1"), True, None),  # a grant of something else is none either
+        VoteResponse(store_of("n2"), vote(3, "n1"), False, None),  # carries the candidate's vote, but does not grant it
+        VoteResponse(store_of("n2"), vote(4, "n1"), True, None),  # grants a different vote
         VoteResponse("wiped", vote(3, "n1"), True, None),
     ],
 )
@@ -222,7 +223,7 @@ def test_a_campaign_is_replaced_by_the_next_with_a_greater_term() -> None:
 
 @pytest.mark.claim("rule-smaller-log-delay", "api-election-timeout-min")
 def test_after_a_campaign_lost_to_a_longer_log_the_next_waits_longer() -> None:
-    """The candidate with the longer log goes first. Contact with a leader ends the wait."""
+    """The delay lets the node with the longer log campaign first. Contact with a leader cancels the delay."""
     engine = candidate()
     longer = log_id(2, "n2", 9)
     engine.on_vote_response(vote(3, "n1"), "n2", VoteResponse(store_of("n2"), MINE, False, longer), 5.0)
@@ -245,7 +246,7 @@ def test_elect_on_a_leader_changes_nothing() -> None:
 
 @pytest.mark.claim("api-serverstate")
 @pytest.mark.parametrize("members", [membership("n2 n3", learners="n1"), membership("n2 n3")])
-def test_learners_and_strangers_never_campaign(members: Membership) -> None:
+def test_learners_and_non_members_never_campaign(members: Membership) -> None:
     engine = voter(members)
     engine.handle_tick(99.0)
     engine.handle_elect(99.0)
@@ -254,8 +255,8 @@ def test_learners_and_strangers_never_campaign(members: Membership) -> None:
 
 @pytest.mark.claim("rule-removal-counts-committed")
 def test_a_voter_whose_removal_is_not_committed_still_campaigns() -> None:
-    """n1 and n3 hold the entry that leaves n2 alone, n2 does not: n2 is refused for its shorter log, so one of the two
-    must lead once more, with n2's vote, or nobody ever does (Raft dissertation, section 4.2.2)."""
+    """n1 and n3 hold the entry that makes n2 the only voter, but n2 does not. n2 cannot win with its shorter log. So n1
+    or n3 must lead once more, or the cluster never gets a leader (Raft dissertation, section 4.2.2)."""
     joint = stored(membership("n1 n2 n3", "n2"), log_id(2, "n2", 2))
     alone = stored(membership("n2", learners="n1 n3"), LAST)
     engine = voter(memberships=MembershipState(joint, alone), committed=log_id(2, "n2", 2))

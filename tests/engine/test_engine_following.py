@@ -83,7 +83,7 @@ def test_only_a_committed_vote_of_another_node_is_followed(leader: Vote) -> None
 
 
 @pytest.mark.claim("rule-facts-come-orders")
-def test_a_greater_vote_is_saved_before_anything_it_brings() -> None:
+def test_a_new_leaders_vote_is_saved_before_its_entries() -> None:
     engine = following()
     greater = vote(4, "n2", committed=True)
     item = entry(log_id(4, "n2", 6))
@@ -124,7 +124,8 @@ def test_a_leader_that_contradicts_a_committed_entry_stops_the_node() -> None:
 
 
 def test_entries_already_here_are_skipped_and_only_the_missing_ones_written() -> None:
-    """Truncating after prev and writing the entries again could lose committed ones in a crash between the two."""
+    """If the follower truncated after ``prev`` and wrote the entries again, a crash between these two steps could lose
+    committed entries."""
     engine = following()
     held = [entry(log_id(2, "n2", 4)), entry(log_id(2, "n2", 5))]
     assert append(engine, log_id(2, "n2", 3), *held, new(6)) == [
@@ -168,9 +169,9 @@ def test_entries_of_several_leaders_are_taken_in_one_write() -> None:
     ("prev", "commit", "committed"),
     [
         (2, None, 2),
-        (3, 9, 3),  # not beyond what this leader verified here
+        (3, 9, 3),  # not beyond the last entry known to match this leader's log
         (5, 4, 4),
-        (5, 1, 2),  # never falls
+        (5, 1, 2),  # the commit index never decreases
     ],
 )
 def test_a_follower_commits_the_lower_of_the_leader_commit_and_the_verified_index(
@@ -225,7 +226,7 @@ def test_truncation_at_or_below_committed_stops_the_node() -> None:
 
 
 @pytest.mark.parametrize("count", [0, 1, 3])
-def test_of_the_memberships_in_a_batch_the_last_two_matter(count: int) -> None:
+def test_the_last_two_memberships_of_a_batch_become_committed_and_effective(count: int) -> None:
     engine = following()
     sizes = [membership("n1 n2 n3", learners=[f"x{number}"]) for number in range(count)]
     items = [membership_entry(log_id(3, "n3", 6 + number), members) for number, members in enumerate(sizes)]

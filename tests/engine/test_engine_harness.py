@@ -25,8 +25,11 @@ def test_faults_break_no_invariant_and_the_cluster_recovers(first: int) -> None:
 @pytest.mark.parametrize(
     ("seed", "profile"),
     [
-        (1331, "mixed"),  # an oracle took a grant for early that another leader of the same term had overtaken
-        (646, "mixed"),  # an oracle wanted of a leader that won late what a greater one had committed
+        # A checker wrongly reported a vote as granted before it was durable: another leader of the same term had
+        # replaced that vote.
+        (1331, "mixed"),
+        # A checker wrongly required a leader that won late to hold entries that a newer leader had committed.
+        (646, "mixed"),
     ],
 )
 def test_a_seed_that_once_failed_passes(seed: int, profile: str) -> None:
@@ -34,7 +37,7 @@ def test_a_seed_that_once_failed_passes(seed: int, profile: str) -> None:
 
 
 @pytest.mark.parametrize("profile", PROFILES)
-def test_every_profile_does_something(profile: str) -> None:
+def test_every_simulation_profile_runs_operations_without_a_violation(profile: str) -> None:
     reports = [run_seed(seed, profile, seconds=5.0) for seed in range(3)]
     assert all(report.violation is None for report in reports)
     assert sum(report.operations for report in reports) > 0

@@ -72,7 +72,8 @@ def test_an_install_at_an_entry_in_the_log_keeps_the_later_entries() -> None:
 
 
 def test_an_install_replaces_memberships_up_to_its_index() -> None:
-    """The local entry 5 is a conflicting leader's; its log id is greater."""
+    """The local membership entry 5 comes from a conflicting leader and has a greater log id than the snapshot's. It is
+    replaced nevertheless."""
     memberships = MembershipState(stored(THREE), stored(membership("n1 n2 n3", learners="x"), log_id(2, "n2", 5)))
     engine = following(memberships=memberships)
     snapshot = stored(FOUR, log_id(1, "n3", 4))
@@ -83,7 +84,8 @@ def test_an_install_replaces_memberships_up_to_its_index() -> None:
 
 
 def test_an_install_in_a_restarted_node_that_forgot_what_was_committed_replaces_all_memberships() -> None:
-    """``committed`` may be lost in a crash; the log holds two memberships, the first of which counts as committed."""
+    """A crash may lose the commit index. The restarted node then finds two memberships in its log and treats the first
+    as committed."""
     memberships = MembershipState(stored(THREE), stored(FOUR, log_id(2, "n2", 4)))
     engine = following(committed=None, memberships=memberships)
     at = log_id(3, "n3", 9)
@@ -108,7 +110,7 @@ def test_a_snapshot_at_or_below_committed_is_answered_and_not_installed() -> Non
 
 
 def test_a_snapshot_below_committed_is_vouched_for_only_when_the_log_up_to_it_is_durable() -> None:
-    """The leader counts the answer as an ack up to the snapshot."""
+    """The leader counts the response as an acknowledgement of all entries up to the snapshot's last one."""
     engine = following()
     item = entry(log_id(3, "n3", 6))
     engine.handle_append_entries(AppendEntriesRequest(LEADER, log_id(2, "n2", 5), [item], item.log_id, 500), 6, 1.0)

@@ -12,7 +12,8 @@ from raftkit_core.types.log_id import LogId, index_of
 
 
 class Disk:
-    """Index to log id after replaying every operation; ``floor`` is what was purged."""
+    """A model of a disk: the log id at each index after replaying every operation. ``floor`` marks how far the log is
+    purged."""
 
     def __init__(self) -> None:
         self.entries: dict[int, LogId] = {}
@@ -36,7 +37,7 @@ class Disk:
 
 
 class Lane:
-    """An :class:`IoState` and the same history, replayed."""
+    """An :class:`IoState` together with the history of its writes, which is replayed to compute the expected state."""
 
     def __init__(self) -> None:
         self.io = IoState()
@@ -74,7 +75,8 @@ class Lane:
         self.io.submit(0.0)
 
     def durable_prefix(self, io_id: int) -> int:
-        """The last index up to which the disk after ``io_id`` holds the log as it will be."""
+        """The last index up to which the disk, once the write ``io_id`` is finished, agrees with the final log
+        ``ids``."""
         disk = Disk()
         for operation in self.history[:io_id]:
             disk.apply(operation)

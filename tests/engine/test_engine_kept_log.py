@@ -20,12 +20,13 @@ PIECE = bytes(MIB)
 
 @pytest.fixture(autouse=True)
 def purges_in_one_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    """These tests ask how far the log is purged, not in how many steps."""
+    """Let every purge finish in one step: these tests check how far the log is purged, not in how many steps."""
     monkeypatch.setattr("raftkit_core.engine.handlers.snapshot.PURGE_STEP_BYTES", 2**40)
 
 
 def grown(engine: Engine, size_mib: int, snapshot_mib: int = 0) -> int:
-    """Write ``size_mib`` entries of 1 MiB, which n3 gets; then snapshot everything. Gives the last purged index."""
+    """Write ``size_mib`` entries of 1 MiB, replicate them to n3, and build a snapshot of the whole log. Returns the
+    last purged index."""
     for _ in range(size_mib):
         write(engine, payload=PIECE)
         flush(engine)
@@ -47,7 +48,7 @@ def sending_a_snapshot() -> Engine:
 
 
 def arrived(engine: Engine) -> dict[str, tuple[LogId | None, int]]:
-    """The snapshot has reached n2. Gives the entries that follow it."""
+    """Report that the snapshot has reached n2. Returns the ranges of entries that the leader sends next, by peer."""
     assert engine.progress is not None
     response = InstallSnapshotResponse(store_of("n2"), engine.vote)
     engine.on_snapshot_sent(1, "n2", engine.progress["n2"].epoch, 9, 0.0, log_id(1, "n2", 9), response, 1.0)
@@ -56,7 +57,7 @@ def arrived(engine: Engine) -> dict[str, tuple[LogId | None, int]]:
 
 @pytest.mark.claim("rule-follows-request-snapshot")
 def test_the_log_after_a_snapshot_in_flight_is_kept() -> None:
-    """Else the peer needs the next snapshot when it has this one, endlessly."""
+    """Otherwise the peer would need a newer snapshot as soon as it has installed this one, endlessly."""
     engine = sending_a_snapshot()
     assert grown(engine, 3) == 9
     assert arrived(engine) == {"n2": (log_id(1, "n2", 9), 16)}
@@ -74,7 +75,8 @@ def test_a_snapshot_that_never_arrives_keeps_the_log_only_up_to_a_bound(snapshot
 
 
 def catching_up() -> Engine:
-    """n2 has the snapshot; the leader has a newer one, and the purge behind it waits for n2."""
+    """Build a leader whose peer n2 has installed a snapshot and is catching up. The leader has a newer snapshot, but
+    delays its purge for n2."""
     engine = sending_a_snapshot()
     grown(engine, 3)
     assert arrived(engine) == {"n2": (log_id(1, "n2", 9), 16)}
@@ -89,7 +91,7 @@ def test_a_peer_that_catches_up_and_was_busy_for_a_moment_gets_entries_and_no_sn
     assert targets(engine.take_commands()) == {"n2": (log_id(1, "n2", 9), 16)}
 
 
-def test_for_a_peer_that_does_not_answer_nothing_is_kept() -> None:
+def test_no_entries_are_kept_for_a_peer_that_does_not_respond() -> None:
     engine = catching_up()
     assert engine.progress is not None
     engine.on_replication_failed(1, "n2", engine.progress["n2"].epoch, 5.1)
@@ -101,7 +103,7 @@ def test_for_a_peer_that_does_not_answer_nothing_is_kept() -> None:
 
 
 def test_the_log_is_purged_up_to_the_position_of_a_slow_peer() -> None:
-    engine = catching_up()  # 10 to 16 are on their way to n2
+    engine = catching_up()  # entries 10 to 16 are in flight to n2
     assert grown(engine, 2) == 9
     ack(engine, "n2", 16)
     assert engine.state.log.purged == log_id(2, "n1", 16), "17 and 18 are on their way"

@@ -38,7 +38,7 @@ NOOP = log_id(1, "n1", 1)
 
 
 def leading(members: Membership = THREE) -> Engine:
-    """n1 leads in term 1; its blank is durable here, nobody has answered."""
+    """Build an engine n1 that leads in term 1. Its blank entry is durable on n1, and no peer has responded."""
     engine = engine_with("n1", members, log=[ZERO], committed=ZERO)
     elect(engine)
     flush(engine)
@@ -52,7 +52,7 @@ def entry_of(engine: Engine, peer: str) -> ProgressEntry:
 
 
 def reverted() -> Engine:
-    """n2 acknowledged the blank and lost it."""
+    """Build a leader whose peer n2 has acknowledged the blank entry and then lost it."""
     engine = leading()
     engine.on_replication_progress(1, "n2", entry_of(engine, "n2").epoch, 1, 0.0, Success(store_of("n2"), NOOP), 0.0)
     engine.on_heartbeat_response(1, "n2", 2, 0.1, Conflict(store_of("n2"), 1, None), 0.1)
@@ -102,7 +102,7 @@ def test_a_node_told_that_it_lost_entries_retires_its_store() -> None:
 
 @pytest.mark.claim("api-internal")
 def test_a_lower_or_equal_vote_does_not_end_leadership() -> None:
-    """For example, in the response to a message of an earlier term."""
+    """Such a vote arrives, for example, in the response to a message of an earlier term."""
     engine = leading()
     lower = HigherVote(store_of("n2"), vote(0, "n2"))
     engine.on_replication_progress(1, "n2", entry_of(engine, "n2").epoch, 1, 0.0, lower, 0.0)
@@ -160,7 +160,7 @@ def test_a_repeated_snapshot_response_is_ignored() -> None:
 
 
 @pytest.mark.claim("rule-pre-vote-changes")
-def test_a_write_that_is_durable_during_a_pre_vote_wins_no_election() -> None:
+def test_a_log_flush_during_a_pre_vote_does_not_make_the_node_leader() -> None:
     """A node counts its own vote only in a campaign whose vote was saved; a pre-vote saves none."""
     leader = vote(3, "n3", committed=True)
     engine = engine_with("n1", THREE, vote=leader, log=[ZERO], committed=ZERO)
@@ -195,7 +195,8 @@ def test_a_conflict_above_the_probed_range_narrows_it_only_to_the_peers_last_ind
 
 
 def parked(members: str) -> Engine:
-    """n1 leads, and an entry it appended names another store for it: its own grants and acks count no more."""
+    """Build a leader n1 that has appended a membership binding n1 to another store, so that its own votes and
+    acknowledgements no longer count."""
     unbound = stored(membership(members, bound=False))
     engine = engine_with("n1", memberships=MembershipState(unbound), log=[ZERO], committed=ZERO, store_id="mine")
     elect(engine)

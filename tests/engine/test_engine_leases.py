@@ -82,8 +82,8 @@ def test_a_restarted_single_voter_that_led_last_campaigns_at_once() -> None:
 
 @pytest.mark.claim("rule-single-voter-nobody")
 def test_a_restarted_single_voter_waits_for_the_lease_of_the_leader_it_followed() -> None:
-    """The leader that made it the only voter may still serve reads by the lease that it acknowledged before it
-    stopped."""
+    """The node acknowledged a lease before it stopped. The leader that made it the only voter may still serve reads
+    under that lease."""
     engine = engine_with(
         "n1", membership("n1"), vote=LEADER, log=[ZERO], committed=ZERO, largest_lease_ms=9000, started=False
     )
@@ -156,7 +156,7 @@ def test_the_quorum_lease_runs_from_when_answered_messages_were_sent() -> None:
     assert isinstance(engine.handle_client_write([b"x"], 11.5), QuorumNotEnough)
 
 
-def test_a_minority_of_responses_keeps_no_lease() -> None:
+def test_responses_from_a_minority_do_not_extend_the_quorum_lease() -> None:
     engine = leading(membership("n1 n2 n3 n4 n5"))
     heard(engine, "n2", sent_at=12.0)
     assert isinstance(engine.handle_client_write([b"x"], 12.1), QuorumNotEnough)

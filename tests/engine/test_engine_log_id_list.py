@@ -71,7 +71,7 @@ def test_what_is_purged_cannot_be_truncated() -> None:
         log.truncate(5)
 
 
-def test_a_purge_below_the_purged_changes_nothing() -> None:
+def test_purging_already_purged_entries_changes_nothing() -> None:
     log = log_ids(log_id(1, "n1", 6), log_id(1, "n1", 9), purged=log_id(1, "n1", 5))
     log.purge(log_id(1, "n1", 3))
     assert (log.purged, log.runs, log.last) == (log_id(1, "n1", 5), (log_id(1, "n1", 6),), log_id(1, "n1", 9))

@@ -21,7 +21,7 @@ def test_the_size_after_an_index_is_exact_to_a_fraction_of_the_log(sizes: list[i
         assert exact <= marks.after(index) <= exact + sum(sizes) // PRECISION
 
 
-def test_a_log_of_a_million_entries_has_few_marks() -> None:
+def test_a_log_of_a_million_entries_needs_few_size_checkpoints() -> None:
     marks = LogSizes()
     for index in range(1_000_000):
         marks.append(index, 100)
@@ -32,7 +32,7 @@ def test_a_log_of_a_million_entries_has_few_marks() -> None:
     assert len(marks) < 20 * PRECISION
 
 
-def test_what_is_truncated_counts_until_it_is_purged() -> None:
+def test_truncated_bytes_stay_in_the_estimate_until_a_purge() -> None:
     marks = LogSizes()
     for index in range(10):
         marks.append(index, 1)

@@ -67,16 +67,16 @@ def planned(
         (membership("n1 n2 n3", "n1 n2"), RemoveVoters(("n3",)), False, membership("n1 n2")),
         (membership("n1 n2 n3", "n1 n2"), RemoveVoters(("n3",)), True, membership("n1 n2", learners="n3")),
         (BASE, ReplaceAllVoters(("n3", "n4")), False, membership("n1 n2 n3", "n3 n4")),
-        # From one joint configuration to the next, by the last of the former (c1c2 → c2c3) …
+        # A change of a joint membership starts from its last configuration (c1c2 → c2c3).
         (membership("n1", "n1 n2"), AddVoterIds(("n3",)), False, None),
         (membership("n1", "n1 n2", learners="n3"), AddVoterIds(("n3",)), False, membership("n1 n2", "n1 n2 n3")),
-        # … or back (c1c2 → c1).
+        # A change to the first configuration undoes the joint membership (c1c2 → c1).
         (membership("n1 n2", "n1 n2 n3"), ReplaceAllVoters(("n1", "n2")), False, membership("n1 n2")),
         (BASE, AddNodes({"n5": node("n5")}), False, membership("n1 n2 n3", learners="n4 n5")),
         (BASE, RemoveNodes(("n4", "n9")), False, membership("n1 n2 n3")),
     ],
 )
-def test_the_goal_is_the_change_applied_to_the_last_configuration(
+def test_the_next_membership_is_the_change_applied_to_the_last_configuration(
     current: Membership, change: ChangeMembers, retain: bool, expected: Membership | None
 ) -> None:
     result = planned(current, change, retain=retain)
@@ -158,7 +158,7 @@ def test_all_nodes_may_be_replaced_but_not_their_stores() -> None:
 
 
 def leading(members: Membership = BASE) -> Engine:
-    """n1 leads since 0.0; its blank 1 is committed and everybody answers."""
+    """Build an engine n1 that has led since time 0.0. Its blank entry 1 is committed, and all peers respond."""
     engine = engine_with("n1", members, log=[ZERO], committed=ZERO)
     elect(engine)
     flush(engine)
@@ -262,7 +262,8 @@ def test_an_impossible_change_writes_nothing() -> None:
 
 
 def replacing_n3() -> Engine:
-    """The first step of replacing n3 by n4 is committed at 0.0; the second never comes."""
+    """Build a leader that committed the joint membership for replacing n3 by n4 at time 0.0. The caller never requests
+    the second step."""
     engine = leading()
     change_to(engine, ReplaceAllVoters(("n1", "n2", "n4")))
     flush(engine)

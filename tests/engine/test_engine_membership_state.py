@@ -19,7 +19,7 @@ def at(index: int, term: int = 1) -> StoredMembership:
 @pytest.mark.claim("api-storagehelper")
 @settings(max_examples=80, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(["append", "append", "commit", "truncate"]), st.integers(1, 5)), max_size=20))
-def test_the_state_is_what_scanning_the_whole_log_gives(operations: list[tuple[str, int]]) -> None:
+def test_the_tracked_memberships_equal_those_found_by_scanning_the_log(operations: list[tuple[str, int]]) -> None:
     """A second membership is appended only after the first is committed, as every leader does."""
     state = MembershipState()
     log: list[StoredMembership] = []
@@ -53,7 +53,9 @@ def test_the_state_is_what_scanning_the_whole_log_gives(operations: list[tuple[s
     ("since", "effective"),
     [(3, at(2)), (4, at(2)), (5, at(2)), (6, at(5)), (9, at(5))],
 )
-def test_truncation_goes_back_only_if_it_cuts_the_effective_entry(since: int, effective: StoredMembership) -> None:
+def test_truncation_restores_the_committed_membership_only_if_it_removes_the_effective_one(
+    since: int, effective: StoredMembership
+) -> None:
     state = MembershipState(at(2), at(5))
     assert state.truncate(since) is (since <= 5)
     assert state.effective == effective
@@ -65,7 +67,7 @@ def test_truncation_below_the_committed_membership_stops_the_node() -> None:
         MembershipState(at(2), at(5)).truncate(2)
 
 
-def test_a_membership_that_does_not_follow_stops_the_node() -> None:
+def test_a_membership_that_is_not_newer_than_the_effective_one_stops_the_node() -> None:
     with pytest.raises(AssertionError, match="does not follow"):
         MembershipState(at(2), at(5)).append(at(5))
 
@@ -80,8 +82,8 @@ def test_a_commit_below_the_effective_membership_changes_nothing(committed: LogI
 @pytest.mark.parametrize(
     ("snapshot_index", "expected"),
     [
-        (4, (at(4, 2), at(5))),  # the local one is beyond the snapshot and stays effective
-        (5, (at(4, 2), at(4, 2))),  # same index: the local one may be a conflicting leader's
+        (4, (at(4, 2), at(5))),  # the local membership is after the snapshot and stays effective
+        (5, (at(4, 2), at(4, 2))),  # same index: the local membership may come from a conflicting leader
         (9, (at(4, 2), at(4, 2))),
     ],
 )

@@ -32,7 +32,7 @@ def pipelining(matching: int, *sent: tuple[int, int]) -> ProgressEntry:
 def test_probing_finds_the_last_matching_entry_in_few_steps(
     common: int, only_here: int, only_there: int, hints: bool
 ) -> None:
-    """The peer's log agrees up to ``common`` entries; then both go on with different ones."""
+    """The peer's log matches the leader's for ``common`` entries; after that, the two logs differ."""
     here, there = common + only_here, common + only_there
     progress = ProgressEntry(here, epoch=1)
     steps = 0

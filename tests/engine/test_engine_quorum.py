@@ -51,7 +51,7 @@ def test_the_quorum_value_is_the_greatest_that_some_quorum_has_reached(
     assert quorum_value(configs, values, -1.0) == max(reached)
 
 
-def test_nothing_is_reached_without_a_configuration() -> None:
+def test_an_empty_membership_has_no_quorum() -> None:
     assert quorum_log_id([], {"n1": log_id(1, "n1", 1)}) is None
     assert quorum_value([], {"n1": 5.0}, -1.0) == -1.0
     assert not Membership().is_quorum(["n1"])

@@ -1,4 +1,4 @@
-"""Reads of a leader: confirmed by a round, or by its lease."""
+"""A leader confirms reads by a round of heartbeats or by its lease."""
 
 from __future__ import annotations
 
@@ -46,7 +46,8 @@ def test_reads_that_arrive_during_a_round_share_the_next_one() -> None:
 
 
 def test_a_read_before_the_blank_is_committed_waits_for_the_blank() -> None:
-    """Only own entries prove what is committed: the id is the blank's or a later one (Raft paper, section 8)."""
+    """A new leader knows the commit index only once an entry of its own is committed. So the read's log id is at least
+    that of the blank entry (Raft paper, section 8)."""
     engine = leading(membership("n1", learners="n2"))
     assert read(engine, 10.1) == [Respond(0, 7, log_id(2, "n1", 1))]
     engine.handle_client_write([b"x"], 10.1)
@@ -66,7 +67,7 @@ def test_an_unanswered_round_is_repeated_until_the_read_times_out() -> None:
     assert isinstance(refusal.response, QuorumNotEnough)
 
 
-def test_reads_that_wait_when_leadership_ends_are_sent_to_the_next_leader() -> None:
+def test_waiting_reads_are_redirected_to_the_next_leader_when_leadership_ends() -> None:
     engine = leading()
     read(engine, 10.1)
     engine.handle_heartbeat(HeartbeatRequest(vote(2, "n2", committed=True), None, None, 500), 9, 10.2)

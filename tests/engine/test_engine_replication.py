@@ -52,7 +52,7 @@ def test_a_single_voter_commits_only_what_is_flushed() -> None:
     engine = engine_with("n1", membership("n1"), log=[ZERO], committed=ZERO)
     assert engine.state.server_state is ServerState.CANDIDATE
     engine.handle_tick(0.0)
-    assert engine.take_commands() == []  # the campaign of the start is still waiting for its vote's write
+    assert engine.take_commands() == []  # the campaign that began at startup still waits for its vote to be flushed
     commands = flush(engine)
     noop = log_id(1, "n1", 1)
     assert commands[0] == SaveVote(2, LEADING)
@@ -64,7 +64,7 @@ def test_a_single_voter_commits_only_what_is_flushed() -> None:
 
 
 def test_entries_of_an_earlier_term_commit_only_with_an_entry_of_the_current_term() -> None:
-    """The paper's figure 8: a quorum for an old entry alone proves nothing."""
+    """Figure 8 of the Raft paper: an entry of an earlier term can be overwritten even if a quorum holds it."""
     old = log_id(1, "n2", 2)
     engine = engine_with(
         "n1", THREE, vote=vote(1, "n2", committed=True), log=[ZERO, log_id(1, "n2", 1), old], committed=ZERO
@@ -100,10 +100,11 @@ def test_one_follower_and_the_leaders_flush_are_a_quorum_of_three() -> None:
 
 
 def test_a_voter_that_acknowledges_twice_counts_once() -> None:
-    """Acks 1, 2, 6, 3 of a, b, a, c on five voters: index 3 is held by two only."""
+    """Three of five voters acknowledge: a index 1, b index 2, a index 6, c index 3. Only two voters hold index 3, so it
+    is not committed."""
     engine = engine_with("n1", membership("n1 n2 n3 n4 n5"), log=[ZERO], committed=ZERO)
     elect(engine)
-    write(engine, 6)  # not flushed here: the leader holds nothing
+    write(engine, 6)  # not flushed on the leader, so its own copy does not count
     for peer, index in (("n2", 1), ("n3", 2), ("n2", 6), ("n4", 3)):
         ack(engine, peer, index)
     assert engine.state.committed == log_id(1, "n1", 2)
@@ -135,7 +136,7 @@ def test_a_peer_with_nothing_in_flight_hears_of_a_commit_soon() -> None:
     at = log_id(1, "n1", 2)
     assert ack(engine, "n2", 2) == [Commit(2, at), ReplicateCommitted(1)]
     assert commit_notices(engine) == [("n2", at)]
-    assert ack(engine, "n3", 2) == [ReplicateCommitted(1)]  # its answer raised nothing, but leaves it idle
+    assert ack(engine, "n3", 2) == [ReplicateCommitted(1)]  # n3 commits nothing new, but is idle now and needs a notice
     assert commit_notices(engine) == [("n3", at)]
     (second,) = [each for each in write(engine) if isinstance(each, Replicate) and each.target == "n3"]
     assert second.leader_commit == at
@@ -158,7 +159,7 @@ def test_a_commit_carried_by_appends_needs_no_notice_but_a_later_one_does() -> N
     flush(engine)
     ack(engine, "n2", 2)
     ack(engine, "n3", 2)
-    write(engine)  # tells both of them of entry 2
+    write(engine)  # this append tells both peers that entry 2 is committed
     flush(engine)
     ack(engine, "n2", 3)
     ack(engine, "n3", 3)
@@ -178,7 +179,7 @@ def test_a_commit_notice_can_be_requested_at_once() -> None:
     assert notices(engine.take_commands()) == [("n2", log_id(1, "n1", 2))]  # n3 has an append in flight
 
 
-def test_a_heartbeat_sends_no_commit_index_while_entries_are_in_flight() -> None:
+def test_a_heartbeat_does_not_replace_the_commit_notice_while_entries_are_in_flight() -> None:
     """A heartbeat uses another channel and may overtake the entries. Then it commits nothing on the peer, and the
     append carries an older commit index."""
     engine = quiet_leader()
@@ -187,7 +188,7 @@ def test_a_heartbeat_sends_no_commit_index_while_entries_are_in_flight() -> None
     ack(engine, "n2", 2)
     engine.handle_trigger_heartbeat(0.0)
     engine.take_commands()
-    assert commit_notices(engine) == []  # n2 was idle and knows it
+    assert commit_notices(engine) == []  # n2 was idle, so the heartbeat delivered the commit index
     assert ack(engine, "n3", 2) == [ReplicateCommitted(1)]
     assert commit_notices(engine) == [("n3", log_id(1, "n1", 2))]
 

@@ -53,7 +53,7 @@ def test_the_policy_counts_bytes_since_the_last_snapshot() -> None:
 
 @pytest.mark.parametrize("policy", [Never(), LogsSinceLast(1000)])
 def test_a_snapshot_triggered_during_a_build_is_built_next(policy: object) -> None:
-    """On a quiet node nothing else would request it again."""
+    """If the trigger were dropped, nothing would request the snapshot again on an idle node."""
     engine = following(settings={"snapshot_policy": policy})
     engine.handle_trigger_snapshot()
     assert engine.take_commands() == [BuildSnapshot()]
@@ -122,12 +122,12 @@ def test_an_older_snapshot_than_the_current_one_changes_nothing() -> None:
         (0, 1, 4),
         (1, 1, 3),
         (2, 3, 2),
-        (2, 4, None),  # three entries may go, four make a batch
+        (2, 4, None),  # only three entries may be purged, fewer than the batch size
         (5, 1, None),
         (9, 1, None),
     ],
 )
-def test_behind_a_snapshot_some_entries_are_kept_and_the_rest_go_in_batches(
+def test_a_purge_after_a_snapshot_keeps_some_entries_and_needs_a_full_batch(
     keep: int, batch: int, purged: int | None
 ) -> None:
     engine = following(
@@ -312,8 +312,9 @@ def test_a_snapshot_asked_of_a_durable_machine_is_built() -> None:
 
 
 @pytest.mark.claim("rule-durable-machine-gives")
-def test_while_a_durable_machine_gives_a_snapshot_nothing_is_purged_by_policy() -> None:
-    """What follows the snapshot must be there for the peer that gets it; else it needs the next one, endlessly."""
+def test_the_policy_purges_nothing_while_a_durable_machine_builds_a_snapshot() -> None:
+    """The peer that gets the snapshot needs the entries after it. If they were purged, it would need another snapshot,
+    endlessly."""
     engine = durable(snapshot_policy=LogsSinceLast(4))
     engine.handle_trigger_snapshot()
     commit(engine, 20)

@@ -1,4 +1,4 @@
-"""Replication to each peer: window, probes, snapshots, and its end."""
+"""Replication to each peer: the limit of requests in flight, probes, snapshots, and how replication ends."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_the_window_holds_no_more_than_max_inflight_requests() -> None:
 
 
 @pytest.mark.claim("rule-probe-one-request")
-def test_a_probe_that_failed_carries_no_entries() -> None:
+def test_the_probe_after_a_conflict_carries_no_entries() -> None:
     engine = engine_with(
         "n1", THREE, vote=vote(1, "n2"), log=[ZERO, log_id(1, "n2", 1), log_id(1, "n2", 40)], committed=ZERO
     )
@@ -115,7 +115,8 @@ def test_a_snapshot_response_with_another_vote_ends_this_leadership() -> None:
 
 
 def test_a_snapshot_response_extends_no_lease() -> None:
-    """A snapshot carries no lease: the peer has promised at most its own, which may be shorter than this leader's."""
+    """A snapshot request carries no lease. The peer has promised at most its own configured lease, which may be shorter
+    than this leader's."""
     engine, _ = lagging()
     before = engine.acked_at("n2")
     progress = engine.progress
@@ -126,7 +127,7 @@ def test_a_snapshot_response_extends_no_lease() -> None:
 
 
 def test_a_peer_is_probed_even_if_the_whole_log_is_purged() -> None:
-    """With nothing to send, the peer would stay behind forever."""
+    """The leader has no entries left to send. Without an empty probe, the peer would stay behind forever."""
     at = log_id(1, "n2", 9)
     engine = engine_with(
         "n1", THREE, vote=vote(1, "n2"), log=log_ids(purged=at), committed=at, snapshot=snapshot_meta(at, THREE)
@@ -157,7 +158,7 @@ def test_replication_to_a_removed_node_continues_until_it_knows_of_its_removal()
     engine = leading()
     engine.handle_change_membership(RemoveVoters(("n3",)), retain=False, force=False, store_ids={}, now=0.0)
     flush(engine)
-    ack(engine, "n2", 2)  # joint
+    ack(engine, "n2", 2)  # the joint membership
     ack(engine, "n3", 2)
     engine.take_commands()
     engine.handle_change_membership(RemoveVoters(("n3",)), retain=False, force=False, store_ids={}, now=0.0)
@@ -187,7 +188,7 @@ def test_replication_to_a_silent_removed_node_ends_after_two_timeouts() -> None:
     engine.handle_change_membership(RemoveNodes(("n4",)), retain=False, force=False, store_ids={}, now=0.0)
     flush(engine)
     ack(engine, "n2", 3)
-    # Another change rebuilds the streams: the one that lingers keeps the address it had.
+    # Another change rebuilds the streams. The stream to the removed node must keep its last address.
     engine.handle_change_membership(AddNodes({"n5": node("n5")}), retain=False, force=False, store_ids={}, now=0.0)
     (streams,) = [each for each in engine.take_commands() if isinstance(each, RebuildReplicationStreams)]
     assert dict(streams.targets) == {peer: node(peer) for peer in ("n2", "n3", "n4", "n5")}
@@ -204,7 +205,8 @@ def test_replication_to_a_silent_removed_node_ends_after_two_timeouts() -> None:
 
 
 def test_a_node_added_again_starts_without_acknowledged_entries() -> None:
-    """It may come back with an empty store: what the former one held must not count towards a quorum."""
+    """The node may come back with an empty store, so entries that its former store held must not count towards a
+    quorum."""
     engine = leading()
     engine.handle_change_membership(AddNodes({"n4": node("n4")}), retain=False, force=False, store_ids={}, now=0.0)
     flush(engine)
@@ -225,7 +227,8 @@ def test_a_node_added_again_starts_without_acknowledged_entries() -> None:
 
 
 def about_to_purge(*probed: str) -> Engine:
-    """A leader with a snapshot of all it has, and n2 has all of it; n3 still has a request in flight."""
+    """Build a leader with a snapshot of its whole log. n2 has acknowledged the whole log, and n3 still has a request in
+    flight."""
     engine = leading(*probed, max_in_snapshot_log_to_keep=0, purge_batch_size=1)
     write(engine, 3)
     flush(engine)
@@ -245,7 +248,8 @@ def test_entries_needed_by_a_request_in_flight_are_not_purged() -> None:
 
 
 def test_a_peer_whose_first_probe_is_answered_late_gets_the_entries_and_no_snapshot() -> None:
-    """A slow voter of a new cluster: the others had committed, and the purge waited for its probe alone."""
+    """n3 is a slow voter of a new cluster. The other voters have committed the entries, and only n3's unanswered probe
+    delays the purge."""
     engine = about_to_purge("n2")  # n3 has (0, 1] in flight, and may need earlier entries, too
     assert engine.take_commands() == []
     commands = ack(engine, "n3", 1)

@@ -135,7 +135,7 @@ def test_only_another_voter_can_be_a_target(to: str | None) -> None:
     (refusal,) = engine.take_commands()
     assert isinstance(refusal, Respond)
     assert isinstance(refusal.response, TransferFailed)
-    assert not refusal.response.retryable  # asked again it would be refused again
+    assert not refusal.response.retryable  # a retry would be refused again
 
 
 def test_a_transfer_to_the_leader_itself_changes_nothing() -> None:

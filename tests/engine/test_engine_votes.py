@@ -53,7 +53,7 @@ def test_a_lower_or_a_committed_vote_is_refused(asked: Vote) -> None:
 @pytest.mark.claim("api-internal-3")
 @pytest.mark.parametrize("last", [None, ZERO, log_id(1, "n9", 99), log_id(2, "n2", 2)])
 def test_a_shorter_log_is_refused_and_changes_nothing_not_even_the_term(last: LogId | None) -> None:
-    """Compared by (leader id, index), never component-wise."""
+    """Last log ids are compared by leader id first and by index second, never field by field independently."""
     engine = voter()
     assert ask(engine, vote(9, "n3"), last) == refused()
     assert (engine.vote, engine.state.election_deadline) == (MINE, 0.5)
@@ -76,7 +76,7 @@ def test_a_vote_request_in_the_node_s_own_name_is_refused(pre_vote: bool) -> Non
 @pytest.mark.claim("rule-removal-counts-committed")
 @pytest.mark.parametrize("members", [membership("n2 n3", learners="n1"), membership("n2 n3"), Membership()])
 def test_learners_and_nodes_without_a_membership_answer_vote_requests(members: Membership) -> None:
-    """Their membership may be stale, and the candidate may need them."""
+    """The membership that such a node knows may be stale. It may be a voter by now, whose vote the candidate needs."""
     engine = voter(members)
     assert ask(engine, vote(3, "n3")) == [SaveVote(1, vote(3, "n3")), granted(vote(3, "n3"))]
     assert engine.state.server_state is ServerState.LEARNER
@@ -97,7 +97,7 @@ def test_in_the_default_mode_the_greater_node_of_a_term_wins_over_the_other() ->
 @pytest.mark.claim("rule-vote-accepted-iff", "api-defensive")
 @pytest.mark.parametrize("asked", [vote(3, "n3"), vote(3, "n1")])
 def test_in_single_term_mode_a_term_has_one_vote(asked: Vote) -> None:
-    """Two such votes cannot be compared: neither is greater."""
+    """Two votes of one term for different nodes cannot be compared in this mode, so neither replaces the other."""
     engine = voter(vote=vote(3, "n2"), settings={"single_term_leader": True})
     assert ask(engine, asked) == refused(vote(3, "n2"))
     assert ask(engine, vote(4, "n3"))[-1] == granted(vote(4, "n3"))
@@ -109,7 +109,7 @@ def test_in_single_term_mode_a_granted_vote_replaces_another_of_its_term() -> No
     assert engine.vote == vote(3, "n3", committed=True)
 
 
-def test_a_candidate_that_grants_somebody_else_gives_up() -> None:
+def test_a_candidate_that_votes_for_another_node_ends_its_campaign() -> None:
     engine = candidate()
     assert ask(engine, vote(3, "n3"))[-1] == granted(vote(3, "n3"), when=2)
     assert engine.state.server_state is ServerState.FOLLOWER
@@ -157,7 +157,7 @@ def test_a_quorum_of_grants_establishes_the_leader_in_this_order() -> None:
     assert (engine.state.server_state, engine.known_leader) == (ServerState.LEADER, "n1")
 
 
-def test_less_than_a_quorum_of_grants_waits() -> None:
+def test_a_candidate_leads_only_once_a_quorum_has_granted_its_vote() -> None:
     engine = candidate(members=membership("n1 n2 n3 n4 n5"))
     grant(engine, "n2", vote(3, "n1"))
     grant(engine, "n2", vote(3, "n1"))
@@ -186,7 +186,8 @@ def test_grants_of_learners_and_unknown_nodes_do_not_count() -> None:
 @pytest.mark.parametrize(
     "response",
     [
-        VoteResponse(store_of("n2"), vote(3, "n1"), False, None),  # it may have copied the vote
+        # not granted: n2 may have adopted the vote from another message
+        VoteResponse(store_of("n2"), vote(3, "n1"), False, None),
         VoteResponse(store_of("n2"), vote(2, "n1"), True, None),
         VoteResponse("wiped", vote(3, "n1"), True, None),
     ],

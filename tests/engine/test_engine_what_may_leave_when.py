@@ -1,7 +1,7 @@
 """The table "what may leave when" of ARCHITECTURE.md, one test per row and cell.
 
-``leaves`` plays the runtime: a command leaves when its ``when`` is flushed, and an answer made under a vote only while
-that is still the node's vote.
+``leaves`` imitates the runtime. A command may run once its ``when`` write is flushed. A response made under a vote may
+be sent only while that vote is still the node's.
 """
 
 from __future__ import annotations
@@ -54,7 +54,8 @@ LEADER = vote(3, "n3", committed=True)
 
 
 def voter(**kwargs: object) -> Engine:
-    """n1, with entries up to 2 of term 1, all durable; the lease it grants was acknowledged before."""
+    """Build an engine n1 with durable entries up to index 2 of term 1. It has already saved the leader's lease
+    duration, so no response waits for that write."""
     defaults: dict[str, object] = {"vote": OLD, "log": [ZERO, log_id(1, "n1", 1), LAST], "committed": ZERO}
     return engine_with("n1", THREE, largest_lease_ms=500, **(defaults | kwargs))  # type: ignore[arg-type]
 
@@ -348,7 +349,7 @@ def test_an_entry_is_applied_when_it_is_committed_and_flushed_here() -> None:
 
 
 @pytest.mark.claim("rule-snapshot-success-leaves")
-def test_snapshot_success_leaves_when_it_is_published_restored_and_the_log_follows() -> None:
+def test_snapshot_success_leaves_when_it_is_installed_and_the_log_changes_are_flushed() -> None:
     engine = voter()
     meta = snapshot_meta(log_id(3, "n3", 9), THREE)
     engine.handle_install_snapshot(InstallSnapshotRequest(LEADER, meta), 7, 1.0)

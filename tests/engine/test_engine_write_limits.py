@@ -43,7 +43,7 @@ def test_a_follower_refuses_a_write_and_names_the_leader() -> None:
 
 
 @pytest.mark.claim("api-forwardtoleader")
-def test_a_node_without_a_leader_names_none() -> None:
+def test_a_node_that_knows_no_leader_refuses_a_write_without_naming_one() -> None:
     for known in (vote(3, "n2"), vote(3, "n1", committed=True), vote(3, "n9", committed=True)):
         engine = engine_with("n1", THREE, vote=known, log=[ZERO], committed=ZERO)
         refusal = engine.handle_client_write([b"x"], 0.0)

@@ -1,4 +1,4 @@
-"""A node that has failed sends nothing more, even if it was ready to be sent."""
+"""A node that has failed sends no more messages, not even those that were ready to be sent."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ class PurgesBreak(MemoryLogStorage):
 
 @pytest.mark.claim("fault-D1")
 async def test_no_response_leaves_if_a_later_write_of_the_same_step_fails() -> None:
-    """A follower on a durable machine: the append commits, which plans a purge; both are written before the answer."""
+    """On a follower with a durable machine, an append commits entries and thereby causes a purge. The append and the
+    failing purge are both written before the response would be sent."""
     async with memory_cluster(1, storage=PurgesBreak) as cluster:
         core = cluster.raft("n1")._core
         replies: list[Reply[Any]] = []
@@ -60,7 +61,7 @@ async def test_no_response_leaves_if_a_later_write_of_the_same_step_fails() -> N
 
 
 class Slow(KvStateMachine):
-    """Takes a second for the key ``slow``."""
+    """A state machine that takes one second to apply a write to the key ``slow``."""
 
     def apply(self, batch: ApplyBatch) -> Any:
         results = super().apply(batch)

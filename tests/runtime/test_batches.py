@@ -1,4 +1,5 @@
-"""Committed entries become batches for the state machine: decoding, refusals, entries it never sees."""
+"""Committed entries become batches for the state machine: decoding, refusals, and entries that the machine never
+sees."""
 
 from __future__ import annotations
 
@@ -129,7 +130,7 @@ def test_a_command_of_the_system_machine_is_carried_out_once_under_a_session_too
     assert other not in machines.system.sessions
 
 
-def test_an_unreadable_remembered_result_is_reported_as_applied(machines: Machines) -> None:
+def test_a_retry_whose_stored_result_is_unreadable_gets_an_error_with_outcome_applied(machines: Machines) -> None:
     session = machines.opened()
     once = in_envelope(A, session=session, serial=1)
     machines.take(once)

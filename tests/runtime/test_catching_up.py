@@ -22,7 +22,7 @@ KB = 1000
 
 
 class SlowDisk(MemorySnapshotStorage):
-    """``n2`` takes 20 kB of a snapshot a second. ``received`` counts them."""
+    """Snapshot storage that writes only 20 kB per second on ``n2``. ``received`` counts the bytes written there."""
 
     received = 0
 
@@ -56,7 +56,7 @@ async def compacted(leader: Raft) -> None:
 
 
 async def test_a_new_member_catches_up_while_clients_write_and_the_log_is_purged_often() -> None:
-    """Five seconds of transfer, a snapshot of the leader every half second."""
+    """The snapshot transfer takes five seconds, while the leader builds a new snapshot every half second."""
     policy = SnapshotPolicy.LogsSinceLast(100)
     config = Config(snapshot_policy=policy, max_in_snapshot_log_to_keep=20, purge_batch_size=1)
     async with memory_cluster(1, config=config, snapshots=SlowDisk) as cluster:

@@ -86,7 +86,7 @@ async def test_client_deadlines_work_while_ticks_are_off() -> None:
         assert (await outcome(leader.client_write(Put("a", b"1"), timeout=1.0))).code == "OUTCOME_UNKNOWN"
 
 
-async def test_a_write_conditional_on_the_last_log_id_is_appended_only_there() -> None:
+async def test_a_write_conditional_on_the_last_log_id_is_refused_once_the_log_has_grown() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
         seen = leader.metrics().value

@@ -59,7 +59,7 @@ async def test_a_leader_that_does_not_know_conditions_refuses_the_change(monkeyp
 async def test_a_conditional_change_that_has_begun_is_not_reported_as_refused() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
-        addition = AddLearner("n4", cluster.address("n4"), bind=False)  # it never catches up
+        addition = AddLearner("n4", cluster.address("n4"), bind=False)  # n4 never catches up
         adding = asyncio.ensure_future(leader.call(IfMembership(leader.metrics().value.membership.log_id, addition)))
         await asyncio.sleep(1)
         await leader.transfer_leader()

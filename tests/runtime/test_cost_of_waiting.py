@@ -27,7 +27,7 @@ async def test_timers_started_at_different_times_are_coalesced_and_never_late() 
 
 
 @pytest.mark.parametrize(("reader_leads", "heartbeats"), [(True, 0), (False, 2)])
-async def test_a_read_by_lease_sends_the_commit_at_once_only_if_a_follower_reads(
+async def test_a_lease_read_triggers_a_commit_notice_only_if_a_follower_reads(
     monkeypatch: pytest.MonkeyPatch, reader_leads: bool, heartbeats: int
 ) -> None:
     sent: list[Any] = []

@@ -96,13 +96,13 @@ async def test_a_follower_whose_messages_are_lost_does_not_replace_the_leader(
         mute = others(leader)[0]
         term = term_of(leader)
         for node_id in ALL:
-            cluster.hub.cut(mute, node_id)  # answers too: nobody can keep a connection to it
+            cluster.hub.cut(mute, node_id)  # drops its responses too, so no node can keep a connection to it
         await asyncio.sleep(10)
         assert {term_of(cluster.raft(node_id)) for node_id in ALL} == {term}
         assert leader.metrics().value.state is ServerState.LEADER
         cluster.hub.heal()
         cluster.hub.pre_hook = lambda src, _dst, _kind, _message: DROP if src == mute else None
-        await asyncio.sleep(10)  # now its answers pass, and so heartbeats reach it
+        await asyncio.sleep(10)  # now only its requests are dropped, so heartbeats reach it again
         assert cluster.raft(mute).metrics().value.state is ServerState.FOLLOWER
         assert {term_of(cluster.raft(node_id)) for node_id in ALL} == {term}
         assert (await cluster.leader()).id == leader.id

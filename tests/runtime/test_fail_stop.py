@@ -106,7 +106,7 @@ async def test_a_leader_whose_storage_fails_is_replaced_and_no_acknowledged_writ
 
 
 class Poisoned(KvStateMachine):
-    """Fails at the key ``poison``."""
+    """A state machine that raises when it applies a write to the key ``poison``."""
 
     error: type[BaseException] = RuntimeError
 
@@ -208,8 +208,11 @@ async def test_an_error_in_a_caller_s_function_is_raised_to_the_caller_only() ->
 
 
 @pytest.mark.parametrize(("error", "told"), [(StopIteration, RuntimeError), (asyncio.CancelledError,) * 2])
-async def test_an_exception_that_futures_refuse_is_raised_to_the_caller(error: Any, told: type[BaseException]) -> None:
-    """For example, the ``StopIteration`` from ``next`` on an empty iterator."""
+async def test_an_exception_that_a_future_cannot_carry_still_reaches_the_caller(
+    error: Any, told: type[BaseException]
+) -> None:
+    """An asyncio future cannot carry some exceptions, such as the ``StopIteration`` from ``next`` on an empty
+    iterator."""
 
     def function(_state: Any) -> None:
         raise error
@@ -312,7 +315,7 @@ async def test_a_snapshot_that_cannot_be_built_stops_the_node() -> None:
         assert "disk error" in str(await died(raft))
 
 
-async def test_a_receiver_whose_disk_fails_stops_and_its_sender_goes_on() -> None:
+async def test_a_snapshot_receiver_whose_disk_fails_stops_and_the_leader_keeps_serving() -> None:
     class Full(MemorySnapshotStorage):
         async def sink(self, snapshot_id: str, *, resume: bool = False) -> SnapshotSink:
             if self.disk.name == "n2":

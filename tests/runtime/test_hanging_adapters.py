@@ -29,7 +29,7 @@ pytestmark = pytest.mark.virtual_time
 
 
 class Hanging(MemoryLogStorage):
-    """A disk that never finishes a write once ``hangs`` says so."""
+    """A log storage that never finishes a write once ``hangs`` is True."""
 
     hangs = False
 
@@ -77,13 +77,14 @@ async def test_a_leader_with_a_hanging_storage_steps_down_and_can_be_shut_down()
         assert asyncio.get_running_loop().time() - started < 15
         for task in asyncio.all_tasks():
             if "_hang" in repr(task):
-                task.cancel()  # the test's own, left behind on purpose
+                task.cancel()  # the hanging write, which the node abandoned on purpose
         Hangs.hangs = False
 
 
 @pytest.mark.parametrize("together", [False, True], ids=["many writes", "one append"])
 async def test_a_slow_but_working_storage_keeps_leadership(together: bool) -> None:
-    """24 MiB at 4 MiB a second: three times ``storage_stall_timeout_ms``, and no write of it takes that long."""
+    """Writing 24 MiB at 4 MiB per second takes three times ``storage_stall_timeout_ms``, but no single write takes as
+    long as that timeout."""
 
     class Slow(MemoryLogStorage):
         def write(self, batch: LogBatch) -> Any:
@@ -122,7 +123,8 @@ async def test_responses_that_a_hanging_storage_delays_are_dropped_after_their_d
             await leader.transfer_leader("n1")
             leader = await cluster.leader()
         Hangs.hangs = True
-        await leader.transfer_leader("n2" if leader.id == "n1" else "n1")  # whose vote never gets to the disk of n3
+        # n3 cannot save the new leader's vote, because its disk hangs.
+        await leader.transfer_leader("n2" if leader.id == "n1" else "n1")
         for _ in range(3):
             await asyncio.sleep(4)
             assert 8 < Inside(cluster.raft("n3")).parked_commands < 40, "two seconds of heartbeats"
@@ -215,7 +217,7 @@ async def test_a_node_with_a_hanging_machine_shuts_down_in_bounded_time() -> Non
                 try:
                     await gate.wait()
                 except asyncio.CancelledError:
-                    continue  # as a careless plugin would
+                    continue  # ignore the cancellation, as a careless plugin would
 
     async with memory_cluster(1, machine=Hangs) as cluster:
         raft = cluster.raft("n1")

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.virtual_time
 
 
 class CountingStorage(MemoryLogStorage):
-    """Every durable write, of any node of the test."""
+    """A log storage that records the durable writes of all nodes in the test."""
 
     writes: list[Any]
 

@@ -60,7 +60,8 @@ async def test_an_inbox_message_holds_a_limited_number_of_writes(monkeypatch: py
 
 
 async def test_concurrent_large_writes_are_appended_within_the_byte_limit() -> None:
-    """The writes wait in one request; each append takes as many as fit its limit, in order, and at least one."""
+    """The writes wait in one queued request. Each append takes them in order, as many as fit its byte limit, but at
+    least one."""
     async with memory_cluster(3, config=Config(max_uncommitted_bytes=10_000, max_entry_bytes=30_000)) as cluster:
         leader = await cluster.leader()
         sent = sizes_of_appends(cluster)
@@ -120,7 +121,8 @@ async def test_writes_beyond_the_byte_limit_are_refused_individually() -> None:
 
 
 async def test_a_damaged_entry_does_not_affect_its_neighbours() -> None:
-    """Decoding a batch together must give what decoding each by itself gives: a body cannot reach its neighbours."""
+    """Decoding a batch in one call must give the same commands as decoding each entry alone. A damaged body must not
+    consume bytes of its neighbours."""
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
         core = leader._core

@@ -44,7 +44,7 @@ async def test_a_snapshot_whose_restore_takes_as_long_as_its_size_allows_is_sent
 
     monkeypatch.setattr(memory, "_MemorySink", CountingSink)
     monkeypatch.setattr(limits, "SNAPSHOT_BYTES_PER_SECOND", 8)
-    # A raised level would need a snapshot of its own.
+    # Hold the feature versions, because raising one would cause an additional snapshot.
     async with memory_cluster(1, machine=SlowRestore, config=Config(hold_levels=True)) as cluster:
         leader = await cluster.leader()
         await leader.write(Put("k", b"v" * 1000))

@@ -1,7 +1,7 @@
 """The cluster keeps serving, or serves again in bounded time: elections, one-way links, hanging parts.
 
-Everything runs in virtual time with several seeds: a seed moves every election timeout and every delay. For more of
-them: ``RAFTKIT_LIVENESS_SEEDS=50``; for longer ones: ``RAFTKIT_LIVENESS_SECONDS=60``.
+Everything runs in virtual time with several seeds; each seed gives different election timeouts and delays. Set
+``RAFTKIT_LIVENESS_SEEDS=50`` for more seeds, or ``RAFTKIT_LIVENESS_SECONDS=60`` for longer runs.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ from raftkit_core.types.metrics import ServerState
 pytestmark = pytest.mark.virtual_time
 
 CONFIG = Config(heartbeat_interval_ms=200)
-"""The default settings with fewer heartbeats: half the steps to simulate, and a harder case."""
+"""The default settings with fewer heartbeats. That halves the steps to simulate, and makes it harder to keep a
+leader."""
 TIMEOUT = CONFIG.election_timeout_max_ms / 1000
 """The longest election timeout, in seconds."""
 LEASE = CONFIG.leader_lease_ms / 1000
@@ -154,7 +155,7 @@ async def test_one_broken_direction_between_two_nodes_stops_no_writes(seed: int,
     async with memory_cluster(3, config=CONFIG, seed=seed) as cluster:
         await cluster.leader()
         cluster.hub.cut(*pair)
-        await asyncio.sleep(5 * TIMEOUT)  # whoever has to go has gone
+        await asyncio.sleep(5 * TIMEOUT)  # long enough for any leader change that the cut causes
         whole = next(node_id for node_id in VOTERS if node_id not in pair)
         settled = max(terms(cluster).values())
         assert await keeps_serving(cluster, [whole], LASTS) < 500
@@ -358,7 +359,7 @@ async def test_a_hanging_follower_delays_neither_commits_nor_membership_changes(
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-async def test_a_removed_node_that_did_not_hear_of_it_stops_no_writes(seed: int) -> None:
+async def test_a_node_unaware_of_its_removal_does_not_interrupt_writes(seed: int) -> None:
     async with memory_cluster(3, config=CONFIG, seed=seed) as cluster:
         leader = await cluster.leader()
         removed = others(leader.id)[seed % 2]

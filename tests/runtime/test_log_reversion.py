@@ -14,7 +14,7 @@ pytestmark = pytest.mark.virtual_time
 
 
 @pytest.mark.claim("fault-D12", "api-defensive-4")
-async def test_a_rolled_back_follower_retires_and_is_never_opened_again() -> None:
+async def test_a_follower_whose_disk_was_rolled_back_retires_its_store_for_good() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
         victim = next(node_id for node_id in cluster.rafts if node_id != leader.id)

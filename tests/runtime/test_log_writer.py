@@ -32,7 +32,7 @@ pytestmark = pytest.mark.virtual_time
 
 
 class Held(MemoryLogStorage):
-    """Remembers every batch; with ``gate`` closed a write is finished later."""
+    """A log storage that records every batch. While ``gate`` is closed, writes do not finish."""
 
     def __init__(self, disk: MemoryDisk) -> None:
         super().__init__(disk)
@@ -166,7 +166,7 @@ async def test_a_storage_is_given_lists_unless_it_takes_columns(takes_columns: b
 
 
 class Keeps(Held):
-    """Keeps and changes the lists that it is given."""
+    """A log storage that keeps and changes the lists of entries that it is given."""
 
     takes_columns = False
 
@@ -253,7 +253,7 @@ async def test_the_commit_index_is_saved_with_the_next_write_only() -> None:
     assert lane.storage.batches[-1].committed is None, "saved once"
 
 
-async def test_committed_is_saved_at_close() -> None:
+async def test_the_commit_index_is_saved_at_close() -> None:
     lane = await Lane().open()
     lane.submit(lane.append(1, 0, 3))
     lane.commit(1, 3)
@@ -445,7 +445,7 @@ async def test_joined_batches_mean_the_same_as_the_commands_one_by_one(seed: int
 
 
 def check_committed(lane: Lane, expected: list[Entry | None]) -> None:
-    """What is saved as committed is in the durable log, or purged."""
+    """Check that the saved commit index names an entry that is durable or already purged."""
     saved = lane.disk.committed
     if saved is not None:
         held = {e.index: e.log_id for e in lane.disk.entries}

@@ -26,7 +26,7 @@ LONGEST = 50_000
 
 
 class Steps:
-    """Counts the calls of each step."""
+    """Counts the function calls in each step of the event loop."""
 
     longest = 0
 
@@ -43,7 +43,8 @@ def counted(monkeypatch: pytest.MonkeyPatch) -> Iterator[Steps]:
         nonlocal calls
         calls = 0
         run(handle)
-        steps.longest = max(steps.longest, calls // 2)  # a call and its return
+        # the profiler reports two events per call: the call and its return
+        steps.longest = max(steps.longest, calls // 2)
 
     with monkeypatch.context() as patch:
         patch.setattr(asyncio.Handle, "_run", counting)
@@ -108,7 +109,8 @@ OPERATIONS: dict[str, Callable[[Raft], Awaitable[Any]]] = {
     "watch_query": lambda raft: asyncio.gather(*(raft.watch_query(ListKeys(limit=1_000)).take() for _ in range(100))),
     "write": lambda raft: all_of(raft.write),
     "client_write": lambda raft: all_of(raft.client_write),
-    "client_write_ff": lambda raft: all_of(raft.client_write_ff, 1_500),  # all in the caller's own step
+    # All of these calls run in one step of the caller's task.
+    "client_write_ff": lambda raft: all_of(raft.client_write_ff, 1_500),
     "write_many": lambda raft: raft.write_many(puts(10_000)),
     "client_write_many": lambda raft: raft.client_write_many(puts(10_000)),
     "kv_transaction": lambda raft: asyncio.gather(*map(raft.kv_transaction, [puts(128)] * 300)),
@@ -180,7 +182,7 @@ async def steps_of(operation: Callable[[Raft], Awaitable[Any]], raft: Raft) -> N
     await operation(raft)
 
 
-def test_every_method_is_measured_or_constant() -> None:
+def test_every_public_raft_method_is_measured_or_listed_as_constant_cost() -> None:
     methods = {name for name in {*dir(Raft)} - {*dir(LockClient)} if not name.startswith("_")}
     assert methods == OPERATIONS.keys() | CONSTANT
     assert not OPERATIONS.keys() & CONSTANT
@@ -198,7 +200,7 @@ async def test_no_operation_blocks_the_event_loop(operation: str, monkeypatch: p
 
 
 class Pairs(Replicated):
-    """A replicated class with the same number of keys."""
+    """A replicated class that the test fills with as many keys as the key-value machine."""
 
     values: dict[str, str]
     lists: dict[str, list[int]]

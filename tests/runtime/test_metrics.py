@@ -154,7 +154,7 @@ async def test_a_busy_watcher_gets_the_latest_value_next() -> None:
         if len(seen) == 2:
             break
         numbers.append(2)
-        watch.publish()  # nobody waits just now, and nothing is published later
+        watch.publish()  # no task is waiting at this moment, and this is the last publish
     assert seen == [1, 2]
 
 
@@ -187,7 +187,7 @@ async def test_a_wait_that_times_out_reports_the_latest_metrics() -> None:
         raft = cluster.raft("n1")
         with pytest.raises(WaitTimeout, match=r"n1 leader term 1"):
             await raft.wait(0.5).log_index_at_least(1000)
-        waiting = raft.wait(0.0)  # what holds already is seen before any deadline
+        waiting = raft.wait(0.0)  # a condition that already holds is met even with a timeout of 0
         for condition in (
             waiting.current_leader("n1"),
             waiting.state(ServerState.LEADER),

@@ -32,7 +32,7 @@ TIGHT = Config(max_uncommitted_bytes=2000, max_entry_bytes=1500)
 
 
 class Unsteady(MemoryLogStorage):
-    """Some writes are finished at once, others later."""
+    """A log storage that finishes some writes at once and others later."""
 
     def __init__(self, disk: MemoryDisk) -> None:
         super().__init__(disk)
@@ -77,7 +77,7 @@ class Writers:
                 command = self.command()
                 self.told[command.value] = asyncio.ensure_future(raft.client_write(command, condition=condition))
             case 2:
-                command = self.command(revision=10**6)  # which the machine refuses
+                command = self.command(revision=10**6)  # a wrong revision, so the machine refuses the command
                 self.told[command.value] = raft.client_write_ff(command)
             case _:
                 command = self.command()
@@ -147,7 +147,7 @@ def check(cluster: MemoryCluster, writers: Writers) -> None:
 
 
 class Notes(SimpleStateMachine):
-    """Keeps every list it is given, as it came."""
+    """A state machine that stores every list it receives, unchanged."""
 
     name = "notes/1"
     command_type = list[int]

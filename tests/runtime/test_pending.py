@@ -106,7 +106,9 @@ async def test_cancelled_writers_are_skipped_and_forgotten() -> None:
 
 
 @pytest.mark.parametrize("results", [Overwritten(8, [3, 4, 5]), list(Overwritten(8, [3, 4, 5]))])
-async def test_results_without_refusals_are_delivered_alike(results: Sequence[WriteResult]) -> None:
+async def test_each_sequence_type_of_results_reaches_the_writers_that_still_wait(
+    results: Sequence[WriteResult],
+) -> None:
     waiting = WaitingClients()
     some = [writes(1), writes(2)]
     waiting.wait_for_all(LogId(N1, 8), some)
@@ -146,7 +148,7 @@ class Caller:
         return future.result().log_id, future.result().data
 
 
-async def test_commands_are_compared_with_none_only() -> None:
+async def test_commands_of_never_tests_a_command_for_truth_or_equality() -> None:
     class Undecided:
         def __bool__(self) -> bool:
             raise ValueError("neither true nor false")
@@ -191,7 +193,8 @@ async def test_commands_of_returns_all_commands_or_none() -> None:
 
 @given(st.integers(0, 2**32))
 async def test_every_writer_is_answered_once_with_its_own_outcome(seed: int) -> None:
-    """Leaders come and go, and truncate; what is committed is applied in pieces, by log or by snapshot; time passes."""
+    """Random history: leaders change and truncate the log, committed entries are applied in pieces or replaced by
+    snapshots, and deadlines pass."""
     random = Random(seed)
     waiting = WaitingClients()
     log: list[LogId] = []

@@ -139,8 +139,9 @@ async def run(disk: MemoryDisk, machine: Remembering) -> tuple[RaftState, StateM
 
 
 @pytest.mark.parametrize("durable", [False, True])
-async def test_a_restart_counts_the_log_that_the_snapshot_policy_limits(durable: bool) -> None:
-    """After the snapshot for a volatile machine, the whole log for a durable one."""
+async def test_a_restart_recounts_the_log_bytes_for_the_snapshot_policy(durable: bool) -> None:
+    """For a volatile machine, the log after the snapshot is counted. For a durable machine, the whole log is
+    counted."""
     disk = MemoryDisk()
     disk.vote = vote(9)
     disk.entries = log_of(0, END, False)
@@ -219,7 +220,7 @@ def machine_state(machine: Remembering, worker: StateMachineWorker) -> AppliedSt
 def expected(
     purged: int, last: int, committed: int, snapshot: int, start: int, conflicting: bool
 ) -> tuple[int, int, int] | None:
-    """First and last index of the log and committed after a recovery; None if it must be refused."""
+    """The first index, last index and commit index expected after recovery; None if recovery must fail."""
     first = purged + 1
     if last >= 0 and committed > last and committed > snapshot:
         return None  # the log lost what was committed
@@ -235,7 +236,7 @@ def expected(
     if start > last:
         return None  # the machine has applied what the log does not hold
     if conflicting and max(committed, start) >= 3:
-        return None  # what is committed or applied is not what the log holds
+        return None  # a committed or applied entry conflicts with the log
     return first, last, max(committed, start)
 
 
@@ -262,7 +263,8 @@ async def test_a_crash_between_publishing_over_a_conflicting_tail_and_truncating
 
 
 async def test_a_crash_between_a_snapshot_and_its_vote_is_not_a_lost_vote() -> None:
-    """Runtime seed 37 of profile ``staged``: the snapshot is durable, the vote and the truncation are not."""
+    """The node crashed when the snapshot was durable, but the vote and the truncation were not. The runtime simulation
+    found this with seed 37 of the profile ``staged``."""
     disk = MemoryDisk()
     disk.vote = vote(2)
     disk.entries = log_of(NONE, 5, conflicting=True)
@@ -305,7 +307,7 @@ async def test_a_hole_in_the_log_is_found() -> None:
         await run(disk, Remembering())
 
 
-async def test_an_entry_that_crashes_the_machine_fails_each_start_by_name() -> None:
+async def test_an_entry_that_crashes_the_machine_fails_the_start_and_the_error_names_the_machine() -> None:
     class Poisoned(Remembering):
         def apply(self, batch: ApplyBatch) -> list[Any]:
             raise RuntimeError("cannot")
@@ -321,7 +323,7 @@ async def test_an_entry_that_crashes_the_machine_fails_each_start_by_name() -> N
 
 
 async def test_entries_that_were_stored_without_their_kind_are_recovered() -> None:
-    """raftkit 0.1.4 could do that where memberships and commands were written together."""
+    """raftkit 0.1.4 could store entries without their kind when it wrote memberships and commands in one batch."""
     async with memory_cluster(1) as cluster:
         leader = await cluster.leader()
         await leader.write(Put("k", b"v"))

@@ -53,7 +53,8 @@ class Peer:
 
 
 class SlowReads(MemoryLogStorage):
-    """A read that has begun ends when the test says so, and finds what is there then."""
+    """A log storage whose reads wait until the test releases them, and then return what the log holds at that
+    moment."""
 
     def __init__(self, disk: MemoryDisk) -> None:
         super().__init__(disk)
@@ -67,7 +68,7 @@ class SlowReads(MemoryLogStorage):
 
 
 class Stage:
-    """A log with a stream that sends it."""
+    """A log writer together with a replication stream that sends its entries."""
 
     async def __aenter__(self) -> Stage:
         self.peer = Peer()
@@ -125,7 +126,7 @@ async def test_the_next_probe_leaves_when_the_last_call_of_a_full_window_fails()
         small.set_exception(RPCTimeout("lost"))
         await asyncio.sleep(1)
         assert (stage.failed_epochs, stage.answers) == ([1], [])
-        stage.order(0, 3, epoch=2, single=True)  # what the engine does then
+        stage.order(0, 3, epoch=2, single=True)  # the probe that the engine sends after a failure
         assert len(stage.peer.sent) == 3, "the window is full of what is still on its way"
 
         large.set_exception(NetworkError("broken"))
@@ -135,12 +136,12 @@ async def test_the_next_probe_leaves_when_the_last_call_of_a_full_window_fails()
 
 
 async def test_a_storage_read_of_purged_entries_after_a_failure_does_not_stop_the_node() -> None:
-    """The request behind a storage read has failed, the engine purges its entries, and the read finds them gone. That
-    is no damage, and no reason to stop the node."""
+    """While the stream reads entries from storage, its epoch fails and the engine purges those entries. The read then
+    finds them gone, which must not be treated as damaged storage."""
     async with Stage() as stage:
         stage.append(10, 10, 10, 10)
-        stage.writer.tail = LogTail(4)  # all but the end is out of memory
-        stage.order(3, 3)  # answered from the storage: it is being read
+        stage.writer.tail = LogTail(4)  # empty the in-memory tail, so entries must be read from storage
+        stage.order(3, 3)  # starts a storage read, which waits
         await asyncio.sleep(0.01)
         assert stage.storage.reading == 1
         stage.stream._fail_epoch(1, 0.02)  # an earlier call of the epoch was lost
@@ -165,7 +166,7 @@ async def test_the_command_after_an_outdated_storage_read_is_sent() -> None:
         await asyncio.sleep(1)
         stage.writer.submit(PurgeLog(9, at(3)))
         stage.writer.kick()
-        stage.order(4, 3, epoch=2, single=True)  # a probe behind what is purged
+        stage.order(4, 3, epoch=2, single=True)  # a probe after the purged entries
         stage.storage.gate.set()
         await asyncio.sleep(1)
 

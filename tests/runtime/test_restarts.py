@@ -202,7 +202,7 @@ async def test_after_recovery_a_local_read_sees_every_acknowledged_write() -> No
     async with memory_cluster(1) as cluster:
         await (await cluster.leader()).client_write_many([Put(f"k{number}", b"v") for number in range(500)])
         await cluster.kill("n1")
-        cluster.disk("n1").committed = None  # it is saved lazily
+        cluster.disk("n1").committed = None  # the commit index is saved lazily, so a crash can lose it
         raft = await cluster.start("n1")
         await raft.wait_for_recovery(20)
         assert raft.machine.query(Get("k499")) is not None

@@ -1,4 +1,4 @@
-"""Incoming snapshots: their announced size, free space, and one at a time."""
+"""Incoming snapshots: their announced size, the check for free space, and receiving only one at a time."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def test_a_snapshot_larger_than_the_free_space_is_refused_before_the_trans
 
     class SmallDisk(MemorySnapshotStorage):
         async def free_bytes(self) -> int:
-            return 13_333_333  # a quarter of it is kept for the log
+            return 13_333_333  # a quarter of the free space is reserved for the log
 
     async with memory_cluster(2, snapshots=SmallDisk) as cluster:
         leader, follower, peer = await _leader_and_follower(cluster)
@@ -85,8 +85,8 @@ async def test_a_transfer_ends_at_the_announced_size() -> None:
 
 
 async def test_a_duplicated_announcement_stops_no_node(tmp_path: Path) -> None:
-    """The network may duplicate an announcement, and files are opened in a thread: the second must not find the first
-    one's file."""
+    """The network may duplicate an announcement, and files are opened in a thread. The second announcement must not
+    collide with the file that the first one creates."""
     async with memory_cluster(2, snapshots=lambda disk: FileSnapshotStorage(tmp_path / disk.name)) as cluster:
         leader, follower, peer = await _leader_and_follower(cluster)
         request = _announced(leader.metrics().value.vote, 100)

@@ -1,4 +1,5 @@
-"""Queries and reads that wait for a busy state machine: a bounded number, answered when the node stops."""
+"""Only a bounded number of queries and reads may wait for a busy state machine, and all are answered when the node
+stops."""
 
 from __future__ import annotations
 

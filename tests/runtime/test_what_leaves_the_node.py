@@ -39,7 +39,7 @@ pytestmark = pytest.mark.virtual_time
 
 
 class LateStorage(MemoryLogStorage):
-    """Every write takes some milliseconds; only then it is on the disk."""
+    """A log storage whose writes take a few milliseconds and reach the disk only at their end."""
 
     def __init__(self, disk: MemoryDisk) -> None:
         super().__init__(disk)
@@ -157,7 +157,7 @@ L2 = LeaderId(2, "n1")
 
 
 class Follower:
-    """n2 of a cluster whose other nodes are played by the test."""
+    """A real node n2, in a cluster whose other nodes the test imitates."""
 
     def __init__(self, cluster: MemoryCluster, storages: list[LateStorage]) -> None:
         self.cluster = cluster
@@ -249,13 +249,13 @@ async def test_each_response_waits_for_its_write() -> None:
         for waiting in (first, again, probe):
             assert (await waiting).matching == LogId(L2, start + 2)
 
-        # A larger lease is acknowledged only once it would be remembered after a crash.
+        # A longer lease is acknowledged only after its duration is saved, so that it survives a crash.
         assert cluster.disk("n2").identity is not None
         node.append(prev=LogId(L2, start + 2), lease_ms=900)
         await asyncio.sleep(0.2)
         assert cluster.disk("n2").identity.largest_lease_ms == 900
 
-        # A grant waits for the entries that were compared.
+        # A vote is granted only once the entries that the candidate's log was compared with are durable.
         await asyncio.sleep(2)
         node.gate.clear()
         appended = node.append(node.entry(start + 3), prev=LogId(L2, start + 2))
@@ -296,7 +296,7 @@ async def test_a_response_made_under_a_vote_that_changed_meanwhile_is_dropped() 
 
 
 @pytest.mark.claim("api-append-entries-req", "openraft-append-conflicts")
-async def test_a_follower_s_log_after_a_sequence_of_requests() -> None:
+async def test_a_follower_has_the_expected_log_after_a_sequence_of_appends() -> None:
     async with memory_cluster(3, config=Config(enable_elect=False)) as cluster:
         leader = await cluster.leader()
         peer = PeerIdentity(leader.id, leader.store_id)

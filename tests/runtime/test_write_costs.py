@@ -33,7 +33,7 @@ async def settled(cluster: MemoryCluster) -> None:
 
 @pytest.fixture
 def counted(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
-    """How often storages wrote entries, and engines were given writes or appends."""
+    """Count the storage writes with entries, and the engine calls with client writes or append requests."""
     counts: Counter[str] = Counter()
 
     def count(owner: type, name: str, what: str, when: Any = lambda *arguments: True) -> None:
@@ -96,8 +96,8 @@ def followers_of(cluster: MemoryCluster, leader: Raft) -> list[Raft]:
 
 
 async def test_a_follower_answers_every_append_and_applies_several_together(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The leader waits for the response, but nobody waits for the apply, which costs as much for one write as for
-    many."""
+    """The leader waits for each response, so responses are sent at once. No caller waits for the follower to apply, so
+    it applies several writes in one batch, which costs no more than applying one."""
     async with memory_cluster(3) as cluster:
         await settled(cluster)
         leader = await cluster.leader()
@@ -138,7 +138,8 @@ async def test_a_reader_that_waits_for_an_entry_has_it_applied_at_once() -> None
         later = asyncio.create_task(worker.wait_applied(written.log_id.index + 1))
         await asyncio.sleep(0)
         await leader.client_write(Put("k", b"2"))
-        await leader.client_write(Put("k", b"3"))  # says that the one before is committed
+        # this append tells the followers that the previous write is committed
+        await leader.client_write(Put("k", b"3"))
         await later
         assert loop.time() - before < APPLY_SECONDS
 

@@ -88,7 +88,7 @@ async def test_a_write_costs_no_task_and_no_storage_read_while_the_cluster_is_st
 
 
 async def test_a_single_writer_s_entry_is_appended_within_the_call() -> None:
-    """No other write will join it, so it is in the log when the call returns."""
+    """A lone writer's entry is in the log when the call returns, because there is no other write to wait for."""
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
         for _ in range(3):
@@ -96,7 +96,8 @@ async def test_a_single_writer_s_entry_is_appended_within_the_call() -> None:
         before = last_index(leader)
         written = leader.client_write_ff(Put("a", b"1"))
         assert last_index(leader) == before + 1
-        second = leader.client_write_ff(Put("a", b"1"))  # somebody waits: this one is not alone, others may join it
+        # An earlier write is still pending, so this write is queued for others to join it.
+        second = leader.client_write_ff(Put("a", b"1"))
         third = leader.client_write_ff(Put("a", b"1"))
         assert last_index(leader) == before + 1
         assert [(await each).log_id.index for each in (written, second, third)] == [before + 1, before + 2, before + 3]

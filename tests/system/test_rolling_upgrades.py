@@ -34,8 +34,8 @@ async def risen(cluster: MemoryCluster, to: int = 2) -> None:
 
 
 async def refusal(cluster: MemoryCluster, why: str) -> bool:
-    """Whether the leader, once it has heard from all members, reports this reason why the feature version cannot
-    rise."""
+    """Whether the leader, once it has heard from all members, reports ``why`` as the reason that the feature version
+    cannot rise."""
     await asyncio.sleep(2)
     error = await outcome((await cluster.leader()).client_write(Refund("a")))
     assert isinstance(error, LevelTooLow)
@@ -44,7 +44,7 @@ async def refusal(cluster: MemoryCluster, why: str) -> bool:
 
 
 async def states(cluster: MemoryCluster) -> list[dict[str, int]]:
-    """The state of every node, once all have applied the same."""
+    """The state of every node, once all nodes have applied the same entries."""
     last = max(raft.metrics().value.last_log_index or 0 for raft in cluster.rafts.values())
     await cluster.applied(last)
     digests = {(await raft.status(digest=True)).digest for raft in cluster.rafts.values()}
@@ -146,7 +146,7 @@ async def test_an_undeclared_change_stops_only_the_first_upgraded_node_and_is_na
         assert newer.fatal.hint == "say so in the newer code: new_in = {2: [(SellTwice, 'times'), Refund]}"
         await cluster.stop("n3")
         assert (await cluster.rafts["n1"].write(Sell("a", 1))).data == 2
-        await cluster.start("n3", machine=Release1)  # the way back
+        await cluster.start("n3", machine=Release1)  # roll back to the older release
         assert await states(cluster) == 3 * [{"a": 2}]
 
 
@@ -182,7 +182,7 @@ async def test_a_node_that_holds_the_levels_keeps_a_rollback_possible() -> None:
         assert {disk.identity.format for disk in cluster.disks.values()} == {2}
 
 
-async def test_two_branches_that_both_call_themselves_level_2_do_not_rise() -> None:
+async def test_the_level_does_not_rise_if_members_define_level_2_differently() -> None:
     class Branch(Undeclared):
         name = "shop/1"
         command_type = SellTwice
@@ -265,7 +265,9 @@ async def test_leaders_that_die_around_the_raise_leave_equal_states() -> None:
 
 
 @pytest.mark.parametrize(("running", "wrong"), [(Release3, Release1), (Release1, Undeclared)])
-async def test_a_member_that_starts_empty_with_wrong_code_stops_no_other(running: type, wrong: type) -> None:
+async def test_an_empty_member_with_incompatible_code_does_not_stop_the_other_members(
+    running: type, wrong: type
+) -> None:
     async with memory_cluster(3, machine=running) as cluster:
         await cluster.eventually(lambda: all(disk.identity.levels for disk in cluster.disks.values()), "stored")
         members = dict(cluster.rafts["n1"].metrics().value.membership.membership.nodes)
@@ -280,7 +282,7 @@ async def test_a_member_that_starts_empty_with_wrong_code_stops_no_other(running
 
 
 async def test_an_undeclared_change_does_not_stop_a_node_that_has_not_stored_its_levels_yet() -> None:
-    """Such a node is new, or ran a raftkit without levels until now."""
+    """Such a node is either new, or has so far run a raftkit release without feature versions."""
     async with memory_cluster(3, machine=Release1) as cluster:
         await cluster.eventually(lambda: all(disk.identity.levels for disk in cluster.disks.values()), "stored")
         for node_id in ("n1", "n2", "n3"):
