@@ -1,4 +1,5 @@
-"""The plugin of raftkit-http: ``http://`` as a network and as a client. Imports no aiohttp until one is made."""
+"""The plugin of raftkit-http: ``http://`` as a network and as a client. aiohttp is imported only when a network or a
+client is created."""
 
 from __future__ import annotations
 
@@ -39,8 +40,8 @@ def _make_network(url: AdapterUrl, context: AdapterContext) -> RaftNetworkFactor
 
 
 def _make_client(endpoints: list[str], options: Mapping[str, Any]) -> ClusterClient:
-    """Make a client. With the option ``locks`` it can hold locks, for ``lock_ttl`` seconds without renewal. See
-    ``make_client`` for the other options."""
+    """Make a client. With the option ``locks`` the client can hold locks, which expire ``lock_ttl`` seconds after their
+    last renewal. See ``make_client`` for the other options."""
     from raftkit_http.client.base import make_client
 
     rest = {name: value for name, value in options.items() if name not in ("locks", "lock_ttl")}

@@ -26,7 +26,7 @@ __all__ = ["ClientApi", "attach"]
 
 
 def __getattr__(name: str) -> object:
-    # Imported on first use: clients must not pay for loading the server.
+    # Imported on first use, so that a program that uses only the client does not load the server.
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module("raftkit_http.routes.table"), name)

@@ -10,7 +10,7 @@ from raftkit_core.errors import Overloaded
 from raftkit_core.util.checkpoint import checkpoint
 
 REFUSAL_SHARE = 1 / 16
-"""The share of an event loop iteration that one refused request counts for."""
+"""The fraction of an event loop iteration's time budget that refusing one request uses; see ``checkpoint``."""
 
 
 class _Waiting(NamedTuple):
@@ -19,14 +19,14 @@ class _Waiting(NamedTuple):
 
 
 class ByteBudget:
-    """A limit on the bytes in use at one time. One address gets at most three quarters of it.
+    """A limit on the bytes in use at one time. One address may use at most three quarters of the limit.
 
     Requests that do not fit wait briefly: in order within an address, and round-robin between addresses. While nothing
     is in use, a request of any size fits.
     """
 
     def __init__(self, total_bytes: int, purpose: str) -> None:
-        """``purpose`` says in errors what the bytes are for."""
+        """``purpose`` describes what the bytes are used for. It appears in error messages."""
         self.used_bytes = 0
         self._total_bytes = total_bytes
         self._share_bytes = total_bytes - total_bytes // 4
@@ -46,7 +46,7 @@ class ByteBudget:
         return not self._waiting and self.take(host, size)
 
     def occupy(self, host: str, size: int) -> None:
-        """Count ``size`` bytes that are occupied already, whether they fit or not."""
+        """Count ``size`` bytes that are in memory already, even if they exceed the limit."""
         self.used_bytes += size
         self._used_by[host] = self._used_by.get(host, 0) + size
 
@@ -83,9 +83,10 @@ class ByteBudget:
         finally:
             if not admitted.done():
                 admitted.cancel()
-                self._admit_waiting()  # the next one may fit
+                self._admit_waiting()  # the request that waited behind this one may fit
         if admitted.cancelled():
-            await checkpoint(REFUSAL_SHARE)  # many requests may time out in the same iteration
+            # Spread the refusals over several event loop iterations, because many requests may time out at once.
+            await checkpoint(REFUSAL_SHARE)
             raise Overloaded(
                 f"{self.used_bytes} bytes are {self._purpose}; the limit is {self._total_bytes}, and three quarters of"
                 " it for one address",
@@ -98,13 +99,13 @@ class ByteBudget:
         while skipped < len(self._waiting):
             host, queue = next(iter(self._waiting.items()))
             while queue and queue[0].admitted.done():
-                queue.popleft()  # it timed out or was cancelled
+                queue.popleft()  # this request timed out or was cancelled
             if not queue:
                 del self._waiting[host]
                 continue
             size, admitted = queue[0]
             if self.used_bytes and self.used_bytes + size > self._total_bytes:
-                return  # no request may overtake it, or a large one would starve
+                return  # smaller requests must not overtake this request, or it could wait for ever
             self._waiting.move_to_end(host)
             if self._fits(host, size):
                 queue.popleft()

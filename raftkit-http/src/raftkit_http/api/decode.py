@@ -1,6 +1,6 @@
 """Reads requests of clients into typed values, with limits and strict checks.
 
-Every mistake raises ``BadRequest`` or ``RequestTooLarge`` with a message that says where it is.
+An invalid request raises ``BadRequest`` or ``RequestTooLarge`` with a message that names the invalid part.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ DISCARD_SECONDS = 60.0
 """Seconds for reading and discarding the rest of a refused body."""
 CHUNK_BYTES = 64 * 1024
 CHUNK_SHARE = 1 / 4
-"""The share of an event loop iteration that one discarded chunk counts for."""
+"""The fraction of an event loop iteration's time budget that discarding one chunk uses; see ``checkpoint``."""
 
 
 class UnsupportedBody(BadRequest):
@@ -51,8 +51,8 @@ class BodyTooSlow(BadRequest):
 async def read_body(request: web.Request, limit_bytes: int) -> bytes:
     """Read the body. It is refused as soon as it is known to be larger than ``limit_bytes``.
 
-    Raises: RequestTooLarge, BodyTooSlow, BadRequest if it breaks off; UnsupportedBody if it is compressed, because a
-    small one could unpack to gigabytes.
+    Raises: RequestTooLarge, BodyTooSlow, BadRequest if the body breaks off; UnsupportedBody if the body is compressed,
+    because a small compressed body could unpack to gigabytes.
     """
     if request.headers.get("Content-Encoding", "identity").lower() != "identity":
         raise UnsupportedBody("a compressed body is not accepted", hint="send it without Content-Encoding")
@@ -61,7 +61,7 @@ async def read_body(request: web.Request, limit_bytes: int) -> bytes:
     chunks: list[bytes] = []
     size = 0
     try:
-        if request.content_length is not None and request.content.is_eof():  # it came with the header
+        if request.content_length is not None and request.content.is_eof():  # the whole body has arrived already
             return await request.content.read()
         async with asyncio.timeout(BODY_SECONDS):
             async for chunk in request.content.iter_chunked(CHUNK_BYTES):
@@ -78,7 +78,7 @@ async def read_body(request: web.Request, limit_bytes: int) -> bytes:
 
 async def discard_body(request: web.Request, limit_bytes: int) -> None:
     """Read and discard the rest of a refused body, up to ``limit_bytes``. Many clients read the response only after
-    they have sent everything, and would lose it if the connection were closed earlier."""
+    they have sent everything, and would lose the response if the connection were closed earlier."""
     size = 0
     with suppress(TimeoutError, ConnectionError):
         async with asyncio.timeout(DISCARD_SECONDS):
@@ -97,9 +97,9 @@ def _too_large(limit_bytes: int) -> RequestTooLarge:
 
 
 def require_type(request: web.Request, *allowed: str) -> str:
-    """The body's media type. Raises: UnsupportedBody unless it is ``allowed``.
+    """Return the media type of the body. Raises: UnsupportedBody unless the type is one of ``allowed``.
 
-    This prevents cross-site requests: browsers send such types to another site only if that site allows it.
+    This prevents cross-site requests: a browser sends the allowed types to another site only if that site permits it.
     """
     given = request.headers.get("Content-Type", "").partition(";")[0].strip().lower()
     if given not in allowed:
@@ -114,7 +114,7 @@ def decode_json(body: bytes, into: type[T]) -> T:
     """Decode ``body`` strictly as ``into``. Raises: BadRequest."""
     try:
         value = msgspec.json.decode(body, type=into, strict=True)
-        # Refuse duplicate names: msgspec keeps the last value, another parser (of a proxy) may have checked the first.
+        # Refuse duplicate field names: msgspec keeps the last value, but a proxy may have checked the first value.
         document = json.loads(body, object_pairs_hook=_unique, parse_constant=_no_constant)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise BadRequest(
@@ -169,7 +169,7 @@ class Query:
         return self._values.get(name)
 
     def integer(self, name: str, *, minimum: int, maximum: int) -> int | None:
-        """An integer of ASCII digits only."""
+        """Parse the parameter ``name`` as an integer of ASCII digits only. Returns None if the parameter is absent."""
         text = self._values.get(name)
         if text is None:
             return None
@@ -212,7 +212,10 @@ def _pairs(query: str) -> list[tuple[str, str]]:
 
 
 def one_header(request: web.Request, name: str) -> str | None:
-    """Raises: BadRequest if it is given twice, because a proxy may read the other one."""
+    """Return the value of a header, or None if it is absent.
+
+    Raises: BadRequest if the header is given twice, because a proxy may have used the other value.
+    """
     values = request.headers.getall(name, ())
     if len(values) > 1:
         raise BadRequest(f"{name} is given twice", hint="send it once")
@@ -227,7 +230,7 @@ def precondition(request: web.Request, query: Query) -> int | AnyRevision | None
     """The revision that a key must have (0: it must not exist): ``If-Match: "17"``, ``If-None-Match: *``, or
     ``?if_revision=17``. ``If-Match: *`` gives :data:`ANY_REVISION`: the key must exist.
 
-    Raises: BadRequest if there are several, or one is invalid.
+    Raises: BadRequest if there are several preconditions, or if the precondition is invalid.
     """
     given: list[int | AnyRevision] = []
     match = one_header(request, "If-Match")
@@ -247,7 +250,7 @@ def precondition(request: web.Request, query: Query) -> int | AnyRevision | None
 
 
 def _revision_of_etag(text: str) -> int:
-    """``"17"``, also without quotes, or ``W/"17"``, as a proxy that compresses responses writes it."""
+    """Parse an ETag as a revision. Accepts ``"17"``, ``17``, and ``W/"17"``, which compressing proxies produce."""
     digits = text.strip().removeprefix("W/")
     digits = digits[1:-1] if len(digits) > 2 and digits[0] == digits[-1] == '"' else digits
     if not (digits.isascii() and digits.isdecimal() and len(digits) <= 16 and int(digits) < MAX_SAFE_INT):

@@ -73,7 +73,7 @@ _STATUS: dict[type[RaftError], int] = {
 
 
 class ErrorBody(msgspec.Struct, frozen=True, kw_only=True):
-    """An error as clients see it: like :class:`ErrorInfo`, with every field always there."""
+    """An error as clients see it. It is like :class:`ErrorInfo`, but fields with default values are not omitted."""
 
     code: str
     message: str
@@ -119,8 +119,8 @@ _msgpack = msgspec.msgpack.Encoder()
 
 
 def status_of(error: BaseException) -> int:
-    """The HTTP status of an error. An exception that a command of a replicated class has raised is a refusal, 409; any
-    other exception that is no RaftError is 500."""
+    """Return the HTTP status of an error. An exception that a command of a replicated class has raised counts as a
+    refusal and gets 409. Any other exception that is not a RaftError gets 500."""
     if not isinstance(error, RaftError) and isinstance(error.__cause__, errors.CommandRejected):
         error = error.__cause__
     for cls in type(error).__mro__:
@@ -137,8 +137,8 @@ def success(request: web.Request, kind: str, data: Any, *, status: int = 200) ->
 def failure(
     request: web.Request, error: BaseException, *, caller: Caller = NOBODY, status: int | None = None
 ) -> web.Response:
-    """The response to a failed request, with the details that ``caller`` may see. Of an exception that is no RaftError
-    only the type is shown, because its text may contain private data."""
+    """The response to a failed request, with the details that ``caller`` may see. If the exception is not a RaftError,
+    only its type is shown, because its text may contain private data."""
     status = status_of(error) if status is None else status
     body = Failure(ERROR_SCHEMA, False, ErrorBody.of(info_for(caller, error)))
     headers = {"Retry-After": str(RETRY_AFTER_SECONDS)} if status == 503 else {}

@@ -31,7 +31,7 @@ class Measured(NamedTuple):
 
 
 class ApiMetrics:
-    """Counters of the client API. The node's own metrics are read for each request."""
+    """Counters of the client API. The node's own metrics are not stored here, but read at each scrape."""
 
     def __init__(self) -> None:
         self.registry = CollectorRegistry(auto_describe=False)
@@ -55,7 +55,7 @@ class ApiMetrics:
         )
 
     def watch_certificates(self, expiry: Callable[[], Mapping[str, float]]) -> None:
-        """``expiry`` returns the Unix time at which each certificate in use expires, by its label."""
+        """Export certificate expiry times. ``expiry`` returns the Unix time of each certificate's expiry, by label."""
         self._certificates.expiry = expiry
 
     def request(self, route: str, status: int) -> None:
@@ -68,7 +68,8 @@ class ApiMetrics:
         self._failed.labels(reason).inc()
 
     def expose(self, status: NodeStatus | None, measured: Measured) -> bytes:
-        """Return the text format. ``status`` None: the node did not answer, so its gauges are missing."""
+        """Return the metrics in the Prometheus text format. ``status`` is None if the node did not report its status in
+        time; the status gauges are then left out."""
         self._node.status = status
         self._node.measured = measured
         return generate_latest(self.registry)

@@ -62,7 +62,7 @@ SMALL_BODY_BYTES = 256 * 1024
 LARGE_ANSWER_BYTES = 64 * 1024
 """Responses above this size count towards ``max_unsent_bytes``."""
 UNCOUNTED_BODY_BYTES = 16 * 1024
-"""Bodies up to this size do not count towards ``max_received_bytes``: ``max_requests`` bounds their number."""
+"""Bodies up to this size do not count towards ``max_received_bytes``, because ``max_requests`` limits their number."""
 WAIT_SHARE = 0.8
 """The share of a short request timeout that may be spent waiting for a lock."""
 GRACE_SECONDS = 1.0
@@ -74,33 +74,34 @@ class ApiLimits(msgspec.Struct, frozen=True, kw_only=True):
 
     default_timeout: float = 5.0
     admin_timeout: float = 60.0
-    """Default for admin routes: a learner may have to catch up first."""
+    """The default timeout of admin routes. It is long because a learner may have to catch up first."""
     max_timeout: float = 300.0
     max_requests: int = 4096
     max_waiting: int = 4096
-    """Requests that wait for a lock, or for a change of its wait queue. They do not count towards ``max_requests``."""
+    """Maximum number of requests that wait for a lock, or for a change of a lock's wait queue. They do not count
+    towards ``max_requests``."""
     max_socket_window: int = 256
     max_socket_waiting: int = 1024
     max_sockets: int = 2048
     max_watches: int = 2048
     max_received_bytes: int = 64 * 1024 * 1024
-    """Total size of the bodies and frames that are being received or processed."""
+    """Maximum total size of the bodies and frames that are being received or processed."""
     max_writing_bytes: int = 8 * 1024 * 1024
-    """Total size of the proposed writes that have no result yet. More at once would only make each wait longer."""
+    """Maximum total size of the proposed writes that have no result yet. A higher limit would only increase latency."""
     max_unsent_bytes: int = 256 * 1024 * 1024
-    """Total size of the large responses that clients have not read yet. Above it, reads are refused."""
+    """Maximum total size of the large responses that clients have not read yet. Above this size, reads are refused."""
     patience: float = 1.0
-    """Seconds that a request waits for one of the byte budgets above before it is refused; at most half of its
-    timeout."""
+    """Seconds that a request waits for one of the byte budgets above before it is refused. A request never waits longer
+    than half of its timeout."""
     watch_progress_seconds: float = 10.0
-    """Interval of progress events on an idle watch: shorter than the idle timeout of proxies."""
+    """Seconds between progress events on an idle watch. It must be shorter than the idle timeout of proxies."""
     watch_write_seconds: float = 10.0
     """Close a watch if its reader has read nothing for this long."""
     close_timeout: float = 2.0
 
 
 class Route(msgspec.Struct, frozen=True):
-    """One route of the API, and what ``/openapi.json`` says of it."""
+    """One route of the API, and its description in ``/openapi.json``."""
 
     method: str
     path: str
@@ -111,20 +112,20 @@ class Route(msgspec.Struct, frozen=True):
     light: bool = False
     """The handler only reads from memory, so the request does not count towards ``max_requests``."""
     any_host: bool = False
-    """For probes and scrapers, which use any name or address of the node: skips the check of ``Host``, and is served
-    also if there are too many connections."""
+    """Skip the check of ``Host``, and serve the route even if there are too many connections. This is for probes and
+    scrapers, which may use any name or address of the node."""
     long_lived: bool = False
     """The route is a stream: it has no deadline and does not count as a request, unlike the requests sent over it. Its
     handler must call :meth:`Call.require_slot`."""
     answers: dict[str, Any] = {}
-    """The type of ``data`` by the name of the response's schema."""
+    """The type of the response's ``data`` field, by the name of the response's schema."""
     body: Any = None
     """The type of the JSON body."""
     example: Any = None
-    """A valid body; for a route with a path parameter together with ``path_example``."""
+    """A valid request body. If the route has a path parameter, the body is valid for the path in ``path_example``."""
     path_example: str = ""
     raw_body: str | None = None
-    """Another media type the body may have."""
+    """A media type other than JSON that the request body may have."""
     media: str | None = None
     """The media type of a response without an envelope."""
     status: int = 200
@@ -166,7 +167,7 @@ class Call:
         self._timeout: Timeout | None = None
         self._half_time = self.remaining / 2
         self._budget_wait_seconds = min(api.limits.patience, self._half_time)
-        self._owned = owned  # runs in a task of the API
+        self._owned = owned  # whether the handler already runs in a task that the API owns
 
     @property
     def remaining(self) -> float:
@@ -189,7 +190,7 @@ class Call:
         return seconds
 
     def require_slot(self) -> None:
-        """Raises: Overloaded if the node has too many connections to serve this one."""
+        """Raises: Overloaded if the request came on a connection beyond the listener's limits."""
         if is_surplus(self.request):
             raise errors.Overloaded(
                 f"{self.raft.id} has too many connections at work", hint="share connections, or ask another node"
@@ -220,9 +221,10 @@ class Call:
     async def write(self, operation: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Like :meth:`change`, for writing commands: first waits until the write fits into ``max_writing_bytes``.
 
-        Writes from a WebSocket count, but do not wait: they must keep their order, and its window bounds them.
+        Writes from a WebSocket count towards that limit but do not wait, because they must keep their order. The
+        WebSocket's window limits them instead.
 
-        Raises: Overloaded if it does not fit in time; nothing was proposed then.
+        Raises: Overloaded if the write does not fit in time; nothing was proposed then.
         """
         budget, size = self.api.writing, max(self.body_bytes, 1)
         if self._owned:
@@ -307,7 +309,7 @@ class ClientApi:
     def _forget(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled():
-            task.exception()  # mark it as retrieved: the client may have disconnected
+            task.exception()  # mark the exception as retrieved, because the client may have disconnected
 
     async def close(self) -> None:
         """Refuse new requests, wait up to ``close_timeout`` for changes, then close the WebSockets. Idempotent."""
@@ -315,7 +317,7 @@ class ClientApi:
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=self.limits.close_timeout)
         await asyncio.gather(*(socket.close(code=1001, message=b"shutting down") for socket in list(self.sockets)))
-        # Watches end with their node. If the node continues without this API, cancel them.
+        # A watch ends by itself when its node stops. If the node continues without this API, watches must be cancelled.
         remaining: set[asyncio.Task[Any]] = self._tasks | self.watches
         for task in remaining:
             task.cancel()
@@ -438,7 +440,10 @@ class ClientApi:
 
     @contextmanager
     def admitted(self, *, count: bool = True) -> Iterator[None]:
-        """Count one running request. Raises: Stopped, Overloaded; the request has had no effect."""
+        """Count the request as running during the block, unless ``count`` is False.
+
+        Raises: Stopped, Overloaded. In both cases the request has had no effect.
+        """
         if not count:
             yield
             return
@@ -494,7 +499,8 @@ def is_surplus(request: web.Request) -> bool:
 
 
 def _refused(request: web.Request, error: errors.AccessDenied) -> web.Response:
-    """401 without a valid token, 403 without the role, 429 after too many attempts. The body is not read."""
+    """Respond with 401 if there is no valid token, 403 if the role is too low, or 429 after too many wrong tokens. The
+    request body is not read."""
     status = 401 if isinstance(error, Unauthenticated) else 429 if isinstance(error, TooManyFailures) else 403
     response = failure(request, error, status=status)
     if status == 401:

@@ -1,4 +1,5 @@
-"""Describes routes as an OpenAPI 3.1 document, for people who generate clients and for tests that compare.
+"""Describes routes as an OpenAPI 3.1 document, for people who generate clients and for tests that compare it with the
+routes.
 
 The types are those the handlers decode and return.
 """
@@ -67,7 +68,7 @@ QUERY: dict[str, Json] = {
         "description": "Milliseconds that the response may take.",
     },
 }
-"""Query parameters by name; those that mean something else on one route are in :data:`OWN_QUERY`."""
+"""Query parameters by name. A parameter with a different meaning on one route is also in :data:`OWN_QUERY`."""
 
 OWN_QUERY: dict[tuple[Key, str], Json] = {
     (("GET", "/v1/sessions"), "after"): {

@@ -1,6 +1,6 @@
 """Removes details from errors: only admins see names of files, plugins and machines, which are also in the node's log.
 
-Everyone gets code, outcome and whether to retry. Without tokens every caller is an admin.
+Every caller gets the error code, the outcome and whether to retry. Without tokens every caller is an admin.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _ABOUT_THE_REQUEST = (
     errors.NotFound,
     errors.Stopped,
 )
-"""Errors about the request itself, in which a key may look like a path."""
+"""Errors about the request itself. They are not redacted, because they may quote a key that looks like a file path."""
 _PATH = re.compile(
     r"""[a-z][\w+.-]*:///[^\s'",;)]*  # the URL of a file
     | (?<![\w:/.-])~?/(?:[^\s/'",:;)]+/)+[^\s'",:;)]*

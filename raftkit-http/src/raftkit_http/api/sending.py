@@ -14,7 +14,8 @@ PIECE_BYTES = 1024 * 1024
 
 
 async def send_in_pieces(request: web.Request, response: web.StreamResponse, body: bytes) -> web.StreamResponse:
-    """Send ``response`` with ``body``, as fast as the client reads. aiohttp does not send it again."""
+    """Send ``response`` with ``body``, as fast as the client reads. aiohttp does not send the returned response a
+    second time."""
     sent = web.StreamResponse(status=response.status, headers=response.headers)
     sent.content_length = len(body)
     if response.keep_alive is False:
@@ -29,7 +30,7 @@ async def send_in_pieces(request: web.Request, response: web.StreamResponse, bod
 
 
 async def refuse_body(request: web.Request, response: web.Response, limit_bytes: int) -> None:
-    """Send ``response`` at once, then discard the body."""
+    """Send ``response`` at once, then read and discard the body of the request."""
     with suppress(ConnectionError):
         await response.prepare(request)
         await response.write_eof()

@@ -13,11 +13,12 @@ from raftkit_core.types.ids import NodeId
 from raftkit_http.server.app import HttpServer
 
 SILENT_SECONDS = 0.5
-"""Seconds after which a starting node opens the temporary server. A faster start needs none."""
+"""Seconds after which a starting node opens the temporary server. A node that starts faster never opens it."""
 
 
 class StartingServer:
-    """A temporary server, which holds the address until the node's own server takes it. Groups share it."""
+    """A temporary server that listens on the client address until the node's own server starts. All Raft groups that
+    use this address share one temporary server."""
 
     def __init__(self, make_server: Callable[[], HttpServer]) -> None:
         self._make_server = make_server
@@ -27,7 +28,8 @@ class StartingServer:
 
     @asynccontextmanager
     async def during_start(self, node_id: NodeId) -> AsyncIterator[None]:
-        """Serve until the last of these blocks ends, or until :meth:`stop`."""
+        """Serve while a node starts. The server stops when all ``during_start`` blocks have ended, or at
+        :meth:`stop`."""
         self._starts += 1
         if self._task is None:
             self._ended = asyncio.Event()
@@ -62,7 +64,7 @@ class StartingServer:
         server = self._make_server()
         server.add_routes([web.route("*", "/{tail:.*}", handle)])
         try:
-            with suppress(AddressInUse, ConfigError):  # the node's own server reports these
+            with suppress(AddressInUse, ConfigError):  # the node's own server reports these errors when it starts
                 await server.start()
             await ended.wait()
         finally:

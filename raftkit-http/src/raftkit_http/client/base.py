@@ -1,4 +1,4 @@
-"""A client of one cluster that sends each call as an HTTP request. It asks another node if one fails.
+"""A client of one cluster that sends each call as an HTTP request. If a node fails, the client asks another node.
 
 A change is sent again only if it provably had no effect: it was never sent, or a node answered ``not_applied`` and
 ``retryable``. If its response is lost, the caller gets ``OutcomeUnknown``.
@@ -131,7 +131,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
             await session.close()
 
     def _discover(self, endpoint: str) -> None:
-        """Fetch the members in the background, while ``endpoint`` still works."""
+        """Fetch the list of members from ``endpoint`` in the background, so that they are known if that node fails."""
         loop, endpoints = asyncio.get_running_loop(), self._endpoints
 
         async def ask() -> None:
@@ -143,7 +143,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
                     endpoints.discover_at = loop.time() + DISCOVER_SECONDS
 
         if self._discovering is None or self._discovering.done():
-            endpoints.discover_at = loop.time() + 1.0  # if this attempt fails
+            endpoints.discover_at = loop.time() + 1.0  # retry after a second if this attempt fails
             self._discovering = loop.create_task(ask())
 
     def _follow(self, params: Mapping[str, str], from_revision: int | None) -> Follower:
@@ -155,7 +155,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
 
     @property
     def admin(self) -> ClusterAdmin:
-        """Changes of the leader and the members, as on an embedded node. They are this client's own methods."""
+        """Leadership and membership operations, like ``admin`` of an embedded node. Returns this client itself."""
         return self
 
     async def status(self, *, digest: bool = False) -> NodeStatus:
@@ -166,8 +166,8 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
         return status
 
     async def _status_of_member(self, digest: bool) -> NodeStatus | None:
-        """The status of another endpoint that belongs to a cluster. The first one may have lost its data, and then
-        knows of no cluster."""
+        """Return the status of the first other endpoint that belongs to a cluster, or None. This is needed because the
+        node that was asked first may have lost its data, and then reports no cluster."""
         for endpoint in self._endpoints.order()[1:]:
             try:
                 status = await self._call(
@@ -184,7 +184,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
         return await self._call(_get_status(digest), NodeStatus, only=address)
 
     async def check_ready(self, address: str) -> str:
-        """Asks ``/readyz``, which needs no token."""
+        """Return the id of the node at ``address`` if it is ready. Uses ``/readyz``, which needs no token."""
         endpoint = self._endpoints.checked(address)
         ask = Outgoing(method="GET", path="/readyz")
         try:
@@ -289,7 +289,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
         return exact_result(await self._write(command, timeout))
 
     def _untyped_result(self, command: Any, response: WriteAnswer) -> Any:
-        """The result as ``write`` returns it."""
+        """Convert the response to the result that :meth:`write` returns."""
         return response.result if response.result_b64 is msgspec.UNSET else _decoder_for(command)(response)
 
     async def _write(self, command: Any, timeout: float | None) -> WriteAnswer:
@@ -318,7 +318,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
             ) from error
 
     async def _nodes_without_transactions(self) -> list[str]:
-        """Ids of the nodes that know only level 1 of ``kv/1``, among those that answer soon."""
+        """Return the ids of the nodes that support only level 1 of ``kv/1``. Nodes that respond late are left out."""
         older: set[str] = set()
 
         async def ask(endpoint: str | None) -> None:
@@ -369,8 +369,8 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
         return found
 
     def watch(self, prefix: str = "", from_revision: int | None = None) -> AsyncGenerator[KvEvent, None]:
-        """Continues at another node if one fails. Raises if no node answers for ``timeout`` seconds; iterate again to
-        continue."""
+        """Watch the changes of the keys with ``prefix``. If a node fails, the watch continues at another node. It
+        raises an error if no node responds for ``timeout`` seconds; iterate again to continue."""
         params = {"prefix": prefix} if prefix else {}
         return LastingWatch(self._follow(params, from_revision).batches)
 
@@ -424,7 +424,8 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
             return await self.kv_list(
                 query.prefix, limit=query.limit, after=query.after, consistency=consistency, timeout=timeout
             )
-        from raftkit_core.replicated.schema import query_as_json  # slow to import, and kv needs none of it
+        # Imported here because the module is slow to import, and kv queries do not need it.
+        from raftkit_core.replicated.schema import query_as_json
 
         outgoing = json_post("/v1/read", {"query": query_as_json(query), "consistency": consistency})
         decode = exact_result if is_typed else _decoder_for(query)
@@ -433,7 +434,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
     def watch_query(
         self, query: Any, consistency: AnyReadPolicy | None = None, *, policy: AnyReadPolicy | None = None
     ) -> AsyncGenerator[Any, None]:
-        """The result of a query of your own machine, and again each time it has changed. See :meth:`watch`."""
+        """Yield the result of a query of your own machine, and yield it again after each change. See :meth:`watch`."""
 
         @cache
         def follower() -> Follower:
@@ -469,7 +470,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
         )
 
     def _http(self) -> aiohttp.ClientSession:
-        """Raises: ConfigError."""
+        """Return the HTTP session. Raises: ConfigError if the client is not open."""
         if self._session is None:
             raise ConfigError("the client is not open", hint="async with Client([...]) as client: …")
         return self._session

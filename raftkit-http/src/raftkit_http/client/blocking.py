@@ -39,7 +39,8 @@ class _Connection:
         self.locks = client._place_keeper()
 
     def close(self) -> None:
-        """Waits for blocks under a lock, then at most ``CLOSE_SECONDS`` for the sessions to end."""
+        """Wait for the ``with`` blocks that hold locks to end, then close the client and stop its thread. Closing the
+        sessions may take at most ``CLOSE_SECONDS``."""
         try:
             close_locks(self.thread, self.locks)
             with suppress(LoopEnded):
@@ -55,9 +56,10 @@ class _Connection:
 class SyncClient(SyncCalls):
     """A blocking :class:`Client`. Its event loop runs in a thread of its own. Thread-safe.
 
-    The first call connects it, anew in each forked process, so that it can be a global of a module:
-    ``client = SyncClient(["http://127.0.0.1:7401"])``. It is closed at the end of a ``with`` block, by :meth:`close`,
-    or when the program's last thread ends. A copy that is passed to a spawned process connects by itself, too.
+    The client connects at its first call, and connects again in each forked process. So it can be a module-level
+    global: ``client = SyncClient(["http://127.0.0.1:7401"])``. It is closed at the end of a ``with`` block, by
+    :meth:`close`, or when the program's last thread ends. A copy that is passed to a spawned process connects by
+    itself, too.
     """
 
     def __init__(
@@ -74,17 +76,18 @@ class SyncClient(SyncCalls):
         self._make = partial(
             Client, endpoints, timeout=timeout, token=token, ca=ca, discover=discover, group=group, lock_ttl=lock_ttl
         )
-        self._make()  # raises for wrong arguments
+        self._make()  # raises now if the arguments are invalid
         self._connection: _Connection | None = None
         self._abandon: finalize[..., SyncClient] | None = None
-        """Closes the connection if nobody uses this client any more."""
+        """Closes the connection when this client is garbage collected."""
         self._is_closed = False
         self._lock = threading.RLock()
-        """Reentrant: the garbage collector may end a watch in a thread that holds it."""
+        """The lock is reentrant because the garbage collector may end a watch in a thread that already holds the
+        lock."""
         close_in_children(self)
 
     def __reduce__(self) -> tuple[Callable[..., SyncClient], tuple[Any, ...]]:
-        """A copy has the same arguments, the token included, and no connection, session or lock."""
+        """Pickle only the arguments, including the token. The copy has no connection, session or lock."""
         return partial(type(self), **self._make.keywords), self._make.args
 
     def __enter__(self) -> SyncClient:
@@ -99,11 +102,13 @@ class SyncClient(SyncCalls):
         self.close()
 
     def close(self) -> None:
-        """Close sessions and connections, and end the thread. Blocks of other threads are told that their locks are
-        lost, and have 10 seconds to end. Then their calls end with an error, writes that were sent with
-        ``OutcomeUnknown``. Idempotent."""
+        """Close the sessions and connections, and end the thread. Idempotent.
+
+        Threads that hold a lock are notified that it is lost, and have 10 seconds to leave their ``with`` block. After
+        that, running calls fail. A write that was already sent fails with ``OutcomeUnknown``.
+        """
         if (connection := self._connection) is not None:
-            close_locks(connection.thread, connection.locks)  # the blocks may still use this client
+            close_locks(connection.thread, connection.locks)  # the threads that hold locks may still use this client
         with self._lock:
             connection, self._connection, self._is_closed = self._connection, None, True
             abandon, self._abandon = self._abandon, None
@@ -112,7 +117,7 @@ class SyncClient(SyncCalls):
             connection.close()
 
     def close_in_child(self) -> None:
-        """A forked process connects by itself: the thread and its event loop exist only in the parent."""
+        """Forget the connection in a forked child, because its thread and event loop exist only in the parent."""
         self._lock = threading.RLock()
         if self._abandon is not None:
             self._abandon.detach()
@@ -129,16 +134,20 @@ class SyncClient(SyncCalls):
 
     def _adopt(self, connection: _Connection) -> _Connection:
         if self._connection is not None:
-            connection.abandon()  # a lock that was made before gevent's patches lets every greenlet in
+            # Another greenlet has connected first: a lock created before gevent's patching does not exclude greenlets.
+            connection.abandon()
         else:
             self._abandon = finalize(self, connection.abandon)
-            self._abandon.atexit = False  # the thread closes it
+            self._abandon.atexit = False  # at exit, the client's thread closes the connection
             self._connection = connection
         return self._connection
 
     def _run(self, call: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
-        """Raises: what ``call`` raises; ConfigError if the client is closed, OutcomeUnknown if it was closed before
-        there was a response."""
+        """Run ``call`` in the client's thread and return its result.
+
+        Raises: whatever ``call`` raises; ConfigError if the client is closed; OutcomeUnknown if the client was closed
+        before the response arrived.
+        """
         connection = self._connect()
         with _closed_client_errors():
             return connection.thread.run(call(connection.client))
@@ -237,7 +246,7 @@ class SyncSession(BlockingSession):
 
 @contextmanager
 def _closed_client_errors() -> Iterator[None]:
-    """Raises: ConfigError or OutcomeUnknown for a call that met a closed client."""
+    """Convert the error of a call on a closed client: to ConfigError if it had no effect, else to OutcomeUnknown."""
     try:
         yield
     except LoopEnded as error:

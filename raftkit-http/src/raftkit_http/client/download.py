@@ -57,7 +57,7 @@ async def _checked(response: aiohttp.ClientResponse, endpoint: str) -> AsyncGene
 
 
 async def _refused(response: aiohttp.ClientResponse, endpoint: str) -> None:
-    """Raises: the error that the node answered."""
+    """Raise the error in the node's response."""
     body = await response.content.read(64 * 1024)
     try:
         answer = decode_answer(response, body, msgspec.Raw)

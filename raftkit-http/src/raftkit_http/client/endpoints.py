@@ -11,21 +11,22 @@ from raftkit_http.protocol.settings import parse_peer_address
 
 MAX_LEARNED = 64
 WARM_SECONDS = 1.0
-"""A node that has answered within this time is sent a change without a probe before it."""
+"""If a node has responded within this many seconds, a change is sent to it without a probe request first."""
 
 
 @lru_cache(1024)
 def normalize(endpoint: str) -> str:
-    """``host:port`` or a URL as ``http://host:port``. Raises: ConfigError."""
+    """Convert ``host:port`` or a URL to the form ``http://host:port``. Raises: ConfigError."""
     return parse_peer_address(endpoint if "://" in endpoint else f"http://{endpoint}").url
 
 
 class Endpoints:
-    """Asked in this order: the leader if it is known, the node that answered last, the configured nodes, the members
-    learned from responses (unless ``fixed``)."""
+    """The endpoints of a client. They are asked in this order: the leader if it is known, the node that answered last,
+    the configured nodes, the members learned from responses (unless ``fixed``)."""
 
     def __init__(self, configured: Sequence[str], *, fixed: bool = False, secret: bool = False) -> None:
-        """``secret``: requests contain a token. Addresses to which it would travel unencrypted are not learned."""
+        """``secret`` means that requests contain a token. In that case, addresses to which the token would travel
+        unencrypted are not learned."""
         self._fixed = fixed
         self._secret = secret
         self._configured = list(dict.fromkeys(normalize(endpoint) for endpoint in configured))
@@ -74,16 +75,16 @@ class Endpoints:
         self._answered.pop(endpoint, None)
 
     def refused(self, endpoint: str) -> None:
-        """It answers, but knows no leader: ask all others before it, also those that failed earlier. A node that is no
-        member yet would be asked for ever."""
+        """Record that ``endpoint`` responds but knows no leader. All other endpoints are now asked before it, even
+        those that failed earlier. Otherwise a node that is not a member yet would always be asked first."""
         self._failed = {endpoint}
 
     def is_warm(self, endpoint: str, now: float) -> bool:
-        """Whether it answered within the last second."""
+        """Whether ``endpoint`` has responded within the last ``WARM_SECONDS``."""
         return now - self._answered.get(endpoint, float("-inf")) < WARM_SECONDS
 
     def prefer(self, address: str) -> None:
-        """Ask ``address`` first: a node says that it is the leader. An invalid address is ignored."""
+        """Ask ``address`` first, because a node has named it as the leader. An invalid address is ignored."""
         for endpoint in self._addresses([address]):
             if self._fixed and endpoint not in self._configured:
                 continue

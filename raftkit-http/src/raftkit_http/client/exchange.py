@@ -29,10 +29,10 @@ MAX_ANSWER_BYTES = 40 * 1024 * 1024
 STREAM_FROM_BYTES = 256 * 1024
 CONNECT_SECONDS = 2.0
 CALLS_MAX = 100
-"""Concurrent requests of one client, each on its own connection; others wait."""
+"""Maximum number of concurrent requests of one client, each on its own connection. Further requests wait."""
 KEEPALIVE_SECONDS = 10.0
-"""Shorter than that of any server: a write must not be sent on a connection that the server is closing (aiohttp
-13283)."""
+"""Seconds that the client keeps an idle connection. This is shorter than the idle timeout of any server, so that a
+write is not sent on a connection that the server is closing (aiohttp issue 13283)."""
 
 
 NO_TLS = "it does not speak TLS"
@@ -44,7 +44,7 @@ class NotSent(Exception):
 
 
 class QueueTimeout(NotSent):
-    """The time was up while the request still waited in this client. It says nothing about the node."""
+    """The request timed out while it was still queued in this client. This does not mean that the node has failed."""
 
 
 class Lost(Exception):
@@ -66,7 +66,7 @@ class Post(Outgoing, frozen=True, kw_only=True):
 
     document: dict[str, Any]
     waits: bool
-    """Whether this is a long poll; a slow response then says nothing about the node."""
+    """Whether this is a long poll, for which a slow response does not mean that the node has failed."""
 
     @classmethod
     def of(cls, path: str, document: dict[str, Any], *, waits: bool = False) -> Post:
@@ -94,7 +94,7 @@ _envelopes = msgspec.json.Decoder(Envelope, strict=True)
 class Turns:
     """A FIFO semaphore: lets ``count`` calls of a client run at a time.
 
-    Unlike a semaphore of asyncio, it costs the same however many wait.
+    Unlike a semaphore of asyncio, its cost does not grow with the number of waiters.
     """
 
     def __init__(self, count: int) -> None:
@@ -217,9 +217,9 @@ async def _exchange(
 ) -> Answer[T]:
     if session.closed:
         raise ConfigError("the client is closed")
-    # Not the total timeout of aiohttp: it drops a cancellation that comes at the same moment.
+    # aiohttp's total timeout is not used, because it swallows a cancellation that arrives at the same moment.
     limits = aiohttp.ClientTimeout(total=None, connect=min(CONNECT_SECONDS, timeout / 2))
-    # The node gets a slightly shorter deadline, because its error says more than our timeout.
+    # The node gets a slightly shorter deadline, because its error is more informative than a local timeout.
     url = f"{endpoint}{outgoing.path}"
     params = {"timeout_ms": str(max(int(timeout * 900), 1))}
     headers = {"Content-Type": outgoing.content_type, **outgoing.headers} if outgoing.body is not None else {}
@@ -244,7 +244,8 @@ async def _exchange(
 
 
 def _streamed(body: bytes | None) -> bytes | io.BytesIO | None:
-    """Send large bodies in pieces. One piece would block the event loop, and hide an early refusal."""
+    """Wrap a large body so that it is sent in pieces. Sending it in one piece would block the event loop, and would
+    hide an early refusal from the node."""
     return body if body is None or len(body) <= STREAM_FROM_BYTES else io.BytesIO(body)
 
 
@@ -282,7 +283,7 @@ def decode_answer(response: aiohttp.ClientResponse, body: bytes, into: type[T]) 
         failure = None
     status = response.status
     reason = f"HTTP {status}, which is no answer of a raftkit node"
-    # After a redirect or a client error nothing was done. After any other status something may have been.
+    # After a redirect or a 4xx error the request had no effect. After any other status it may have had one.
     if 300 <= status < 500 and status != 408:
         raise NotSent(reason) from failure
     raise Lost(reason) from failure

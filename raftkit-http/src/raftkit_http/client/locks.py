@@ -22,8 +22,8 @@ PLACES = "/v1/places"
 MARGIN_SECONDS = 5.0
 """Time allowed for the response to a long poll, in addition to its wait."""
 SHARES = 5
-"""A call divides its time among the nodes. Its timeout is this many times the wait of a long poll, so that the
-first of three nodes can use the whole wait."""
+"""The timeout of a long poll, as a multiple of its wait. A call divides its timeout among the nodes, and this factor
+leaves the first of three nodes enough time for the whole wait."""
 WATCHES_MAX = CALLS_MAX // 2
 """Maximum number of long polls of one client. Further watches poll periodically, so that other calls get a connection.
 """
@@ -32,7 +32,7 @@ POLL_SECONDS = 1.0
 
 @contextmanager
 def older_nodes_named() -> Iterator[None]:
-    """Raises: LevelTooLow if a node knows no such route."""
+    """Convert NotFound to LevelTooLow, because a node that lacks the lock routes runs an older release."""
     try:
         yield
     except NotFound as error:
@@ -56,7 +56,7 @@ class HttpLockCalls(LockCalls):
         self._watches = 0
 
     def is_final(self, error: RaftError) -> bool:
-        """A node that has stopped may come back, and there may be others."""
+        """Fatal and NeedsRejoin are not final for a client: the node may come back, or another node may serve."""
         return super().is_final(error) and not isinstance(error, Fatal | NeedsRejoin)
 
     async def open_session(self, ttl: float) -> ClientSession:

@@ -3,7 +3,7 @@
 A request counts as sent once its frame has been passed to the socket. If it fails before that, the error is
 ``NotSent``, and another node may be asked; after that it is ``Lost``. The WebSocket is opened when it is needed, and
 closed when it is idle. If a request gets no response and nothing else arrives either, the following requests use a new
-WebSocket; earlier ones wait until their deadline.
+WebSocket; earlier requests wait on the old WebSocket until their deadline.
 
 Requests are queued here while the window of requests in flight is full. Only the time after sending counts towards a
 node's timeout. It is counted in timer ticks, so that a busy client does not mistake its own delay for a silent node.
@@ -53,11 +53,11 @@ MAX_FRAME_REQUESTS = 256
 MAX_FRAME_BYTES = 240 * 1024
 """Maximum size of a frame's requests; a larger request is sent by POST. Every node accepts frames of 256 KiB."""
 REQUEST_BYTES = 64
-"""Size of a request without its command or key."""
+"""Bytes counted for each request in addition to its command or key."""
 POST_BYTES = 4096
-"""Size of the largest :class:`Post`."""
+"""Bytes counted for a :class:`Post`. This is an upper bound on its size."""
 IDLE_SECONDS = KEEPALIVE_SECONDS
-"""Close a WebSocket without requests after this long, like any connection: it costs its node memory and pings."""
+"""Close a WebSocket after this many seconds without a request, because it costs the node memory and pings."""
 HANDSHAKE_SECONDS = 1.0
 """If a WebSocket takes longer to open, check whether the node answers HTTP requests."""
 ASKED_SECONDS = 0.5
@@ -94,13 +94,13 @@ class Pipeline:
 
     @staticmethod
     def takes(content: bytes) -> bool:
-        """Whether it fits into a frame."""
+        """Whether a request with ``content`` fits into a frame."""
         return len(content) + REQUEST_BYTES <= MAX_FRAME_BYTES
 
     async def write(
         self, command: bytes, once: SessionSerial | None, timeout: float, attempt_timeout: float
     ) -> Answer[WriteAnswer]:
-        """Raises: NotSent, Lost. NoUpgrade (a NotSent) means: use POST."""
+        """Send a write. Raises: NotSent, Lost. After NoUpgrade, a subclass of NotSent, the caller must use POST."""
         session, serial, floor = None, 0, 0
         if once is not None:
             session, serial, floor = once.session.token, once.serial, once.acknowledged_floor
@@ -110,15 +110,16 @@ class Pipeline:
     async def read(
         self, key: str, consistency: ConsistencyName, timeout: float, attempt_timeout: float
     ) -> Answer[KeyValueAnswer]:
-        """The response is ``RequestTooLarge`` if the values of all keys in the frame do not fit into one response.
+        """Read a key. The response is ``RequestTooLarge`` if the values of all keys in the frame do not fit into one
+        response.
 
-        Raises: NotSent, Lost. NoUpgrade (a NotSent) means: use POST.
+        Raises: NotSent, Lost. After NoUpgrade, a subclass of NotSent, the caller must use POST.
         """
         size = len(key.encode()) + REQUEST_BYTES
         return await self._ask(Pending("reads", consistency, key, size, timeout, attempt_timeout))
 
     async def post(self, post: Post, into: type[T], timeout: float, attempt_timeout: float) -> Answer[T]:
-        """Raises: NotSent, Lost. NoUpgrade (a NotSent) means: use POST."""
+        """Send ``post`` over the WebSocket. Raises: NotSent, Lost. After NoUpgrade the caller must use HTTP instead."""
         return await self._ask(Pending("posts", None, PostItem(post, into), POST_BYTES, timeout, attempt_timeout))
 
     async def _ask(self, pending: Pending) -> Answer[Any]:
@@ -129,7 +130,8 @@ class Pipeline:
         self._waiting[pending.kind].add(pending)
         self._send_waiting()
         loop = asyncio.get_running_loop()
-        # A response that has arrived is read first, if this process was busy at the deadline.
+        # ``call_soon`` delays the timeout by one loop iteration, so that a response that arrived while this process was
+        # busy is read first.
         deadline = loop.call_at(pending.deadline, loop.call_soon, self._late, pending)
         try:
             answer = await pending.answer
@@ -143,7 +145,8 @@ class Pipeline:
                 connection.end_if_unused()
 
     def _reconnect(self, now: float) -> None:
-        """The node cannot serve. A load balancer may give a new connection to another node."""
+        """Replace the connection because its node cannot serve. A load balancer may route the new one to another
+        node."""
         if self._connection is not None and now - self._reconnected_at >= RECONNECT_SECONDS and not self._is_closed:
             self._reconnected_at = now
             self._replace(self._connection)
@@ -170,7 +173,7 @@ class Pipeline:
             for waiting in self._waiting.values():
                 waiting.give_up(self._connection.silence)
         if self._ticking is not None:
-            return  # a new connection has started it
+            return  # a new connection has already restarted the timer
         if any(connection.expects_response for connection in connections) or any(self._waiting.values()):
             self._ticking = asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick)
         else:
@@ -182,7 +185,7 @@ class Pipeline:
             self._replace(self._connection)
 
     def _late(self, pending: Pending) -> None:
-        """The deadline of a request has passed."""
+        """Fail a request whose deadline has passed."""
         if pending.is_sent:
             pending.fail(Lost("no answer in time"))
             self._replace_if_silent()
@@ -198,7 +201,7 @@ class Pipeline:
                 self._send_waiting()
 
     def _replace(self, connection: _Connection) -> None:
-        """Further requests get a new connection."""
+        """Stop sending on ``connection``, so that further requests open a new connection."""
         connection.is_replaced = True
         self._replaced.append(connection)
         self._connection = None
@@ -213,7 +216,7 @@ class Pipeline:
                 waiting.end(error)
 
     async def close(self) -> None:
-        """Requests in flight fail with Lost. Idempotent."""
+        """Close all connections. Requests in flight fail with Lost. Idempotent."""
         self._is_closed = True
         for timer in (self._ticking, self._idling):
             if timer is not None:
@@ -226,8 +229,8 @@ class Pipeline:
 
 
 class _Flight:
-    """A frame without a response. ``age`` is the time since it was sent, in seconds counted by ticks. ``is_due``
-    is False for a long poll."""
+    """A frame that was sent and has no response yet. ``age`` is the time since it was sent, in seconds counted by
+    ticks. ``is_due`` is False for a long poll."""
 
     __slots__ = ("age", "is_due", "requests", "sent_at")
 
@@ -239,8 +242,7 @@ class _Flight:
 
 
 class _Connection:
-    """One WebSocket, from the first request to its end, which it reports to ``ended``. It sends what waits in
-    ``waiting``."""
+    """One WebSocket connection, which sends the requests queued in ``waiting`` and calls ``ended`` when it ends."""
 
     def __init__(
         self,
@@ -258,7 +260,7 @@ class _Connection:
         self._kinds = list(KINDS)
         """The kinds of requests, served round robin."""
         self._most: dict[Kind, int] = {"writes": MAX_FRAME_REQUESTS, "reads": MAX_FRAME_REQUESTS, "posts": 1}
-        """Requests per frame. Lowered for reads while the values are too large for one response."""
+        """Maximum number of requests per frame, by kind. Lowered for reads while their values exceed one response."""
         self._flights: dict[int, _Flight] = {}
         self._window = min(WINDOW_MIN, WINDOW)
         self._in_flight = 0
@@ -269,7 +271,7 @@ class _Connection:
         self._heard_at = self._now()
         self._probing: asyncio.Future[None] | None = None
         self.silence = 0.0
-        """Seconds without a response, although one is due, or without a connection."""
+        """Seconds spent waiting for a response that is due, or for the connection to open."""
         self.is_open = False
         self.is_replaced = False
         """Whether a newer connection has replaced this one."""
@@ -302,7 +304,7 @@ class _Connection:
         return missed
 
     def end_if_unused(self) -> None:
-        """End if no caller waits for a response any more."""
+        """End the connection if no caller waits for a response any more."""
         if all(pending.answer.done() for flight in self._flights.values() for pending in flight.requests):
             self.task.cancel()
 
@@ -336,7 +338,8 @@ class _Connection:
         self._ended(self, error)
 
     async def _connect(self) -> aiohttp.ClientWebSocketResponse:
-        """Raises: NoUpgrade also if only other requests are answered: some proxies ignore an upgrade silently."""
+        """Open the WebSocket. Raises: NoUpgrade if the node responds to HTTP requests but not to the upgrade, because
+        some proxies ignore an upgrade silently."""
         connecting = asyncio.ensure_future(
             self._session.ws_connect(
                 self._endpoint + self._path,
@@ -366,7 +369,7 @@ class _Connection:
         return True
 
     async def _exchange(self, socket: aiohttp.ClientWebSocketResponse) -> str:
-        """Send and read until one of them ends. Returns the reason."""
+        """Run the sender and the reader until either of them ends. Returns the reason why it ended."""
         tasks = [asyncio.ensure_future(self._read(socket)), asyncio.ensure_future(self._send(socket))]
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -394,7 +397,7 @@ class _Connection:
 
     async def _probe(self, socket: aiohttp.ClientWebSocketResponse) -> None:
         """Check that the node still answers, before a write that could not be retried elsewhere. Raises: Lost."""
-        self.is_open = False  # requests wait as for a new connection
+        self.is_open = False  # queued requests wait as they do while a connection is being opened
         probing = self._probing = asyncio.get_running_loop().create_future()
         await socket.send_bytes(PROBE_FRAME)
         await _wait_in_ticks(probing, CONNECT_SECONDS)
@@ -428,7 +431,7 @@ class _Connection:
             pending.is_sent = True
             left = pending.deadline - sent.sent_at
             seconds = max(seconds, min(left, self._waiting[kind].timeout_for(pending)))
-        # The node gets a slightly shorter deadline, because its error says more than our timeout.
+        # The node gets a slightly shorter deadline, because its error is more informative than a local timeout.
         timeout_ms = max(1, int(seconds * 900))
         return encode_frame(self._frame_id, flight, timeout_ms)
 
@@ -478,7 +481,8 @@ class _Connection:
 
 
 async def _wait_in_ticks(future: asyncio.Future[Any], seconds: float) -> None:
-    """Wait until ``future`` is done, at most ``seconds``, counted in ticks so that a busy event loop adds time."""
+    """Wait until ``future`` is done, for at most ``seconds``. The time is counted in timer ticks, so that delays of a
+    busy event loop do not count against it."""
     while seconds > 0 and not future.done():
         await asyncio.wait([future], timeout=min(seconds, TICK_SECONDS))
         seconds -= TICK_SECONDS

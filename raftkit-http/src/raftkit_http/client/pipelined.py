@@ -60,11 +60,12 @@ class Client(HttpClusterClient):
     """A client of one cluster for applications.
 
     ``async with Client(["http://127.0.0.1:7401", …]) as client``. Writes of kv commands and of encoded commands, and
-    reads of keys, are pipelined over one WebSocket per node, and go to the leader if it is known. Locks use a
-    second one. Everything else is an HTTP request, and so are these behind a proxy that allows no WebSocket.
+    reads of keys, are pipelined over one WebSocket per node, and go to the leader if it is known. Locks use a second
+    WebSocket. All other calls are HTTP requests. Behind a proxy that allows no WebSocket, every call is an HTTP
+    request.
 
     Without a session a write is sent again only if it provably had no effect. Writes of a session
-    (:meth:`open_session`) can be sent any number of times and have one effect.
+    (:meth:`open_session`) can be sent any number of times and take effect only once.
 
     ``lock_ttl`` is the number of seconds for which this client's locks and registrations outlive it.
     """
@@ -97,8 +98,8 @@ class Client(HttpClusterClient):
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
-        """Blocks under a lock are cancelled, and have 10 seconds to end. Then writes under way end: those that were
-        sent with ``OutcomeUnknown``."""
+        """Close the client. Blocks that hold a lock are cancelled, and have 10 seconds to end. After that, running
+        writes fail. A write that was already sent fails with ``OutcomeUnknown``."""
         try:
             if self._places is not None:
                 await self._places.close()
@@ -110,7 +111,7 @@ class Client(HttpClusterClient):
             await super().__aexit__(*exc_info)
 
     def _data(self) -> DataPath:
-        """Raises: ConfigError."""
+        """Return the transport for writes and reads. Raises: ConfigError if the client is not open."""
         self._http()
         assert self._data_path is not None, "it is made together with the HTTP session"
         return self._data_path
@@ -135,7 +136,7 @@ class Client(HttpClusterClient):
         return await self._send_limited("writes", send, timeout, changes=True)
 
     async def write_many(self, commands: Sequence[Any], *, timeout: float | None = None) -> list[Any | RaftError]:
-        """Write all at once. Returns the result or the error of each, in order."""
+        """Write all ``commands`` concurrently. Returns the result or the error of each command, in order."""
 
         async def outcome(command: Any) -> Any | RaftError:
             try:
@@ -184,7 +185,8 @@ class Client(HttpClusterClient):
 
         def send(endpoint: str, timeout: float, attempt_timeout: float) -> Awaitable[Answer[SessionAnswer]]:
             nonlocal sent_at
-            sent_at = SystemClock().monotonic()  # the time at a silent node does not count: each attempt renews
+            # Each attempt renews the session, so its lifetime counts from the last attempt.
+            sent_at = SystemClock().monotonic()
             return exchange(http, endpoint, outgoing, SessionAnswer, timeout, attempt_timeout)
 
         opened = await Attempt(self._endpoints, self._timeout if timeout is None else timeout).run(send)
@@ -202,7 +204,7 @@ class Client(HttpClusterClient):
         return session
 
     async def _ask(self, outgoing: Outgoing, into: type[T], *, timeout: float) -> T:
-        """Ask one node after the other; over a WebSocket if that can carry the request."""
+        """Ask one node after the other; use a WebSocket if it can carry the request."""
         if not isinstance(outgoing, Post):
             return await self._call(outgoing, into, timeout=timeout)
         data = self._data()
@@ -268,7 +270,7 @@ class Client(HttpClusterClient):
 
 
 class HttpSession(WriteCalls, ClientSession):
-    """A session of a :class:`Client`. Each of its writes has one effect, even if it is sent more than once."""
+    """A session of a :class:`Client`. Each of its writes takes effect only once, even if it is sent more than once."""
 
     def __init__(self, client: Client, opened: SessionAnswer, sent_at: float) -> None:
         try:
@@ -314,7 +316,7 @@ class HttpSession(WriteCalls, ClientSession):
 
 
 def _is_name(key: object) -> bool:
-    """Whether a key can have this name. The node refuses other names with an explanation, if asked by HTTP."""
+    """Whether ``key`` is a valid key name. Invalid names are sent by HTTP, so that the node explains the refusal."""
     try:
         return isinstance(key, str) and len(key.encode()) <= MAX_KEY_BYTES
     except UnicodeEncodeError:
@@ -322,7 +324,10 @@ def _is_name(key: object) -> bool:
 
 
 def _encoded(command: Any) -> bytes | None:
-    """``command`` as the machine's codec encodes it; None if only the node knows how. Raises: BadCommand."""
+    """Encode ``command`` as the machine's codec does. Returns None if only the node can encode it.
+
+    Raises: BadCommand.
+    """
     if isinstance(command, bytes):
         return command
     if isinstance(command, MethodCall):

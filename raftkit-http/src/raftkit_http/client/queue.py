@@ -88,30 +88,35 @@ class WaitingRequests:
         return taken
 
     def _is_over(self, pending: Pending, now: float) -> bool:
-        """Whether its caller has gone, or its response would come too late: then the outcome of a write would be
-        unknown. A request that did not wait long is always sent."""
+        """Whether the request must not be sent: its caller has gone, or the response would come too late.
+
+        In the second case the request fails here, because a write that timed out after sending would have an unknown
+        outcome. A request that was queued only briefly is always sent.
+        """
         left, whole = pending.deadline - now, pending.deadline - pending.started
         if left < max(0.2 * whole, min(0.5 * whole, 2 * self._answer_seconds)):
             pending.fail(QueueTimeout("earlier requests of this client took all the time"))
         return pending.answer.done()
 
     def timeout_for(self, pending: Pending) -> float:
-        """How many seconds the node may take for its response. A node that is slow is not silent."""
+        """Return the seconds that the node may take to respond. The timeout grows with recent response times, so that a
+        slow node is not mistaken for a failed one."""
         return max(pending.attempt_timeout, SLOW_ANSWERS * self._answer_seconds)
 
     def answered(self, seconds: float) -> None:
-        """A frame got its response after ``seconds``."""
+        """Record that a frame got its response after ``seconds``."""
         self._answer_seconds = max(seconds, FADING * self._answer_seconds)
 
     def give_up(self, silence: float) -> None:
-        """No connection has opened for ``silence`` seconds: end the requests that can go to another node."""
+        """Fail the requests whose per-attempt timeout is at most ``silence``, so that they can try another node.
+        ``silence`` is the number of seconds for which the connection has not opened."""
         for group in self._groups.values():
             for pending in group:
                 if self.timeout_for(pending) <= silence:
                     pending.fail(NotSent("no answer in time"))
 
     def end(self, error: NotSent) -> None:
-        """End all requests."""
+        """Fail all waiting requests with ``error``."""
         for group in self._groups.values():
             for pending in group:
                 pending.fail(type(error)(*error.args))

@@ -35,7 +35,7 @@ class _Outcome(msgspec.Struct, frozen=True, array_like=True):
 
 _encoder = msgspec.msgpack.Encoder()
 PROBE_FRAME = _encoder.encode((0, "reads", ("stale", [""])))
-"""A request without effect that every node answers at once, if only with an error. No other frame has its id."""
+"""A request without effect that every node answers at once, possibly with an error. No other frame uses its id, 0."""
 _replies = msgspec.msgpack.Decoder(Reply)
 _outcomes = msgspec.msgpack.Decoder(list[_Outcome])
 _answers = msgspec.msgpack.Decoder(WriteAnswer)
@@ -44,7 +44,7 @@ _errors = msgspec.msgpack.Decoder(ErrorInfo)
 
 
 def encode_frame(number: int, requests: Sequence[Pending], timeout_ms: int) -> bytes:
-    """``requests`` are of one kind and group."""
+    """Encode ``requests`` as one frame. They must all be of the same kind and group."""
     first = requests[0]
     if first.kind == "posts":
         return _encoder.encode((number, first.item.post.path, first.item.post.document, timeout_ms))

@@ -50,7 +50,7 @@ class Attempt:
     Args:
         changes: The call changes something: it is sent to another node only if it provably had no effect.
         only: Ask this node only.
-        again: The call is a write under a session: it is sent until a response settles it.
+        again: The call is a write under a session: it is retried until its outcome is known.
     """
 
     def __init__(
@@ -70,8 +70,8 @@ class Attempt:
         self._now = asyncio.get_running_loop().time
         self._deadline = self._now() + timeout
         self._needed = 0.0
-        """Seconds that a refusal has taken. With less time left a change is not sent: its refusal could come too late,
-        and the outcome would be unknown."""
+        """The longest time, in seconds, that a refusal has taken. A change is not sent if less time is left, because a
+        refusal could then come too late and the outcome would be unknown."""
         self._reasons: dict[str, str] = {}
         self._refusal: RaftError | None = None
 
@@ -93,7 +93,8 @@ class Attempt:
             delay = min(delay * 2, BACKOFF_SECONDS_MAX)
 
     async def _round(self, send: Send[T]) -> T | None:
-        """Ask each node once, until one gives a final response. Raises: the error it answered, or OutcomeUnknown."""
+        """Ask each node once, until one gives a final response. Raises: the error in that response, or
+        OutcomeUnknown."""
         candidates = self._endpoints.order() if self._only is None else [self._only]
         for position, endpoint in enumerate(candidates):
             remaining = self._remaining()
@@ -175,7 +176,7 @@ class Attempt:
             return crowded(QueueTimeout("this program was busy until the deadline, and asked no node"))
         error = unreachable(self._reasons)
         if self._only is not None and self._only in self._reasons:
-            # Others may answer: the caller asked about this one.
+            # Name only the node that the caller asked for, because the other nodes may be working.
             message = f"{self._only} does not answer: {self._reasons[self._only]}"
             return Unreachable(message, hint=error.hint, outcome="not_applied")
         return error
@@ -187,13 +188,13 @@ def crowded(error: QueueTimeout) -> Overloaded:
 
 
 def unreachable(reasons: dict[str, str]) -> Unreachable:
-    """The error if no endpoint answers; ``reasons`` are by endpoint."""
+    """Return the error for a call that no endpoint answered. ``reasons`` maps each endpoint to why it failed."""
     tried = ", ".join(f"{endpoint} ({reason})" for endpoint, reason in reasons.items())
     return Unreachable(f"no node answers: {tried}", hint=_next_step(reasons), outcome="not_applied")
 
 
 def _next_step(reasons: dict[str, str]) -> str:
-    """A hint for the first reason that has one."""
+    """Return the hint that best fits the reasons why the endpoints failed."""
     refused = next((reason for reason in reasons.values() if reason in HINTS), None)
     if refused is not None:
         return HINTS[refused]
@@ -212,7 +213,7 @@ async def send_change(
     into: type[T],
     seconds: float,
 ) -> Answer[T]:
-    """Send a change that must not be sent twice: only to a node that has just responded to another request.
+    """Send a change that must not be sent twice. Probes the node first, unless it has just responded to a request.
 
     So a dead node or a stale connection is noticed while it is still certain that nothing was sent.
 

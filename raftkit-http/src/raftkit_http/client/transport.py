@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 DATA_SOCKET = "/v1/ws"
 SESSION_SOCKET = f"/v1/ws?version={SOCKET_VERSION}"
-"""A WebSocket of its own: a keep-alive must not wait behind large writes or responses."""
+"""The path of a second WebSocket, so that keep-alives do not wait behind large writes or responses."""
 SEEK_SECONDS = 1.0
 """The minimum time between two requests that look up the leader."""
 SEEK_WRITES = 8
@@ -36,7 +36,7 @@ SEEK_WRITES = 8
 
 
 class DataPath:
-    """The WebSockets of one open client, and POST for what they cannot carry."""
+    """The WebSockets of one open client. Requests that a WebSocket cannot carry are sent by POST."""
 
     def __init__(self, session: aiohttp.ClientSession, endpoints: Endpoints) -> None:
         self._session = session
@@ -48,10 +48,10 @@ class DataPath:
         self._writes = 0
         """Number of writes since the last leader lookup."""
         self.is_closing = False
-        """Set it to refuse further calls."""
+        """While this is True, further calls are refused."""
 
     async def close(self) -> None:
-        """End the calls under way: those that were sent with Lost."""
+        """End all running calls. Calls that were already sent fail with Lost."""
         self.is_closing = True
         if self._seeking is not None:
             self._seeking.cancel()
@@ -74,7 +74,7 @@ class DataPath:
             return await self._post(endpoint, command, once, max(until - now(), 0.001), attempt_timeout)
         except (NotSent, Lost) as error:
             if not isinstance(error, QueueTimeout):
-                self._writes = SEEK_WRITES  # the leader may be another one now
+                self._writes = SEEK_WRITES  # the leader may have changed, so allow a lookup at once
             raise
 
     async def _post(
@@ -88,7 +88,7 @@ class DataPath:
     async def read(
         self, endpoint: str, key: str, consistency: ConsistencyName, timeout: float, attempt_timeout: float
     ) -> Answer[KeyValueAnswer]:
-        """Raises: NotSent, Lost, ConfigError."""
+        """Read a key from ``endpoint``. Raises: NotSent, Lost, ConfigError."""
         now = asyncio.get_running_loop().time
         until = now() + timeout
         try:
@@ -119,7 +119,8 @@ class DataPath:
         return pipeline
 
     def seek_leader(self, writes: int = 1) -> None:
-        """Count ``writes``, and look up the leader in the background if enough of them may take an extra hop."""
+        """Count ``writes`` that may have gone through a follower. After ``SEEK_WRITES`` of them, look up the leader in
+        the background."""
         self._writes += writes
         loop = asyncio.get_running_loop()
         if self._writes < SEEK_WRITES or loop.time() - self._sought_at < SEEK_SECONDS:

@@ -33,7 +33,8 @@ from raftkit_http.protocol.results import json_result
 from raftkit_http.protocol.schema import PROGRESS_HEADER, KvEventBody, QueryEventBody, Revision
 
 SILENCE_SECONDS = 35.0
-"""Leave a node that has sent nothing for this long, or for ``SILENT_INTERVALS`` of the interval that it announces."""
+"""Switch to another node if a node sends nothing for this many seconds. If the node announces a progress interval, the
+limit is ``SILENT_INTERVALS`` times that interval, kept between ``SILENCE_SECONDS_MIN`` and this value."""
 SILENT_INTERVALS = 2.5
 SILENCE_SECONDS_MIN = 2.0
 SHARE_SECONDS_MIN = 0.25
@@ -130,12 +131,13 @@ class Follower:
         self._last_encoded: bytes | msgspec.UnsetType = msgspec.UNSET
 
     async def results(self, decode: Callable[[QueryEventBody], Any] = json_result) -> AsyncGenerator[list[Any], None]:
-        """As :meth:`batches`, for a query: each result that differs from the last. After a failover the new node
-        first sends the current result again."""
+        """Like :meth:`batches`, but for a query. Yields each result that differs from the previous result. After a
+        failover the new node first sends the current result again."""
         async with aclosing(self.batches()) as batches:
             async for batch in batches:
                 for event in batch:
-                    if event.result_b64 and event.result_b64 == self._last_encoded:  # NaN is not equal to itself
+                    # Compare the encoded results, because a decoded NaN is not equal to itself.
+                    if event.result_b64 and event.result_b64 == self._last_encoded:
                         continue
                     result, self._last_encoded = decode(event), event.result_b64
                     if result != self._last_result:
@@ -146,7 +148,7 @@ class Follower:
         """Events that arrived together. Each is a KvEvent, or a QueryEventBody if ``params`` has a query. After an
         error, another call continues after the last event.
 
-        Raises: Compacted; Unreachable after ``timeout`` seconds without a response; errors that a retry cannot help.
+        Raises: Compacted; Unreachable after ``timeout`` seconds without a response; any error that is not retryable.
         """
         delay = BACKOFF_SECONDS
         self._answered_at = self._now()
@@ -185,8 +187,10 @@ class Follower:
             delay = min(delay * 2, BACKOFF_SECONDS_MAX)
 
     async def _stream(self, endpoint: str, seconds: float) -> AsyncGenerator[list[KvEvent | QueryEventBody], None]:
-        """The changes that ``endpoint`` sends. Raises: Lost, also if it does not begin to answer within ``seconds``;
-        the error that it answers."""
+        """Yield the changes that ``endpoint`` sends.
+
+        Raises: Lost if the stream breaks or does not begin within ``seconds``; the error in the node's response.
+        """
         if self._session.closed:
             raise ConfigError("the client is closed")
         params = dict(self._params)

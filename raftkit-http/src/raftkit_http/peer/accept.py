@@ -27,8 +27,8 @@ CONTROL_FRAME_BYTES = 4096
 CONNECTIONS_MAX = 512
 """Maximum number of peer connections, many more than a cluster needs."""
 CONNECTIONS_PER_PEER_MAX = 4
-"""Maximum connections for one node, channel and group. A node uses one; others are stale, or were opened for a single
-hello."""
+"""Maximum number of connections for one node, channel and group. A node uses only one connection. Any further
+connections are stale, or were opened for a single hello."""
 HELLO_DEADLINE = 5.0
 """Seconds until a new connection must have sent its hello."""
 UNSENT_BYTES_MAX = 2 * MAX_FRAME_BYTES
@@ -40,7 +40,8 @@ LANES = {"control": (CONTROL_KINDS, CONTROL_FRAME_BYTES), "data": (DATA_KINDS, M
 
 class PeerAdmission:
     """Checks that the peer on one connection is the node it claims to be. With ``certified``, its certificate must name
-    that node. Otherwise the claim is accepted: such a cluster listens on loopback only, unless configured otherwise."""
+    that node. Without ``certified``, the claim is accepted unchecked; by default such a cluster listens on loopback
+    only."""
 
     def __init__(self, request: web.Request, *, certified: bool) -> None:
         self._request = request
@@ -57,7 +58,8 @@ class PeerAdmission:
             if not service.admits(node_id):
                 raise AccessDenied(f"{node_id} is no member", hint="add it: raftkit member add")
         if CONNECTION in self._request:
-            self._request[CONNECTION].is_peer = True  # never closed in favour of a new connection
+            # The listener never closes a peer's connection to free a slot for a new connection.
+            self._request[CONNECTION].is_peer = True
 
 
 class PeerEndpoint:
@@ -67,7 +69,7 @@ class PeerEndpoint:
         self.certified = certified
         self.services: dict[str, RaftService] = {}
         self.refused_frames = 0
-        """Connections closed because of an invalid frame."""
+        """Number of connections that were closed because of an invalid frame."""
         self._accepted: dict[_Accepted, None] = {}
         self._snapshots = SnapshotReceiver(self.services.get, self._admit)
 
@@ -108,8 +110,8 @@ class PeerEndpoint:
                 accepted.ended.set_result(None)
 
     def _close_oldest_silent(self) -> bool:
-        """Close the oldest connection that has sent no hello; a real node sends it at once. Returns whether there was
-        one."""
+        """Close the oldest connection that has sent no hello; a real node sends its hello at once. Returns whether a
+        connection was closed."""
         for accepted in self._accepted:
             if not accepted.is_greeted:
                 accepted.abort()
@@ -159,7 +161,7 @@ class _Accepted:
         self._frames = FrameProtocol(
             transport,
             transport.get_protocol(),
-            max_frame_bytes=CONTROL_FRAME_BYTES,  # until the hello is accepted
+            max_frame_bytes=CONTROL_FRAME_BYTES,  # this small limit applies until the hello is accepted
             received=self._received,
             broken=self._broken,
             lost=self._connection_lost,
@@ -197,7 +199,7 @@ class _Accepted:
     def _send(self, frame: bytes) -> None:
         peer = self._served.peer
         if peer is not self._greeted_as and peer is not None:
-            self._was_greeted(peer)  # this is the response to its hello
+            self._was_greeted(peer)  # ``frame`` is the response to the peer's hello
         self._frames.send(frame)
 
     def _end(self) -> None:
@@ -247,7 +249,7 @@ class _Accepted:
 def _certificate_of(request: web.Request) -> Mapping[str, Any] | None:
     connection = request.get_extra_info("ssl_object")
     if connection is not None and connection.session_reused:
-        # A resumed TLS session does not check the certificate again.
+        # A resumed TLS session does not check the certificate again, so treat it as having no certificate.
         return None
     certificate: Mapping[str, Any] | None = request.get_extra_info("peercert")
     return certificate

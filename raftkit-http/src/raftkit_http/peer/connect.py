@@ -93,7 +93,7 @@ async def dial_frames(
     max_frame_bytes: int,
     tls: ssl.SSLContext | None = None,
 ) -> FrameLink:
-    """Open a connection to the peer ``name``; with ``tls`` only if its certificate is that of ``name``.
+    """Open a connection to the peer ``name``. With ``tls``, the peer's certificate must name that node.
 
     Raises: Unreachable.
     """

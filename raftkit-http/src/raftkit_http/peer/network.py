@@ -100,7 +100,7 @@ class HttpNetwork(LaneNetwork):
 
 
 class HttpNetworkFactory(RaftNetworkFactory):
-    """A node's HTTP transport. ``server`` also takes the routes of the client API, before the first ``serve``."""
+    """A node's HTTP transport. Client routes can be added to ``server`` before the first ``serve``."""
 
     def __init__(self, settings: HttpSettings) -> None:
         """Reads certificates and tokens. Raises: ConfigError."""
@@ -156,7 +156,8 @@ class HttpNetworkFactory(RaftNetworkFactory):
         return self._session
 
     def answer_probes(self, node_id: NodeId) -> AbstractAsyncContextManager[None]:
-        """Answer ``/livez``, unless another group does so already or the port is not chosen yet."""
+        """Return a context manager that serves ``/livez`` while the node starts. It does nothing if another group has
+        already started the server, or if the port is not chosen yet."""
         if self.clients.started or self.clients.port == 0:
             return nullcontext()
         return self._starting_server.during_start(node_id)
@@ -165,7 +166,7 @@ class HttpNetworkFactory(RaftNetworkFactory):
         """Serve the client API for the node's group."""
         group = getattr(raft, "group", DEFAULT_GROUP)
         if group in self._endpoint.services:
-            return  # ``serve`` will refuse it
+            return  # the group is served already, and ``serve`` will raise an error for that
         from raftkit_http.api.middleware import ClientApi
         from raftkit_http.routes.table import attach_groups
 
@@ -256,7 +257,7 @@ class HttpNetworkFactory(RaftNetworkFactory):
 
     async def stop_serving(self, group: str) -> None:
         await self._endpoint.stop(group)
-        if self._apis is not None and self._endpoint.services:  # else they are closed with the server
+        if self._apis is not None and self._endpoint.services:  # the API of the last group is closed with the server
             await self._apis.close(group)
 
     async def close(self) -> None:

@@ -1,7 +1,7 @@
 """Sends and receives snapshots as streamed requests: ``PUT /raft/v1/{group}/snapshot/{id}?offset=``.
 
 The sender first announces the snapshot on the data connection. The response contains the offset to start at and a
-ticket. The ticket proves that the PUT belongs to that announcement, and that both sides are the same as there.
+ticket. The ticket proves that the PUT belongs to that announcement, and that it is between the same two nodes.
 
 The response to the PUT begins when all bytes have been read. While the snapshot is being installed it contains a
 MessagePack nil every second, then one frame with the result. So the sender sees progress and needs no overall deadline.
@@ -41,9 +41,10 @@ logger = logging.getLogger("raftkit_http.snapshots")
 TICKET_HEADER = "Raftkit-Ticket"
 CHUNK_BYTES = 1024 * 1024
 CHUNK_TIMEOUT = 20.0
-"""Seconds a receiver waits for more bytes. A sender without progress gives up earlier."""
+"""Seconds that a receiver waits for more bytes. A sender that makes no progress times out before that."""
 RATE_MIN = 16 * 1024
-"""Minimum average rate in bytes per second, after the first ``CHUNK_TIMEOUT``: a slow stream blocks other snapshots."""
+"""Minimum average rate in bytes per second, after the first ``CHUNK_TIMEOUT``. A slower stream is ended, because it
+would block other snapshots."""
 KEEPALIVE_INTERVAL = 1.0
 ANSWER_BYTES_MAX = 64 * 1024
 TICKETS_MAX = 64
@@ -89,7 +90,7 @@ class SnapshotReceiver:
         self._running: dict[asyncio.Task[InstallSnapshotResponse], str] = {}
 
     def announce(self, group: str, request: InstallSnapshotRequest, peer: PeerIdentity) -> str:
-        """Return a ticket for one stream. If there are too many, the oldest becomes invalid."""
+        """Return a ticket for one stream. If there are too many tickets, the oldest one becomes invalid."""
         ticket = secrets.token_hex(16)
         self._announced[ticket] = _Announced(group, request, peer)
         while len(self._announced) > TICKETS_MAX:
@@ -197,7 +198,7 @@ class _Body:
 
 
 async def _write(request: web.Request, response: web.StreamResponse, data: bytes) -> bool:
-    """Returns whether the peer is still connected. The installation continues without it."""
+    """Write ``data`` and return whether the peer is still connected. A disconnect does not stop the installation."""
     try:
         async with asyncio.timeout(CHUNK_TIMEOUT):
             if not response.prepared:
@@ -274,7 +275,7 @@ async def _read_response(response: aiohttp.ClientResponse, name: str, progressed
         progressed()
         answer += data
         if answer and not answer.strip(_NIL):
-            answer.clear()  # do not collect keep-alives
+            answer.clear()  # discard the nil bytes that the receiver sends as keep-alives
         if len(answer) > ANSWER_BYTES_MAX:
             raise NetworkError(f"{name} sent more than {ANSWER_BYTES_MAX} bytes in answer to a snapshot")
     return bytes(answer)

@@ -29,9 +29,10 @@ HINTS = {
 _REASONS = {9: NOT_YET_VALID, 10: EXPIRED, 26: WRONG_PURPOSE, 62: WRONG_NAME, 64: WRONG_NAME}
 """Reasons by OpenSSL's ``X509_V_ERR_…`` code. Every other code means that no trusted CA has signed the certificate."""
 EXPIRY_IS_NEAR = 30 * 24 * 3600.0
-"""A node warns this many seconds before its certificate expires, or a tenth of the lifetime if that is shorter."""
+"""A node warns this many seconds before its certificate expires. For a short-lived certificate it warns only during the
+last tenth of the lifetime."""
 HANDSHAKE_ROUNDS_MAX = 16
-"""Round trips of a handshake; TLS 1.3 needs three."""
+"""Maximum number of round trips in the in-memory handshake. TLS 1.3 needs three."""
 
 
 def certified_ids(certificate: Mapping[str, Any] | None) -> frozenset[NodeId]:
@@ -42,12 +43,12 @@ def certified_ids(certificate: Mapping[str, Any] | None) -> frozenset[NodeId]:
 
 
 def why_refused(error: BaseException | None) -> str:
-    """The reason for which ``error`` refused a certificate: a key of ``HINTS``."""
+    """Return why a certificate was refused with ``error``, as a key of ``HINTS``."""
     return _REASONS.get(getattr(error, "verify_code", 0), NOT_TRUSTED)
 
 
 class OwnCertificate(msgspec.Struct, frozen=True):
-    """This node's certificate as peers with the same CA see it. ``problems``: why they refuse it."""
+    """This node's certificate as peers with the same CA see it. ``problems`` lists why they would refuse it."""
 
     ids: frozenset[NodeId] = frozenset()
     valid_from: float = 0.0
@@ -89,7 +90,7 @@ def examine(calling: ssl.SSLContext, called: ssl.SSLContext, host: str) -> OwnCe
     calling.check_hostname = True
     try:
         _handshake(calling, called, host)
-    except (ssl.SSLError, ValueError):  # ValueError: no certificate could name it
+    except (ssl.SSLError, ValueError):  # ValueError: ``host`` is not a valid host name
         problems.append(f"it does not name {host}, where they call this node")
     valid_from, valid_until = (ssl.cert_time_to_seconds(certificate[name]) for name in ("notBefore", "notAfter"))
     return OwnCertificate(certified_ids(certificate), valid_from, valid_until, tuple(problems))

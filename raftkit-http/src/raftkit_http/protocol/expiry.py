@@ -41,7 +41,8 @@ class _Certificate(NamedTuple):
 
 
 def read_expiry(cert: Path | None, ca: Path | None) -> Expiry:
-    """The expiry of the first certificate in ``cert``. If its issuer is not found, all CAs in ``ca`` count."""
+    """Read the expiry of the first certificate in ``cert`` and of its CAs. If its issuer is not found, the CA expiry is
+    the earliest among all certificates in ``ca``."""
     chain, trusted = _certificates_in(cert), _certificates_in(ca)
     if not chain:
         return Expiry()
@@ -58,7 +59,8 @@ def date_of(unix_time: float) -> str:
 
 
 def _certificates_in(path: Path | None) -> list[_Certificate]:
-    """Empty if the file cannot be read: OpenSSL alone decides whether it can be used."""
+    """Parse the certificates in a file. Returns an empty list if that fails, because only OpenSSL decides whether the
+    file is usable."""
     try:
         bodies = [] if path is None else read_certificates(path).split("-----")[2::4]
         return [_parse(base64.b64decode(body)) for body in bodies]

@@ -28,15 +28,15 @@ FRAME_DEADLINE = 120.0
 """Seconds from the first byte of a frame to the last: longer than any request waits for its response."""
 READ_BYTES_MIN = 16 * 1024
 READ_BYTES_MAX = 256 * 1024
-"""Bounds of the read buffer, which grows if a peer fills it. For a larger frame it grows as the bytes arrive, not
-because of the announced length."""
+"""Maximum normal size of the read buffer, which grows when a read fills it. For a larger frame the buffer grows as the
+bytes arrive, not because of the announced length."""
 
 GATHERED_BYTES_MAX = 64 * 1024
 """Bytes at which the gathered outgoing frames are written without waiting for more."""
 
 
 class FrameProtocol(asyncio.BufferedProtocol):
-    """Takes a transport over from the protocol ``former``, which is still told when the connection ends.
+    """Takes a transport over from the protocol ``former``, which is still notified when the connection ends.
 
     ``received`` gets the frames that arrived together. They are views of the read buffer, valid until it returns. If it
     raises FrameError, or a frame is larger than ``max_frame_bytes``, ``broken`` is called and must end the connection.
@@ -69,7 +69,7 @@ class FrameProtocol(asyncio.BufferedProtocol):
         self.is_full = False
         """The write buffer is above its high-water mark."""
         self._gathered: list[bytes] | None = None
-        """Parts of frames that are written together; None: write each frame at once."""
+        """Parts of outgoing frames that will be written together. While this is None, each frame is written at once."""
         self._gathered_bytes = 0
         self._frames_begun = 0
         self._partial: asyncio.TimerHandle | None = None
@@ -82,7 +82,7 @@ class FrameProtocol(asyncio.BufferedProtocol):
         transport.set_protocol(self)
 
     def send(self, frame: bytes, rest: bytes = b"") -> None:
-        """Write a frame, or its two parts. The caller must limit what a peer does not read.
+        """Write a frame, or its two parts. The caller must limit the number of unsent bytes.
 
         Frames that are sent while several received ones are delivered are written together afterwards.
         """
@@ -107,7 +107,7 @@ class FrameProtocol(asyncio.BufferedProtocol):
     def _deliver(self, frames: list[memoryview]) -> None:
         """Pass received frames to the callback, and write its responses together. Raises: FrameError."""
         if len(frames) == 1:
-            self._received(frames)  # write its response at once
+            self._received(frames)  # the response to a single frame is written at once
             return
         self._gathered = []
         try:
@@ -251,7 +251,8 @@ def bytes_unsent(transport: asyncio.WriteTransport) -> int:
 
 
 def abort(transport: asyncio.WriteTransport) -> None:
-    """Close at once. A TLS transport that was closed before is left alone: early releases of Python 3.11 would fail."""
+    """Close the transport at once. Skips a TLS transport that is already closed, because aborting it raises an error in
+    early releases of Python 3.11."""
     if getattr(transport, "_ssl_protocol", transport) is not None:
         transport.abort()
 
@@ -268,6 +269,6 @@ def _send_unpaced_within_one_machine(sock: socket.socket) -> None:
     """Switch off paced congestion control (BBR) if both ends are on one machine. It sets a timer for nearly every
     append of 64 KiB, which can cost more than sending it."""
     if hasattr(socket, "TCP_CONGESTION"):
-        with suppress(OSError):  # the connection has ended, or the system does not allow it
+        with suppress(OSError):  # the connection has ended, or the system does not allow the option
             if sock.getsockname()[0] == sock.getpeername()[0]:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")

@@ -86,7 +86,7 @@ class PlaceLeftAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HolderBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """``session`` is the number at the end of the holder's session."""
+    """One holder of a lock. ``session`` is the number at the end of the holder's session token."""
 
     session: int
     token: int

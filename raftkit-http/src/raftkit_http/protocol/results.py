@@ -37,7 +37,7 @@ def accepts_msgpack(headers: Mapping[str, str]) -> bool:
 def result_fields(result: Any, as_msgpack: bool) -> dict[str, Any]:
     """Return the field of a response that carries ``result``."""
     if as_msgpack and type(result) not in _SAME_IN_JSON:
-        with suppress(OverflowError):  # only JSON holds integers of more than 64 bits
+        with suppress(OverflowError):  # MessagePack cannot encode integers of more than 64 bits, but JSON can
             return {"result_b64": msgspec.msgpack.encode(msgspec.to_builtins(result, builtin_types=(bytes,)))}
     return {"result": msgspec.to_builtins(result)}
 
@@ -53,7 +53,7 @@ def exact_result(response: HasResult) -> Any:
 
 
 def json_result(response: HasResult) -> Any:
-    """Return the result as JSON would have carried it; unchanged if JSON cannot hold it."""
+    """Return the result as if it had been sent as JSON. A result that JSON cannot represent is returned unchanged."""
     result = exact_result(response)
     if response.result_b64 is not msgspec.UNSET:
         with suppress(TypeError):

@@ -45,7 +45,7 @@ SOCKET_VERSION = 2
 MAX_LIST_KEYS = 1000
 """Maximum number of keys in one page of a list."""
 MAX_LIST_BYTES = 8 * 1024 * 1024
-"""Size of keys and values after which a page ends. It has at least one item."""
+"""A page of a list ends once its keys and values reach this size. A page always has at least one item."""
 MAX_MEMBERS = 256
 MAX_SAFE_INT = 2**53
 
@@ -99,7 +99,7 @@ class DeleteRequest(Request):
 
 
 class CasValueRequest(Request):
-    """Body of ``POST /v1/kv/{key}/cas``. ``expected`` null: the key must not exist."""
+    """Body of ``POST /v1/kv/{key}/cas``. If ``expected`` is null, the key must not exist."""
 
     expected: str | UnsetType | None = UNSET
     expected_b64: bytes | UnsetType = UNSET
@@ -126,7 +126,7 @@ class CasRequest(CasValueRequest, kw_only=True):
 class WriteRequest(Request):
     """Body of ``POST /v1/write``: exactly one of the commands. ``put``, ``delete`` and ``cas`` need the kv machine.
 
-    With ``session`` and ``serial`` the command has one effect however often it is sent; results up to
+    With ``session`` and ``serial`` the command takes effect only once, however often it is sent. Results up to
     ``acknowledged_floor`` may be forgotten.
     """
 
@@ -141,7 +141,7 @@ class WriteRequest(Request):
 
 
 class KvWriteRequest(Request):
-    """A kv command as JSON: one of its forms."""
+    """A kv command as JSON. Exactly one of the fields must be given."""
 
     put: PutRequest | UnsetType = UNSET
     delete: DeleteRequest | UnsetType = UNSET
@@ -174,8 +174,8 @@ class ListRequest(Request):
 
 
 class ReadRequest(Request):
-    """Body of ``POST /v1/read``: exactly one of ``get``, ``list`` and ``query``. Any key can be asked for, whatever is
-    in it; ``query`` is for other state machines than ``kv``."""
+    """Body of ``POST /v1/read``: exactly one of ``get``, ``list`` and ``query``. The key may contain any characters.
+    ``query`` is for state machines other than ``kv``."""
 
     get: GetRequest | UnsetType = UNSET
     list: ListRequest | UnsetType = UNSET
@@ -203,7 +203,8 @@ class KeyValueBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 class KvEventBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A change of a key as ``/v1/watch`` sends it; a delete has no value. ``more``: its transaction goes on."""
+    """A change of a key as ``/v1/watch`` sends it. A delete has no value. ``more`` is true if further changes of the
+    same transaction follow."""
 
     type: Literal["put", "delete"]
     key: str
@@ -238,15 +239,17 @@ class KvEventBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
 
 class KeyValueAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """``item`` null: the key does not exist."""
+    """The response to a read of one key. ``item`` is null if the key does not exist."""
 
     item: KeyValueBody | None = None
 
 
 class ListAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """``more``: there may be keys after the last one here; ask for them with ``after`` set to that.
+    """One page of a list of keys. If ``more`` is true, further keys may follow; request them with ``after`` set to the
+    last key of this page.
 
-    ``revision``: the list shows everything up to this one, perhaps more. A watch from the next one misses nothing.
+    The page reflects all changes up to ``revision``, and possibly later ones. A watch from ``revision + 1`` misses no
+    change.
     """
 
     items: list[KeyValueBody]
@@ -278,7 +281,7 @@ class QueryResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class QueryEventBody(msgspec.Struct, frozen=True, kw_only=True):
-    """A result of a watched query. It holds up to the log index ``revision``."""
+    """A result of a watched query. It reflects the log up to the index ``revision``."""
 
     revision: int
     result: Any = None
@@ -298,8 +301,8 @@ class SessionRequest(Request):
 
 
 class SessionAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """The session lasts ``valid_ms`` from the moment the request was *sent*: its time to live, less what clocks may
-    drift."""
+    """The session is valid for ``valid_ms`` from the moment the request was *sent*. That is its time to live minus a
+    margin for clock drift."""
 
     session: str
     ttl_ms: int
@@ -307,7 +310,7 @@ class SessionAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EvictRequest(Request):
-    """``id`` is the number of a session, as lists show it."""
+    """A request to evict a session. ``id`` is the number that the list of sessions shows."""
 
     id: Annotated[int, Meta(ge=1, lt=MAX_SAFE_INT)]
 
@@ -351,7 +354,8 @@ class MembershipRequest(Request, kw_only=True):
 
 
 class AddLearnerRequest(MembershipRequest):
-    """``blocking``: answer when the learner has caught up. ``bind``: to the store id it shows now."""
+    """A request to add a learner. With ``blocking``, the response comes when the learner has caught up. With ``bind``,
+    the member is bound to the store id that the learner reports now."""
 
     id: NodeIdText
     node: NodeBody
@@ -360,7 +364,8 @@ class AddLearnerRequest(MembershipRequest):
 
 
 class ChangeMembersRequest(MembershipRequest):
-    """``retain``: voters that leave stay as learners. ``force``: even if the reachable voters could not survive it."""
+    """A request to replace the voters. With ``retain``, removed voters stay as learners. ``force`` allows the change
+    even if too few of the new voters are reachable to form a quorum."""
 
     voters: Annotated[list[NodeIdText], Meta(min_length=1, max_length=MAX_MEMBERS)]
     retain: bool = False
@@ -374,14 +379,14 @@ class PromoteRequest(MembershipRequest):
 
 
 class SetMembersRequest(MembershipRequest):
-    """The voters there should be, with the address of each. ``retain``: voters that leave stay as learners."""
+    """The desired voters, each with its address. With ``retain``, removed voters stay as learners."""
 
     members: Annotated[dict[NodeIdText, NodeBody], Meta(min_length=1, max_length=MAX_MEMBERS)]
     retain: bool = False
 
 
 class MoveMemberRequest(MembershipRequest):
-    """The address a member has now. Its store and its vote stay as they are; so do its tags, if none are given."""
+    """The new address of a member. Its store id and its role do not change. Its tags change only if tags are given."""
 
     id: NodeIdText
     node: NodeBody
@@ -412,7 +417,7 @@ class MembersAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LeaderAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """``leader`` null: this node knows of none."""
+    """The current leader. ``leader`` is null if this node knows no leader."""
 
     leader: str | None
     node: Node | None
@@ -420,7 +425,7 @@ class LeaderAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Quorum(msgspec.Struct, frozen=True, kw_only=True):
-    """Voters that answer and work, how many are needed, and how many there are."""
+    """The number of working voters, the number of voters needed for a quorum, and the total number of voters."""
 
     working: int
     needed: int
@@ -428,7 +433,8 @@ class Quorum(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClusterNode(msgspec.Struct, frozen=True, kw_only=True):
-    """A member as the node that was asked sees it. ``status`` null: it does not answer, and ``error`` says why."""
+    """A member as seen by the node that was asked. If the member does not respond, ``status`` is null and ``error``
+    gives the reason."""
 
     id: str
     node: Node | None
@@ -441,8 +447,8 @@ class ClusterNode(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClusterAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """``state``: healthy, degraded, diverged, no leader, no quorum or not initialized; ``verdict`` and
-    ``next_step`` in words."""
+    """The cluster status. ``state`` is healthy, degraded, diverged, no leader, no quorum or not initialized.
+    ``verdict`` and ``next_step`` are texts for people to read."""
 
     asked: str
     cluster: str
@@ -470,13 +476,13 @@ class InitializeAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SnapshotAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """The node that has a snapshot of everything it had applied."""
+    """The response to a snapshot request. ``node`` now has a snapshot of everything that it had applied."""
 
     node: str
 
 
 class HealthAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One of ``alive`` and ``ready``, as asked."""
+    """The response to a health probe. ``/livez`` sets ``alive``, and ``/readyz`` sets ``ready``."""
 
     node: str
     alive: bool | UnsetType = UNSET
@@ -514,7 +520,7 @@ def text_of(data: bytes) -> str | None:
         text = data.decode()
     except UnicodeDecodeError:
         return None
-    # For large values several times as fast as a regular expression.
+    # For large values, ``translate`` is several times as fast as a regular expression.
     return text if len(data.translate(None, _NO_TEXT)) == len(data) else None
 
 
@@ -531,7 +537,7 @@ def one_of_bytes(name: str, text: str | UnsetType, data: bytes | UnsetType) -> b
 def kv_command(
     put: PutRequest | UnsetType, delete: DeleteRequest | UnsetType, cas: CasRequest | UnsetType
 ) -> KvCommand:
-    """Return the command that is given. Raises: BadRequest unless it is exactly one."""
+    """Return the one kv command among the arguments. Raises: BadRequest unless exactly one is given."""
     given = [form for form in (put, delete, cas) if not isinstance(form, UnsetType)]
     if len(given) != 1:
         raise BadRequest(

@@ -60,8 +60,8 @@ class Address(msgspec.Struct, frozen=True):
 class HttpSettings(msgspec.Struct, frozen=True):
     """Settings of one node's HTTP transport.
 
-    ``advertise`` is None if it is the address listened on, ``clients`` if clients use the listener of the peers.
-    ``snapshot_rate`` limits all snapshots that this node sends together, in bytes per second.
+    ``advertise`` is None if the listen address is advertised. ``clients`` is None if clients use the listener of the
+    peers. ``snapshot_rate`` limits all snapshots that this node sends together, in bytes per second.
     """
 
     listen: Address
@@ -108,7 +108,7 @@ class HttpSettings(msgspec.Struct, frozen=True):
 
     @property
     def clients_security(self) -> Security:
-        """The certificate for clients: one of its own, or that of the node."""
+        """The TLS settings for clients: ``clients_cert`` and ``clients_key`` if set, else the node's certificate."""
         own = self.security
         if own.clients_cert is None and own.clients_key is None:
             return own
@@ -135,7 +135,7 @@ class HttpSettings(msgspec.Struct, frozen=True):
             raise ConfigError(f"[security] peer_networks: {error}", hint='write ["10.0.0.0/8"]') from None
 
     def _check_exposure(self, listen: Address) -> None:
-        """Refuse an address that others can reach without authentication: peers of a Raft cluster are trusted."""
+        """Refuse an address that other machines can reach without authentication, because a node trusts its peers."""
         security = self.security
         if listen.is_loopback or security.insecure:
             return
@@ -219,7 +219,8 @@ def parse_peer_address(peer: str, *, scheme: Scheme | None = None, networks: tup
 
 
 def with_port(address: str) -> str:
-    """``https://n1`` as ``https://n1:443``, which older nodes need. Other texts are returned unchanged."""
+    """Add the default port, which older nodes need: ``https://n1`` becomes ``https://n1:443``. Any other text is
+    returned unchanged."""
     try:
         return _read_address(address, what="address").url
     except BadAdapterUrl:
@@ -227,7 +228,8 @@ def with_port(address: str) -> str:
 
 
 def why_refused(host: str, networks: tuple[IpNetwork, ...]) -> str | None:
-    """Why the IP address ``host`` must not be called; None if it may be, or if ``host`` is a name."""
+    """Return why the IP address ``host`` must not be called. Returns None if it is allowed, or if ``host`` is a
+    name."""
     try:
         ip = ipaddress.ip_address(host.partition("%")[0])
     except ValueError:

@@ -29,7 +29,7 @@ class TlsContexts:
     """The contexts of one node. :meth:`refresh` reads changed files again. Open connections are not affected."""
 
     def __init__(self, security: Security, peer_host: str | None = None) -> None:
-        """``peer_host`` is the host at which peers connect to this node; None: peers use no TLS, only clients do.
+        """``peer_host`` is the host at which peers connect to this node. It is None if only clients use TLS.
 
         Raises: ConfigError if a file cannot be read, or certificate and key do not belong together.
         """
@@ -51,7 +51,7 @@ class TlsContexts:
         return self._client
 
     def server(self, verify: ssl.VerifyMode) -> ssl.SSLContext:
-        """For a server. Each new connection uses the certificates that were read last.
+        """Return a server context. Each new connection uses the certificates that were read last.
 
         The context of a running server cannot be replaced, and a CA cannot be removed from a context. So the SNI
         callback passes every handshake to the current context.
@@ -89,14 +89,17 @@ class TlsContexts:
         self._warn_of_expiry()
 
     def _warn_of_expiry(self) -> None:
-        """Log a warning when the expiry is near, and one when the certificate has expired."""
+        """Log a warning when the expiry is near, and again when the certificate has expired."""
         expiry = self._own.expiry
         if expiry is not None and expiry != self._logged_expiry:
             logger.warning("the certificate %s %s: renew it", self._security.cert, expiry)
         self._logged_expiry = expiry
 
     def refresh(self) -> bool:
-        """Read changed files; returns whether there were any. Raises: ConfigError; the old contexts stay in use."""
+        """Read the files again if they have changed, and return whether they had changed.
+
+        Raises: ConfigError if the new files cannot be used. The old contexts then stay in use.
+        """
         self._warn_of_expiry()
         if _stamp_of(self._security) == self._stamp:
             return False
@@ -167,7 +170,7 @@ def _client_context(security: Security) -> ssl.SSLContext:
 
 
 def ca_context(ca: Path | None) -> ssl.SSLContext:
-    """For a client: trusts ``ca``, or the CAs of the system. Raises: ConfigError."""
+    """Return a client context that trusts ``ca``, or the system's CAs if ``ca`` is None. Raises: ConfigError."""
     if ca is None:
         return ssl.create_default_context()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -178,7 +181,7 @@ def ca_context(ca: Path | None) -> ssl.SSLContext:
 
 def _harden(context: ssl.SSLContext) -> None:
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    # A resumed session would not check the certificate again, whose CA may have been removed.
+    # Disable session tickets: a resumed session would skip the check of a certificate whose CA has been removed.
     context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_COMPRESSION
     if context.protocol == ssl.PROTOCOL_TLS_SERVER:
         context.num_tickets = 0
@@ -212,8 +215,8 @@ _warned: set[Path] = set()
 
 
 def warn_if_readable(path: Path) -> None:
-    """Log a warning if other users can read a secret. Access of the group is accepted if another user owns the file, as
-    in a pod with ``fsGroup``."""
+    """Log a warning if other users can read a secret. Group read permission is accepted if another user owns the file,
+    as in a pod with ``fsGroup``."""
     try:
         found = os.stat(path)
     except OSError:

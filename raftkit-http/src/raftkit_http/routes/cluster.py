@@ -118,7 +118,8 @@ async def post_set(call: Call) -> web.Response:
 
 
 def _check_address(node_id: str, given: Node, known: Node) -> None:
-    """Raises: BadRequest if ``given`` has another address than the member, because it would be ignored silently."""
+    """Raises: BadRequest if ``given`` differs from the member's known address. Otherwise the new address would be
+    ignored silently."""
     for named, held in ((given.peer, known.peer), (given.client, known.client_address)):
         if named is not None and named != with_port(held):
             raise BadRequest(

@@ -14,7 +14,7 @@ SESSION_EXAMPLE = "00112233445566778899aabbccddeeff-42"
 
 
 def data_routes() -> list[Route]:
-    # A key may contain slashes, so the path that ends in /cas stands before that of the key alone.
+    # A key may contain slashes, so the route that ends in /cas must come before the route for a plain key.
     return [
         Route(
             "POST",

@@ -25,7 +25,7 @@ async def get_livez(call: Call) -> web.Response:
 
 
 async def get_readyz(call: Call) -> web.Response:
-    """Ready if a request sent here now can be served: a leader is known and in contact."""
+    """Respond with 200 if this node can serve a request now, which requires contact with a known leader."""
     problem = fatal_problem(call) or readiness_problem(call)
     if problem is not None:
         return failure(call.request, problem, caller=call.caller, status=503)

@@ -35,8 +35,8 @@ from raftkit_http.routes.write import once_of_headers, propose, require_kv
 
 STEP_ITEMS = 100
 STEP_BYTES = 256 * 1024
-"""After this many items or bytes of a list, the handler yields to the event loop, so that heartbeats are not
-delayed."""
+"""After this many bytes of a list, or ``STEP_ITEMS`` items, the handler yields to the event loop, so that heartbeats
+are not delayed."""
 KEY_CHARACTER_BYTES = 6
 """Maximum size of a character in JSON."""
 
@@ -80,7 +80,7 @@ async def answer_read(call: Call, body: ReadRequest) -> tuple[str, Any]:
 
 
 async def put_key(call: Call) -> web.Response:
-    """The body is the value as it is; with ``Content-Type: application/json`` it is ``{"value": …}``."""
+    """Write a key. The request body is the raw value, or ``{"value": …}`` with ``Content-Type: application/json``."""
     require_kv(call.raft)
     key, wanted = key_in_path(call.request), precondition(call.request, call.query)
     once = once_of_headers(call.request)
@@ -101,8 +101,8 @@ async def _write_if(
 ) -> web.Response:
     """Write ``command`` if its key is at the ``wanted`` revision.
 
-    For "any revision" it reads the key and writes if the revision is still the same. If another write comes between, it
-    repeats both.
+    For "any revision" it reads the key and writes if the revision is still the same. If another write comes in between,
+    it repeats the read and the write.
     """
     if wanted is not ANY_REVISION:
         return success(call.request, "write", await propose(call, replace(command, if_revision=wanted), once))
@@ -183,7 +183,8 @@ async def read_keys(call: Call, keys: Sequence[str], policy: ReadPolicy) -> list
             f"the values of these {len(keys)} keys have more than the {MAX_LIST_BYTES} bytes that one answer takes",
             hint="ask for fewer keys at once",
         )
-    with call.api.sending(call.host, size):  # counts from now on: many sockets may read at the same moment
+    # Count the response before it is encoded, because many sockets may read at the same moment.
+    with call.api.sending(call.host, size):
         return await encoded(call, found)
 
 
@@ -215,7 +216,7 @@ def _nothing(machine: Any) -> None:
 
 
 async def read_list(call: Call, query: ListKeys, policy: ReadPolicy) -> ListAnswer:
-    """Read a page of keys. It ends early above ``MAX_LIST_BYTES``."""
+    """Read a page of keys. The page ends early once it reaches ``MAX_LIST_BYTES``."""
     require_kv(call.raft)
     await confirm_position(call, policy)
     async with call.api.listing:

@@ -58,7 +58,8 @@ async def _wait_for_grant(call: Call, place: SessionSerial, wait_ms: int) -> Ent
     except SessionExpired:
         raise
     except RaftError as error:
-        cut_short = error.code  # raising it would say that nothing was changed, but the request is in the queue
+        # Do not raise: the error would claim that nothing changed, but the lock request is already queued.
+        cut_short = error.code
     return EnteredAnswer(token=0, slot=0, wait_cut_short=cut_short)
 
 
@@ -97,6 +98,6 @@ async def get_line(call: Call) -> web.Response:
 
 
 def _wait(call: Call, wait_ms: int) -> tuple[float, CutShort]:
-    """The seconds to wait, and the reason if that is less than asked."""
+    """Return the seconds to wait. If that is less than ``wait_ms``, also return the reason, else UNSET."""
     seconds = call.allow_wait(wait_ms / 1000)
     return seconds, "timeout_ms" if seconds < wait_ms / 1000 else UNSET

@@ -32,7 +32,7 @@ async def get_cluster(call: Call) -> web.Response:
 async def get_locks(call: Call) -> web.Response:
     call.require_response_budget()
     places = await call.raft.list_places(call.query.text("prefix") or "", limit=call.query.limit())
-    call.require_response_budget()  # other responses were made meanwhile
+    call.require_response_budget()  # check again: other responses may have used up the budget during the await
     return success(call.request, "places", places)
 
 

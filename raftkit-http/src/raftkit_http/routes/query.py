@@ -1,4 +1,4 @@
-"""Queries of other state machines than ``kv``, from other processes."""
+"""Queries that clients send to state machines other than ``kv``."""
 
 from __future__ import annotations
 

@@ -45,7 +45,10 @@ async def post_session(call: Call) -> web.Response:
 
 
 def _owner(call: Call) -> Owner:
-    """The client's process, or else its address. Raises: BadRequest."""
+    """Return the owner of a new session: the process named in the owner header, or else the client's address.
+
+    Raises: BadRequest if the header is malformed.
+    """
     text = one_header(call.request, OWNER_HEADER)
     if text is None:
         return Owner(call.host[:MAX_HOST_CHARS])
@@ -59,7 +62,7 @@ async def get_sessions(call: Call) -> web.Response:
     after = call.query.integer("after", minimum=0, maximum=MAX_SAFE_INT - 1) or 0
     call.require_response_budget()
     sessions = await call.raft.list_sessions(after=after, limit=call.query.limit())
-    call.require_response_budget()  # other responses were made meanwhile
+    call.require_response_budget()  # check again: other responses may have used up the budget during the await
     return success(call.request, "sessions", sessions)
 
 

@@ -15,7 +15,7 @@ CHUNK_TIMEOUT = 60.0
 
 
 async def get_snapshot(call: Call) -> web.StreamResponse:
-    """The digest is in a header, so that the client can check whether the stream is complete."""
+    """Stream the snapshot. Its digest is sent in a header, so that the client can check that the stream is complete."""
     call.require_slot()
     if call.api.closing:
         raise Stopped(f"{call.raft.id} is shutting down", hint="ask another node", retryable=True)

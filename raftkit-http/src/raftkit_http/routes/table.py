@@ -119,15 +119,14 @@ async def no_such_route(call: Call) -> web.Response:
 
 
 def served_routes() -> list[Route]:
-    """The routes, and one for all other paths."""
+    """The routes, followed by a catch-all route for unknown paths."""
     return [*routes(), Route(method="*", path=EVERYTHING_ELSE, role="open", summary="", handler=no_such_route)]
 
 
 def attach(
     server: HttpServer, raft: Raft, limits: ApiLimits | None = None, *, access: Access | None = None
 ) -> ClientApi:
-    """Add the client API of ``raft`` to ``server``, which must not have started, and which closes the API at its
-    end."""
+    """Add the client API of ``raft`` to ``server``, which must not have started. Closing the server closes the API."""
     api = ClientApi(raft, limits, access)
     attach_groups(server).add(DEFAULT_GROUP, api)
     return api

@@ -14,8 +14,8 @@ The changes of a transaction share a revision. All but the last have ``more`` an
 between them continues with the whole transaction.
 
 An ``EventSource`` does not reconnect after any status but 200. So if the request accepts ``text/event-stream``, an
-error at the beginning is sent as an ``end`` event too. With the ``id`` of ``COMPACTED`` it continues at the oldest
-change.
+error at the beginning is sent as an ``end`` event too. The ``id`` of a ``COMPACTED`` event makes the ``EventSource``
+continue at the oldest available change.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ async def get_watch(call: Call) -> web.StreamResponse:
     response.content_length = None
     await response.prepare(call.request)
     call.begun = response
-    # A task of its own, so that closing the API can end it without ending the connection's task.
+    # The stream runs in a separate task, so that closing the API can cancel it without cancelling the connection.
     stream = asyncio.get_running_loop().create_task(WatchStream(call, watch, response).run())
     api.watches.add(stream)
     try:
@@ -111,7 +111,7 @@ async def _open(call: Call) -> KvWatch | QueryWatch:
 
 
 def _check_contact(call: Call) -> None:
-    """Raises: QuorumNotEnough, unless the client has asked for stale answers."""
+    """Raises: QuorumNotEnough if the node has lost contact with its cluster, unless the client accepts stale data."""
     if call.query.text("consistency") != ReadPolicy.STALE.value:
         call.raft.check_contact()
 
@@ -145,7 +145,8 @@ class WatchStream:
         self._is_older_client = (
             "aiohttp/" in headers.get(hdrs.USER_AGENT, "") and headers.get(hdrs.ACCEPT) == EVENT_STREAM
         )
-        """The client of raftkit 0.1.0 sends these headers. It would silently skip all but one change of a revision."""
+        """Whether the headers are those of the raftkit 0.1.0 client, which would silently skip all but one change of a
+        transaction."""
 
     async def run(self) -> None:
         """Run until the watch ends, the client disconnects, or the API is closed."""
@@ -175,7 +176,8 @@ class WatchStream:
             _check_contact(self._call)
 
     async def _send_all(self, events: Sequence[KvEvent | QueryAnswer]) -> None:
-        await checkpoint(1 / 4, line="watches")  # all watches may have the same events to send
+        # Spread the work over several event loop iterations, because all watches may wake up for the same events.
+        await checkpoint(1 / 4, line="watches")
         pending = bytearray()
         self._sent = events[-1].revision
         for event in events:
@@ -210,7 +212,8 @@ class WatchStream:
 
     async def _end(self, error: RaftError) -> None:
         try:
-            # After these errors all changes that the watch has passed were sent, so the client can continue there.
+            # After these errors, every change up to the watch's position has been sent. A last progress event lets the
+            # client resume from that position.
             is_ahead = isinstance(error, Fatal | QuorumNotEnough) and self._watch.position > self._sent
             await self._send((self._progress() if is_ahead else b"") + _end(self._call, error))
             await self._response.write_eof()

@@ -13,13 +13,14 @@ Request ``[id, op, body]`` or ``[id, op, body, timeout_ms]`` with ``id`` an inte
 The response is ``[id, true, data]`` or ``[id, false, error]``. Each one is sent as soon as it is ready. The data of
 ``writes`` has ``[true, data]`` or ``[false, error]`` for each write, that of ``reads`` an item or null for each key.
 
-At most ``max_socket_window`` writes and reads of :data:`WINDOW_BYTES` are in flight, or one frame. Further frames wait:
-at most ``max_socket_waiting`` writes and reads, and as many bytes. Others are refused as ``OVERLOADED`` and have no
-effect. Pings are always answered. Writes of one socket are proposed in the order of their frames.
+At most ``max_socket_window`` writes and reads, with a total size of at most :data:`WINDOW_BYTES`, are in flight. A
+single frame may exceed these limits. Further frames are queued, up to ``max_socket_waiting`` writes and reads and
+another :data:`WINDOW_BYTES`. Frames beyond that are refused as ``OVERLOADED`` and have no effect. Pings are always
+answered. Writes of one socket are proposed in the order of their frames.
 
 A response is in flight until the client has read it, except for :data:`UNSENT_BYTES`. Values are looked up for one
-frame at a time, and only when earlier responses have been read. So a client that does not read costs one response, not
-a window.
+frame at a time, and only when earlier responses have been read. So a client that does not read occupies the memory of
+one response, not of a whole window.
 """
 
 from __future__ import annotations
@@ -55,7 +56,8 @@ PING_SECONDS = 20.0
 MAX_IN_FRAME = 1024
 """Maximum number of writes or reads in one frame."""
 STEP_BYTES = 1024 * 1024
-"""A frame of this size, or with :data:`MAX_IN_FRAME` writes or reads, uses up one event loop iteration."""
+"""A frame of this size, or with :data:`MAX_IN_FRAME` writes or reads, uses the whole time budget of one loop
+iteration."""
 CLOSE_SECONDS = 2.0
 WINDOW_BYTES = 2 * 1024 * 1024
 """Maximum total size of a socket's frames in flight, and separately of its waiting frames. A single frame may be
@@ -170,7 +172,7 @@ class SocketConnection:
         try:
             await self._read()
         finally:
-            for taken in self._waiting:  # the client has gone, and none of them has begun
+            for taken in self._waiting:  # the client has disconnected, and none of these frames has started
                 self._api.received.release(self._call.host, taken.size)
             self._waiting.clear()
 
@@ -204,7 +206,8 @@ class SocketConnection:
             self._waiting_weight + taken.weight > limits.max_socket_waiting or self._waiting_bytes + size > WINDOW_BYTES
         )
         if is_full or not self._api.received.take(self._call.host, size):
-            await self._refuse(frame)  # waits, and so stops reading, while the client does not read
+            # This blocks while the client does not read, so no further frames are read from it.
+            await self._refuse(frame)
         elif not self._waiting and self._fits_window(taken):
             self._begin(taken)
         else:
@@ -258,9 +261,9 @@ class SocketConnection:
         except Exception as error:
             log.exception(
                 "an answer cannot be encoded"
-            )  # a result of the state machine; the client must get a response
+            )  # the state machine's result cannot be encoded, but the client must get a response
             data = _encoder.encode((answer[0], False, self._error_body(error)))
-        # If the client has gone, its request was still carried out.
+        # If the client has disconnected, the response is dropped, although the request was carried out.
         if not self._socket.closed:
             with self._api.sending(self._call.host, len(data)), suppress(ConnectionError):
                 await self._socket.send_bytes(data)
@@ -271,7 +274,7 @@ class SocketConnection:
             await self._connection.writable()
 
     async def _send_pong(self, data: bytes) -> None:
-        with suppress(ConnectionError):  # the next receive() reports it
+        with suppress(ConnectionError):  # the next receive() reports the broken connection
             await self._socket.pong(data)
 
     async def _respond(self, taken: Taken) -> tuple[int, bool, Any]:

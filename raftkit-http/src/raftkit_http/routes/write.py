@@ -55,14 +55,13 @@ async def post_write(call: Call) -> web.Response:
 
 
 def command_of_bytes(raft: Raft, body: bytes) -> Any:
-    """Raises: BadCommand, RequestTooLarge."""
+    """Decode a command with the machine's codec. Raises: BadCommand, RequestTooLarge."""
     check_size(raft, body)
     return raft.decode_command(body)
 
 
 def command_of_json(raft: Raft, body: WriteRequest) -> Any:
-    """Return the command that is given in one of the forms. Raises: BadRequest, BadCommand, RequestTooLarge,
-    NotFound."""
+    """Return the command that ``body`` contains. Raises: BadRequest, BadCommand, RequestTooLarge, NotFound."""
     forms = [name for name in COMMANDS if getattr(body, name) is not msgspec.UNSET]
     if len(forms) != 1:
         raise BadRequest(
@@ -78,8 +77,8 @@ def command_of_json(raft: Raft, body: WriteRequest) -> Any:
 
 
 def command_of_data(raft: Raft, data: Any) -> Any:
-    """Convert JSON-like data to a command. For kv it has one of the named forms; else the machine's codec decodes
-    it."""
+    """Convert JSON-like data to a command. For kv, the data must be in the form of a ``put``, ``delete`` or ``cas``.
+    For other machines, the machine's codec decodes the data."""
     if raft.machine.name == KV_MACHINE:
         try:
             return msgspec.convert(data, KvWriteRequest, strict=True).to_command()
@@ -103,7 +102,7 @@ def require_kv(raft: Raft) -> None:
 
 
 def check_size(raft: Raft, encoded: bytes) -> None:
-    """Raises: RequestTooLarge."""
+    """Raises: RequestTooLarge if the encoded command exceeds the size limit of a log entry."""
     if len(encoded) > raft.config.max_entry_bytes:
         raise RequestTooLarge(
             f"the command has {len(encoded)} bytes, this node takes {raft.config.max_entry_bytes}",
@@ -112,10 +111,8 @@ def check_size(raft: Raft, encoded: bytes) -> None:
 
 
 def once_of_headers(request: web.Request) -> SessionSerial | None:
-    """``Raftkit-Session`` and ``Raftkit-Serial`` (and ``Raftkit-Acknowledged-Floor``) of a write; None without them.
-
-    Raises: BadRequest.
-    """
+    """Parse the headers ``Raftkit-Session``, ``Raftkit-Serial`` and ``Raftkit-Acknowledged-Floor`` of a write. Returns
+    None if they are absent. Raises: BadRequest."""
     session, serial = one_header(request, SESSION_HEADER), one_header(request, SERIAL_HEADER)
     floor = one_header(request, FLOOR_HEADER)
     if session is None and serial is None and floor is None:
@@ -152,7 +149,7 @@ def _once(session: str, serial: int, floor: int) -> SessionSerial:
 
 
 def session_ref(token: str) -> SessionRef:
-    """Raises: BadRequest."""
+    """Parse a session token. Raises: BadRequest."""
     try:
         return SessionRef.parse(token)
     except ValueError as error:
@@ -174,7 +171,8 @@ def answer_of(outcome: ClientWriteResponse, as_msgpack: bool = False) -> WriteAn
 
 
 def _as_msgpack(call: Call) -> bool:
-    """Whether to send results as MessagePack. Those of ``kv`` are the same in JSON."""
+    """Whether to send results as MessagePack. Results of ``kv`` do not need it, because JSON represents them
+    exactly."""
     return call.raft.machine.name != KV_MACHINE and accepts_msgpack(call.request.headers)
 
 

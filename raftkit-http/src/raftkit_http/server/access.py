@@ -1,8 +1,8 @@
 """Access control for clients: host names, tokens and roles, a limit on failed attempts, and an audit log.
 
 Without a tokens file everyone who can connect may do everything, so the node listens on loopback only, unless it was
-started with ``--insecure``. With one, every route that shows or changes data needs a token with its role or a higher
-one.
+started with ``--insecure``. With a tokens file, every route that shows or changes data needs a token with its role or a
+higher one.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ RouteRole = Literal["open", "read", "write", "admin"]
 """The role that a route requires; ``open`` requires none."""
 
 FAILURES_BURST = 10
-"""Wrong tokens that one address may send at once; after that one per second."""
+"""The number of wrong tokens that one address may send in a burst. After that, one per second is allowed."""
 FAILURES_PER_SECOND = 1.0
 ADDRESSES_MAX = 4096
 """How many addresses with failures are remembered; the oldest are forgotten."""
@@ -45,7 +45,7 @@ class TooManyFailures(AccessDenied):
 
 
 class Caller(msgspec.Struct, frozen=True):
-    """Who sends a request: the name of a token, or ``anyone`` if no token is needed."""
+    """The caller that stands for a request without a valid token on an open route."""
 
     name: str
     role: Role
@@ -93,8 +93,10 @@ class Access:
                 logger.warning("%s holds no token: no client has access (raftkit token new)", self._path)
 
     def refresh(self) -> bool:
-        """Read the tokens again if the file has changed; returns whether it had. Raises: ConfigError; the old tokens
-        stay."""
+        """Read the tokens again if the file has changed, and return whether it had changed.
+
+        Raises: ConfigError if the new file cannot be used. The old tokens then stay valid.
+        """
         stamp = file_stamp(self._path)
         if self._path is None or stamp == self._stamp:
             return False
@@ -113,7 +115,7 @@ class Access:
         self._check_origin(request)
         caller = self._caller(request, role, now)
         if not caller.by_token and not any_host:
-            # Against DNS rebinding: such a page can send requests to this machine, but has no token.
+            # Prevent DNS rebinding: an attacker's web page can send requests to this machine, but it has no token.
             self._check_host(request)
         return caller
 
@@ -122,7 +124,7 @@ class Access:
         if table is None:
             return ANYONE
         given = request.headers.getall(hdrs.AUTHORIZATION, ())
-        # Two headers are refused: a proxy in front of this node may have checked the other one.
+        # Two Authorization headers are refused, because a proxy may have checked one while this node uses the other.
         kind, _, secret = (given[0] if len(given) == 1 else "").partition(" ")
         if kind.lower() == "bearer" and (token := table.find(secret.strip())) is not None:
             return Caller(token.name, token.role, token)
@@ -133,7 +135,8 @@ class Access:
         raise Unauthenticated("a valid token is needed", hint="name its file: --token-file FILE")
 
     def require_current(self, caller: Caller) -> None:
-        """For each request on a long-lived connection. Raises: AccessDenied if the token has been revoked."""
+        """Raises: AccessDenied if the caller's token has been revoked. Call it for each request on a WebSocket or
+        another long-lived connection."""
         if caller.token is not None and (self._table is None or not self._table.holds(caller.token)):
             raise Unauthenticated("the token was revoked", hint="name the file of a valid one: --token-file FILE")
 
@@ -149,7 +152,8 @@ class Access:
     def _check_origin(self, request: web.Request) -> None:
         """Refuse requests that a browser sends for a page of another site.
 
-        Pages of ``allowed_hosts`` are accepted: behind a proxy their ``Host`` may lack the port, or be the node's.
+        Pages of ``allowed_hosts`` are accepted: behind a proxy, the ``Host`` of their requests may lack the port, or
+        may be the node's own name.
 
         Raises: AccessDenied.
         """
@@ -194,7 +198,7 @@ class FailureLimit:
     """A rate limit on failures, for each address."""
 
     def __init__(self, what: str | None = None) -> None:
-        """Failures within the limit are logged as ``what``; None: not logged."""
+        """Failures within the limit are logged with the text ``what``. If ``what`` is None, nothing is logged."""
         self._what = what
         self._left: OrderedDict[str, tuple[float, float]] = OrderedDict()
         self.refused = 0

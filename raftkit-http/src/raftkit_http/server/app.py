@@ -26,7 +26,7 @@ CLIENT_BODY_BYTES_MAX = 24 * 1024 * 1024
 BODY_DEADLINE = 20.0
 """Seconds in which a client must send a body. aiohttp has no such deadline."""
 SHUTDOWN_TIMEOUT = 2.0
-"""Seconds for running handlers at :meth:`HttpServer.close` (aiohttp's default: 60)."""
+"""Seconds that :meth:`HttpServer.close` waits for running handlers. aiohttp's default is 60."""
 HEADERS_MAX = 64
 HEADER_LINE_BYTES_MAX = 8190
 URL_BYTES_MAX = 32 * 1024
@@ -86,9 +86,9 @@ class HttpServer:
         if self._runner is not None:
             return
         options: dict[str, Any] = {
-            "access_log": None,  # one line per request is too much
+            "access_log": None,  # a log line for every request would flood the log
             "keepalive_timeout": KEEPALIVE_TIMEOUT,
-            "lingering_time": 1.0,  # how long to read on after a refused body
+            "lingering_time": 1.0,  # seconds to keep reading the rest of a refused body
             "read_bufsize": READ_BYTES // 4,  # stop reading a body after the first read, until its handler takes it
             "auto_decompress": False,  # a small compressed body could unpack to gigabytes
             "max_headers": HEADERS_MAX,
@@ -109,7 +109,7 @@ class HttpServer:
             await runner.cleanup()
             raise _listen_error(self.listen, error) from error
         if not self.listen.is_loopback and all(Address(host, 0).is_loopback for host in listener.hosts):
-            # In /etc/hosts of many systems the name of the machine has a loopback address.
+            # On many systems, /etc/hosts maps the machine's own name to a loopback address.
             logger.warning(
                 "%s is %s on this machine, which others cannot reach: listen on 0.0.0.0, with the name in ?advertise=",
                 self.listen.host,
@@ -120,7 +120,8 @@ class HttpServer:
         self._port = listener.port
 
     async def close(self) -> None:
-        """Stop accepting, run the ``on_close`` callbacks, give handlers ``SHUTDOWN_TIMEOUT``. Idempotent."""
+        """Stop accepting, run the ``on_close`` callbacks, and wait up to ``SHUTDOWN_TIMEOUT`` for running handlers.
+        Idempotent."""
         self._closed = True
         runner, self._runner = self._runner, None
         if runner is None:
@@ -134,7 +135,7 @@ class HttpServer:
 
 
 class _QuietHandler(web.RequestHandler):
-    """Answers invalid HTTP briefly. aiohttp would repeat it and log a traceback, so anyone could fill the log."""
+    """Answers invalid HTTP briefly. aiohttp would echo the input and log a traceback, so anyone could fill the log."""
 
     def handle_error(
         self, request: web.BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
@@ -150,7 +151,7 @@ class _QuietHandler(web.RequestHandler):
 
 
 def _listen_error(listen: Address, error: OSError) -> Exception:
-    """The error for the user, with a hint."""
+    """Convert an error from listening on ``listen`` to an error for the user, with a hint."""
     if error.errno == errno.EADDRINUSE:
         return AddressInUse(
             f"port {listen.port} on {listen.host} is in use by another process",

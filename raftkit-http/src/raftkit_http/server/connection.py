@@ -1,7 +1,7 @@
-"""One accepted connection: stands between its transport and aiohttp, and knows whether a request is being handled.
+"""A protocol that wraps aiohttp's protocol for one connection, and tracks whether a request is being handled.
 
-aiohttp has no deadline for headers and does not report which connections are idle. Both follow from the bytes that pass
-here and from the server's middleware.
+aiohttp has no deadline for headers and does not report which connections are idle. This module derives both from the
+received bytes and from calls by the server's middleware.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from raftkit_http.protocol.frames import abort, bytes_unsent
 HEADER_DEADLINE = 5.0
 """Seconds from the first byte of a request to the end of its header."""
 HEADER_BYTES_MAX = 64 * 1024
-"""After this many bytes, nothing more is read until they have turned out to contain a whole header."""
+"""After this many bytes of a request, reading pauses until aiohttp has found a complete header in them."""
 READ_BYTES = 64 * 1024
 """Maximum size of one read. Hundreds of clients may begin to send large bodies in the same event loop iteration."""
 KEEPALIVE_TIMEOUT = 3660.0
 """Seconds a connection may idle between requests: longer than any proxy keeps one.
 
 A proxy sends a request on a connection that it believes open. If the node closes it at that moment, the request is
-lost. So the proxy must be the one that closes: by default nginx and AWS do after 1 minute, Google Cloud after 10,
-Envoy after 60. Idle connections cost little, and the listener closes the oldest ones when there are too many.
+lost. So the proxy must close first. By default, nginx and AWS close idle connections after 1 minute, Google Cloud after
+10, Envoy after 60. Idle connections cost little, and the listener closes the oldest ones when there are too many.
 """
 
 
@@ -37,9 +37,11 @@ class GuardedConnection(asyncio.Protocol):
         """The client is an authenticated node of this cluster, so the connection is never closed in favour of a new
         one."""
         self.is_surplus = False
-        """There are too many connections: serve only peers and health probes on this one, and close it after that."""
+        """Whether the connection is beyond the listener's limits. Such a connection serves only peers and health
+        probes, and is closed afterwards."""
         self.messages: int | None = None
-        """Complete messages received; None before this is a WebSocket. See :meth:`message_arrived`."""
+        """The number of complete WebSocket messages received, or None before the upgrade. See
+        :meth:`message_arrived`."""
         self.is_amid_message = False
         """Whether an incomplete WebSocket message has arrived."""
         self._http = http
@@ -49,7 +51,8 @@ class GuardedConnection(asyncio.Protocol):
         self._waiting_since: float | None = self._loop.time()
         """Start of the wait for a request, or for the rest of its header; None while a handler runs."""
         self._body: StreamReader | None = None
-        """Body of the last request. If that was refused, it may still arrive after the handler has returned."""
+        """The body of the last request. If the request was refused, its body may still arrive after the handler has
+        returned."""
         self._header_bytes = 0
         self._held_back = b""
         """Data received beyond ``HEADER_BYTES_MAX``. Reading is paused while there is any."""
@@ -64,9 +67,10 @@ class GuardedConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        if hasattr(transport, "max_size"):  # of asyncio's own TCP transports
+        if hasattr(transport, "max_size"):  # only asyncio's own TCP transports have this attribute
             transport.max_size = READ_BYTES
-        # Load balancers and browsers open connections in advance: these may be idle as long as others.
+        # Load balancers and browsers open connections in advance, so a connection may idle as long before its first
+        # request as between requests.
         self._first_timer = self._loop.call_later(HEADER_DEADLINE if self.is_surplus else KEEPALIVE_TIMEOUT, self.drop)
         self._http.connection_made(transport)
 
@@ -103,7 +107,8 @@ class GuardedConnection(asyncio.Protocol):
             self._body.feed_eof()  # else aiohttp waits for the rest of a refused body
         self._http.connection_lost(exc)
         self._lost()
-        self._lost = lambda: None  # it refers to this object: a cycle would keep the buffers of the connection
+        # The callback refers to this object. Break the cycle, so that the connection's buffers are freed at once.
+        self._lost = lambda: None
 
     # --- requests ---------------------------------------------------------------------------------------------------
 
@@ -126,7 +131,7 @@ class GuardedConnection(asyncio.Protocol):
 
     @property
     def idle_since(self) -> float | None:
-        """The loop time since which the connection waits for a request; None while one is handled or its response
+        """The loop time since which the connection has been idle. None while a request is handled or a response is
         sent."""
         return self._waiting_since if self._waits_for_header and not self.unread_bytes else None
 
@@ -161,7 +166,7 @@ class GuardedConnection(asyncio.Protocol):
         self._header_timer = None
         if not self._header_bytes:
             return
-        since = self.idle_since  # None: the request waits behind the response to an earlier one
+        since = self.idle_since  # None if the request waits behind the response to an earlier request
         left = HEADER_DEADLINE if since is None else since + HEADER_DEADLINE - self._loop.time()
         if left > 0:
             self._header_timer = self._loop.call_later(left, self._check_header)

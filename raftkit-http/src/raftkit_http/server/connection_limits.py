@@ -1,8 +1,8 @@
 """Decides which connections a listener keeps when there are too many.
 
-There is a limit for all connections and one for each address. A connection beyond them replaces an idle one.
-If there is none, it gets a *surplus* slot, where only peers and health probes are served; other requests are answered
-with 503. Neither a working connection nor that of a peer is ever closed for another one.
+There is a limit for all connections and one for each address. A new connection beyond these limits replaces an idle
+connection. If no connection is idle, the new one gets a *surplus* slot, where only peers and health probes are served;
+other requests are answered with 503. A busy connection or a peer's connection is never closed to free a slot.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections import OrderedDict
 from typing import Generic, Protocol, TypeVar
 
 IDLE_SECONDS = 2.0
-"""A connection may be closed after this long without a request. A shorter time could cut off a request on its way."""
+"""A connection may be closed after this many idle seconds. A shorter time could cut off a request in transit."""
 
 
 class Connection(Protocol):
@@ -24,7 +24,8 @@ class Connection(Protocol):
 
     @property
     def idle_since(self) -> float | None:
-        """None while a request is being handled or its response is being sent."""
+        """The loop time since which the connection has been idle. None while a request is handled or a response is
+        sent."""
 
     def drop(self) -> None:
         """Close at once."""
@@ -83,8 +84,8 @@ class ConnectionSlots(Generic[C]):
                 del self._by_host[connection.host]
 
     def close_idle(self, now: float) -> bool:
-        """Close one idle connection, preferring the addresses with the most connections. Returns whether there was
-        one."""
+        """Close one idle connection, preferably of the address with the most connections. Returns False if no
+        connection could be closed."""
         held = sorted(self._by_host.values(), key=len, reverse=True)
         return any(self._close_idle(same, now - IDLE_SECONDS) for same in held)
 

@@ -9,9 +9,9 @@ logger = logging.getLogger("raftkit_http.descriptors")
 RESERVED = 256
 """File descriptors kept for storage, snapshots, calls to peers and the application."""
 CONNECTIONS_MIN = 64
-"""The lowest limit. With fewer connections a node is of no use, so running out of descriptors is the better error."""
+"""The connection limit is never lower than this, even if descriptors may run out: a node needs this many to work."""
 FEW = 256
-"""Log a warning below this limit."""
+"""Log a warning if the connection limit is lower than this."""
 
 
 def connections_allowed(wanted: int, listeners: int = 1) -> int:

@@ -46,20 +46,21 @@ STALL_DEADLINE = 30.0
 ANSWER_RATE_MIN = 8 * 1024
 """Minimum average rate, in bytes per second, at which a client must read a large response."""
 UNSENT_BYTES_MAX = 128 * 1024
-"""Limit of the system's send buffer. With a buffer of megabytes a slow reader would look like one that does not read,
-because the system reports progress only after a third of it has been sent."""
+"""Size limit of the socket's send buffer. With a buffer of megabytes a slow reader would look like one that does not
+read, because the system reports progress only after a third of the buffer has been sent."""
 MESSAGE_DEADLINE = 20.0
 """Seconds from the first byte of a WebSocket message to its last, checked every ``SWEEP_INTERVAL``."""
 SWEEP_INTERVAL = 5.0
 CONNECTIONS_MAX = 6144
-"""Open connections. Lower if the process may not open enough file descriptors."""
+"""Maximum number of open connections. The limit is lowered if the process may not open enough file descriptors."""
 CONNECTIONS_PER_ADDRESS_MAX = 4096
 """Enough for 1,000 programs behind one address, each with a WebSocket, a watch and two other requests."""
 SURPLUS_MAX = 256
 """Maximum number of connections beyond the two limits above. Client requests on them are refused with 503."""
 BACKLOG = 512
 ACCEPTS_PER_ITERATION = 16
-"""Connections accepted in one event loop iteration. With only one, a busy node accepts fewer than arrive."""
+"""Maximum number of connections accepted in one event loop iteration. With one per iteration, a busy node would accept
+connections more slowly than they arrive."""
 ACCEPT_PAUSE = 0.2
 """Seconds to wait before accepting again after the system has run out of file descriptors."""
 ACCEPT_FAILURES_AT_ONCE = 16
@@ -94,15 +95,16 @@ class _Accepted:
     def is_stalled(self, elapsed: float) -> bool:
         """Whether the client reads too slowly. Call it every ``elapsed`` seconds.
 
-        Data written since the last call hides some of what was read, so the real minimum rate is up to twice the
-        constant.
+        Data written since the last call hides some of what was read, so the real minimum rate is up to twice
+        ``ANSWER_RATE_MIN``.
         """
         former, self._unread = self._unread, self.handler.unread_bytes
         if not former or not self._unread:
             self._seconds_left = STALL_DEADLINE
             return False
         taken = max(former - self._unread, 0)
-        if taken and self.handler.is_peer:  # links to peers may be slow, and their calls have deadlines
+        # For a peer any progress is enough: its link may be slow, and its calls have their own deadlines.
+        if taken and self.handler.is_peer:
             self._seconds_left = STALL_DEADLINE
         else:
             self._seconds_left = min(self._seconds_left - elapsed + taken / ANSWER_RATE_MIN, STALL_DEADLINE)
@@ -137,8 +139,8 @@ async def next_connection(listening: socket.socket) -> tuple[socket.socket, Any]
         try:
             loop.add_reader(listening, _wake, came)
         except NotImplementedError:
-            # The default event loop of Windows has no readers. There such a connection may stay open until the process
-            # ends.
+            # The default event loop of Windows has no ``add_reader``. There, a connection that arrives during a
+            # cancellation may stay open until the process ends.
             return await loop.sock_accept(listening)
         try:
             await came
@@ -161,8 +163,8 @@ async def _take_over(sock: socket.socket, handler: GuardedConnection, tls: ssl.S
     if isinstance(loop, asyncio.BaseEventLoop):
         await loop.connect_accepted_socket(lambda: handler, sock, ssl=tls, **limits)
         return
-    # uvloop's own TLS does not tell how much is unsent, so a client that reads nothing would not be noticed. asyncio's
-    # TLS works with the transports of any event loop.
+    # Use asyncio's TLS, which works with the transports of any event loop. uvloop's own TLS does not report the number
+    # of unsent bytes, so a client that reads nothing would go unnoticed.
     shaken: asyncio.Future[None] = loop.create_future()
     protocol = SSLProtocol(loop, handler, tls, shaken, server_side=True, **limits)
     transport, _ = await loop.connect_accepted_socket(lambda: protocol, sock)
@@ -179,7 +181,7 @@ class Listener:
     def __init__(
         self, make_handler: Callable[[], asyncio.Protocol], tls: ssl.SSLContext | None, *, listeners: int = 1
     ) -> None:
-        """``listeners``: how many there are in this process, which share its file descriptors."""
+        """``listeners`` is the number of listeners in this process. They share its file descriptors."""
         self._make_handler = make_handler
         self._tls = tls
         allowed = connections_allowed(CONNECTIONS_MAX + SURPLUS_MAX, listeners)
@@ -270,8 +272,8 @@ class Listener:
             await asyncio.wait(opening)
 
     def close_in_child(self) -> None:
-        """Close sockets that a forked child has inherited. Else the port stays in use after the parent has died, and
-        its clients wait."""
+        """Close sockets that a forked child has inherited. Otherwise the port would stay in use after the parent has
+        died, and the parent's clients would hang."""
         self._close_sockets()
         for accepted in self._slots.connections():
             accepted.socket.close()
@@ -323,7 +325,8 @@ class Listener:
         accepted.opening.add_done_callback(lambda task: self._opened(accepted, task))
 
     def _opened(self, accepted: _Accepted, opening: asyncio.Task[None]) -> None:
-        """A done callback, because a task that is cancelled before its first step runs none of its own code."""
+        """Clean up after the task that opened a connection. This is a done callback, because a task that is cancelled
+        before its first step runs none of its own code."""
         accepted.opening = None
         error = None
         if not opening.cancelled():
