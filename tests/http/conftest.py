@@ -14,7 +14,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 
 class Authority:
-    """A CA in a folder, which signs for nodes by their id."""
+    """A CA in a folder, which issues certificates for node ids."""
 
     def __init__(self, folder: Path, name: str = "ca") -> None:
         self.folder = folder
@@ -23,7 +23,7 @@ class Authority:
         self.ca.cert_pem.write_to_path(str(self.ca_file))
 
     def node(self, node_id: str, *names: str, file: str | None = None) -> Security:
-        """Certificate and key for ``node_id`` at 127.0.0.1; ``names`` in its place, if any are given."""
+        """Issue a certificate and key for ``node_id``, 127.0.0.1 and localhost, or for ``names`` if any are given."""
         cert = self.ca.issue_cert(*(names or (node_id, "127.0.0.1", "localhost")))
         base = file or node_id
         cert_file, key_file = self.folder / f"{base}.crt", self.folder / f"{base}.key"
@@ -40,5 +40,5 @@ def authority(tmp_path: Path) -> Authority:
 
 @pytest.fixture
 def other_authority(tmp_path: Path) -> Authority:
-    """Another cluster's."""
+    """The CA of another cluster."""
     return Authority(tmp_path, "other-ca")

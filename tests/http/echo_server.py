@@ -1,4 +1,4 @@
-"""An HTTP server that answers with the body of the request, and raw requests to it."""
+"""An HTTP server that echoes the request body, and helpers that send raw requests to it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftkit_http.protocol.settings import Address
 from raftkit_http.server.app import HttpServer
 
 AMPLE = 40.0
-"""Seconds for what ends by itself."""
+"""A generous timeout, in seconds, for operations that are expected to finish."""
 
 HEAD = b"POST /echo HTTP/1.1\r\nHost: x\r\nConnection: close\r\n"
 
@@ -33,7 +33,7 @@ async def listening() -> AsyncIterator[HttpServer]:
 
 
 async def exchange(server: HttpServer, *parts: bytes) -> bytes:
-    """Send ``parts``, then give everything that comes back until the server closes."""
+    """Send ``parts``, then return all bytes received until the server closes the connection."""
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
     try:
         for part in parts:

@@ -50,7 +50,7 @@ class Nodes:
             )
 
     async def stop(self, name: str) -> float:
-        """SIGTERM; gives the seconds it took."""
+        """Stop a node with SIGTERM, and return the seconds until it exited."""
         process = self.processes.pop(name)
         started = time.monotonic()
         process.send_signal(signal.SIGTERM)
@@ -64,7 +64,7 @@ class Nodes:
         await process.wait()
 
     async def caught_up(self, client: Client, name: str) -> None:
-        """Wait until ``name`` follows, has applied what the leader had committed, and a leader serves."""
+        """Wait until ``name`` knows a running leader, and has applied all but at most 50 of its committed entries."""
         async with asyncio.timeout(60):
             while True:
                 status = await outcome(client.status_of(self.urls[name]))

@@ -22,7 +22,7 @@ VOTE = Vote(LEADER, True)
 BEAT = HeartbeatRequest(VOTE, None, None, 500)
 MIB = 1024 * 1024
 AMPLE = 40.0
-"""Seconds for a call that ends by itself."""
+"""A generous timeout, in seconds, for calls that are expected to finish."""
 
 
 def append(index: int, payload: bytes = b"x", entries: int = 1) -> AppendEntriesRequest:
@@ -36,7 +36,7 @@ def make_factory(port: int = 0) -> HttpNetworkFactory:
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Let the sockets work until ``condition`` holds."""
+    """Run the event loop until ``condition`` is true."""
     async with asyncio.timeout(AMPLE):
         while not condition():  # noqa: ASYNC110 (what is waited for is plain data)
             await asyncio.sleep(0)
@@ -52,7 +52,7 @@ class Pair:
 
     @property
     def endpoint(self) -> PeerEndpoint:
-        """What serves the connections of peers at n2."""
+        """The endpoint that accepts peer connections at n2."""
         return self.target._endpoint
 
     @property
@@ -71,7 +71,7 @@ class Pair:
             accepted._frames.transport.pause_reading()
 
     async def restart_target(self) -> None:
-        """The same port again, as a restarted process would have it."""
+        """Restart n2 on the same port, as a restarted process would."""
         port = self.target.server.port
         await self.target.close()
         self.target = make_factory(port)

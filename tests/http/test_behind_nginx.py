@@ -34,7 +34,7 @@ AS_RAFT_EXAMPLE = {"Host": "raft.example"}
 
 
 def configuration(folder: Path, nodes: Nodes, port: int) -> str:
-    """The documented server, on these ports."""
+    """Return an nginx configuration with the server block from the documentation, adapted to the test's ports."""
     found = re.search(r"```nginx\n(.*?)```", DOCUMENT.read_text(), re.DOTALL)
     assert found is not None
     server = found[1].replace("listen 80;", f"listen 127.0.0.1:{port};")
@@ -52,7 +52,7 @@ def configuration(folder: Path, nodes: Nodes, port: int) -> str:
 
 @asynccontextmanager
 async def nginx(folder: Path, nodes: Nodes) -> AsyncIterator[str]:
-    """The URL at which it serves."""
+    """Run nginx in front of ``nodes``, and yield its URL."""
     [port] = free_ports(1)
     file = folder / "nginx.conf"
     file.write_text(configuration(folder, nodes, port))
@@ -80,7 +80,7 @@ async def is_ready(http: aiohttp.ClientSession, url: str) -> bool:
 
 
 class EventSource:
-    """Follows a watch as a browser does: any status but 200 ends it for good, any end of a stream does not."""
+    """Follows a watch as a browser does: it reconnects when a stream ends, but gives up after any status except 200."""
 
     def __init__(self, http: aiohttp.ClientSession, url: str) -> None:
         self._http = http

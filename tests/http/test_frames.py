@@ -25,7 +25,7 @@ MIB = 1024 * KIB
 
 
 class Wire(asyncio.Transport):
-    """A transport that leads nowhere."""
+    """A fake transport that is not connected to a socket."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -48,7 +48,7 @@ class Wire(asyncio.Transport):
 
 
 class End:
-    """The reading end: copies what it gets, as it must."""
+    """The receiving end of a connection. It copies each frame, because a frame is valid only during the callback."""
 
     def __init__(
         self, max_frame_bytes: int = 64 * MIB, received: Callable[[list[memoryview]], None] | None = None
@@ -71,7 +71,8 @@ class End:
         self.protocol.abort()
 
     def feed(self, data: bytes) -> None:
-        """Feed data as an event loop does: never more than fits the buffer, which must never be empty."""
+        """Feed data as an event loop does: in chunks that fit the protocol's buffer, which must always have free
+        space."""
         while data:
             room = self.protocol.get_buffer(-1)
             assert len(room), "an event loop takes no room for an error"
@@ -136,7 +137,7 @@ async def test_small_frames_need_a_small_buffer() -> None:
     assert end.kept == READ_BYTES_MIN
     end.feed((4097).to_bytes(LENGTH_BYTES, "big"))
     assert len(end.errors) == 1
-    end.feed(bytes(3 * READ_BYTES_MAX))  # a loop may bring what it had read already
+    end.feed(bytes(3 * READ_BYTES_MAX))  # an event loop may still deliver bytes that it had read before the abort
     assert len(end.frames) == 200
     end.close()
 
@@ -250,7 +251,7 @@ async def test_pacing_is_switched_off_on_loopback_only(source: str) -> None:
 
 def test_a_tls_connection_that_was_closed_twice_can_be_aborted() -> None:
     class Closed(Wire):
-        """The transport is in the state in which asyncio leaves it. Python 3.11.2 still looks for its protocol."""
+        """A TLS transport as asyncio leaves it after two closes. As in Python 3.11.2, ``abort`` then fails."""
 
         _ssl_protocol: Any = None
 

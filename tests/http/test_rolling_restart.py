@@ -49,7 +49,7 @@ async def test_a_rolling_restart_under_writers_shows_no_error_and_loses_nothing(
             assert held == writers.written
 
 
-async def test_kill_9_of_leaders_shows_a_session_no_error_and_writes_nothing_twice(tmp_path: Path) -> None:
+async def test_killing_leaders_causes_no_errors_or_duplicate_writes_in_a_session(tmp_path: Path) -> None:
     async with cluster(tmp_path) as nodes, Client(list(nodes.urls.values()), timeout=20) as client:
         for name in nodes.urls:
             await nodes.caught_up(client, name)
@@ -70,7 +70,8 @@ async def test_kill_9_of_leaders_shows_a_session_no_error_and_writes_nothing_twi
             writers.may_stop.set()
             await asyncio.gather(*writing)
             print(f"kill -9: {len(writers.written)} writes, slowest {writers.slowest:.2f} s")
-            # A second effect would be a PreconditionFailed: every key is written only if it does not exist.
+            # A write that was applied twice would raise PreconditionFailed, because each key is written only if it is
+            # new.
             assert writers.errors == []
             held = {item.key: item.revision for item in await client.kv_list("w", limit=100_000)}
             assert held == writers.written

@@ -24,11 +24,11 @@ DOCS = Path(__file__).parents[2] / "docs"
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 
 SILENT = {"raftkit_proposals_failed_total"}
-"""Has no samples while all is well."""
+"""Metrics that have no samples in a healthy cluster."""
 
 
 def configuration(nodes: Nodes) -> str:
-    """The documented one, with these nodes, which speak plain HTTP, and shorter intervals."""
+    """Return the documented Prometheus configuration, adapted to these nodes, plain HTTP and shorter intervals."""
     found = re.search(r"```yaml\n(.*?)```", (DOCS / "monitoring.md").read_text(), re.DOTALL)
     assert found is not None
     text = found[1].replace("15s", "1s\n  evaluation_interval: 1s").replace("alerts.yml", str(DOCS / "alerts.yml"))
@@ -40,7 +40,7 @@ def configuration(nodes: Nodes) -> str:
 
 
 class Api:
-    """Prometheus' own."""
+    """A client for the HTTP API of Prometheus."""
 
     def __init__(self, http: aiohttp.ClientSession, url: str) -> None:
         self._http = http
@@ -64,7 +64,7 @@ class Api:
                     if await self.value(expression) == value:
                         return
                 except aiohttp.ClientError:
-                    pass  # it is starting
+                    pass  # Prometheus is still starting
                 await asyncio.sleep(0.2)
 
 
@@ -98,7 +98,7 @@ async def test_the_alert_rules_are_valid() -> None:
 
 
 @pytest.mark.skipif(PROMETHEUS is None, reason="prometheus is not installed")
-async def test_rules_and_dashboard_find_what_nodes_serve_and_a_lost_quorum_is_an_alert(tmp_path: Path) -> None:
+async def test_rules_and_dashboard_use_served_metrics_and_a_lost_quorum_fires_an_alert(tmp_path: Path) -> None:
     dashboard = json.loads((DOCS / "grafana-dashboard.json").read_text())
     async with (
         cluster(tmp_path) as nodes,

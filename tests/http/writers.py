@@ -12,7 +12,7 @@ from raftkit_core.testing.cluster import outcome
 
 
 class Writers:
-    """Write keys of their own, one after the other, until they are told to stop and ``at_least`` are written."""
+    """Writers that each write unique keys in sequence, until ``may_stop`` is set and ``at_least`` keys are written."""
 
     def __init__(self, put: Callable[[str], Awaitable[Any]], at_least: int = 1000) -> None:
         self._put = put

@@ -69,7 +69,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 
 class EchoMachine:
-    """Another machine than kv: commands are any objects, and the result is the command."""
+    """A state machine other than kv. It accepts any object as a command, and returns the command as the result."""
 
     codec = MsgspecCodec(dict, Any)
 
@@ -81,7 +81,7 @@ class EchoMachine:
 
 
 class OneEntry:
-    """A batch as the runtime gives it to a machine."""
+    """A batch of one entry, in the form in which the runtime passes batches to a state machine."""
 
     membership = None
 
@@ -104,7 +104,7 @@ class FakeWatch:
 
 
 class FakeRaft:
-    """One node that leads itself. ``failure`` is raised by whatever is asked next of the Raft."""
+    """A fake single-node leader. While ``failure`` is set, operations raise it."""
 
     def __init__(self, node_id: str = "n1", *, machine: str = KV_MACHINE, config: Config | None = None) -> None:
         self.id = node_id
@@ -183,7 +183,7 @@ class FakeRaft:
         return self.measured
 
     def check_readable(self) -> None:
-        """Its state never differs."""
+        """Never raises, because the state of the fake never diverges."""
 
     def metrics(self) -> FakeWatch:
         stored = StoredMembership(LogId(LeaderId(1, self.id), 0), self.membership)
@@ -204,7 +204,7 @@ class FakeRaft:
         return self.machine.codec.decode_command(body)
 
     async def write(self, command: Any, *, session: SessionSerial | None = None, timeout: float = 5.0) -> Written:
-        self.machine.codec.encode_command(command)  # refuses a bad one
+        self.machine.codec.encode_command(command)  # raises for an invalid command
         async with asyncio.timeout(timeout + 60):
             await self._gate()
         self.index += 1
@@ -254,7 +254,7 @@ class FakeRaft:
 
     @property
     def data(self) -> dict[str, KeyValue]:
-        """Every key there is."""
+        """All stored keys with their values."""
         return {item.key: item for item in self.machine.query(ListKeys())}
 
     async def read(self, fn_or_query: Any, policy: ReadPolicy = ReadPolicy.READ_INDEX, timeout: float = 5.0) -> Any:
@@ -332,7 +332,7 @@ class FakeRaft:
 
 
 class FakeSource(SnapshotSource):
-    """Three bytes."""
+    """A snapshot that consists of the three bytes ``abc``."""
 
     def __init__(self) -> None:
         self.meta = SnapshotMeta(None, StoredMembership(), "a1", 0, 3, hashlib.sha256(b"abc").hexdigest())
@@ -355,7 +355,7 @@ class ApiNode:
         self.url = server.url
 
     async def ask(self, method: str, path: str, **kwargs: Any) -> tuple[int, Any]:
-        """Status and the decoded document. ``json`` as aiohttp takes it; ``data`` as it is."""
+        """Send a request, and return the status and the decoded JSON response. ``kwargs`` are passed to aiohttp."""
         async with self.http.request(method, URL(self.url + path, encoded=True), **kwargs) as response:
             return response.status, await response.json()
 

@@ -76,7 +76,7 @@ async def cluster(folder: Path, count: int = 1, machine: str = COUNTER) -> Async
 
 
 class Proxy:
-    """Stands before a node. It can swallow what the node answers, break connections, or stand still."""
+    """A TCP proxy in front of a node. It can drop the node's responses, break connections, or stop forwarding."""
 
     def __init__(self, target: str) -> None:
         self._host, _, port = target.removeprefix("http://").partition(":")
@@ -86,7 +86,7 @@ class Proxy:
         self.frozen = asyncio.Event()
         self.frozen.set()
         self.hold = 0
-        """Nothing of what the node answers on this connection goes on, until the end."""
+        """The number of the connection, counted from 1, whose responses are held back for ever; 0 for none."""
         self.connections = 0
         self.swallowed = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -124,7 +124,7 @@ class Proxy:
                 await asyncio.Event().wait()
             if is_answer and self.swallow_answers:
                 self.swallowed.set()
-                return  # and with it the connection
+                return  # drops the response and closes the connection
             writer.write(data)
             await writer.drain()
 

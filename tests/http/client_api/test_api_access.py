@@ -72,8 +72,8 @@ def example(path: str) -> str:
 
 
 @pytest.mark.claim("threat-T18", "threat-T27")
-async def test_every_route_with_every_role(api_node: Any, tmp_path: Path) -> None:
-    """A new route is tested automatically; one that needs no token must be listed above."""
+async def test_every_route_refuses_callers_below_its_role(api_node: Any, tmp_path: Path) -> None:
+    """A new route is tested automatically. A route that needs no token must be listed in ``OPEN``."""
     assert {route.path for route in routes() if route.role == "open"} <= OPEN
     rank = {"open": -1, "read": 0, "write": 1, "admin": 2}
     assert {route.role for route in routes()} == set(rank)
@@ -82,7 +82,7 @@ async def test_every_route_with_every_role(api_node: Any, tmp_path: Path) -> Non
             for given in (None, *ROLES):
                 path = example(route.path)
                 if route.long_lived and rank[given or "open"] >= rank[route.role]:
-                    continue  # a stream that would be served; /v1/ws has its own test below
+                    continue  # an allowed stream would not end; /v1/ws has its own test below
                 status = await s.status(route.method, path, s.bearer(given))
                 allowed = rank[given or "open"] >= rank[route.role]
                 expected = None if allowed else (401 if given is None else 403)
@@ -93,7 +93,7 @@ async def test_every_route_with_every_role(api_node: Any, tmp_path: Path) -> Non
 
 
 @pytest.mark.claim("threat-T18")
-def test_every_path_that_is_served_stands_in_the_table() -> None:
+def test_every_served_path_is_in_the_route_table() -> None:
     served = {(definition.method, definition.path) for definition in GroupApis(served_routes()).route_defs()}
     assert served - {(route.method, route.path) for route in routes()} == {("*", "/{tail:.*}")}
 
@@ -106,7 +106,7 @@ async def test_unknown_paths_reveal_nothing_without_a_token(api_node: Any, tmp_p
 
 @pytest.mark.claim("threat-T18")
 @pytest.mark.parametrize("op", ["write", "writes", *get_args(PostPath)])
-async def test_on_a_socket_each_write_needs_the_role(api_node: Any, tmp_path: Path, op: str) -> None:
+async def test_each_write_on_a_websocket_needs_the_write_role(api_node: Any, tmp_path: Path, op: str) -> None:
     async with secured(api_node, tmp_path) as s:
         with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
             await s.node.http.ws_connect(s.node.url + "/v1/ws")
@@ -138,7 +138,7 @@ async def test_a_revoked_token_is_refused_with_the_next_request_of_an_open_socke
                 s.access.refresh()
         assert answer[2]["code"] == "ACCESS_DENIED"
         assert answer[2]["outcome"] == "not_applied"
-        new_token(s.tokens, "writeer", "write")  # the same name is not the same token
+        new_token(s.tokens, "writeer", "write")  # a new token with the same name must not revive the revoked token
         s.access.refresh()
         await socket.send_bytes(msgspec.msgpack.encode([3, "read", {"get": {"key": "k"}}]))
         assert msgspec.msgpack.decode((await socket.receive(5)).data)[:2] == [3, False]
@@ -294,7 +294,7 @@ async def test_an_invalid_token_is_401_without_details(api_node: Any, tmp_path: 
 async def test_many_wrong_tokens_are_limited_and_lock_nobody_out(
     api_node: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A few over HTTP, then 10,000 on the counter itself, which is fast."""
+    """Sends a few wrong tokens over HTTP, then counts 10,000 failures directly on the limiter, which is faster."""
     async with secured(api_node, tmp_path) as s:
         wrong = {"Authorization": "Bearer raftkit_wrong"}
         statuses = [await s.status("GET", "/v1/status", wrong) for _ in range(FAILURES_BURST + 5)]
@@ -337,7 +337,7 @@ def test_the_failure_limit_recovers_over_time_and_tracks_a_bounded_number_of_add
     ],
 )
 async def test_a_request_with_a_foreign_host_header_is_refused(api_node: Any, host: str, status: int) -> None:
-    """DNS rebinding: without tokens only the Host header tells such a request apart."""
+    """Without tokens, only the Host header distinguishes a DNS rebinding attack from a valid request."""
     access = Access(Security(allowed_hosts=("raft.example",)), names=frozenset({"n1.example"}))
     async with api_node(access=access) as node:
         async with node.http.get(node.url + "/v1/status", headers={"Host": host}) as response:
@@ -372,7 +372,7 @@ async def test_probes_and_scrapers_may_use_any_host_and_others_get_a_hint(api_no
         ("null", "raft.example", 403),
     ],
 )
-async def test_pages_of_allowed_hosts_work_whatever_a_proxy_makes_of_host(
+async def test_pages_of_allowed_hosts_are_accepted_when_a_proxy_rewrites_the_host_header(
     origin: str, host: str, status: int, api_node: Any
 ) -> None:
     access = Access(Security(allowed_hosts=("raft.example",)), names=frozenset({"n1.example"}))
@@ -383,7 +383,7 @@ async def test_pages_of_allowed_hosts_work_whatever_a_proxy_makes_of_host(
 
 
 @pytest.mark.claim("threat-T26")
-async def test_with_a_token_any_host_will_do_but_no_other_origin(api_node: Any, tmp_path: Path) -> None:
+async def test_a_request_with_a_token_may_have_any_host_but_no_foreign_origin(api_node: Any, tmp_path: Path) -> None:
     async with secured(api_node, tmp_path) as s:
         behind_a_proxy = {**s.bearer("write"), "Host": "proxy.example"}
         assert await s.status("GET", "/v1/status", behind_a_proxy) == 200

@@ -106,7 +106,7 @@ async def test_a_write_is_refused_on_a_busy_node_after_half_of_its_timeout(
         assert len(node.raft.written) == 1
 
 
-async def test_an_address_gets_three_quarters_and_any_size_fits_an_unused_budget() -> None:
+async def test_an_address_may_use_three_quarters_of_a_budget_and_any_size_fits_an_unused_budget() -> None:
     budget = ByteBudget(100, "held")
     assert budget.take("a", 500)
     assert not budget.take("b", 1)

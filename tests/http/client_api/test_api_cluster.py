@@ -16,7 +16,7 @@ from raftkit_http.routes.table import routes
 STORE = "0123456789abcdef0123456789abcdef"
 
 
-async def test_status_is_the_nodes_own_and_has_a_digest_only_when_asked(api_node: Any) -> None:
+async def test_status_describes_the_node_and_has_a_digest_only_on_request(api_node: Any) -> None:
     async with api_node() as node:
         _, plain = await node.ask("GET", "/v1/status")
         _, digest = await node.ask("GET", "/v1/status?digest=1")
@@ -81,7 +81,7 @@ async def test_leadership_is_transferred_and_a_snapshot_triggered(api_node: Any)
     assert node.raft.snapshots == 1
 
 
-async def test_a_node_is_ready_only_while_it_knows_a_leader_and_alive_until_it_is_dead(api_node: Any) -> None:
+async def test_readyz_requires_a_leader_and_livez_fails_only_after_a_fatal_error(api_node: Any) -> None:
     async with api_node() as node:
         assert (await node.ask("GET", "/livez"))[0] == 200
         assert (await node.ask("GET", "/readyz"))[0] == 200
@@ -151,7 +151,7 @@ async def test_the_index_lists_every_route(api_node: Any) -> None:
 
 
 @pytest.mark.parametrize("role", [ServerState.FOLLOWER, ServerState.LEARNER])
-async def test_a_node_that_does_not_lead_says_so_in_its_metrics(api_node: Any, role: ServerState) -> None:
+async def test_metrics_show_that_a_node_is_not_the_leader(api_node: Any, role: ServerState) -> None:
     async with api_node() as node:
         node.raft.role = role
         async with node.http.get(f"{node.url}/metrics") as response:

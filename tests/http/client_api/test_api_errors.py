@@ -52,7 +52,7 @@ STATUSES: list[tuple[RaftError, int]] = [
 
 
 @pytest.mark.parametrize(("error", "status"), STATUSES, ids=lambda value: getattr(value, "code", ""))
-async def test_an_error_of_the_raft_becomes_its_status_and_envelope(
+async def test_a_raft_error_is_sent_with_its_http_status_and_envelope(
     api_node: Any, error: RaftError, status: int
 ) -> None:
     async with api_node() as node:
@@ -69,13 +69,13 @@ async def test_an_error_of_the_raft_becomes_its_status_and_envelope(
     assert ("Retry-After" in response.headers) is (status == 503)
 
 
-def test_every_error_there_is_has_a_status() -> None:
+def test_every_error_class_has_an_http_status() -> None:
     for cls in ERRORS_BY_CODE.values():
         assert status_of(cls("x")) in (400, 403, 404, 409, 410, 413, 500, 502, 503, 504, 507)
 
 
 @pytest.mark.claim("threat-T27")
-async def test_a_foreign_exception_shows_its_type_and_nothing_else(
+async def test_an_unexpected_exception_is_reported_by_its_type_only(
     api_node: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with api_node() as node:
@@ -91,7 +91,7 @@ def deep(levels: int) -> bytes:
 
 
 MALFORMED: list[tuple[str, str, dict[str, Any], int]] = [
-    # JSON that is not what was asked for
+    # invalid JSON, or JSON of the wrong shape
     ("POST", "/v1/write", {"data": b"", "headers": JSON}, 400),
     ("POST", "/v1/write", {"data": b"{", "headers": JSON}, 400),
     ("POST", "/v1/write", {"data": b"[]", "headers": JSON}, 400),
@@ -123,7 +123,7 @@ MALFORMED: list[tuple[str, str, dict[str, Any], int]] = [
     ("POST", "/v1/write", {"json": {"command_b64": "AAAA"}}, 400),
     ("POST", "/v1/write", {"json": {"cas": {"key": "k", "value": "v"}}}, 400),
     ("POST", "/v1/write", {"json": {"cas": {"key": "k", "expected": None, "expected_b64": "", "value": "v"}}}, 400),
-    # bodies of another kind
+    # bodies of the wrong media type
     ("POST", "/v1/write", {"data": {"put": "k"}}, 415),
     ("POST", "/v1/write", {"data": b'{"delete":{"key":"k"}}', "headers": {"Content-Type": "text/plain"}}, 415),
     ("POST", "/v1/write", {"data": b"\x1f\x8b", "headers": {**JSON, "Content-Encoding": "gzip"}}, 415),
@@ -172,7 +172,7 @@ MALFORMED: list[tuple[str, str, dict[str, Any], int]] = [
     ("GET", "/v1/write", {}, 405),
     ("PATCH", "/v1/kv/k", {}, 405),
     ("GET", "/v1/ws", {}, 400),
-    # somebody else's page
+    # a request from a page of another site
     ("GET", "/v1/kv/k", {"headers": {"Origin": "http://evil.example"}}, 403),
     ("POST", "/v1/write", {"json": {"delete": {"key": "k"}}, "headers": {"Origin": "null"}}, 403),
 ]
@@ -199,7 +199,7 @@ async def test_a_malformed_request_is_refused_with_an_envelope_and_changes_nothi
 
 
 @pytest.mark.claim("threat-N11")
-async def test_a_wrong_method_names_the_right_ones(api_node: Any) -> None:
+async def test_a_405_response_lists_the_allowed_methods(api_node: Any) -> None:
     async with api_node() as node, node.http.get(f"{node.url}/v1/write") as response:
         assert (response.status, response.headers["Allow"]) == (405, "POST")
 
@@ -304,7 +304,7 @@ async def test_more_requests_than_the_limit_are_refused_definitely_but_status_st
         assert (await node.ask("PUT", "/v1/kv/k", data=b"3"))[0] == 200
 
 
-async def test_a_node_that_closes_refuses_definitely_so_that_another_can_be_asked(api_node: Any) -> None:
+async def test_a_closing_node_refuses_requests_as_not_applied(api_node: Any) -> None:
     async with api_node() as node:
         await node.api.close()
         status, answer = await node.ask("PUT", "/v1/kv/k", data=b"1")

@@ -84,7 +84,7 @@ async def test_an_absent_key_is_not_found(api_node: Any) -> None:
         ("?consistency=stale", ReadPolicy.STALE),
     ],
 )
-async def test_the_asked_consistency_reaches_the_raft(api_node: Any, query: str, policy: ReadPolicy) -> None:
+async def test_the_requested_consistency_is_passed_to_raft(api_node: Any, query: str, policy: ReadPolicy) -> None:
     async with api_node() as node:
         await node.ask("GET", f"/v1/kv/k{query}")
         await node.ask("GET", f"/v1/kv{query}")
@@ -186,7 +186,7 @@ async def test_a_list_is_paged_by_limit_and_after(api_node: Any) -> None:
     assert same == second
 
 
-async def test_a_list_is_cut_by_its_bytes_but_never_before_its_first_item(
+async def test_a_page_ends_at_the_byte_limit_but_has_at_least_one_item(
     api_node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftkit_http.routes.kv.MAX_LIST_BYTES", 250)
@@ -212,7 +212,7 @@ async def test_a_list_is_cut_by_its_bytes_but_never_before_its_first_item(
         (b"\xff", "value_b64"),
     ],
 )
-async def test_bytes_that_json_would_make_six_times_as_long_are_no_text(
+async def test_bytes_that_json_would_make_six_times_as_long_are_not_sent_as_text(
     value: bytes, field: str, api_node: Any
 ) -> None:
     async with api_node() as node:
@@ -226,8 +226,8 @@ async def test_bytes_that_json_would_make_six_times_as_long_are_no_text(
 
 
 @pytest.mark.parametrize("byte", [b"\x00", b'"'], ids=["zeros", "quotes"])
-async def test_a_list_of_large_values_is_no_larger_than_a_client_takes(byte: bytes, api_node: Any) -> None:
-    """Zeros are UTF-8; as text in JSON each is six bytes."""
+async def test_a_list_of_large_values_fits_the_client_response_limit(byte: bytes, api_node: Any) -> None:
+    """Zero bytes are valid UTF-8, but each of them would take six bytes in a JSON string."""
     async with api_node() as node, HttpClusterClient([node.url]) as client:
         for number in range(9):
             await node.raft.write(Put(f"k{number}", byte * 1024 * 1024))
@@ -255,7 +255,7 @@ async def test_a_large_range_is_not_read_beyond_the_answer_s_limit(
         assert (ok, error["code"], len(asked)) == (False, "REQUEST_TOO_LARGE", 4)
 
 
-async def test_a_list_that_ends_where_its_bytes_do_may_have_more(
+async def test_a_page_that_ends_exactly_at_the_byte_limit_reports_more_keys(
     api_node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(kv, "MAX_LIST_BYTES", 1000)
@@ -268,7 +268,7 @@ async def test_a_list_that_ends_where_its_bytes_do_may_have_more(
         assert ([item["key"] for item in answer["data"]["items"]], answer["data"]["more"]) == (["c"], False)
 
 
-async def test_keys_of_control_characters_count_as_what_they_are_in_json(api_node: Any) -> None:
+async def test_control_characters_in_keys_count_with_their_json_size_towards_the_page_limit(api_node: Any) -> None:
     async with api_node() as node:
         for number in range(1000):
             await node.raft.write(Put(f"{number:03}" + "\x01" * 4000, b""))
@@ -310,7 +310,7 @@ async def test_concurrent_lists_do_not_block_the_event_loop(api_node: Any) -> No
 
 
 @pytest.mark.parametrize("code", range(33))
-def test_control_characters_other_than_white_space_are_no_text(code: int) -> None:
+def test_bytes_with_control_characters_other_than_white_space_are_not_text(code: int) -> None:
     data = b"a" + bytes([code]) * 2 + "ü".encode()
     assert text_of(data) == (data.decode() if code in b"\b\t\n\f\r " else None)
     assert text_of(data + b"\xff") is None

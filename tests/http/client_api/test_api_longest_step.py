@@ -61,7 +61,7 @@ GROWING: dict[tuple[str, str], Request] = {
         ]
     },
 }
-"""What takes longer the more is stored or asked for, at ten times the usual size."""
+"""The routes whose work grows with the stored or requested data, each with a request of ten times the usual size."""
 
 CONSTANT = {
     ("GET", "/v1"),
@@ -93,7 +93,7 @@ CONSTANT = {
     ("POST", "/v1/leader/transfer"),
     ("POST", "/v1/snapshot"),
 }
-"""What takes the same however much is stored."""
+"""The routes whose work does not depend on the amount of stored data."""
 
 
 def name_of(route: Route) -> tuple[str, str]:
@@ -163,7 +163,7 @@ async def fill_a_registry(raft: Raft) -> None:
         await asyncio.gather(*map(raft.call, entering))
 
 
-def test_every_route_is_measured_or_constant() -> None:
+def test_every_route_is_either_measured_or_listed_as_constant_time() -> None:
     assert {name_of(route) for route in routes()} == GROWING.keys() | CONSTANT
     assert not GROWING.keys() & CONSTANT
 
@@ -185,7 +185,7 @@ async def test_no_route_blocks_the_event_loop(monkeypatch: pytest.MonkeyPatch) -
             raft.trigger().snapshot()
             await raft.wait(60).metrics(lambda m: m.snapshot is not None, "a snapshot")
             for (method, path), request in GROWING.items():
-                for _ in range(3):  # the garbage collector may run in a step
+                for _ in range(3):  # retry, because a garbage collection may have lengthened a step
                     with measured(monkeypatch) as steps:
                         await asyncio.to_thread(asyncio.run, ask_all(server.url, method, path, request))
                     if steps.seconds < LONGEST_SECONDS:

@@ -1,4 +1,4 @@
-"""Escaped paths, queries and repeated headers: one meaning, or refused."""
+"""Escaped paths, queries and repeated headers either have exactly one meaning or are refused."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ async def test_a_wrong_method_is_refused_with_the_allowed_methods(
     assert answer["error"]["hint"] == f"use {offered}"
 
 
-async def test_a_body_that_cannot_be_read_says_where_its_form_is_described(api_node: Any) -> None:
+async def test_the_error_for_an_invalid_body_points_to_its_documentation(api_node: Any) -> None:
     async with api_node() as node:
         status, answer = await node.ask("POST", "/v1/sessions", json={"ttl_ms": "5"})
     assert (status, answer["error"]["hint"]) == (400, "GET /openapi.json describes what each route takes")
@@ -101,10 +101,8 @@ async def test_a_body_that_cannot_be_read_says_where_its_form_is_described(api_n
 # --- the document and the handlers ----------------------------------------------------------------------------------
 
 
-async def test_every_route_that_writes_takes_the_headers_it_documents_and_documents_those_it_takes(
-    api_node: Any, fake_raft: Any
-) -> None:
-    """A route that reads the session headers refuses a session without a serial."""
+async def test_write_routes_document_exactly_the_headers_that_they_read(api_node: Any, fake_raft: Any) -> None:
+    """To detect whether a route reads the session headers, send a session without a serial: such a route refuses it."""
     for route in routes():
         key = (route.method, route.path)
         if route.role != "write" or route.path.startswith("/v1/sessions"):
@@ -120,9 +118,7 @@ async def test_every_route_that_writes_takes_the_headers_it_documents_and_docume
 
 
 @pytest.mark.parametrize("key", [key for key in ROUTES if ROUTES[key].body is not None], ids=" ".join)
-async def test_the_document_asks_for_a_body_where_a_request_without_one_is_refused(
-    key: tuple[str, str], api_node: Any
-) -> None:
+async def test_openapi_marks_a_body_as_required_if_omitting_it_is_refused(key: tuple[str, str], api_node: Any) -> None:
     """A client that omits an optional body sends no Content-Type either."""
     described = document(routes())["paths"][path_of_key(key)][key[0].lower()]["requestBody"]
     path = ROUTES[key].path_example or key[1]

@@ -32,7 +32,7 @@ VALUES = {
     "wait_ms": "10",
     "timeout_ms": "900",
 }
-"""A value for each query parameter there is."""
+"""A valid value for each query parameter."""
 
 
 def problems(value: Any, schema: dict[str, Any], where: str = "$") -> Iterator[str]:
@@ -106,7 +106,7 @@ def url_of(key: Key, *names: str) -> str:
 
 
 async def call(node: Any, key: Key, *names: str, body: bytes | None = None) -> Any:
-    """Status, content type and content."""
+    """Send a request, and return the status, the content type and the content of the response."""
     options: dict[str, Any] = {}
     if ROUTES[key].body is not None:
         example = msgspec.json.encode(ROUTES[key].example)
@@ -119,7 +119,7 @@ async def call(node: Any, key: Key, *names: str, body: bytes | None = None) -> A
 
 @pytest.fixture
 def prepared(fake_raft: Any) -> Any:
-    """A node that has what the examples are about."""
+    """A factory for a fake node with the members and the key that the documented examples refer to."""
 
     async def make() -> Any:
         raft = fake_raft()
@@ -131,7 +131,7 @@ def prepared(fake_raft: Any) -> Any:
     return make
 
 
-def test_the_document_has_exactly_the_routes_there_are() -> None:
+def test_the_openapi_document_lists_exactly_the_served_routes() -> None:
     served = {(route.method.lower(), path_of(route)) for route in routes()}
     assert served == {(method, path) for path, methods in DOCUMENT["paths"].items() for method in methods}
 
@@ -153,7 +153,7 @@ def test_every_schema_reference_resolves_and_no_schema_is_unused() -> None:
 
 
 def test_patterns_are_regular_expressions_of_javascript() -> None:
-    """Generated clients and validators compile them as such, with the flag ``u``."""
+    """Generated clients and validators compile the patterns as JavaScript regular expressions, with the flag ``u``."""
     patterns = re.findall(r'"pattern":("(?:[^"\\]|\\.)*")', msgspec.json.encode(DOCUMENT).decode())
     assert len(patterns) > 5
     for pattern in map(msgspec.json.decode, patterns):
@@ -165,7 +165,7 @@ def test_patterns_are_regular_expressions_of_javascript() -> None:
 async def test_a_call_as_documented_is_answered_as_documented(key: Key, api_node: Any, prepared: Any) -> None:
     operation, raft = described(key), await prepared()
     if key[1] == "/v1/ws":
-        return  # test_api_socket
+        return  # test_api_socket.py covers this route
     if "requestBody" in operation:
         schema = operation["requestBody"]["content"]["application/json"]["schema"]
         assert list(problems(ROUTES[key].example, schema)) == []
@@ -178,7 +178,7 @@ async def test_a_call_as_documented_is_answered_as_documented(key: Key, api_node
 
 
 @pytest.mark.parametrize("key", KEYS, ids=" ".join)
-async def test_every_documented_parameter_is_taken_and_no_other(key: Key, api_node: Any, prepared: Any) -> None:
+async def test_only_documented_query_parameters_are_accepted(key: Key, api_node: Any, prepared: Any) -> None:
     if key[1] == "/v1/ws":
         return
     raft = await prepared()
@@ -223,7 +223,7 @@ async def test_a_body_that_is_not_as_documented_is_refused(key: Key, api_node: A
     ],
 )
 @pytest.mark.parametrize("method", ["PUT", "DELETE"])
-async def test_preconditions_as_headers(
+async def test_if_match_and_if_none_match_headers_are_enforced(
     method: str, headers: dict[str, str], status: int, api_node: Any, prepared: Any
 ) -> None:
     async with api_node(await prepared()) as node:

@@ -48,7 +48,7 @@ async def test_events_are_filtered_by_number_and_an_invalid_filter_is_refused(ap
             assert (status, document["error"]["code"]) == (400, "BAD_REQUEST"), bad
 
 
-async def test_the_page_runs_only_what_its_policy_names_and_talks_to_its_node_only(api_node: Any) -> None:
+async def test_the_ui_content_security_policy_allows_only_its_own_script_style_and_node(api_node: Any) -> None:
     async with api_node() as node, node.http.get(f"{node.url}/ui") as response:
         assert response.status == 200
         assert response.content_type == "text/html"
@@ -64,7 +64,7 @@ async def test_the_page_runs_only_what_its_policy_names_and_talks_to_its_node_on
     assert response.headers["X-Frame-Options"] == "DENY"
 
 
-def test_the_page_needs_nothing_from_elsewhere() -> None:
+def test_the_ui_page_loads_no_external_resources() -> None:
     text = page()[0].decode()
     addresses = set(re.findall(r"https?://[\w./-]+", text))
     assert addresses == {"http://www.w3.org/2000/svg"}

@@ -164,7 +164,7 @@ async def test_invalid_session_fields_are_refused_before_the_log(fields: dict[st
 
 
 @pytest.mark.parametrize("body", [{"ttl_ms": 1}, {"ttl_ms": 10**9}, {"ttl_ms": "5s"}, {"ttl": 5}])
-async def test_a_time_to_live_has_limits(body: dict[str, Any]) -> None:
+async def test_a_session_ttl_outside_the_limits_is_refused(body: dict[str, Any]) -> None:
     async with served() as node:
         assert (await node.ask("POST", "/v1/sessions", json=body))[0] == 400
 
@@ -251,7 +251,7 @@ async def test_a_body_that_is_no_list_of_reads_is_refused(body: Any) -> None:
         assert (number, ok, error["code"]) == (1, False, "BAD_REQUEST")
 
 
-async def test_binary_json_command_and_machine_name_are_as_without_a_session() -> None:
+async def test_a_base64_command_is_accepted_under_a_session_and_the_machine_keeps_its_name() -> None:
     async with served() as node:
         assert node.raft.machine.name == KV_MACHINE
         session = await node.opened()

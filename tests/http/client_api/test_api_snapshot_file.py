@@ -48,7 +48,7 @@ async def test_a_closed_port_is_reported_as_unreachable() -> None:
 @pytest.mark.parametrize(
     ("sent", "length", "expected"), [(b"abd", 3, StorageCorrupt), (b"ab", 3, NetworkError)], ids=["changed", "cut"]
 )
-async def test_a_stream_that_is_not_what_was_announced_is_an_error(
+async def test_a_snapshot_stream_that_differs_from_its_announcement_is_an_error(
     sent: bytes, length: int, expected: type[Exception]
 ) -> None:
     async def answer(request: web.Request) -> web.StreamResponse:
@@ -76,7 +76,7 @@ async def test_a_stream_that_is_not_what_was_announced_is_an_error(
 
 
 class BrokenSource(SnapshotSource):
-    """Ends in the middle."""
+    """A snapshot source that raises ``error`` after its first 100 bytes."""
 
     def __init__(self, error: Exception) -> None:
         self.meta = SnapshotMeta(None, StoredMembership(), "a1", 0, 1000, "0" * 64)
@@ -90,8 +90,10 @@ class BrokenSource(SnapshotSource):
 
 
 @pytest.mark.parametrize("error", [StorageCorrupt("short"), OSError("disk"), TimeoutError()], ids=["own", "os", "late"])
-async def test_a_stream_that_fails_in_the_middle_ends_there(error: Exception, api_node: Any, fake_raft: Any) -> None:
-    """An error document would be taken for snapshot bytes, and the stream for a complete one."""
+async def test_a_snapshot_stream_that_fails_is_closed_without_an_error_document(
+    error: Exception, api_node: Any, fake_raft: Any
+) -> None:
+    """If the node sent an error document, the client would take it for snapshot bytes and the stream for complete."""
 
     async def get_snapshot() -> SnapshotSource:
         return BrokenSource(error)

@@ -71,7 +71,7 @@ async def test_an_invalid_frame_closes_the_connection(api_node: Any, frame: byte
         assert socket.close_code == 1007
 
 
-async def test_text_is_refused(api_node: Any) -> None:
+async def test_a_text_message_closes_the_websocket(api_node: Any) -> None:
     async with api_node() as node, node.http.ws_connect(f"{node.url}/v1/ws") as socket:
         await socket.send_str("[]")
         await socket.receive(timeout=5)
@@ -86,7 +86,7 @@ async def test_an_error_of_the_raft_is_answered_with_its_outcome(api_node: Any) 
     assert (number, ok, error["code"], error["outcome"]) == (1, False, "NO_QUORUM", "not_applied")
 
 
-async def test_no_more_than_the_window_is_taken_in(api_node: Any) -> None:
+async def test_no_more_requests_run_at_once_than_the_window_allows(api_node: Any) -> None:
     async with (
         api_node(limits=ApiLimits(max_socket_window=2)) as node,
         node.http.ws_connect(f"{node.url}/v1/ws") as socket,
@@ -103,7 +103,7 @@ async def test_no_more_than_the_window_is_taken_in(api_node: Any) -> None:
         for number in range(10):
             await socket.send_bytes(put(number))
         await asyncio.wait_for(node.raft.arrived.wait(), 60)
-        await node.ask("GET", "/v1/status")  # the server has had its turns
+        await node.ask("GET", "/v1/status")  # these round trips give the server time to process the frames
         await node.ask("GET", "/v1/status")
         assert len(arrivals) == 2
         node.raft.hold.set()

@@ -20,7 +20,7 @@ async def run(timeouts: Timeouts, limit: float, takes: float) -> tuple[str, floa
     except TimeoutError:
         outcome = "late"
     ended = round(now() - began, 3)
-    await asyncio.sleep(20)  # nothing cancels it afterwards
+    await asyncio.sleep(20)  # the deadline must not cancel the task after its block has ended
     return outcome, ended
 
 
@@ -30,7 +30,7 @@ async def test_each_block_has_its_own_deadline() -> None:
     assert ends == [("late", 5), ("done", 1), ("late", 3), ("done", 7)]
 
 
-async def test_a_cancellation_is_no_timeout() -> None:
+async def test_a_cancellation_is_not_reported_as_a_timeout() -> None:
     task = asyncio.create_task(run(Timeouts(), 5, 9))
     await asyncio.sleep(1)
     task.cancel()

@@ -95,7 +95,7 @@ async def test_a_compacted_revision_is_410_with_the_oldest_one(api_node: Any, fa
         assert document["error"]["hint"]
 
 
-async def test_a_watch_that_cannot_go_on_says_why(api_node: Any) -> None:
+async def test_a_watch_that_cannot_continue_ends_with_an_error_event(api_node: Any) -> None:
     async with api_node() as node, node.http.get(f"{node.url}/v1/watch") as response:
         assert (await some(response, 1))[0][0] == "progress"
         node.raft.changes.continue_after(100)
@@ -128,7 +128,7 @@ async def test_a_watcher_that_does_not_read_is_disconnected_and_frees_its_slot(a
             writer.close()
 
 
-async def test_a_reader_that_goes_away_is_noticed_without_a_change(api_node: Any) -> None:
+async def test_a_disconnected_reader_is_noticed_on_an_idle_watch(api_node: Any) -> None:
     async with api_node() as node:
         async with node.http.get(f"{node.url}/v1/watch") as response:
             await some(response, 1)
@@ -174,7 +174,7 @@ async def test_another_machine_has_no_keys_to_watch(api_node: Any, fake_raft: An
         assert (status, document["error"]["code"]) == (404, "NOT_FOUND")
 
 
-async def test_a_list_says_the_revision_a_watch_can_go_on_from(api_node: Any) -> None:
+async def test_a_list_returns_the_revision_from_which_a_watch_can_continue(api_node: Any) -> None:
     async with api_node() as node:
         await node.raft.write(Put("a", b""))
         _, document = await node.ask("GET", "/v1/kv?prefix=")

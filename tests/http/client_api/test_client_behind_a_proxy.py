@@ -21,7 +21,7 @@ from raftkit_http.server.access import Access
 
 
 class Proxy:
-    """Passes requests on to a node, and answers upgrades itself. Knows what came."""
+    """Forwards requests to a node, but answers WebSocket upgrades itself. Records each request in ``seen``."""
 
     def __init__(self, target: str, upgrade_status: int | None) -> None:
         self.url = ""
@@ -35,7 +35,7 @@ class Proxy:
     async def handle(self, request: web.Request) -> web.StreamResponse:
         self.seen.append(f"{request.method} {request.path}")
         if self.is_silent or (request.path == "/v1/ws" and self.upgrade_status == 0):
-            await self.over.wait()  # without a word
+            await self.over.wait()  # send no response
         if request.path == "/v1/ws" and self.upgrade_status:
             return web.Response(status=self.upgrade_status, headers={"Location": self.target + "/v1/ws"})
         headers = {
@@ -146,8 +146,8 @@ async def test_a_lost_response_behind_a_proxy_is_an_unknown_outcome(api_node: An
         assert len(node.raft.written) == 2
 
 
-async def test_a_token_without_the_role_is_reported_as_such(api_node: Any, tmp_path: Any) -> None:
-    """Not as a node that cannot be reached."""
+async def test_a_missing_or_wrong_token_raises_access_denied(api_node: Any, tmp_path: Any) -> None:
+    """A refused token must not be reported as an unreachable node."""
     tokens = tmp_path / "tokens"
     new_token(tokens, "app", "write")
     async with api_node(access=Access(Security(tokens=tokens))) as node:

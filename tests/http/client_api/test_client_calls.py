@@ -28,7 +28,7 @@ from raftkit_core.types.membership import Node
 from raftkit_http.client.base import HttpClusterClient, make_client
 
 
-async def test_the_client_has_the_names_the_package_promises() -> None:
+async def test_the_package_exports_its_public_client_names() -> None:
     assert raftkit_http.HttpClusterClient is HttpClusterClient
     assert issubclass(raftkit_http.Client, HttpClusterClient)
     assert issubclass(HttpClusterClient, ClusterClient)
@@ -44,7 +44,7 @@ async def test_the_client_has_the_names_the_package_promises() -> None:
 
 def test_an_error_has_its_http_status() -> None:
     class OutOfStock(Exception):
-        """As a command of a replicated class raises it."""
+        """An exception like those that commands of a replicated class raise."""
 
     refused = OutOfStock("not 2 of bolt")
     refused.__cause__ = CommandRejected("OutOfStock: not 2 of bolt")
@@ -140,7 +140,7 @@ async def test_status_identifies_the_node(api_node: Any, fake_raft: Any) -> None
         assert (await client.status()).id == "n1", "status_of is no change of heart"
 
 
-async def test_members_are_administered(api_node: Any) -> None:
+async def test_the_client_adds_changes_removes_and_moves_members(api_node: Any) -> None:
     members = {"n1": Node("http://127.0.0.1:1", tags={"zone": "a"}), "n2": Node("http://127.0.0.1:2")}
     async with api_node() as node, HttpClusterClient([node.url]) as client:
         await client.initialize(members)
@@ -197,7 +197,7 @@ async def test_the_token_is_sent_and_not_shown() -> None:
         assert client._session.headers["Authorization"] == "Bearer canary"
 
 
-async def test_a_client_is_used_between_enter_and_exit(api_node: Any) -> None:
+async def test_a_client_can_be_used_only_while_it_is_open(api_node: Any) -> None:
     async with api_node() as node:
         client = HttpClusterClient([node.url])
         with pytest.raises(ConfigError, match="not open"):

@@ -62,7 +62,7 @@ async def test_any_node_takes_any_request_and_the_client_survives_the_loss_of_th
 
 
 async def _collect(client: HttpClusterClient, seen: list[str]) -> None:
-    """The keys that change, up to the first delete."""
+    """Append each changed key to ``seen``, up to the first delete."""
     async with aclosing(client.watch(from_revision=1)) as stream:
         async for event in stream:
             seen.append(event.key)

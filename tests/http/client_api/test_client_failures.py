@@ -37,7 +37,7 @@ MEMBERS = {
 
 
 class Rogue:
-    """A server that answers whatever a test wants; None breaks the connection."""
+    """A server that sends the response that the test gives it. If that is None, it breaks the connection."""
 
     def __init__(self, url: str) -> None:
         self.url = url
@@ -101,7 +101,7 @@ def ok(document: Any) -> bytes:
 
 @asynccontextmanager
 async def silent() -> AsyncIterator[str]:
-    """Takes connections and says nothing, like a stopped process."""
+    """A server that accepts connections and never responds, like a stopped process."""
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         listener.listen(8)
@@ -152,7 +152,7 @@ async def test_a_lost_answer_to_a_change_is_an_unknown_outcome_and_nobody_else_i
 
 
 @pytest.mark.parametrize("changes", ["initialize", "add_learner", "change_membership", "remove_nodes", "transfer"])
-async def test_every_change_whose_answer_is_lost_is_unknown(changes: str) -> None:
+async def test_every_change_whose_response_is_lost_has_an_unknown_outcome(changes: str) -> None:
     async with rogue(None) as broken, HttpClusterClient([broken.url]) as client:
         call = {
             "initialize": lambda: client.initialize({"n1": Node("http://h:1")}),
@@ -171,7 +171,7 @@ async def test_a_read_with_a_lost_response_is_retried_at_the_next_node(api_node:
         assert broken.requests == ["POST /v1/read"]
 
 
-async def test_a_silent_node_is_found_out_before_a_change_is_sent(
+async def test_a_silent_node_is_detected_before_a_change_is_sent(
     api_node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftkit_http.client.retry.PROBE_SECONDS", 0.05)
@@ -189,7 +189,7 @@ async def test_a_silent_node_does_not_use_up_a_read_s_timeout(api_node: Any) -> 
         assert await client.kv_get("k") is None
 
 
-async def test_a_change_that_gets_no_answer_in_time_is_unknown(api_node: Any) -> None:
+async def test_a_change_that_times_out_has_an_unknown_outcome(api_node: Any) -> None:
     async with api_node() as node, HttpClusterClient([node.url], timeout=0.3) as client:
         await client.status()
         node.raft.hold = asyncio.Event()
@@ -218,7 +218,7 @@ async def test_a_retryable_refusal_is_retried_and_applied_once(api_node: Any, er
         assert [len(node.raft.written), node.raft.data["k"].revision] == [1, 1]
 
 
-async def test_a_refusal_that_lasts_is_raised_as_itself_when_the_time_is_up(api_node: Any) -> None:
+async def test_a_persistent_refusal_is_raised_unchanged_at_the_deadline(api_node: Any) -> None:
     async with api_node() as node, HttpClusterClient([node.url], timeout=0.3) as client:
         node.raft.failure = QuorumNotEnough("1 of 3 voters reachable", hint="raftkit local restart n1")
         with pytest.raises(QuorumNotEnough, match="1 of 3") as refused:
@@ -227,7 +227,7 @@ async def test_a_refusal_that_lasts_is_raised_as_itself_when_the_time_is_up(api_
 
 
 async def test_a_slowly_refused_write_is_not_retried_near_its_deadline(api_node: Any) -> None:
-    """Cut off by the deadline, the second attempt would make a refused change an unknown one."""
+    """The deadline would cut off the second attempt, which would turn a definite refusal into an unknown outcome."""
     async with api_node() as node, HttpClusterClient([node.url], timeout=1.0) as client:
         node.raft.failure = QuorumNotEnough("1 of 3 voters reachable")
         node.raft.pause_s = 0.6
@@ -261,7 +261,7 @@ async def test_clients_of_a_stopping_node_fail_over(api_node: Any, fake_raft: An
 
 
 async def test_a_node_that_must_rejoin_is_passed_over(api_node: Any, fake_raft: Any) -> None:
-    """Also by the change that lets it rejoin."""
+    """This matters also for the membership change that lets the node rejoin: it must go to another node."""
     async with api_node() as one, api_node(fake_raft("n2")) as two, HttpClusterClient([one.url, two.url]) as client:
         one.raft.failure = NeedsRejoin("n1 has another store")
         await client.kv_put("k", b"v")
@@ -308,7 +308,7 @@ async def test_asking_one_node_asks_only_that_one(api_node: Any) -> None:
 
 
 async def test_status_comes_from_an_endpoint_that_belongs_to_a_cluster(api_node: Any, fake_raft: Any) -> None:
-    """The first lost its data: it knows of no cluster, and must not be taken for a place to begin one."""
+    """The first endpoint has lost its data and reports no cluster. Its status would suggest initializing a new one."""
     async with api_node(fake_raft("n2")) as two, api_node() as wiped, silent() as stopped:
         wiped.raft.membership = Membership.of([], {})
         async with HttpClusterClient([wiped.url]) as client:
@@ -410,7 +410,7 @@ async def test_many_calls_at_once_are_each_applied_once(api_node: Any, fake_raft
 
 
 @pytest.mark.parametrize("size", [2_000_000, 20_000_000])
-async def test_a_value_that_is_too_large_is_refused_as_that_and_not_as_an_unknown_outcome(
+async def test_an_oversized_value_is_refused_as_too_large_and_not_as_an_unknown_outcome(
     api_node: Any, size: int
 ) -> None:
     async with api_node() as node, HttpClusterClient([node.url]) as client:
@@ -431,7 +431,8 @@ async def test_the_hint_for_an_unreachable_node_depends_on_the_cause(authority: 
     (closed,) = free_urls(1)
     async with rogue(None, get=None) as broken, plain:
         for url, hint in {
-            broken.url: "-e https://HOST:PORT",  # as a listener with TLS breaks off when it is asked in plain text
+            # A TLS listener breaks the connection in the same way when it gets a plain-text request.
+            broken.url: "-e https://HOST:PORT",
             f"https://127.0.0.1:{plain.sockets[0].getsockname()[1]}": "plain HTTP as http://HOST:PORT",
             closed: "raftkit local up",
         }.items():
@@ -442,7 +443,7 @@ async def test_the_hint_for_an_unreachable_node_depends_on_the_cause(authority: 
 
 
 def test_a_node_that_knows_no_leader_is_asked_after_those_that_failed_earlier() -> None:
-    """A node that is no member yet takes all the time a write has: it must not be the first one again."""
+    """A node that is not a member yet uses up the whole timeout of a write, so it must not be asked first again."""
     starting, outside, other = (f"http://127.0.0.1:{port}" for port in (7401, 7402, 7403))
     endpoints = Endpoints([starting, outside, other])
     endpoints.failed(starting)

@@ -65,7 +65,7 @@ async def test_a_write_that_no_node_accepted_was_not_applied(tmp_path: Path) -> 
             assert await client.write(encode(Add(1))) == 1
 
 
-async def test_a_write_that_gives_up_breaks_no_other_one_on_its_connection(tmp_path: Path) -> None:
+async def test_an_abandoned_write_does_not_affect_other_writes_on_its_connection(tmp_path: Path) -> None:
     async with (
         cluster(tmp_path) as nodes,
         proxy(nodes.urls["n1"]) as before,
@@ -83,7 +83,7 @@ async def test_a_write_that_gives_up_breaks_no_other_one_on_its_connection(tmp_p
         assert len([task for task in asyncio.all_tasks() if task.get_name().startswith("requests to")]) == 1
 
 
-async def test_a_write_that_was_not_sent_yet_leaves_a_connection_that_went_silent(
+async def test_an_unsent_write_moves_to_a_new_connection_if_the_old_one_goes_silent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pipeline, "WINDOW", 1)
@@ -94,7 +94,7 @@ async def test_a_write_that_was_not_sent_yet_leaves_a_connection_that_went_silen
         client.open_session() as session,
     ):
         await session.write(encode(Add(1)))
-        before.hold = 1  # the WebSocket: it took over the connection on which the session was opened
+        before.hold = 1  # hold the WebSocket, which reuses the connection on which the session was opened
         sent = asyncio.ensure_future(session.write(encode(Add(1))))
         await asyncio.sleep(0)
         queued = asyncio.ensure_future(client.write(encode(Add(1))))
@@ -114,5 +114,5 @@ async def test_a_command_that_is_too_large_is_refused_and_breaks_no_other_write(
         assert sorted([told[0], *told[3:]]) == [1, 2, 3]
         assert nodes.rafts["n1"].machine.value == 3
     lingering = asyncio.all_tasks() - {asyncio.current_task()}
-    if lingering:  # a server reads on for a second after it refused a body
+    if lingering:  # the server keeps reading for a second after it has refused a body
         await asyncio.wait(lingering, timeout=5)

@@ -41,7 +41,7 @@ async def test_a_lock_is_exclusive_among_clients_of_different_nodes(tmp_path: Pa
         assert tokens == sorted(set(tokens))
 
 
-async def test_many_tasks_of_one_client_wait_with_one_request(tmp_path: Path) -> None:
+async def test_many_tasks_of_one_client_share_one_request_to_wait_for_a_lock(tmp_path: Path) -> None:
     async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]]) as client:
         done = 0
 
@@ -53,7 +53,7 @@ async def test_many_tasks_of_one_client_wait_with_one_request(tmp_path: Path) ->
         async with client.lock("report"):
             waiting = [
                 asyncio.create_task(work()) for _ in range(150)
-            ]  # more than a client may have requests under way
+            ]  # more tasks than the client's limit of concurrent requests
             await asyncio.sleep(0.3)
             with pytest.raises(WaitTimeout):
                 await asyncio.create_task(_enter(client, "report", 0))
@@ -67,7 +67,7 @@ async def _enter(client: Client, name: str, wait: float | None = None) -> int:
         return held.token
 
 
-async def test_elections_and_registries_over_http(tmp_path: Path) -> None:
+async def test_elections_and_registries_work_over_http(tmp_path: Path) -> None:
     async with (
         cluster(tmp_path, machine="kv") as nodes,
         Client([nodes.urls["n1"]]) as one,
@@ -93,7 +93,7 @@ async def test_elections_and_registries_over_http(tmp_path: Path) -> None:
         assert seen == [[], [b"one"], []]
 
 
-async def test_a_lock_without_a_node_is_unreachable_in_time(tmp_path: Path) -> None:
+async def test_acquiring_a_lock_raises_unreachable_if_no_node_runs(tmp_path: Path) -> None:
     async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]], timeout=0.5) as client:
         await nodes.stop("n1")
         with pytest.raises(Unreachable):
@@ -140,12 +140,12 @@ def _try(client: SyncClient) -> str:
         return error.code
 
 
-async def test_a_thread_is_told_of_a_loss_and_its_block_ends_with_it(tmp_path: Path) -> None:
+async def test_a_thread_is_notified_of_a_lost_lock_and_its_block_raises_lock_lost(tmp_path: Path) -> None:
     def program(url: str, told: threading.Event) -> str:
         with SyncClient([url]) as client:
             try:
                 with client.lock("import", on_lost=told.set) as held:
-                    # As an operator may do: end the session.
+                    # End the session, as an operator might.
                     held._thread.run(held._held.session.close())
                     assert told.wait(5)
                     try:
@@ -215,7 +215,9 @@ async def test_plain_http_acquires_waits_for_and_releases_a_lock(tmp_path: Path)
         assert await post("/v1/places/granted", session=ben) == "SESSION_EXPIRED"
 
 
-async def test_a_node_without_these_routes_is_an_older_one(api_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_node_without_lock_routes_is_reported_as_an_older_release(
+    api_node: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("raftkit_http.client.locks.PLACES", "/v1/of-a-later-release")
     monkeypatch.setattr("raftkit_http.client.transport.SESSION_SOCKET", "/v1/ws?version=99")
     async with api_node() as node, Client([node.url]) as client:
@@ -225,7 +227,7 @@ async def test_a_node_without_these_routes_is_an_older_one(api_node: Any, monkey
             await client.elected("boss")
 
 
-async def test_a_name_may_look_like_a_path_or_a_query(tmp_path: Path) -> None:
+async def test_a_lock_name_may_look_like_a_path_or_a_query(tmp_path: Path) -> None:
     async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]]) as client:
         for name in ("..", "a/../b", "a//b/", "100%2F ?#+", "größe", "😀" * 500):
             async with client.elect(name, b"me"):

@@ -54,13 +54,13 @@ async def test_a_conditional_change_is_refused_after_another_membership_change(t
         with pytest.raises(BadRequest, match="if_membership"):
             await client.remove_nodes([one], if_membership="17")
 
-        # A client address that a member adds by itself is no reason to refuse.
+        # Changing only a member's client address does not invalidate a conditional membership change.
         await client.move_member(other, Node(nodes.urls[other], nodes.urls[other]))
         assert all(member.voter for member in (await theirs.promote(client, [one])).members)
         assert warnings == []
 
 
-async def test_a_node_that_is_back_alone_is_not_ready(tmp_path: Path) -> None:
+async def test_a_restarted_node_without_a_quorum_is_not_ready(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as nodes:
         await nodes.rafts["n1"].read(lambda machine: None, timeout=30)
         follower = nodes.followers[0]

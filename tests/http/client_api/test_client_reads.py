@@ -39,7 +39,7 @@ async def test_concurrent_reads_share_frames_and_get_their_own_answers(api_node:
         ) in (None, 0.0)
 
 
-async def test_each_consistency_is_a_frame_of_its_own(api_node: Any, fake_raft: Any) -> None:
+async def test_reads_of_different_consistency_use_separate_frames(api_node: Any, fake_raft: Any) -> None:
     raft = await filled(fake_raft(), 3)
     async with api_node(raft) as node, Client([node.url]) as client:
         policies = ("stale", "lease", "linearizable")
@@ -102,14 +102,14 @@ async def test_an_invalid_key_is_refused_and_affects_no_other_read(api_node: Any
         assert good is not None
 
 
-async def test_a_node_that_is_not_there_is_passed_over(api_node: Any, fake_raft: Any) -> None:
+async def test_reads_skip_an_unreachable_node(api_node: Any, fake_raft: Any) -> None:
     dead = free_urls(1)[0]
     async with api_node(await filled(fake_raft(), 1)) as node, Client([dead, node.url], discover=False) as client:
         assert await client.kv_get("k0") is not None
 
 
-async def test_a_node_that_goes_away_under_reads_is_left_for_another_one(api_node: Any, fake_raft: Any) -> None:
-    """A read changes nothing, so it is asked again."""
+async def test_reads_in_flight_fail_over_when_their_socket_is_closed(api_node: Any, fake_raft: Any) -> None:
+    """A read changes nothing, so the client can retry it at another node."""
     async with api_node(await filled(fake_raft(), 1)) as stays, api_node(await filled(fake_raft(), 1)) as goes:
         goes.raft.arrived.clear()
         goes.raft.hold = asyncio.Event()
@@ -122,7 +122,7 @@ async def test_a_node_that_goes_away_under_reads_is_left_for_another_one(api_nod
             goes.raft.hold.set()
 
 
-async def test_a_client_that_is_closed_reads_nothing(api_node: Any) -> None:
+async def test_a_read_on_a_closed_client_raises_config_error(api_node: Any) -> None:
     async with api_node() as node:
         client = Client([node.url])
         async with client:

@@ -71,7 +71,7 @@ async def test_many_writes_of_a_session_among_breaking_connections_have_one_effe
         assert nodes.rafts["n1"].machine.value == written
 
 
-async def test_a_client_leaves_a_node_that_hangs(tmp_path: Path) -> None:
+async def test_a_client_fails_over_from_a_node_that_hangs(tmp_path: Path) -> None:
     async with (
         cluster(tmp_path, 3) as nodes,
         proxy(nodes.urls[nodes.followers[0]]) as before,
@@ -111,7 +111,7 @@ async def test_a_session_outlives_every_leader_of_its_cluster(tmp_path: Path) ->
         assert await session.write(encode(Add(0)), timeout=20) == total
 
 
-async def test_a_session_that_expired_says_so_and_an_uncertain_write_stays_unknown(tmp_path: Path) -> None:
+async def test_an_expired_session_is_reported_and_an_uncertain_write_keeps_its_unknown_outcome(tmp_path: Path) -> None:
     async with (
         cluster(tmp_path) as nodes,
         proxy(nodes.urls["n1"]) as before,
@@ -137,7 +137,7 @@ async def test_a_session_that_expired_says_so_and_an_uncertain_write_stays_unkno
         await session.close()
 
 
-async def test_a_session_has_the_kv_calls(tmp_path: Path) -> None:
+async def test_a_session_supports_kv_put_cas_and_delete(tmp_path: Path) -> None:
     async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]]) as client:
         async with client.open_session() as session:
             first = await session.kv_put("k", b"1")
@@ -164,12 +164,12 @@ async def test_closing_a_client_ends_its_sessions_and_requests(tmp_path: Path) -
             await client.write(encode(Add(1)))
 
 
-async def test_a_client_that_is_closed_under_a_write_does_not_say_that_it_did_nothing(tmp_path: Path) -> None:
+async def test_closing_a_client_gives_sent_writes_an_unknown_outcome(tmp_path: Path) -> None:
     async with cluster(tmp_path) as nodes, proxy(nodes.urls["n1"]) as before:
         client = await Client([before.url], discover=False, timeout=3).__aenter__()
         session = await client.open_session()
         await session.write(encode(Add(1)))
-        before.hold = 1  # the WebSocket: it took over the connection on which the session was opened
+        before.hold = 1  # hold the WebSocket, which reuses the connection on which the session was opened
         writing = [asyncio.ensure_future(outcome(session.write(encode(Add(1))))) for _ in range(3)]
         writing += [asyncio.ensure_future(outcome(client.write(encode(Add(1))))) for _ in range(3)]
         async with asyncio.timeout(10):

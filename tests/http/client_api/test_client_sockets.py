@@ -71,7 +71,7 @@ async def test_a_client_of_a_follower_sends_lock_requests_to_the_leader(tmp_path
     async with cluster(tmp_path, 3, machine="kv") as nodes:
         leader = await nodes.leader()
         for raft in nodes.rafts.values():
-            await raft.read(Get("k"))  # it knows the leader and its address
+            await raft.read(Get("k"))  # after a read, the node knows the leader and its address
             raft.runtime_config().elect(False)
         async with Client([nodes.urls[nodes.followers[0]]]) as client, client.lock("report"):
             pass
@@ -108,7 +108,7 @@ async def test_a_socket_that_waits_for_an_answer_is_not_idle(api_node: Any, monk
         assert (await client.kv_put("k", b"v")).revision == 2
 
 
-async def test_a_wait_for_a_lock_is_neither_silence_nor_idleness(
+async def test_a_socket_that_waits_for_a_lock_is_not_closed_as_silent_or_idle(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, posted: list[str]
 ) -> None:
     monkeypatch.setattr(pipeline, "IDLE_SECONDS", 0.01)

@@ -22,7 +22,7 @@ from raftkit_core.util.loop_thread import LoopThread
 from raftkit_http import SyncClient
 
 
-async def test_the_sync_client_does_the_same_from_any_thread(tmp_path: Path) -> None:
+async def test_the_sync_client_reads_and_writes_from_any_thread(tmp_path: Path) -> None:
     def program(url: str) -> list[Any]:
         seen: list[Any] = []
         with SyncClient([url]) as client:
@@ -140,7 +140,7 @@ async def test_a_sync_client_may_be_closed_while_another_thread_begins_a_call(
             told.append(error.code)
         monkeypatch.setattr(LoopThread, "call_soon", submit)
         closing.join(60)
-        client.__enter__()  # and it opens again
+        client.__enter__()  # a closed client can be opened again
         told.append(client.status().role)
         client.close()
         return told
@@ -157,7 +157,7 @@ async def test_objects_of_a_closed_sync_client_can_still_be_closed(tmp_path: Pat
             session = client.open_session()
             left = client.watch("k", from_revision=1)
             next(left)
-            # The garbage collector may end a watch in any thread, also in the client's own one.
+            # The garbage collector may end a watch in any thread, including the client's own thread.
             assert client._connection is not None
             client._connection.thread._loop.call_soon_threadsafe(left.close)
             found = client.kv_get("k")
@@ -168,10 +168,10 @@ async def test_objects_of_a_closed_sync_client_can_still_be_closed(tmp_path: Pat
         assert await asyncio.wait_for(asyncio.to_thread(program, nodes.urls["n1"]), 60)
 
 
-async def test_a_client_that_nobody_uses_any_more_ends_its_thread(tmp_path: Path) -> None:
+async def test_a_garbage_collected_client_ends_its_thread(tmp_path: Path) -> None:
     def program(url: str) -> list[str]:
         assert SyncClient([url]).kv_put("k", b"v").changed
-        session = SyncClient([url]).open_session()  # which goes on using its client
+        session = SyncClient([url]).open_session()  # the session keeps its client alive
         gc.collect()
         assert session.kv_put("k", b"w").changed
         thread = session._thread._thread

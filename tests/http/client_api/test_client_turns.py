@@ -16,7 +16,7 @@ from raftkit_http.client.exchange import NotSent, Outgoing, exchange, make_sessi
 
 
 class Node:
-    """Answers everything and remembers who asked, in order; while ``gate`` is there, it answers nobody."""
+    """A fake node that records the paths of requests in order. If ``gate`` is an event, responses wait for it."""
 
     def __init__(self) -> None:
         self.asked: list[str] = []

@@ -1,4 +1,4 @@
-"""What a client does with more calls than its nodes take at once: they wait, and the nodes are not blamed for it."""
+"""Calls beyond what the nodes accept at once wait in the client, and that wait does not count as a node failure."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def test_a_client_forgets_sessions_that_are_over(api_node: Any) -> None:
     assert sessions[2].is_closed
 
 
-async def test_a_busy_client_does_not_take_its_node_for_a_silent_one(
+async def test_a_busy_client_does_not_mistake_its_own_delay_for_a_silent_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(attempt, "ATTEMPT_SECONDS", 0.2)
@@ -53,7 +53,7 @@ async def test_a_busy_client_does_not_take_its_node_for_a_silent_one(
         assert connection_of(client) is first
 
 
-async def test_a_call_that_begins_after_its_deadline_blames_no_node() -> None:
+async def test_a_call_that_begins_after_its_deadline_fails_as_overloaded() -> None:
     late = attempt.Attempt(Endpoints(["http://127.0.0.1:1"]), 0.0, changes=True)
     refused = await outcome(late.run(None))  # type: ignore[arg-type]
     assert isinstance(refused, Overloaded)
@@ -97,7 +97,7 @@ async def test_slots_are_granted_in_order_and_cancelled_waiters_pass_them_on() -
     await asyncio.sleep(0)
     calls["b"].cancel()
     turns.release()
-    calls["a"].cancel()  # it has its turn, and never begins
+    calls["a"].cancel()  # "a" has been granted the slot, but is cancelled before it runs
     await asyncio.wait(calls.values())
     assert order == ["c", "d"]
     await turns.acquire(0.0)

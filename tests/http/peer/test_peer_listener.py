@@ -37,11 +37,11 @@ async def test_a_body_that_does_not_arrive_ends_in_408(monkeypatch: pytest.Monke
 
 
 @pytest.mark.claim("threat-N13")
-async def test_half_a_header_does_not_hold_a_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_connection_with_an_incomplete_header_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection_module, "HEADER_DEADLINE", 0.2)
     async with listening() as server:
         assert await exchange(server, HEAD) == b""
-        # Bytes one by one move no deadline, and a request that was answered before buys no second one.
+        # Sending bytes one by one does not extend the deadline, and neither does an earlier complete request.
         reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
         writer.write(b"POST /echo HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\nhi")
         await asyncio.wait_for(reader.readuntil(b"hi"), AMPLE)
@@ -108,7 +108,8 @@ async def test_a_header_is_bounded_in_lines_and_bytes(caplog: pytest.LogCaptureF
     async with listening() as server:
         for lines in (b"A: " + b"x" * 9000 + b"\r\n", b"A: b\r\n" * 65):
             assert (await exchange(server, HEAD + lines + b"Content-Length: 0\r\n\r\n")).startswith(b"HTTP/1.0 400")
-        with suppress(ConnectionResetError):  # closing with unread input is a reset, and tells the stranger nothing
+        # Closing with unread input causes a reset, which also reveals nothing to the client.
+        with suppress(ConnectionResetError):
             assert b"GGG" not in await exchange(server, b"G" * 100_000)
     assert not caplog.records, "a stranger must not be able to fill the log"
 
@@ -122,7 +123,7 @@ async def test_a_header_of_many_long_lines_is_not_read_to_its_end(monkeypatch: p
 
 
 async def test_large_bodies_right_behind_their_headers_arrive_whole(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Their first parts come before the handler has begun, and are held back like a header that is too long."""
+    """The start of a body arrives before its handler runs, and is held back like the rest of an overlong header."""
     monkeypatch.setattr(connection_module, "HEADER_BYTES_MAX", 1000)
     body = bytes(range(256)) * 1024
     last = HEAD + b"Content-Length: %d\r\n\r\n" % len(body) + body
@@ -160,7 +161,7 @@ async def test_a_client_that_does_not_read_its_answer_is_dropped(
         return web.Response(body=bytes(16 * 1024 * 1024))
 
     def ask() -> socket.socket:
-        """On a thread, and not through the loop: some loops read more than they are asked for."""
+        """Uses a blocking socket in a thread, because some event loops read more bytes than they are asked for."""
         sock = socket.create_connection(("127.0.0.1", server.port), timeout=5)
         asking = trusted.wrap_socket(sock, server_hostname="127.0.0.1") if trusted else sock
         asking.sendall(b"GET /much HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -208,7 +209,7 @@ async def test_a_response_must_be_read_at_a_minimum_rate(monkeypatch: pytest.Mon
                 await asyncio.sleep(0.01)
                 if server.listener.connections == 0 and taken:
                     break
-                while rate and taken < rate * (loop.time() - began):  # what it could not take in time, it makes up for
+                while rate and taken < rate * (loop.time() - began):  # catch up if reading has fallen behind the rate
                     taken += len(await loop.sock_recv(sock, rate // 100))
                 taken += not rate
             dropped = server.listener.connections == 0
@@ -220,7 +221,7 @@ async def test_a_response_must_be_read_at_a_minimum_rate(monkeypatch: pytest.Mon
 @pytest.mark.claim("threat-N13")
 @pytest.mark.parametrize("drips", [True, False])
 async def test_a_slow_websocket_message_ends_the_connection(monkeypatch: pytest.MonkeyPatch, drips: bool) -> None:
-    """Whole messages and pongs may be few and far between, but each that has begun ends soon."""
+    """Long pauses between messages are allowed, but a message that has begun must be completed before its deadline."""
     monkeypatch.setattr(listener_module, "SWEEP_INTERVAL", 0.02)
     monkeypatch.setattr(listener_module, "MESSAGE_DEADLINE", 0.1)
     taken: list[bytes] = []
@@ -258,7 +259,9 @@ async def test_a_slow_websocket_message_ends_the_connection(monkeypatch: pytest.
 
 
 @pytest.mark.claim("threat-T7")
-async def test_a_handshake_that_is_not_finished_ends(authority: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_connection_with_an_unfinished_handshake_is_closed(
+    authority: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(listener_module, "HANDSHAKE_DEADLINE", 0.05)
     tls = TlsContexts(authority.node("n1")).server(ssl.CERT_NONE)
     server = HttpServer(Address("127.0.0.1", 0, "https"), tls)
@@ -297,10 +300,10 @@ async def test_an_address_of_another_machine_is_an_error_with_a_hint() -> None:
     await server.close()
 
 
-async def test_a_name_is_served_on_those_of_its_addresses_that_the_machine_has(
+async def test_a_listener_skips_addresses_of_its_host_name_that_the_machine_lacks(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """``localhost`` stands for ``::1`` too where there is none."""
+    """``localhost`` resolves to ``::1`` even on a machine that has no such address."""
     kind = (socket.SOCK_STREAM, socket.IPPROTO_TCP, "")
     missing, here = ("192.0.2.1", 0), ("127.0.0.1", 0)
     found: list[tuple[str, int]] = []

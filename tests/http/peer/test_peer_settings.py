@@ -22,14 +22,14 @@ from raftkit_http.peer.network import HttpNetworkFactory
 from raftkit_http.protocol.settings import Address, HttpSettings, parse_peer_address
 
 
-def test_loopback_needs_nothing_and_advertises_itself() -> None:
+def test_a_loopback_address_needs_no_security_settings_and_is_advertised() -> None:
     factory = HttpNetworkFactory(HttpSettings.parse("http://127.0.0.1:7401"))
     assert factory.advertised().peer == "http://127.0.0.1:7401"
     assert HttpSettings.parse("http://[::1]:7401").listen.url == "http://[::1]:7401"
     assert HttpSettings.parse("http://localhost:7401").listen.host == "localhost"
 
 
-def test_advertise_is_what_others_use() -> None:
+def test_the_advertise_option_sets_the_address_that_peers_use() -> None:
     settings = HttpSettings.parse("http://0.0.0.0:7401?advertise=http://n1.example:7401&insecure=true")
     assert HttpNetworkFactory(settings).advertised().peer == "http://n1.example:7401"
 
@@ -67,7 +67,7 @@ def test_a_wrong_network_url_says_what_is_wrong(url: str, error: type[PluginErro
         HttpSettings.parse(url)
 
 
-def test_an_address_without_a_port_has_the_one_of_its_scheme() -> None:
+def test_an_address_without_a_port_gets_the_default_port_of_its_scheme() -> None:
     settings = HttpSettings.parse("http://127.0.0.1?clients=http://127.0.0.1:80&advertise_clients=http://localhost")
     assert (settings.listen.port, settings.advertise_clients) == (80, Address("localhost", 80))
     assert parse_peer_address("https://n1.example").url == "https://n1.example:443"
@@ -110,7 +110,7 @@ def test_an_invalid_or_unsafe_peer_address_is_refused(peer: str) -> None:
 
 
 @pytest.mark.claim("threat-T12")
-def test_members_can_be_kept_within_networks() -> None:
+def test_peer_networks_restricts_the_addresses_of_members() -> None:
     inside = Security(peer_networks=("10.0.0.0/8", "fd00::/8"))
     factory = HttpNetworkFactory(HttpSettings.parse("http://127.0.0.1:7401", inside))
     for peer in ("http://10.1.2.3:1", "http://[fd00::1]:1", "http://n2.example:1"):

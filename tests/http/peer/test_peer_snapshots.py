@@ -95,7 +95,7 @@ def test_snapshots_share_one_rate_limit() -> None:
     assert snapshots.Pace(None).delay(2**40, 0.0) == 0
 
 
-async def test_a_paced_snapshot_arrives_whole_and_no_faster() -> None:
+async def test_a_paced_snapshot_arrives_whole_and_within_the_rate_limit() -> None:
     settings = HttpSettings.parse("http://127.0.0.1:0?snapshot_rate=16MiB")
     content = bytes(2 * MIB)
     meta = SnapshotMeta(LogId(LEADER, 9), StoredMembership(), "ab-1", 0, len(content), "")
@@ -105,7 +105,8 @@ async def test_a_paced_snapshot_arrives_whole_and_no_faster() -> None:
         net = p.source.connect("n2", p.target.advertised(), p.caller)
         began = asyncio.get_running_loop().time()
         await net.install_snapshot(InstallSnapshotRequest(VOTE, meta), BytesSource(meta, content), AMPLE)
-        assert asyncio.get_running_loop().time() - began > 0.1  # 2 MiB at 16 MiB a second, but for the last chunk
+        # Sending 2 MiB at 16 MiB per second takes 0.125 seconds, minus the time for the last chunk.
+        assert asyncio.get_running_loop().time() - began > 0.1
         assert len(p.service.snapshot_bytes["ab-1"]) == len(content)
 
 
@@ -121,7 +122,7 @@ async def test_a_snapshot_needs_an_announcement_and_a_ticket_that_is_valid_once(
 
 
 @pytest.mark.claim("threat-T6")
-async def test_more_than_the_announced_bytes_are_not_taken_also_when_no_size_was_announced() -> None:
+async def test_excess_snapshot_bytes_are_refused_even_if_no_size_was_announced() -> None:
     for announced in (MIB, 0):
         async with pair() as p:
             _, source = snapshot(2 * MIB)

@@ -21,7 +21,7 @@ from raftkit_http.protocol import frames
 
 
 class RawPeer:
-    """A connection as a peer has it, with the frames written by hand."""
+    """A raw peer connection, on which the test writes the frames itself."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
@@ -90,7 +90,7 @@ async def test_requests_before_hello_are_refused() -> None:
 
 
 @pytest.mark.claim("threat-T6")
-async def test_a_large_frame_or_an_append_does_not_belong_on_the_control_connection() -> None:
+async def test_the_control_connection_refuses_large_frames_and_appends() -> None:
     async with pair() as p:
         for frame in (
             encode_frame(Kind.APPEND_ENTRIES, 1, 100, encode_request(Kind.APPEND_ENTRIES, append(0))),
@@ -113,7 +113,7 @@ async def test_a_connection_that_says_no_hello_is_closed(monkeypatch: pytest.Mon
 
 
 @pytest.mark.claim("threat-T26")
-async def test_a_browser_is_no_peer() -> None:
+async def test_a_peer_connection_from_a_browser_is_refused() -> None:
     async with pair() as p, aiohttp.ClientSession() as session:
         url = f"{p.target.server.url}/raft/v1/default/control"
         async with session.get(url, headers={"Raftkit-Frames": "1", "Origin": "http://evil.example"}) as answer:
@@ -146,7 +146,7 @@ async def test_an_invalid_frame_length_closes_the_connection() -> None:
 
 @pytest.mark.claim("threat-T6")
 async def test_an_unauthenticated_caller_cannot_make_a_node_buffer_a_large_frame() -> None:
-    """Until it has said hello, a data connection takes no more than a control connection does."""
+    """Until its hello is accepted, a data connection has the small frame limit of a control connection."""
     async with pair() as p, raw_peer(p, "data") as raw:
         raw.writer.write((peers.CONTROL_FRAME_BYTES + 1).to_bytes(4, "big"))
         assert await raw.is_closed_without_answer()
@@ -182,7 +182,7 @@ async def test_an_unauthenticated_server_cannot_make_the_caller_buffer_a_large_f
 
 
 @pytest.mark.claim("threat-T7")
-async def test_a_frame_that_never_becomes_whole_ends_its_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_frame_that_stays_incomplete_ends_its_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     """A peer that announces a frame and then sends a byte now and then would hold memory for ever."""
     monkeypatch.setattr(frames, "FRAME_DEADLINE", 0.1)
     async with pair() as p, raw_peer(p, "data") as raw:
@@ -205,7 +205,7 @@ async def test_the_frame_deadline_applies_to_each_frame_separately(monkeypatch: 
     async with pair() as p, raw_peer(p, "control") as raw:
         await greet(raw, p)
         rest = b""
-        for number in range(1, 11):  # at every moment a frame is half here, and never the same for long
+        for number in range(1, 11):  # some frame is always incomplete, but no frame stays incomplete for long
             frame = encode_frame(Kind.HEARTBEAT, number, 1000, encode_request(Kind.HEARTBEAT, BEAT))
             data = len(frame).to_bytes(4, "big") + frame
             raw.writer.write(rest + data[:9])
@@ -245,21 +245,21 @@ async def test_the_oldest_connections_of_one_peer_are_evicted_for_its_newest(lan
         another = p.source.connect("n2", p.target.advertised(), other)
         await another.heartbeat(BEAT, AMPLE)
         await greet(opened[-1], p)
-        await p.net.heartbeat(BEAT, AMPLE)  # the node itself connects again where its own was among the oldest
+        await p.net.heartbeat(BEAT, AMPLE)  # the real node reconnects if its connection was among those closed
         await p.net.append_entries(append(1), AMPLE)
 
 
 @pytest.mark.claim("threat-T6")
 async def test_unread_bytes_count_as_pending(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Calls that have timed out still lie in the connection's buffer, which would otherwise grow without bound."""
+    """Timed-out calls stay in the connection's send buffer. If they were not counted, it would grow without bound."""
     monkeypatch.setattr(calls, "CALL_BYTES_MAX", 24 * MIB)
     async with pair() as p:
         await p.net.append_entries(append(0), AMPLE)
         link = p.data._connection.link  # type: ignore[union-attr]
-        p.stop_reading()  # it reads nothing from now on
+        p.stop_reading()  # the peer reads nothing from now on
         big = append(0, bytes(15 * MIB))
         calling = p.net.append_entries(big, 0.05)
-        # As if it answered something now and then, so that the connection is not given up.
+        # Pretend that the peer responds now and then, so that the connection is not dropped as silent.
         p.data._connection.heard_at = asyncio.get_running_loop().time() + 60  # type: ignore[union-attr]
         with pytest.raises(RPCTimeout):
             await calling
@@ -291,7 +291,7 @@ async def serve_raw(answer: bytes) -> asyncio.Server:
     ],
     ids=["redirect", "no upgrade", "not http", "other frames"],
 )
-async def test_a_rogue_server_is_unreachable(answer: bytes) -> None:
+async def test_a_server_that_sends_invalid_responses_counts_as_unreachable(answer: bytes) -> None:
     rogue = await serve_raw(answer)
     try:
         async with pair() as p:

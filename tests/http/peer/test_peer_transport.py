@@ -99,7 +99,7 @@ async def test_a_closed_port_is_unreachable() -> None:
 
 
 @pytest.mark.claim("threat-T3")
-async def test_a_refused_hello_is_unreachable_for_calls_and_typed_for_hello() -> None:
+async def test_a_refused_hello_raises_unreachable_for_calls_and_identity_error_for_hello() -> None:
     async with pair() as p:
         p.caller.cluster = "other"
         with pytest.raises(Unreachable, match="this is cluster default, not other"):
@@ -162,8 +162,8 @@ async def test_a_call_that_times_out_does_not_affect_others(kind: str) -> None:
         for _ in range(3):
             with pytest.raises(RPCTimeout):
                 await ask(0.03)
-        await until(lambda: p.service.count("hello") >= 2)  # it was asked whether it is there
-        gates[1].set_result(None)  # too late, for nobody
+        await until(lambda: p.service.count("hello") >= 2)  # a second hello has probed the connection
+        gates[1].set_result(None)  # this response comes after its caller has timed out
         gates[0].set_result(ForwardResponse(b"at last") if kind == "forward" else ReadIndexResponse(LogId(LEADER, 7)))
         await patient
         lane = p.data if kind == "forward" else p.control
@@ -202,7 +202,7 @@ async def test_a_server_that_accepts_and_says_nothing_is_unreachable_in_time() -
             await writer.wait_closed()
 
 
-async def test_errors_of_the_peer_keep_their_type_where_a_client_waits() -> None:
+async def test_errors_of_forwarded_requests_keep_their_type() -> None:
     async with pair() as p:
 
         def not_leader(request: Any) -> Any:

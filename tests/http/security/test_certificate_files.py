@@ -25,7 +25,7 @@ from raftkit_http.protocol.tls import TlsContexts, warn_if_readable
     ],
     ids=["byte order mark", "UTF-16", "joined without a line end", "CRLF and a comment"],
 )
-def test_two_cas_in_one_file_are_both_trusted_whatever_joined_them(
+def test_two_cas_in_one_file_are_both_trusted_however_they_were_concatenated(
     authority: Any, other_authority: Any, saved: Callable[[bytes, bytes], bytes]
 ) -> None:
     security = authority.node("n1")
@@ -73,7 +73,7 @@ def test_a_key_that_does_not_match_the_certificate_is_reported(authority: Any) -
 def test_a_secret_readable_by_others_is_warned_of_once(
     mode: int, own: int, other: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """If another user owns the file, as in a pod, this user reads it through the group."""
+    """If another user owns the file, as in a pod, the node needs group read permission, so that causes no warning."""
     for name, told in (("own", own), ("other", other)):
         secret = tmp_path / name
         secret.touch()

@@ -36,7 +36,7 @@ Issue = Callable[..., Security]
 
 @pytest.fixture
 def issue(authority: Any, tmp_path: Path) -> Issue:
-    """Writes n1's certificate the way people's own recipes do."""
+    """Return a function that writes a certificate for n1, in the variants that users' own tools produce."""
     ca = x509.load_pem_x509_certificate(authority.ca_file.read_bytes())
     ca_key = serialization.load_pem_private_key(authority.ca.private_key_pem.bytes(), None)
 
@@ -83,7 +83,7 @@ def issue(authority: Any, tmp_path: Path) -> Issue:
         ({"ends_in_days": 3}, "renew it"),
     ],
 )
-def test_the_start_says_why_peers_will_refuse_the_certificate(
+def test_a_starting_node_logs_why_peers_will_refuse_its_certificate(
     issue: Issue, how: dict[str, Any], told: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     TlsContexts(issue(**how), "127.0.0.1").check_own("n1")
@@ -143,8 +143,8 @@ async def test_log_and_metrics_follow_the_certificate_in_use(issue: Issue, caplo
         assert await exported() == first | {"node": renewed}
 
 
-def test_of_two_cas_with_one_name_the_issuer_counts(tmp_path: Path) -> None:
-    """This happens while the CA is replaced. The two expiry years cover both time formats of X.509."""
+def test_the_ca_expiry_is_that_of_the_issuer_if_two_cas_share_a_name(tmp_path: Path) -> None:
+    """Two CAs have the same name while a CA is being replaced. The two expiry years cover both X.509 time formats."""
 
     def certificate(name: str, key: Any, signer: Any, year: int) -> bytes:
         return (
@@ -240,7 +240,7 @@ async def _issuer_seen(port: int, ca: Path) -> str:
         ("http://127.0.0.1:0?clients=https://127.0.0.1:0", "needs clients_key"),
     ],
 )
-def test_a_certificate_for_clients_needs_its_listener_and_its_key(authority: Any, url: str, told: str) -> None:
+def test_a_certificate_for_clients_requires_a_client_listener_and_a_key(authority: Any, url: str, told: str) -> None:
     node = authority.node("n1")
     with pytest.raises(ConfigError, match=told):
         HttpSettings.parse(url, msgspec.structs.replace(node, clients_cert=node.cert))

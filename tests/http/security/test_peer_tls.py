@@ -77,7 +77,7 @@ def heard(p: Pair) -> list[str]:
     return [kind for kind, _, _ in p.service.calls]
 
 
-async def test_peers_with_certificates_of_one_ca_talk_also_with_a_listener_for_clients_beside(authority: Any) -> None:
+async def test_peers_of_one_ca_connect_with_or_without_a_separate_client_listener(authority: Any) -> None:
     n1, n2 = authority.node("n1"), authority.node("n2")
     for url in ("https://127.0.0.1:0", "https://127.0.0.1:0?clients=http://127.0.0.1:0"):
         async with pair(n1, n2, url) as p:
@@ -114,15 +114,16 @@ async def test_a_peer_whose_certificate_is_of_another_ca_is_not_called(authority
 
 
 @pytest.mark.claim("threat-T2")
-async def test_a_node_cannot_speak_for_another(authority: Any) -> None:
-    async with pair(authority.node("n3"), authority.node("n2")) as p:  # says n1, is n3
+async def test_a_caller_with_the_certificate_of_another_node_is_refused(authority: Any) -> None:
+    # The caller claims to be n1, but has n3's certificate.
+    async with pair(authority.node("n3"), authority.node("n2")) as p:
         await refused(p, "the certificate is that of n3, not of n1")
         assert not p.service.calls
 
 
 @pytest.mark.claim("threat-N15")
-async def test_a_node_at_the_address_of_another_is_not_believed(authority: Any) -> None:
-    async with pair(authority.node("n1"), authority.node("n3")) as p:  # n2 was called, n3 has the certificate
+async def test_a_called_peer_with_the_certificate_of_another_node_is_refused(authority: Any) -> None:
+    async with pair(authority.node("n1"), authority.node("n3")) as p:  # the node at n2's address has n3's certificate
         await refused(p, "not of n2")
         assert not p.service.calls
 
@@ -173,7 +174,7 @@ async def test_a_removed_node_cannot_write_or_read_over_an_open_connection(autho
             await p.net.forward(ForwardRequest("write", b"2", 5000), 5)
         with pytest.raises(AccessDenied, match="n1 is no member"):
             await p.net.read_index(ReadIndexRequest("lease", 5000), 5)
-        await p.net.heartbeat(BEAT, 5)  # a leader that removes itself must still be able to say so
+        await p.net.heartbeat(BEAT, 5)  # a leader that removes itself must still be able to send heartbeats
         assert heard(p).count("forward") == 1
         assert "read_index" not in heard(p)
 
@@ -203,7 +204,7 @@ async def test_a_removed_node_cannot_depose_the_leader_over_an_open_connection(a
 
 @pytest.mark.claim("threat-T2")
 def test_a_node_uri_in_a_certificate_overrides_its_dns_names() -> None:
-    """Hosts are often named like nodes, and ``raftkit certs dev --host`` gives every certificate all of them."""
+    """Hosts are often named like nodes, and ``raftkit certs dev --host`` puts all host names into every certificate."""
     names = (("URI", "raftkit:node:n1"), ("DNS", "n1"), ("DNS", "n2"), ("DNS", "localhost"))
     assert certified_ids({"subjectAltName": names}) == {"n1"}
     assert certified_ids({"subjectAltName": names[1:]}) == {"n1", "n2"}
@@ -226,7 +227,7 @@ async def test_a_resumed_tls_1_2_session_does_not_authenticate_a_peer(authority:
             wrapped.sendall(request.encode())
             answer = bool(wrapped.session_reused), wrapped.recv(4096).decode()[:12], wrapped.session
             with suppress(OSError):
-                wrapped.unwrap()  # only a session that ended in order can be resumed
+                wrapped.unwrap()  # only a session that was shut down cleanly can be resumed
             return answer
 
     async with pair(n1, authority.node("n2")) as p:
@@ -248,7 +249,7 @@ async def test_a_snapshot_with_another_nodes_certificate_is_refused(authority: A
                 context.load_cert_chain(security.cert, security.key)
                 url = f"{p.target.server.url}/raft/v1/default/snapshot/ab-1?offset=0"
                 async with http.put(url, ssl=context, data=b"abc", headers={"Raftkit-Ticket": ticket}) as response:
-                    assert response.status == status  # the second time the ticket is spent
+                    assert response.status == status  # n1 is refused too, because n3's attempt used up the ticket
         assert "install_snapshot" not in heard(p)
 
 
@@ -256,7 +257,7 @@ async def test_a_snapshot_with_another_nodes_certificate_is_refused(authority: A
 async def test_a_tls_node_refuses_plain_text(authority: Any) -> None:
     n1, n2 = authority.node("n1"), authority.node("n2")
     with pytest.raises(ConfigError, match="not https://"):
-        make_factory(n1, "http://127.0.0.1:0")  # a forgotten "s"
+        make_factory(n1, "http://127.0.0.1:0")  # http:// is a typo for https://
     with pytest.raises(ConfigError, match="needs ca, cert, key"):
         HttpSettings.parse("https://127.0.0.1:0")
     async with pair(n1, n2) as p:
@@ -295,7 +296,7 @@ async def test_new_certificates_are_used_without_a_restart_and_a_ca_can_be_taken
     n1, n2 = authority.node("n1"), authority.node("n2")
     async with pair(n1, n2) as p:
         await p.net.heartbeat(BEAT, 5)
-        # Both CAs in overlap, then a new certificate for each node, then the old CA is taken out: one step at a time.
+        # Rotate step by step: trust both CAs, give each node a new certificate, then remove the old CA.
         old, new = authority.ca_file.read_bytes(), other_authority.ca_file.read_bytes()
         authority.ca_file.write_bytes(old + new)
         await _reload(p)
@@ -306,7 +307,7 @@ async def test_new_certificates_are_used_without_a_restart_and_a_ca_can_be_taken
         await _reload(p)
         authority.ca_file.write_bytes(new)
         await _reload(p)
-        # Who still has a certificate of the old CA is out; half a pair of files changes nothing.
+        # A node with a certificate of the old CA is now refused. A half-written certificate file is ignored.
         late = authority.node("n1", file="late")
         stale = HttpNetworkFactory(HttpSettings.parse("https://127.0.0.1:0", late))
         outsider = stale.connect("n2", p.target.advertised(), p.caller)
@@ -319,7 +320,7 @@ async def test_new_certificates_are_used_without_a_restart_and_a_ca_can_be_taken
 
 
 async def _reload(p: Pair) -> None:
-    """Both sides read their files; a connection made before still works, and so does a new one."""
+    """Reload the files on both nodes, and check that an existing connection and a new connection both work."""
     p.source.reload()
     p.target.reload()
     await p.net.heartbeat(BEAT, 5)
@@ -336,7 +337,7 @@ async def test_a_snapshot_is_streamed_over_tls(authority: Any) -> None:
         assert bytes(p.service.snapshot_bytes["ab-1"]) == content
 
 
-def test_a_node_does_not_begin_with_the_certificate_of_another(authority: Any) -> None:
+def test_a_node_does_not_start_with_the_certificate_of_another_node(authority: Any) -> None:
     make_factory(authority.node("n1")).check_certificate("n1")
     context = AdapterContext("n1", clock=SystemClock(), security=authority.node("n2"))
     with pytest.raises(ConfigError, match=r"is that of .*n2, not of n1") as refused:
@@ -344,7 +345,7 @@ def test_a_node_does_not_begin_with_the_certificate_of_another(authority: Any) -
     assert "raftkit certs dev n1" in str(refused.value.hint)
 
 
-def test_a_certificate_that_the_own_ca_does_not_know_is_warned_of(
+def test_a_certificate_not_signed_by_the_configured_ca_causes_a_warning(
     authority: Any, other_authority: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     mixed = msgspec.structs.replace(other_authority.node("n1", file="mixed"), ca=authority.ca_file)

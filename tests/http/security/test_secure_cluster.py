@@ -74,14 +74,14 @@ async def test_certificates_are_rotated_without_a_failed_write(
                 counts[0] += 1
 
         async def elsewhere() -> None:
-            """New connections all the time: a fresh client for each write."""
+            """Write with a fresh client each time, so that new connections are opened throughout the rotation."""
             while not stop.is_set():
                 async with Client(urls, token=secrets["write"], ca=both) as fresh:
                     await fresh.kv_put("fresh", b"x")
                     counts[1] += 1
 
         async def more_writes() -> None:
-            """Both go on: not one of them failed, or the tasks would be over."""
+            """Wait until both writer tasks have made two more writes. A failed write would have ended its task."""
             goal = [count + 2 for count in counts]
             async with asyncio.timeout(30):
                 while counts[0] < goal[0] or counts[1] < goal[1]:
@@ -102,7 +102,7 @@ async def test_certificates_are_rotated_without_a_failed_write(
             await more_writes()
         stop.set()
         await asyncio.gather(*running)
-        # Roles hold over the client library, and a revoked token is out without a restart.
+        # Roles are enforced for the client library, and a revoked token is refused without a restart.
         with pytest.raises(AccessDenied, match="read"):
             await reader.kv_put("a", b"y")
         with pytest.raises(AccessDenied, match="needs admin"):
@@ -135,7 +135,7 @@ def test_a_token_is_not_sent_in_plain_text_over_a_network() -> None:
 
 @pytest.mark.claim("threat-T5")
 async def test_a_client_with_a_token_does_not_learn_unencrypted_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It may use plain text with the node on its own machine, and not with the members that this one names."""
+    """The client may use plain HTTP with a node on loopback, but not with the remote members that this node names."""
     for secret, learned in ((True, []), (False, ["http://10.0.0.2:7401"])):
         endpoints = Endpoints(["http://127.0.0.1:7401"], secret=secret)
         endpoints.prefer("http://10.0.0.2:7401")
@@ -146,7 +146,7 @@ async def test_a_client_with_a_token_does_not_learn_unencrypted_addresses(monkey
     assert endpoints.order() == ["http://127.0.0.1:7401", "https://10.0.0.3:7401"]
 
     class NoNetwork:
-        """Stands for the HTTP session: any request would fail the test."""
+        """A stub for the HTTP session. Any request through it would fail the test."""
 
         async def close(self) -> None: ...
 
@@ -162,7 +162,7 @@ async def test_a_client_with_a_token_does_not_learn_unencrypted_addresses(monkey
 
 
 class Processes:
-    """Three nodes as ``raftkit node run`` starts them, and everything they and the command line ever said."""
+    """Three ``raftkit node run`` processes. ``said`` collects all output of the nodes and of the CLI commands."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -174,7 +174,7 @@ class Processes:
             self.environment.pop(name, None)
 
     def run(self, *arguments: str, status: int = 0) -> str:
-        """One command of the command line, also with -vv and --json."""
+        """Run one CLI command, check its exit status, record its output, and return its stdout."""
         done = subprocess.run(
             [sys.executable, "-m", "raftkit_cli", *arguments],
             cwd=self.folder,

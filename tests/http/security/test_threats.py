@@ -94,7 +94,7 @@ async def test_garbage_in_place_of_http_is_refused_quickly_and_fills_no_log(capl
 async def test_hundreds_of_slow_connections_do_not_affect_the_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """500 connections that send half a header, with room for 200, to a cluster of three."""
+    """Opens 500 connections that each send half a header to a three-node cluster, with a connection limit of 200."""
     from raftkit_http.server import listener
 
     monkeypatch.setattr(listener, "CONNECTIONS_PER_ADDRESS_MAX", 200)
@@ -118,7 +118,8 @@ async def test_hundreds_of_slow_connections_do_not_affect_the_cluster(
             if number % 50 == 0:
                 await rafts[leader].write(Put(f"k{number}", b"x"))
         for node_id in members:
-            await rafts[node_id].write(Put("after", node_id.encode()))  # followers forward over the crowded listener
+            # Followers forward the write to the overloaded listener.
+            await rafts[node_id].write(Put("after", node_id.encode()))
         assert rafts[leader].metrics().value.current_leader == leader
         assert rafts[leader].metrics().value.current_term == term
 
@@ -126,7 +127,7 @@ async def test_hundreds_of_slow_connections_do_not_affect_the_cluster(
 @pytest.mark.claim("threat-N16", "threat-T4")
 @pytest.mark.virtual_time
 async def test_replayed_peer_messages_change_nothing() -> None:
-    """They carry an outdated vote, or a log index that is taken."""
+    """The replayed messages carry an outdated vote, or a log index that is already in use."""
     async with memory_cluster(3) as cluster:
         old = await cluster.leader()
         target_id = next(name for name in cluster.rafts if name != old.id)
@@ -142,7 +143,7 @@ async def test_replayed_peer_messages_change_nothing() -> None:
         sender = PeerIdentity(old.id, old.store_id, 1)
         kinds = {kind for kind, _ in captured}
         assert {"append_entries", "heartbeat"} <= kinds
-        # The one that sent them is gone, somebody else leads, and the log went on.
+        # Kill the leader that sent the captured messages, and let a new leader extend the log.
         await cluster.kill(old.id)
         leader = await cluster.leader()
         await leader.write(Put("later", b"y"))
@@ -158,6 +159,6 @@ async def test_replayed_peer_messages_change_nothing() -> None:
                     continue
         state = target.metrics().value
         assert (state.vote, state.last_log_index, state.current_leader, cluster.log(target_id)[:]) == before
-        # Its timers neither: it still follows, and nobody campaigned.
+        # The replay has not affected the node's timers either: its vote stays the same, so no election has started.
         await asyncio.sleep(2)
         assert target.metrics().value.vote == before[0]

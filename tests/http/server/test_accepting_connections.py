@@ -43,12 +43,12 @@ async def test_a_connection_beyond_the_limit_closes_an_idle_one_but_never_a_peer
         assert await asyncio.wait_for(second.read(), AMPLE) == b""
         assert not first.at_eof()
         assert server.listener.connections == 3
-        # The one that came last is served.
+        # The newest connection is served.
         assert (await exchange(server, HEAD + b"Content-Length: 2\r\n\r\n", b"hi")).endswith(b"hi")
 
 
 @pytest.mark.claim("threat-N14")
-async def test_without_descriptors_the_listener_waits_and_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_listener_pauses_and_resumes_when_file_descriptors_run_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener_module, "ACCEPT_PAUSE", 0.01)
     accept = listener_module.next_connection
     refusals = [errno.EMFILE, errno.ENFILE, *([errno.ECONNABORTED] * 30)]
@@ -100,20 +100,21 @@ async def test_a_flood_leaves_descriptors_for_storage_and_peers(monkeypatch: pyt
         assert (await exchange(server, HEAD + b"Content-Length: 2\r\n\r\n", b"hi")).endswith(b"hi")
 
 
-async def test_a_connection_that_comes_while_accepting_stops_is_ended() -> None:
+async def test_a_connection_that_arrives_while_the_accept_is_cancelled_is_closed() -> None:
     """The loop has noticed the connection, but the accepting task is cancelled before it runs."""
     async with listening() as server:
         assert server.listener is not None
         await asyncio.sleep(0.01)
         (accepting, _) = server.listener._tasks
         with socket.create_connection(("127.0.0.1", server.port)) as caller:
-            asyncio.get_running_loop().call_later(0, accepting.cancel)  # timers come behind what the selector gives
+            # Timers run after the I/O callbacks of the same iteration.
+            asyncio.get_running_loop().call_later(0, accepting.cancel)
             await asyncio.wait([accepting])
             await server.listener.stop_accepting()
             caller.settimeout(2)
             with suppress(ConnectionResetError):
                 assert await asyncio.to_thread(caller.recv, 1) == b""
-            gc.collect()  # a socket that nobody closed would be warned of
+            gc.collect()  # a leaked socket would cause a ResourceWarning here
 
 
 async def test_a_connection_dropped_before_its_task_begins_is_closed() -> None:
@@ -147,7 +148,7 @@ async def test_connections_are_accepted_on_a_loop_without_add_reader(monkeypatch
         monkeypatch.setattr(listener_module, "asyncio", SimpleNamespace(get_running_loop=WithoutReaders))
         async with asyncio.timeout(5):
             accepting = asyncio.ensure_future(listener_module.next_connection(listening_socket))
-            await asyncio.sleep(0)  # nobody calls yet: it has to wait
+            await asyncio.sleep(0)  # no client has connected yet, so the accept has to wait
             await loop.sock_connect(caller, listening_socket.getsockname())
             connection, address = await accepting
         assert address == caller.getsockname()
@@ -193,7 +194,7 @@ async def test_without_file_descriptors_a_client_connection_is_closed_and_never_
         peer, *_ = server.listener._slots.connections()
         peer.handler.is_peer = True
         refusals.append(errno.EMFILE)
-        await opened(server, stack)  # what was waiting for a connection gets this one, the next is refused
+        await opened(server, stack)  # the pending accept takes this connection, and the next accept fails with EMFILE
         await until(lambda: server.listener and server.listener.dropped == 1)
         assert peer in server.listener._slots.connections()
 

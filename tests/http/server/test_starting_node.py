@@ -1,4 +1,4 @@
-"""A node that reads its data answers ``/livez``, and sends clients to other nodes."""
+"""While a starting node reads its data, it answers ``/livez`` and tells clients to ask other nodes."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def start(port: int, machine: KvStateMachine, **options: Any) -> asyncio.Future[
 
 
 async def status_of(port: int, path: str) -> int:
-    """Waits until the port is open."""
+    """Return the HTTP status of a GET of ``path``. Retries until the port is open."""
     async with asyncio.timeout(60), aiohttp.ClientSession() as session:
         while True:
             try:

@@ -29,7 +29,7 @@ FLAGS = (
 
 
 def missing() -> str | None:
-    """What must be installed, or None."""
+    """Return a message that names the programs to install, or None if none is missing."""
     absent = [name for name in ("chromium", "chromedriver") if shutil.which(name) is None]
     if not absent:
         return None
@@ -53,7 +53,7 @@ class Browser:
         await self.command("POST", "/url", {"url": url})
 
     async def run(self, script: str, *arguments: Any) -> Any:
-        """``script`` as the body of a function in the page."""
+        """Run ``script`` in the page as the body of a function, and return its result."""
         return await self.command("POST", "/execute/sync", {"script": script, "args": list(arguments)})
 
     async def text(self, selector: str) -> str:
@@ -61,7 +61,7 @@ class Browser:
         return found
 
     async def until(self, script: str, what: str, seconds: float = 15) -> Any:
-        """What ``script`` gives as soon as that is true."""
+        """Run ``script`` repeatedly until its result is truthy, and return that result."""
         for _ in range(int(seconds / 0.05)):
             found = await self.run(script)
             if found:
@@ -78,12 +78,12 @@ class Browser:
         )
 
     async def colours(self, scheme: str) -> None:
-        """``dark`` or ``light``."""
+        """Emulate the preferred colour scheme, ``dark`` or ``light``."""
         feature = {"name": "prefers-color-scheme", "value": scheme}
         await self.cdp("Emulation.setEmulatedMedia", features=[feature])
 
     async def press(self, key: str) -> None:
-        """A key on whatever has the focus; ``\\ue004`` is Tab."""
+        """Press a key on the focused element; ``\\ue004`` is Tab."""
         actions = [{"type": "keyDown", "value": key}, {"type": "keyUp", "value": key}]
         await self.command("POST", "/actions", {"actions": [{"type": "key", "id": "keyboard", "actions": actions}]})
 
@@ -102,7 +102,7 @@ class Browser:
 
 @asynccontextmanager
 async def browser() -> AsyncIterator[Browser]:
-    """A fresh browser with a fresh profile, gone at the end."""
+    """Start a browser with a fresh profile, and remove both at the end."""
     with tempfile.TemporaryDirectory(prefix="raftkit-ui-", ignore_cleanup_errors=True) as profile:
         driver = await asyncio.create_subprocess_exec(
             "chromedriver",
@@ -137,7 +137,7 @@ async def browser() -> AsyncIterator[Browser]:
 
 
 async def _port(driver: asyncio.subprocess.Process) -> int:
-    """chromedriver says which port it took."""
+    """Read the port that chromedriver has chosen from its output."""
     assert driver.stdout is not None
     async with asyncio.timeout(20):
         async for line in driver.stdout:
@@ -148,7 +148,7 @@ async def _port(driver: asyncio.subprocess.Process) -> int:
 
 
 async def _settled(driver: asyncio.subprocess.Process) -> None:
-    """What is left in its pipe is read, so that the transport closes."""
+    """Read the rest of the driver's output, so that its pipe transport closes."""
     assert driver.stdout is not None
     await driver.stdout.read()
 

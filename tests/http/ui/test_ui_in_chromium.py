@@ -36,7 +36,7 @@ def _load() -> Any:
 ui = _load()
 pytestmark = pytest.mark.skipif(ui.missing() is not None, reason=str(ui.missing()))
 SHOTS = os.environ.get("RAFTKIT_UI_SHOTS")
-"""A folder for whole screenshots: to look at."""
+"""An optional folder in which full-size screenshots are saved for inspection."""
 SCALE = 0.25
 
 
@@ -82,14 +82,17 @@ def unfiltered(kind: int, line: bytes, above: bytes, step: int) -> bytes:
 
 
 async def picture(page: Any, name: str, small: dict[str, bytes]) -> None:
-    """Keep a small one for ``check_pictures``, and the whole one where somebody wants to look."""
+    """Keep a scaled-down screenshot for ``check_pictures``. Also save a full-size screenshot if ``SHOTS`` is set."""
     if SHOTS:
         ui.save(await page.screenshot(), name, Path(SHOTS))
     small[name] = await page.screenshot(SCALE)
 
 
 def check_pictures(small: dict[str, bytes]) -> None:
-    """Not blank, as wide as the window, and with more than a few colours. (Slow: not while nodes run in this loop.)"""
+    """Check that each screenshot is not blank, is as wide as the window, and has more than a few colours.
+
+    This is slow, so do not call it while nodes run in this event loop.
+    """
     for name, shot in small.items():
         width, height, colours = pixels(shot)
         assert width == (360 if "narrow" in name else 1200) * SCALE, name
@@ -145,7 +148,7 @@ async def test_the_page_shows_the_cluster_and_its_changes() -> None:
         first = " ".join(f"session {session}" for session in sessions[:4])
         assert " ".join((await page.text("#lines tr")).split()) == f"lock/report {first} and 2 more"
         assert await page.run("return document.querySelectorAll('#lines img, #lines b').length") == 0
-        # The keyboard reaches everything in order, beginning with the way past the head.
+        # The Tab key reaches the controls in order, beginning with the skip link.
         for wanted in ("skip", "pause", "token-open"):
             await page.press("\ue004")
             assert wanted in await page.run("return document.activeElement.id || document.activeElement.className")
@@ -153,12 +156,12 @@ async def test_the_page_shows_the_cluster_and_its_changes() -> None:
         assert await page.run("return document.getElementById('token-dialog').open")
         assert await page.run("return document.activeElement.id") == "token"
         await page.press("\ue00c")
-        # Narrow and dark: nothing sticks out.
+        # In a narrow window with the dark scheme, nothing overflows.
         await page.size(360, 740)
         await page.colours("dark")
         assert await page.run(FITS)
         await picture(page, "narrow.png", small)
-        # A node stops: the others are asked through the one that serves the page.
+        # Stop a follower. The page learns of that through the node that serves it.
         gone = next(name for name in ("n3", "n2") if name != leader)
         await rafts[gone].shutdown()
         await page.until("return document.getElementById('health').dataset.state === 'warn'", "the loss of a node")
@@ -170,7 +173,7 @@ async def test_the_page_shows_the_cluster_and_its_changes() -> None:
         await page.colours("light")
         await picture(page, "degraded.png", small)
         assert await page.console() == []
-        # The serving node itself fails: it can say so, and nothing on the page claims that it is well.
+        # The serving node fails. The page shows the failure, and no longer shows the node as healthy.
         rafts["n1"].fail(StorageFull("no space is left"))
         await page.until(
             "return document.getElementById('health-state').innerText === 'n1 cannot answer'", "its failure"
@@ -180,7 +183,7 @@ async def test_the_page_shows_the_cluster_and_its_changes() -> None:
         assert await page.run("return 'stale' in document.querySelector('main').dataset")
         own = "return document.querySelectorAll('.member')[0].innerText"
         assert "cannot answer" in await page.run(own)
-        # Then it stops: the page says so and names the way to the others.
+        # The serving node stops. The page reports that, and gives the addresses of the other nodes.
         await rafts["n1"].shutdown()
         await page.until(
             "return document.getElementById('health-state').innerText === 'n1 does not answer'", "the end of n1"
