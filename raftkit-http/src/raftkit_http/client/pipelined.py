@@ -12,7 +12,7 @@ from urllib.parse import quote
 import msgspec
 from msgspec.structs import replace
 
-from raftkit_core.client.calls import WriteCalls, check_text
+from raftkit_core.client.calls import WriteCalls
 from raftkit_core.clock import SystemClock
 from raftkit_core.config import AnyReadPolicy, ReadPolicy
 from raftkit_core.errors import BadRequest, RaftError
@@ -153,7 +153,6 @@ class Client(HttpClusterClient):
     ) -> KeyValue | None:
         """A key with its value and revision; None if it does not exist. Concurrent reads are sent together, and
         confirmed by one round trip to a quorum."""
-        check_text(key=key)
         name = consistency.value if isinstance(consistency, ReadPolicy) else consistency
         if name not in CONSISTENCIES or not _is_name(key):
             return await super().kv_get(key, consistency=name, timeout=timeout)
