@@ -43,7 +43,7 @@ def hurry(log: Any, seconds: float) -> None:
     connection.options = connection._link._options = replace(connection.options, timeout_s=seconds)
 
 
-async def becomes_clean(log: Any) -> bool:
+async def becomes_unclean(log: Any) -> bool:
     """Run the event loop until the log's connection is seen as closed, and return False. Returns True if the connection
     still looks open after 1000 iterations."""
     for _ in range(1000):
@@ -213,7 +213,7 @@ async def test_a_connection_killed_while_idle_is_replaced(store: Any, redis_serv
         await log.write(LogBatch(entries=entries(0, 1)))
         assert redis_server.kill_connections(WRITER) == 1
         assert redis_server.kill_connections(WRITER + ":read") <= 1
-        assert not await becomes_clean(log)
+        assert not await becomes_unclean(log)
         await log.write(LogBatch(entries=entries(1, 2)))
         assert await log.read(0, 2, 1 << 20) == entries(0, 2)
 
@@ -311,7 +311,7 @@ async def test_claim_vote_purge_and_release_work_at_the_memory_limit(start_redis
         await log.write(LogBatch(purge_upto=last(10), entries=entries(30, 31)))
         await log.write(LogBatch(truncate_since=25, purge_upto=last(20)))
         assert server.kill_connections(WRITER) == 1
-        assert not await becomes_clean(log)
+        assert not await becomes_unclean(log)
         await log.write(LogBatch(committed=last(22)))
     async with store.opened() as log:
         assert await log.read_state() == LogState(VOTE, last(22), last(20), last(25))
