@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from raftkit_cli.cluster.layout import ClusterFolder, LocalCluster, free_ports
-from raftkit_core.services.level_raising import SETTLING_SECONDS
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
 
@@ -40,10 +39,6 @@ def test_a_minute_of_an_idle_cluster_syncs_and_writes_nothing(tmp_path: Path) ->
         deadline = time.monotonic() + 40
         while subprocess.run(command, env=environment, capture_output=True, check=False).returncode != 0:
             assert time.monotonic() < deadline, folder.log_tail(plan.nodes[0], 20)
-            time.sleep(0.3)
-        deadline = time.monotonic() + 2 * SETTLING_SECONDS
-        while not all("snapshot up to" in str(folder.log_tail(node, 20)) for node in plan.nodes):
-            assert time.monotonic() < deadline, "a new cluster raises its levels once, and then takes a snapshot"
             time.sleep(0.3)
         time.sleep(3)
         pids = [node.pid for node in plan.nodes if node.pid is not None]

@@ -62,7 +62,7 @@ async def test_a_leader_with_a_hung_disk_is_replaced() -> None:
         sim.disk(first).hung = True
         write = asyncio.ensure_future(sim.client().put("a", "1", node=first, timeout=1.0))
         await sim.run_for(5)
-        assert (await asyncio.gather(write, return_exceptions=True))[0] is not None
+        assert isinstance((await asyncio.gather(write, return_exceptions=True))[0], RaftError)
         assert await sim.leader() != first, "storage_stall_timeout_ms"
         sim.disk(first).hung = False
         await sim.settle()
