@@ -1,9 +1,9 @@
 """Turns committed entries into batches for the state machine.
 
-The log also holds entries that the application's machine must not see: memberships, commands for the system machine,
-and retries of session writes, which get the outcome of the first attempt. They are handled here one by one; plain
-commands are decoded together. Each entry has the same outcome on every node, wherever the batches are cut. Nothing here
-awaits.
+The log also contains entries that the application's state machine must not see: memberships, commands for the system
+machine (raftkit's built-in state machine for sessions and locks), and retries of session writes, which get the result
+of the first attempt. These are handled here one by one; ordinary commands are decoded together. Each entry has the same
+result on every node, wherever the batches are cut. Nothing here awaits.
 """
 
 from __future__ import annotations
@@ -59,8 +59,8 @@ class Duplicate:
         self._decode = decode
 
     def outcome(self) -> tuple[LogId, Any]:
-        """Log id and result of the first write; a refusal is returned as a ``RaftError``. Call it only after
-        :meth:`Batch.settle`."""
+        """Return the log id and result of the first attempt, or a ``RaftError`` as the result if it was refused. Call
+        this only after :meth:`Batch.settle`, because the first attempt may be in the same batch."""
         kept = self._remembered
         refusal = kept.refusal()
         if refusal is None:
@@ -79,7 +79,7 @@ class Batch:
     """The :class:`ApplyBatch` handed to a machine, and the data that maps its results back to entries."""
 
     is_all_plain = True
-    """Whether all entries are plain commands for the machine, none of them in a session."""
+    """Whether all entries are commands for the application's state machine, and none belongs to a client session."""
     membership: StoredMembership | None = None
     memberships: Mapping[int, Membership] = _NOTHING
     """Every membership entry of the batch, by index; ``membership`` is the last of them."""
@@ -89,10 +89,11 @@ class Batch:
     """Positions of commands in ``entries``, by log index."""
     is_sealed = False
     raises_level = False
-    """Whether the batch is a single entry that raises a feature version."""
+    """Whether the batch is a single entry that raises the cluster's feature version, the number that decides which
+    behaviour of a state machine is enabled."""
     outcomes = b""
-    """The packed outcomes of all entries, set by :meth:`settle`. Empty if the cluster's feature version is too old to
-    hash outcomes."""
+    """One number per entry that summarizes its result, packed into bytes by :meth:`settle`. Nodes hash these numbers to
+    detect diverging states. Empty if the cluster's feature version does not enable that hash yet."""
 
     def __init__(
         self, log: Entries, entries: Sequence[AppliedEntry], system: SystemMachine, read_outcomes: OutcomeReader
@@ -116,8 +117,8 @@ class Batch:
         return self._system.seal()
 
     def settle(self, results: Sequence[Any]) -> None:
-        """Record the machine's results in the system machine: in the outcome hash, and for client sessions.
-        Idempotent."""
+        """Add the state machine's results to the running hash that nodes compare, and save those of session writes for
+        answering retries. Idempotent."""
         system = self._system
         if system.hashes_outcomes and not self.outcomes:
             self.outcomes = packed(self._outcomes_of(results))
@@ -139,8 +140,8 @@ class MixedBatch(Batch):
         self.refused = self.refusals = dict[int, Any]()
         self.positions = self.positions_found = dict[int, int]()
         self.other_outcomes: dict[int, int] = {}
-        """Outcomes of the entries that the machine does not apply, by index. An entry that is not listed has the
-        outcome 0."""
+        """The numbers that go into the hash of results for entries that the state machine does not apply, by index. An
+        entry that is not listed contributes 0."""
 
     def settle(self, results: Sequence[Any]) -> None:
         super().settle(results)
@@ -160,7 +161,8 @@ class MixedBatch(Batch):
 
 
 class BatchMaker:
-    """Makes the batches for one machine and the system machine."""
+    """Splits committed entries into batches for the application's state machine, and applies the commands for raftkit's
+    built-in system machine on the way."""
 
     def __init__(
         self, machine: RaftStateMachine, system: SystemMachine, skipped: Callable[[], Collection[LogId]] = tuple
@@ -171,7 +173,8 @@ class BatchMaker:
         self._system = system
         self._levels = Levels.of(machine)
         self._is_too_new = False
-        """Whether the machine's code has dropped support for the cluster's feature version."""
+        """Whether the state machine's code no longer supports the old feature version that the cluster still uses.
+        Applying a command then raises ``LevelMismatch``."""
         self._has_transactions = False
         self._decode_plain = plain_decoder(machine.name)
         self._codec: object = None
@@ -181,7 +184,7 @@ class BatchMaker:
         proposed. Otherwise it returns None."""
 
     def prepare(self, entries: Entries, applied_index: int) -> Batch:
-        """Decode a batch from the first of ``entries``, which must follow ``applied_index``.
+        """Decode the next batch from the front of ``entries``, which must directly follow ``applied_index``.
 
         An unreadable command is refused, on every node alike, instead of stopping them all. An entry that raises a
         feature version is a batch of its own. Raises: LevelMismatch.
@@ -272,8 +275,9 @@ class BatchMaker:
                 self._system.raise_level(machine, level, entry.index)
 
     def _decode(self, entry: Entry, envelope: Envelope) -> Any:
-        """Decode a command, or return ``_SKIPPED`` if an operator chose to skip the entry: decoding runs the
-        application's code, which may be what crashed. Raises: BadCommand."""
+        """Decode a command, or return ``_SKIPPED`` if an operator excluded the entry with ``raftkit storage skip``
+        because it crashed the node. Such an entry is not even decoded, since the application's decoder may be what
+        crashed. Raises: BadCommand."""
         return _SKIPPED if entry.log_id in self._skipped() else self._machine.codec.decode_command(envelope.body)
 
     def _add_command(self, batch: MixedBatch, entry: Entry, command: Any) -> None:

@@ -1,8 +1,9 @@
-"""Runs the engine's commands: log writes at once, others when the log is durable up to their ``when``.
+"""Runs the commands that the engine emits. Log writes start at once; any other command waits until the log write whose
+id is in its ``when`` field is durable.
 
-This is where "durable before it is sent" is enforced: a command whose log write is not flushed yet is parked. Network,
-state machine and responses wait for the log, never the other way round. Commands that wait for the same write run in
-the order they were emitted.
+This is where "durable before it is sent" is enforced: a command whose log write is not flushed yet is parked, that is,
+kept in a list until the flush. Network, state machine and responses wait for the log, never the other way round.
+Commands that wait for the same write run in the order they were emitted.
 """
 
 from __future__ import annotations
@@ -56,8 +57,8 @@ from raftkit_core.types.messages import AppendEntriesResponse, InstallSnapshotRe
 
 SWEEP_SECONDS = 0.25
 COMMIT_NOTICE_SECONDS = 0.003
-"""How long a commit notice waits for an append that can carry the commit index instead. If a read needs the commit
-index, the notice is sent without this delay."""
+"""How long the leader waits for an append that can carry a new commit index to the followers, before it sends a
+separate message for it. If a read needs the commit index, that message is sent without this delay."""
 APPLY_SECONDS = 0.003
 """How long a follower collects committed entries before it applies them, if no caller waits."""
 PARKED_KEPT = 256
@@ -65,7 +66,8 @@ PARKED_KEPT = 256
 
 
 class CommandRunner:
-    """Owns replication streams, heartbeats, snapshot transfers and vote calls; parks commands that wait for the log."""
+    """Runs the engine's commands, and delays those that need an unfinished log write. Owns the replication streams,
+    heartbeats, snapshot transfers and vote calls."""
 
     def __init__(
         self,
@@ -95,13 +97,13 @@ class CommandRunner:
         self._waiting = waiting
         self._instruments = instruments
         self._notify = notify
-        """Queues a finished effect for the engine. ``_notify_now`` does the same, and also runs a loop iteration at
-        once if none is scheduled."""
+        """Queues a call that reports finished I/O or a fired timer to the engine. ``_notify_now`` does the same, and
+        also processes the queue at once unless that is already scheduled."""
         self._notify_now = notify_now
         self._failed = failed
         self._parked: list[tuple[int, Command]] = []
         self._released: IoId = 0
-        """Commands that wait for at most this io_id may run now; it only grows."""
+        """Commands that wait for a log write with at most this id may run now. The value only grows."""
         self._write_queue = writer.queue
         self._commands = engine.commands
         self._io = engine.state.io
@@ -168,7 +170,8 @@ class CommandRunner:
     # --- the queue --------------------------------------------------------------------------------------------------
 
     def run(self, now: float) -> None:
-        """Run the engine's commands in order, and those that follow from them; park the ones that wait for the log."""
+        """Run the engine's commands in order, and those that follow from them; set aside those that must wait for a log
+        write, until :meth:`release`."""
         commands, actions, engine = self._commands, self._actions, self._engine
         writer, worker = self._writer, self._worker
         self.is_running = True
@@ -195,19 +198,19 @@ class CommandRunner:
         self.is_running = False
 
     def must_wait(self, io_id: IoId) -> bool:
-        """Whether a command that needs the write ``io_id`` must be parked, because that write is not durable or earlier
-        commands are still parked. Queued writes are started first, since a storage may finish them at once."""
+        """Whether a command that needs the write ``io_id`` must be delayed, because that write is not durable or
+        earlier commands are still delayed. Queued writes are started first, since a storage may finish them at once."""
         writer = self._writer
         if self._write_queue:
             writer.kick()
             if self._halted:
-                return True  # a later write failed in the same step: nothing may be sent any more
+                return True  # A later log write has just failed and stopped the node, so the command must not run.
         if not self._parked:
             self._released = writer.written
         return io_id > self._released
 
     def release(self) -> None:
-        """Run the parked commands whose log writes are durable now, in the order of emission."""
+        """Run the delayed commands whose log writes are durable now, in the order in which the engine emitted them."""
         if not self._parked or self._halted:
             return
         self._released = flushed = self._writer.written
@@ -286,7 +289,7 @@ class CommandRunner:
     def _respond(self, command: Respond) -> None:
         under = command.under
         if under is not None and under is not (vote := self._engine.vote) and under != vote:
-            # The response was made under an older vote, so it is no longer valid.
+            # This node's term or leader has changed since the response was made, so the response is no longer valid.
             self._waiting.respond(command.request_id, PeerBusy("the vote changed before the answer was durable"))
             return
         self._waiting.respond(command.request_id, command.response)
@@ -322,7 +325,8 @@ class CommandRunner:
         """Call ``targets`` in parallel, with a timeout; only an explicit grant counts.
 
         A campaign opens new connections, because another process may have taken over a peer's address. Connections that
-        were renewed within the base timeout are kept, because a connection to a distant peer may still be opening.
+        were renewed within the last two maximum election timeouts are kept, because a connection to a distant peer may
+        still be opening.
         """
         begins = is_pre_vote or not (self._config.pre_vote or request.transfer_of)
         timeout = self._base_timeout if begins else self._vote_timeout
@@ -403,7 +407,8 @@ class CommandRunner:
             known.close()
             self._transfers.cancel(target)
         if target in self._unconnected or (known is not None and known.session == session):
-            # Requests in flight to the former address are lost: the engine must not wait for them.
+            # Requests in flight to the former address are lost. Report a failure, so that the engine sends the entries
+            # again instead of waiting for responses.
             self._unconnected.discard(target)
             progress = self._engine.progress
             if progress is not None and target in progress:

@@ -1,4 +1,5 @@
-"""Reports changes of a node to its instruments, and keeps recent events so that operators can see what happened.
+"""Reports changes of a node to its instruments (monitoring plugins), and keeps recent events so that operators can see
+what happened.
 
 ``/v1/events`` and ``/ui`` show the events. Each change is reported once, and only the last ``EVENTS_KEPT`` events are
 kept. They are information only: no decision of the node depends on them.
@@ -61,7 +62,8 @@ class EventLog(Instrument):
         if state is ServerState.CANDIDATE:
             self.counters.elections_started += 1
         elif state is ServerState.LEADER:
-            # A single voter campaigns and wins in one loop iteration, so its campaign was not reported.
+            # A single voter campaigns and wins at once, without being reported as a candidate, so count its election
+            # here.
             self.counters.elections_started += before is not ServerState.CANDIDATE
             self.counters.elections_won += 1
         elif before is ServerState.CANDIDATE:
@@ -115,7 +117,7 @@ class Announcements:
 
     def __init__(self, engine: Engine, instruments: Instruments) -> None:
         self.revision = -1
-        """Revision of the engine state at the last check. While the revision stays the same, there is nothing to
+        """The engine state's change counter at the last check. While the counter stays the same, there is nothing to
         report."""
         self._engine = engine
         self._instruments = instruments
@@ -123,8 +125,8 @@ class Announcements:
         self._membership: LogId | None = None
 
     def tell(self) -> None:
-        """Report changes of the role, the vote or the membership. A change of leader is derived from the role and the
-        vote."""
+        """Notify the instruments (monitoring plugins) if the role, leader, term or membership has changed since the
+        last call."""
         engine = self._engine
         state = engine.state
         self.revision = state.revision

@@ -1,4 +1,4 @@
-"""The queue of requests from clients and peers that wait for the node's next loop iteration.
+"""The queue in which requests from clients and peers wait until ``RaftCore`` passes them to the engine.
 
 Consecutive single writes are joined into one request, so that they share one append. Requests leave in the order they
 arrived. The queue is bounded in requests and in bytes; beyond that, callers get ``Overloaded``.
@@ -26,12 +26,12 @@ MAX_QUEUED_BYTES = 128 * 1024 * 1024
 """Limit of queued writes in bytes. Once it is reached, new writes get ``Overloaded``. The limit is larger than the
 default ``max_uncommitted_bytes``, so that a burst of writes is limited by that setting, not by the queue."""
 MAX_JOINED = 256
-"""Limit of single writes joined into one request, so that one loop iteration stays short."""
+"""Limit of single writes joined into one request, so that processing the request blocks the event loop only briefly."""
 
 
 class ClientWrite(msgspec.Struct):
-    """One or more writes, in columns: envelope, decoded command (None if not known), future of the result, and timeout
-    in seconds from ``since``.
+    """One or more writes, as parallel lists with one item per write: the encoded payload, the decoded command (None if
+    not available), the future of the result, and the timeout in seconds from ``since``.
 
     ``is_joined``: the writes come from several callers and are accepted or refused one by one. Otherwise they are one
     request, accepted or refused as a whole.
@@ -46,14 +46,15 @@ class ClientWrite(msgspec.Struct):
     is_joined: bool = False
 
     def is_whole(self) -> bool:
-        """Whether all columns are equally long. A ``KeyboardInterrupt`` in :meth:`Inbox.join` can leave them uneven."""
+        """Whether the four lists are equally long. A ``KeyboardInterrupt`` in :meth:`Inbox.join` can leave them
+        uneven."""
         return len(self.payloads) == len(self.timeouts)
 
     def size_bytes(self) -> int:
         return sum(map(len, self.payloads))
 
     def count(self) -> int:
-        """Number of requests."""
+        """How many requests this counts as: one per write if the writes come from several callers, otherwise one."""
         return len(self.payloads) if self.is_joined else 1
 
     def part(self, start: int, stop: int) -> ClientWrite:
@@ -77,8 +78,8 @@ class Read(msgspec.Struct, frozen=True):
 
 
 class Call(msgspec.Struct, frozen=True):
-    """A request to call ``function(*arguments, now)`` in the node's loop. If the node stops before the call, ``future``
-    gets the error."""
+    """A request to call ``function(*arguments, now)`` when ``RaftCore`` processes its queue. If the node stops before
+    the call, ``future`` gets the error."""
 
     function: Callable[..., None]
     arguments: tuple[Any, ...] = ()
@@ -89,8 +90,9 @@ Request: TypeAlias = ClientWrite | Read | Call
 
 
 class Balancer:
-    """Divides each loop iteration between requests and finished effects. Whichever of the two uses its whole share gets
-    a larger share next time."""
+    """Divides the number of items that ``RaftCore`` processes in one go between incoming requests and effects (reports
+    of finished I/O and timers), so that neither starves the other. Whichever uses its whole share gets a larger share
+    next time."""
 
     def __init__(self, total: int = 10000) -> None:
         self._total = total
@@ -98,7 +100,8 @@ class Balancer:
         self.effects = total - self.requests
 
     def rebalance(self, requests: int, effects: int) -> None:
-        """Adjust the shares after an iteration that left work over, given how many of each it processed."""
+        """Adjust the shares after ``RaftCore`` had to leave work in its queues. The arguments say how many requests and
+        effects it processed."""
         if effects >= self.effects:
             self.requests = max(1, self.requests * 15 // 16)
         elif requests >= self.requests:
@@ -120,8 +123,9 @@ class Inbox:
         self._open: ClientWrite | None = None
         """The last request, while single writes may still join it."""
         self.in_progress: Sequence[Request] = ()
-        """Requests that the loop is processing. Their writes may be in the log already, although their callers are not
-        registered under a log id yet."""
+        """Requests that ``RaftCore`` has taken and is processing. Their writes may be in the log already, although
+        their callers are not registered under a log id yet. They are kept here so that those callers get an error if
+        the node stops now."""
         self._thread_id = get_ident()
 
     def __len__(self) -> int:
@@ -133,7 +137,8 @@ class Inbox:
     # --- adding requests ----------------------------------------------------------------------------------------------
 
     def join(self, payload: bytes, command: Any, future: Future[Any], timeout: float) -> bool:
-        """Add a write to the last request if that is open and not full; return whether it was added."""
+        """Add a write to the last queued request, if that is a batch of writes that still accepts more. Return whether
+        the write was added."""
         write = self._open
         if write is None or len(write.payloads) >= MAX_JOINED or get_ident() != self._thread_id:
             return False
@@ -193,7 +198,7 @@ class Inbox:
         return request
 
     def take_reads(self, count: int) -> list[RequestId]:
-        """Remove up to ``count`` consecutive reads of one kind; the first request must be a read."""
+        """Remove up to ``count`` consecutive reads with the same ``by_lease``; the first request must be a read."""
         first = self.requests[0]
         assert type(first) is Read
         request_ids: list[RequestId] = []
@@ -208,7 +213,8 @@ class Inbox:
     def take_writes(self, count: int, max_bytes: int) -> list[ClientWrite]:
         """Remove consecutive writes that may share one append, up to ``count`` writes and ``max_bytes``.
 
-        The first request must be a write. One whole request may exceed ``max_bytes``; joined writes are split instead.
+        The first request must be a write. A single caller's request is never split, so it may exceed ``max_bytes``;
+        writes joined from several callers are split at the limit.
         """
         taken: list[ClientWrite] = []
         bytes_before = self.write_bytes

@@ -1,8 +1,9 @@
 """Lets the log of a restored or recovered cluster continue far ahead of the cluster that its data came from.
 
-Revisions are log indexes. The former cluster may have used indexes that this data lacks, and clients still hold them,
-in watches and in ``if_revision``. So the first node labels its state with an index derived from the wall clock, which
-no cluster has reached by writing. That index also tells every later leader when the cluster began.
+The revisions that clients see are log indexes. The former cluster may have used indexes that this data lacks, and
+clients still use them in watches and in ``if_revision``, so they must not be assigned again. So the first node labels
+its state with an index derived from the wall clock, which no cluster has reached by writing. That index also tells
+every later leader when the cluster began.
 
 The index only ever jumps forward, and only on a node that is the sole voter.
 """
@@ -23,8 +24,8 @@ INDEXES_PER_SECOND = 2**20
 JUMP_MIN = 2**40
 """Size of the jump if the index from the wall clock is behind the log. No cluster reaches this index by writing."""
 CLOCK_INDEX_MAX = 3 * 2**50
-"""The largest index taken from the wall clock. A fencing token is an index plus a base of at most 2**52, and must stay
-below 2**53 to be exact in JSON."""
+"""The largest index taken from the wall clock. A lock's fencing token (a number that grows with each grant) is an index
+plus a base of at most 2**52, and must stay below 2**53 to be exact in JSON."""
 
 
 def index_after_jump(last_index: int, wall: float) -> int:
@@ -39,9 +40,9 @@ def jumped_at(index: int) -> float | None:
 
 
 def may_jump(identity: StoreIdentity, state: RaftState) -> bool:
-    """Whether this node may jump its log index: it must be the sole voter, run on the store that the membership names,
-    and have applied its whole log. The store is checked because copied data may belong to a cluster that is still
-    running."""
+    """Whether this node may jump its log index: it must be the sole voter, its storage must have the id that the
+    membership records for it, and it must have applied its whole log. The storage id is checked because copied data may
+    belong to a cluster that is still running."""
     membership = state.membership.effective.membership
     return (
         tuple(membership.voter_ids) == (identity.node_id,)
@@ -53,7 +54,8 @@ def may_jump(identity: StoreIdentity, state: RaftState) -> bool:
 async def publish_ahead(
     worker: StateMachineWorker, snapshots: RaftSnapshotStorage, identity: StoreIdentity, wall: float
 ) -> None:
-    """Publish the applied state as a snapshot at the new index. Recovery then purges the log up to it."""
+    """Save the applied state as a snapshot whose last index is the target of the jump. Recovery then purges the log up
+    to that index, so that new entries follow it."""
     assert worker.applied is not None, "a cluster has at least its membership"
     ahead = LogId(worker.applied.leader_id, index_after_jump(worker.applied.index, wall))
     meta = SnapshotMeta(ahead, worker.membership, f"{ahead.term:x}-{ahead.index:x}", worker.system.time_ms)

@@ -17,7 +17,8 @@ bound of that index is known."""
 
 
 class LockWaiters:
-    """The waiters of one node. The worker calls :meth:`feed` after each batch that changed lock requests."""
+    """The callers on one node that wait for locks. The state machine worker calls :meth:`feed` after each batch that
+    changed lock requests."""
 
     def __init__(self, system: SystemMachine) -> None:
         self._system = system

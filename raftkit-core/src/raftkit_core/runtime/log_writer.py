@@ -33,11 +33,12 @@ from raftkit_core.types.vote import Vote
 MAX_BATCH_BYTES = 4 * 1024 * 1024
 MAX_BATCH_ENTRIES = 4096
 TAIL_BYTES = 16 * 1024 * 1024
-"""Size of the durable log end kept in memory; entries that are not durable yet are always kept."""
+"""How many bytes of the newest durable entries are kept in memory. Entries that are not durable yet are always kept."""
 TRIM_ABOVE_BYTES = TAIL_BYTES + TAIL_BYTES // 4
-"""Trim only above this size, so that many entries are dropped at once."""
+"""Old entries are dropped from memory only above this size, so that many are dropped at once."""
 READ_ENTRIES = 4096
-"""Limit of entries for one read from the tail; the newest batch may be larger."""
+"""Limit of entries for one read from the in-memory end of the log. A read of exactly the newest appended batch may
+return more."""
 
 
 class LogTail:
@@ -115,7 +116,7 @@ def fitting(entries: Entries, max_bytes: int) -> int:
 
 
 class _StoreWrite:
-    """A write to another part of the store, queued in order with the log writes."""
+    """A write of other data than the log, such as the node's identity, queued in order with the log writes."""
 
     def __init__(self, write: Callable[[], Awaitable[None]]) -> None:
         self._write = write
@@ -160,7 +161,7 @@ class LogWriter:
         self._retiring: asyncio.Task[None] | None = None
         self._dead = False
         self.written: IoId = 0
-        """Everything up to this io_id is durable."""
+        """The id of the last write command that is durable. All earlier ones are durable too."""
         self._began = 0.0
         """Start time of the write in progress."""
         self.tail = LogTail(0)
@@ -219,8 +220,8 @@ class LogWriter:
         self._committed = committed
 
     def kick(self) -> None:
-        """Write the queue, unless a write is in progress. Writes that finish at once only raise ``written``;
-        ``flushed`` is not called for them."""
+        """Start writing the queued commands, unless a write is in progress. A write that finishes synchronously only
+        advances ``written``; the ``flushed`` callback is not called for it."""
         queue, now = self.queue, self._now
         while queue and self._task is None and not self._dead:
             head = queue[0]
@@ -310,7 +311,8 @@ class LogWriter:
     def _next_batch(self) -> tuple[IoId, LogBatch, int]:
         """Join queued commands as long as the batch has the same effect as running them in order.
 
-        Returns the last io_id it completes, the batch, and the log's last index after it.
+        Returns the id of the last command that the batch completes, the batch, and the log's last index after the
+        batch.
         """
         head = self.queue[0]
         if len(self.queue) > 1 or type(head) is not AppendInputEntries:
@@ -402,8 +404,8 @@ class LogWriter:
         return self._first_index
 
     def retire(self, save: Callable[[], Awaitable[None]], error: BaseException) -> None:
-        """Accept no more writes. When the write in progress has ended, call ``save`` to mark the store as retired, then
-        stop the node with ``error``."""
+        """Shut down a storage that has lost acknowledged writes. Accept no more writes; when the write in progress has
+        ended, call ``save`` to mark the storage as unusable, then stop the node with ``error``."""
         if self._dead:
             return
         self._stop()

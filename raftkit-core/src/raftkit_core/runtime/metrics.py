@@ -35,7 +35,7 @@ class Watchers:
 
 
 class Watch(Generic[T]):
-    """The latest value of something, computed only when read.
+    """A changing value, such as a node's metrics, that callers can read or wait on. It is computed only when read.
 
     ``async for value in watch`` gives the current value, then later ones that differ (intermediate ones may be
     skipped). It ends when the node has stopped.

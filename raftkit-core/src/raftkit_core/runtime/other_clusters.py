@@ -1,7 +1,8 @@
 """Raises an alarm when this node meets a second cluster with the same name.
 
-That happens when a founding node loses its data and initializes again; both clusters may then accept writes. The alarm
-only informs operators and never changes the node's state. At most ``ALARMS_KEPT`` alarms are kept.
+That happens when the node that created the cluster loses its data and creates the cluster again; both clusters may then
+accept writes. The alarm only informs operators and never changes the node's state. At most ``ALARMS_KEPT`` alarms are
+kept.
 """
 
 from __future__ import annotations

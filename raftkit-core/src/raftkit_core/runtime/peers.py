@@ -40,9 +40,10 @@ OVERDUE_SECONDS = 1.0
 
 
 class PeerMethod:
-    """One method of one peer. :attr:`call` always returns a :class:`Reply`.
+    """Calls one RPC method, such as ``append_entries``, on one peer. :attr:`call` always returns a :class:`Reply`.
 
-    Raftkit's own transports return one directly. The future of a plugin's transport is converted here.
+    Raftkit's own transports return a ``Reply`` directly. The future that a plugin's transport returns is converted
+    here.
     """
 
     def __init__(self, network: RaftNetwork, name: str, stalls: StallDetector) -> None:
@@ -191,7 +192,7 @@ REPLACED_SECONDS = 5.0
 
 
 class PeerTable:
-    """Creates a client for a peer when it is first needed. Closing one never waits for the peer."""
+    """Creates a network client for a peer when it is first needed. Closing a client never waits for the peer."""
 
     def __init__(self, factory: RaftNetworkFactory, service: RaftService) -> None:
         self._factory = factory
@@ -205,8 +206,9 @@ class PeerTable:
         self.on_failure: Callable[[NodeId, BaseException], None] = lambda target, error: None
 
     def get(self, target: NodeId, node: Node) -> RaftNetwork:
-        """Return the client for ``target`` at ``node``. If the peer's address or store has changed, open a new
-        connection, because an empty store joins the cluster only through the handshake of a new connection.
+        """Return the client for ``target`` at ``node``. If the peer's address or the id of its storage has changed,
+        open a new connection, because a node with empty storage joins the cluster only through the handshake of a new
+        connection.
 
         Raises: ConfigError if the address does not fit this transport.
         """
@@ -228,8 +230,8 @@ class PeerTable:
             self._replaced[client] = asyncio.get_running_loop().call_later(REPLACED_SECONDS, self._close, client)
 
     async def hello(self, target: NodeId, node: Node, timeout: float) -> HelloResponse:
-        """Ask which node is at ``node``, over a new connection. Raises: RPCError, IdentityError, ConfigError,
-        TimeoutError."""
+        """Open a new connection to the address in ``node``, and ask the process there to identify itself. Raises:
+        RPCError, IdentityError, ConfigError, TimeoutError."""
         client = self._factory.connect(target, node, self._service)
         try:
             return await within(client.hello(timeout), timeout + OVERDUE_SECONDS, f"a hello to {target}")
@@ -237,8 +239,8 @@ class PeerTable:
             self._close(client)
 
     async def who_answers(self, target: NodeId, node: Node, timeout: float) -> HelloResponse | None:
-        """The response of ``target`` at ``node`` to a hello over a new connection; None if there is none, or another
-        node answers."""
+        """Like :meth:`hello`, but return None instead of raising if nothing answers at the address, or another node
+        than ``target`` does."""
         try:
             return await self.hello(target, node, timeout)
         except Exception as error:  # a network plugin may raise anything
@@ -252,7 +254,7 @@ class PeerTable:
             self.last_error.pop(target, None)
 
     def failed(self, target: NodeId, error: BaseException) -> None:
-        """Remember a failure; log only the first of a series."""
+        """Record the error of a failed call to ``target``. Of consecutive failures, only the first is logged."""
         text = str(error) or type(error).__name__
         if target not in self.last_error:
             log.info("cannot reach %s: %s", target, text)

@@ -1,9 +1,9 @@
 """Tracks the callers that wait for a response: writers by log id, other requests by request id.
 
-Each caller gets at most one outcome, and a definite one only when it is certain. For a writer that is *applied*, *not
-applied* (another entry was committed at its index) or *unknown* (timeout, shutdown, or superseded by a snapshot).
-Truncation resolves no writer, because a truncated entry can still commit later. The tick checks all timeouts, so that a
-call needs no timer.
+Each caller gets at most one response, and a definite one only when it is certain. A writer learns that its write is
+*applied*, *not applied* (another entry was committed at its index) or *unknown* (timeout, shutdown, or superseded by a
+snapshot). Truncating the log fails no writer, because a truncated entry can still commit later. The node's periodic
+timer checks all timeouts, so that a call needs no timer of its own.
 """
 
 from __future__ import annotations
@@ -78,8 +78,8 @@ class WaitingClients:
 
     def __init__(self) -> None:
         self.writers: dict[LeaderId, deque[_Writers]] = {}
-        """Waiting writers by leader id, in log order. Entries of an earlier leader may still be undecided while later
-        entries have the same indexes."""
+        """Waiting writers, grouped by the leader id of their entries, in log order. They are grouped because a
+        truncated entry of an earlier leader may still commit, so two writers can wait for the same index."""
         self._requests: dict[RequestId, tuple[Reply[Any], float]] = {}
         self._request_id = 0
         self._swept_at = float("-inf")
@@ -103,8 +103,9 @@ class WaitingClients:
             index += len(write.futures)
 
     def commands_of(self, first: LogId, last: LogId) -> list[Any] | None:
-        """The decoded commands of the entries ``first`` to ``last``, if all were proposed here and still have waiting
-        callers. Log ids are unique, so no other entry can be meant."""
+        """Return the decoded commands of the entries ``first`` to ``last``, so that they need not be decoded again.
+        Returns None unless all were proposed on this node and still have waiting callers. Log ids are unique, so the
+        commands cannot belong to other entries."""
         if not self.writers or first.leader_id != last.leader_id:
             return None
         queue = self.writers.get(first.leader_id)
@@ -193,7 +194,8 @@ class WaitingClients:
             future.set_exception(response)
 
     def superseded(self, upto: int) -> None:
-        """A snapshot replaced all entries up to ``upto``: their outcome is unknown here."""
+        """Fail the writers of entries up to ``upto`` with ``OutcomeUnknown``: a snapshot has replaced those entries, so
+        this node cannot tell whether the writes were applied."""
         self._take(upto + 1, upto)
 
     def _supersede(self, writers: _Writers) -> None:
@@ -268,8 +270,8 @@ class WaitingClients:
     # --- shutdown -----------------------------------------------------------------------------------------------------
 
     def fail_all(self, make_error: Callable[[], RaftError]) -> None:
-        """The node has stopped: requests get its error. The outcome of writes in the log is unknown, because they may
-        still be applied, here after a restart or by other nodes."""
+        """Fail all callers because the node has stopped. Requests get the error from ``make_error``. Writes that are in
+        the log get ``OutcomeUnknown``, because they may still be applied, here after a restart or by other nodes."""
         requests = [reply for reply, _ in self._requests.values()]
         waiting = [writers for queue in self.writers.values() for writers in queue]
         self._requests.clear()

@@ -23,8 +23,8 @@ from raftkit_core.types.response import ClientWriteResponse
 LATE_SECONDS = 0.05
 """Check the deadlines of writes only if they have waited longer than this to be proposed."""
 AFTER_ONE_AT_ONCE = -1000
-"""The value that ``_alone`` is set to when a write finishes within its own call. The counter must climb back before
-writes are proposed at once again, so later writes wait for a loop iteration."""
+"""The value that the counter ``_alone`` is set to when a write finishes synchronously. Until the counter has climbed
+back, writes are queued instead of being proposed at once, so that their caller yields to other asyncio tasks."""
 
 
 class ClientWrites:
@@ -43,8 +43,8 @@ class ClientWrites:
         return self._alone > 1 and not self._waiting.writers
 
     def note_immediate_result(self) -> None:
-        """Record that a write finished within its own call. Later writes then wait for a loop iteration, because a
-        caller whose writes never wait would starve all other tasks."""
+        """Record that a write finished synchronously. Later writes are then queued instead of being proposed at once,
+        because a caller whose writes never wait would starve all other asyncio tasks."""
         self._alone = AFTER_ONE_AT_ONCE
 
     def append(self, writes: Sequence[ClientWrite], now: float) -> None:
@@ -84,7 +84,8 @@ class ClientWrites:
             self.append(rest, now)
 
     def withhold(self, batch: Batch, reason: str) -> None:
-        """Answer the callers of ``batch`` without the machine's results, which cannot be trusted."""
+        """Answer the callers of ``batch`` on a node whose state has diverged. Results of the state machine cannot be
+        trusted there, so their callers get ``OutcomeUnknown`` instead."""
         commands = {entry.log_id.index for entry in batch.entries}
         for entry in batch.log:
             if entry.index in commands or isinstance(batch.refused.get(entry.index), Duplicate):
@@ -134,7 +135,7 @@ def _in_time(write: ClientWrite, now: float) -> ClientWrite | None:
 
 
 def _without(write: ClientWrite, refused: list[bool], make_error: Callable[[], RaftError]) -> ClientWrite | None:
-    """Refuse the marked commands of ``write``; return the rest."""
+    """Fail the writes in ``write`` whose flag in ``refused`` is set. Return the others, or None if none is left."""
     refuse(compress(write.futures, refused), make_error)
     kept = list(map(not_, refused))
     if not any(kept):

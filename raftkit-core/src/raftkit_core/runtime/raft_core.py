@@ -1,8 +1,9 @@
-"""The main loop of one node: takes requests and finished effects, calls the engine, runs its commands.
+"""The main loop of one node: passes queued events to the engine, and runs the commands that the engine emits.
 
-Everything that changes the engine is queued here, so the engine sees one event at a time and needs no locks. An
-iteration never awaits, and any error in it stops the node. It takes this node's finished effects (``notify``) before
-requests of clients and peers (``ask``, ``propose``, ``call``); a balancer keeps either side from starving the other.
+Everything that changes the engine is queued here, so the engine sees one event at a time and needs no locks. A loop
+iteration is one pass over the queues. It never awaits, and any error in it stops the node. It takes effects, which are
+reports of this node's finished I/O and timers (``notify``), before requests of clients and peers (``ask``, ``propose``,
+``call``); a balancer keeps either kind from starving the other.
 """
 
 from __future__ import annotations
@@ -53,8 +54,8 @@ T = TypeVar("T")
 
 TICKS_PER_HEARTBEAT = 5
 ITERATION_BYTES = 1024 * 1024
-"""A loop iteration ends after this many bytes of writes. That is about as much as the sockets to the peers accept at
-once."""
+"""One pass over the request queue ends after this many bytes of writes. That is about as much as the sockets to the
+peers accept at once."""
 SHUTDOWN_GRACE = 2.0
 
 
@@ -91,10 +92,10 @@ class RaftCore:
         self.sessions = SessionKeeper(worker.system)
         self.contact = LeaderContact(engine, clock)
         self.watchers = Watchers()
-        """Tasks that wait for the next loop iteration that may have changed the metrics."""
+        """Tasks that watch the metrics. They are woken after each pass over the queues, which may have changed them."""
         self.lease_watchers: dict[Callable[[], None], None] = {}
         self.tick_enabled = config.enable_tick
-        """If False, no elections and no heartbeats; timeouts of callers still run."""
+        """If False, the node starts no elections and sends no heartbeats. Waiting callers still time out."""
         self.ticker = Ticker(
             config.heartbeat_interval_ms / 1000 / TICKS_PER_HEARTBEAT,
             lambda: self.notify(self._tick),
@@ -103,8 +104,8 @@ class RaftCore:
         self.fatal: BaseException | None = None
         """Why the node has stopped; :class:`Stopped` after a shutdown."""
         self.isolated: Divergence | None = None
-        """The divergence that forbids this node to answer from its state; None if there is none. An isolated node still
-        votes and stores entries."""
+        """Set if this node's state machine was found to differ from those of other nodes; otherwise None. The node then
+        serves no reads or results from its state, but still votes and stores entries."""
         self.refused_snapshot: str | None = None
         """The reason why the last snapshot that a leader offered did not fit on the disk; None if it fitted."""
         self.write_limit = WriteLimit(engine, worker.machine, worker.system)
@@ -112,14 +113,14 @@ class RaftCore:
         self._max_write_bytes = min(ITERATION_BYTES, config.max_uncommitted_bytes)
         """Size limit of one append; a burst of joined writes is split at it."""
         self._effects: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
-        """Finished effects: ``function(*arguments, now)`` reports each to the engine."""
+        """Queued reports of finished I/O and timers. Calling ``function(*arguments, now)`` passes one to the engine."""
         self._balancer = Balancer()
         self._iteration_is_due = True
-        """True while an iteration is scheduled, running or held back by :meth:`cork`. Also True before the start and
-        after the stop, so that none is scheduled then."""
+        """True while a call of :meth:`_iterate` is scheduled, running or held back by :meth:`cork`. Also True before
+        the start and after the stop, so that no call is scheduled then."""
         self._corks = 0
         self._is_corked = False
-        """Whether a loop iteration waits for the last :meth:`uncork`."""
+        """Whether a call of :meth:`_iterate` is held back until every :meth:`cork` has had its :meth:`uncork`."""
         self._announcements = Announcements(engine, instruments)
         self._stalled_since: float | None = None
         self._ended = ended
@@ -157,12 +158,12 @@ class RaftCore:
         self.engine.startup(self._now())
 
     def start(self) -> None:
-        """Run the loop."""
+        """Start the node's main task, which begins to process the queues."""
         self._task = self._loop.create_task(self._main(), name=f"raft-core-{self.engine.config.id}")
 
     async def _main(self) -> None:
-        """Run the first loop iteration, wait for the stop, clean up. Later loop iterations are callbacks of the event
-        loop."""
+        """Process the queues for the first time, wait until the node stops, then clean up. In between, :meth:`_iterate`
+        runs as a callback of the event loop, not in this task."""
         try:
             self._run_commands(self._now())
             self.worker.go_on()
@@ -196,7 +197,7 @@ class RaftCore:
             await asyncio.wait([self._task])
 
     def _stop(self) -> None:
-        """Schedule no more loop iterations and wake the main task, which cleans up."""
+        """Stop processing the queues, and wake the main task, which cleans up."""
         self._iteration_is_due = True
         self.inbox.close()
         if not self._stopped.done():
@@ -264,13 +265,13 @@ class RaftCore:
     # --- queueing work ------------------------------------------------------------------------------------------------
 
     def notify(self, function: Callable[..., None], *arguments: Any) -> None:
-        """Queue a finished effect: ``function(*arguments, now)`` reports it to the engine in a loop iteration."""
+        """Queue ``function(*arguments, now)``, which reports finished I/O or a fired timer to the engine."""
         self._effects.append((function, arguments))
         if not self._iteration_is_due:
             self._schedule()
 
     def notify_now(self, function: Callable[..., None], *arguments: Any) -> None:
-        """As :meth:`notify`, but run a loop iteration at once if none is scheduled."""
+        """As :meth:`notify`, but process the queues at once, unless that is already scheduled."""
         self._effects.append((function, arguments))
         if not self._iteration_is_due:
             self._iterate()
@@ -293,15 +294,15 @@ class RaftCore:
             self._schedule()
 
     def ask(self, timeout: float, function: Callable[..., None], *arguments: Any) -> Reply[Any]:
-        """Call ``function(*arguments, request_id, now)`` in a loop iteration. The reply is the engine's response to
-        that id, or RPCTimeout after ``timeout`` seconds. Raises: as :meth:`call`."""
+        """Queue the call ``function(*arguments, request_id, now)`` with a new request id. The returned reply gets the
+        engine's response to that id, or RPCTimeout after ``timeout`` seconds. Raises: as :meth:`call`."""
         self._check()
         request_id, reply = self.waiting.new_request(self._now() + timeout)
         self._queue(Call(function, (*arguments, request_id)))
         return reply
 
     def ask_now(self, timeout: float, function: Callable[..., None], *arguments: Any) -> Reply[Any]:
-        """As :meth:`ask`, but run a loop iteration at once if none is scheduled."""
+        """As :meth:`ask`, but process the queues at once, unless that is already scheduled."""
         self._check()
         request_id, reply = self.waiting.new_request(self._now() + timeout)
         self.inbox.put(Call(function, (*arguments, request_id)))
@@ -336,7 +337,8 @@ class RaftCore:
         return future
 
     async def external(self, function: Callable[[Engine, float], T]) -> T:
-        """Run an application's ``function`` in the loop. Raises: what it raises; Fatal if the node ends first."""
+        """Run an application's ``function(engine, now)`` between two events of the engine, and return its result.
+        Raises: what ``function`` raises; Fatal if the node ends first."""
         future: Future[tuple[T | None, BaseException | None]] = self._loop.create_future()
 
         def run(now: float) -> None:
@@ -364,19 +366,20 @@ class RaftCore:
     # --- loop iterations ----------------------------------------------------------------------------------------------
 
     def cork(self) -> None:
-        """Hold back loop iterations until :meth:`uncork`, while a transport delivers messages that arrived together."""
+        """Postpone processing the queues until :meth:`uncork`, so that messages that a transport received together are
+        processed together."""
         self._corks += 1
 
     def uncork(self) -> None:
-        """Run the loop iteration that :meth:`cork` held back. An iteration that was scheduled before :meth:`cork` is
-        not run early, so that more work can gather for it."""
+        """Undo :meth:`cork`, and process the queues now if that was postponed. Processing that was scheduled before
+        :meth:`cork` is not run early, so that more work can gather for it."""
         self._corks -= 1
         if self._is_corked and not self._corks:
             self._is_corked = False
             self._iterate()
 
     def _schedule(self) -> None:
-        """Schedule a loop iteration."""
+        """Have the event loop call :meth:`_iterate` soon; after :meth:`cork`, leave the call to :meth:`uncork`."""
         self._iteration_is_due = True
         if self._corks:
             self._is_corked = True
@@ -408,14 +411,15 @@ class RaftCore:
                 self.watchers.wake()
             self._iteration_is_due = self.fatal is not None
             if not self._iteration_is_due and (self._effects or waiting):
-                self._schedule()  # let other tasks run in between
+                self._schedule()  # Let other asyncio tasks run before the rest is processed.
         except BaseException as error:
             self.fail(error)
             if not isinstance(error, Exception):
                 raise
 
     def _take_effects(self, now: float, taken: int) -> int:
-        """Process effects up to this loop iteration's share; return ``taken`` plus their number."""
+        """Pass queued reports of finished I/O and timers to the engine, up to the balancer's limit. ``taken`` counts
+        those already processed in this pass; the new count is returned."""
         share = self._balancer.effects
         effects = self._effects
         while effects and taken < share and self.fatal is None:
@@ -427,8 +431,8 @@ class RaftCore:
         return taken
 
     def _take_requests(self, now: float) -> int:
-        """Process requests in order up to this loop iteration's share. Consecutive writes become one append, reads one
-        quorum round."""
+        """Process requests in order, up to the balancer's limit, and return their number. Consecutive writes share one
+        append, and consecutive reads share one confirmation by a quorum."""
         inbox, waiting = self.inbox, self.inbox.requests
         taken, share = 0, self._balancer.requests
         end_at_bytes = inbox.write_bytes - ITERATION_BYTES
@@ -455,8 +459,8 @@ class RaftCore:
 
     def _run_commands(self, now: float) -> None:
         if self.lease_watchers:
-            # A leadership transfer ends the lease: readers that rely on it must know before the transfer request is
-            # sent.
+            # A leadership transfer ends the leader's lease. Notify the readers that rely on the lease before the
+            # transfer request is sent, or they could read stale state after the new leader is elected.
             for check in list(self.lease_watchers):
                 check()
         if self._commands:
@@ -492,8 +496,8 @@ class RaftCore:
             self.instruments.on_storage_stall(now - since)
 
     def log_flushed(self, io_id: IoId) -> None:
-        """The log is durable up to ``io_id``; called for writes that finished after the loop iteration that began
-        them."""
+        """Report to the engine that the log writes up to ``io_id`` are durable. The log writer calls this for writes
+        that finished asynchronously."""
         self.notify_now(self._log_flushed, io_id)
 
     def _log_flushed(self, io_id: IoId, now: float) -> None:
@@ -530,7 +534,7 @@ class RaftCore:
         self.instruments.on_snapshot(meta)
 
     def snapshot_refused(self, request_id: RequestId, error: RaftError) -> None:
-        """A received snapshot was damaged."""
+        """Report to the engine that a received snapshot was not installed because it was damaged."""
         self.notify(self.engine.on_snapshot_install_failed, request_id, error)
 
 

@@ -3,15 +3,20 @@
 A crash can leave the three at different points. The node starts only from a state in which they agree, and stops rather
 than start without data that it has acknowledged.
 
-Each case below leads to restore, replay, purge or Fatal. ``applied`` is the last entry applied by the state machine: a
-durable machine reports it, a volatile one starts from the snapshot, if there is one.
+Below, ``applied`` is the last entry applied by the state machine: a durable machine reports it, and an in-memory
+machine starts from the snapshot, if there is one. These cases are repaired:
 
-| what is found | what is done | |---|---| | applied below what the log has purged | Fatal: the entries in between are
-missing | | committed beyond the log and the snapshot | Fatal: the store lost acknowledged entries | | snapshot beyond
-the log, or not in it | truncate what conflicts and purge up to it, before serving | | two committed log ids at one
-index | Fatal: the parts of the data do not belong together | | entries without a vote, or of a later term | Fatal: the
-store lost a vote | | applied below committed | replay up to committed | | applied beyond committed | raise committed to
-applied |
+- The snapshot is beyond the log, or its last entry is not in the log: truncate the conflicting entries and purge the
+  log up to the snapshot.
+- ``applied`` is below the commit index: replay the log up to the commit index.
+- ``applied`` is beyond the commit index: raise the commit index to ``applied``.
+
+These cases are fatal:
+
+- ``applied`` is below what the log has purged: the entries in between are missing.
+- The commit index is beyond both the log and the snapshot: the storage lost acknowledged entries.
+- Two different log ids are committed at one index: log, snapshot and state machine do not belong together.
+- The log has entries but no saved vote, or entries of a later term than the vote: the storage lost a vote.
 """
 
 from __future__ import annotations
@@ -37,11 +42,12 @@ from raftkit_core.types.vote import ZERO_VOTE, Vote
 SCAN_BYTES = 1024 * 1024
 FIRST_STEP_ENTRIES = 32
 STEP_SECONDS = 0.02
-"""Target duration of one step of the replay."""
+"""How long one batch of the replay at startup should take. The batch size is adjusted to meet this."""
 
 
 async def write_log(storage: RaftLogStorage, batch: LogBatch) -> None:
-    """Write durably before the log writer exists."""
+    """Write ``batch`` durably, directly to the storage. This is for startup, when the ``LogWriter`` is not running
+    yet."""
     result = storage.write(batch)
     if result is not None:
         await result
@@ -109,7 +115,8 @@ def _contradiction(one: str, other: str) -> StoreLostWrites:
 
 
 def _check_vote(log: LogState) -> None:
-    """Raises: StoreLostWrites if the vote is older than the last entry; votes are always saved before entries."""
+    """Raise ``StoreLostWrites`` if the saved vote is missing or has an earlier term than the last entry. A vote is
+    always saved before the entries of its term, so the storage must have lost it."""
     last = log.last_log_id
     vote = log.vote or ZERO_VOTE
     if last is not None and (log.vote is None or last.leader_id.term > vote.term):
@@ -128,8 +135,8 @@ async def scan_memberships(
     log_sizes: LogSizes,
     replay: Callable[[Sequence[Entry]], Awaitable[None]] | None = None,
 ) -> tuple[list[StoredMembership], int]:
-    """Return the last two memberships in the log from ``start`` on, and the last entry's cluster time. Adds the sizes
-    read to ``log_sizes``, and passes the entries to ``replay``, so that the log is read once."""
+    """Return the last two memberships in the log from ``start`` on, and the last entry's timestamp in milliseconds.
+    Adds the sizes read to ``log_sizes``, and passes the entries to ``replay``, so that the log is read only once."""
     found: list[StoredMembership] = []
     time_ms = 0
     while start <= index_of(last):
@@ -146,7 +153,8 @@ async def scan_memberships(
 
 
 class _Replay:
-    """Applies committed entries in short steps, so that the event loop can handle probes and signals in between."""
+    """Applies committed entries at startup in small batches, so that the event loop can handle health probes and
+    signals in between."""
 
     def __init__(self, worker: StateMachineWorker, committed_index: int) -> None:
         self._worker = worker
@@ -168,8 +176,8 @@ class _Replay:
 
 
 async def count_applied(storage: RaftLogStorage, worker: StateMachineWorker, log: LogState) -> LogSizes:
-    """Measure the applied part of the log, for the snapshot policy. For a volatile machine nothing is counted, because
-    its policy counts only the entries after the snapshot."""
+    """Measure the applied part of the log, for the snapshot policy. For an in-memory state machine nothing is counted,
+    because its policy counts only the entries after the snapshot."""
     if not worker.machine.durable:
         return LogSizes(worker.applied_index)
     log_sizes = LogSizes(index_of(log.last_purged))

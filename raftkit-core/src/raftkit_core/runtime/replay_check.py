@@ -1,8 +1,9 @@
-"""Checks that a restarted node replays its log as it had applied it, and finds the entry that made it crash.
+"""Checks that replaying the log after a restart gives the same results as before, and finds an entry that crashed the
+node.
 
-Other nodes cannot notice code that was edited on all of them, so each node keeps receipts: a log index with the hash of
-all outcomes up to it. A replay that differs from a receipt is never silent. It logs a warning, raises an alarm or stops
-the node.
+Comparing nodes with each other cannot detect code that was edited on all of them. So each node saves receipts: a log
+index with the hash of all results up to it. A replay that differs from a receipt logs a warning, raises an alarm or
+stops the node.
 """
 
 from __future__ import annotations
@@ -28,8 +29,12 @@ def skip_hint(index: int) -> str:
 
 
 class ReplayCheck:
-    """Compares the replay of the log with the receipts (outcome hashes by log index) that earlier runs have saved.
-    ``accepted`` is the setting ``accept_replay``; ``last_index`` is the end of the log at the start."""
+    """Compares the replay of the log with the receipts (hashes of the results up to a log index) saved before the
+    restart.
+
+    ``accepted`` is the setting ``accept_replay``, with which an operator allows one version of the code to give
+    different results. ``last_index`` is the end of the log at startup.
+    """
 
     def __init__(
         self, node_id: NodeId, file: ReceiptFile, machine: RaftStateMachine, *, accepted: str, last_index: int
@@ -51,7 +56,8 @@ class ReplayCheck:
             log.error("node %s: its last run ended in entry %d; %s", node_id, unfinished, skip_hint(unfinished))
 
     def continue_after(self, index: int) -> None:
-        """Skip the receipts up to ``index``: the state was replaced by a snapshot at that index."""
+        """Stop expecting the saved hashes up to ``index``: a snapshot at that index has replaced the state, so those
+        entries are not replayed."""
         self._matched = index
         while self._expected and self._expected[0].log_index <= index:
             self._expected.popleft()
@@ -59,8 +65,9 @@ class ReplayCheck:
     def batch_stop(self, start: int, stop: int, batch_entries: int) -> int:
         """The index before which the batch that begins at ``start`` must end; at most ``stop``.
 
-        If an entry crashed the last run, it is in the batch after the last receipt. Those entries are applied one by
-        one, and each index is recorded first, so that another crash identifies the entry.
+        If an entry crashed the previous process, it is in the batch after the last index whose results were recorded.
+        The entries of that batch are applied one by one, and each index is recorded first, so that another crash
+        identifies the entry.
         """
         if start > self._last_index:
             return stop
@@ -73,15 +80,16 @@ class ReplayCheck:
         return min(stop, self._suspects.start) if start < self._suspects.start else stop
 
     def applied(self, index: int, outcome_hash: int, history: OutcomeHistory) -> None:
-        """Check and record the receipts for a batch up to ``index``, before its callers get their results. Raises:
-        ReplayDiffers."""
+        """After a batch up to ``index`` is applied, compare the hash of its results with the hashes saved before the
+        restart, and save the new hash. This happens before callers get their results. Raises: ReplayDiffers."""
         while self._expected and self._expected[0].log_index <= index:
             receipt = self._expected.popleft()
             if history.hash_at(receipt.log_index) in (None, receipt.outcome_hash):
                 self._matched = receipt.log_index
             else:
                 self._differs(receipt)
-        # Save no new receipts during an alarm. Once the cause is fixed, a correct replay would differ from them.
+        # Save no hashes during an alarm: they may be wrong, and a correct replay after the fix would then be reported
+        # as differing.
         if index > self._receipted and not self._is_outvoted and self.alarm is None:
             self._file.add(index, outcome_hash, self._code_hash)
 
@@ -102,14 +110,14 @@ class ReplayCheck:
             )
 
     def set_outvoted(self, is_outvoted: bool) -> None:
-        """Set whether this node's state differs from the majority's. Such a node keeps no receipts, because a replay
-        with fixed code has to differ from them."""
+        """Set whether this node's state differs from the majority's. Such a node discards its saved hashes of results,
+        because a replay with fixed code would differ from them and be reported as a fault."""
         if is_outvoted and not self._is_outvoted:
             self._forget()
         self._is_outvoted = is_outvoted
 
     def _forget(self) -> None:
-        """Drop all receipts: the outcomes that they record no longer count."""
+        """Discard all saved hashes of results, so that no replay is compared with them any more."""
         self._file.clear()
         self._expected.clear()
         self._receipted = -1

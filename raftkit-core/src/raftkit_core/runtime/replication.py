@@ -1,8 +1,9 @@
 """Sends entries and heartbeats from a leader to its peers.
 
 Each peer has its own stream, so that a slow peer delays no other. A stream sends in order without waiting for
-responses; the engine limits the requests in flight, the stream their bytes. A failure ends the stream's epoch and is
-reported once, after a back-off. Heartbeats are sent separately, so that no append or snapshot delays them.
+responses; the engine limits the requests in flight, and the stream limits their bytes. The engine numbers its attempts
+to replicate to a peer; each attempt is called an epoch. The first failure ends the epoch and is reported once, after a
+back-off. Heartbeats are sent separately, so that no append or snapshot delays them.
 """
 
 from __future__ import annotations
@@ -30,8 +31,8 @@ from raftkit_core.types.messages import AppendEntriesRequest, AppendEntriesRespo
 RETRY_SECONDS = 0.02
 """Minimum pause after a failure, so that a broken connection causes no busy loop."""
 HINT_LASTS = 10
-"""Number of successful requests after which a peer's ``entries_hint`` expires, so that larger requests are tried
-again."""
+"""Number of successful requests after which a reduced limit of entries per request is lifted, so that larger requests
+are tried again. The limit comes from a peer's ``entries_hint`` or from repeatedly lost requests."""
 
 
 LOST_BEFORE_SHRINKING = 2
@@ -120,7 +121,7 @@ class ReplicationStream:
         base_timeout: float,
     ) -> None:
         self.session = session
-        """Number of the leadership this stream belongs to."""
+        """The number by which the engine identifies the period of leadership that this stream belongs to."""
         self.target = target
         self.network = network
         self._writer = writer
@@ -157,8 +158,8 @@ class ReplicationStream:
             self._pump()
 
     def _pump(self) -> None:
-        """Send queued commands until the limit of bytes in flight is reached. The queue holds no command of a failed
-        epoch."""
+        """Send queued commands until the limit of bytes in flight is reached. A failure clears the queue, so every
+        queued command is still valid."""
         queue = self._queue
         while queue and self._reading is None:
             if self._inflight_bytes >= self._max_bytes_inflight and self._inflight:
@@ -192,8 +193,8 @@ class ReplicationStream:
             return
         error = task.exception()
         if isinstance(error, StorageError) and start < self._writer.first_index:
-            # The entries were purged during the read. Fail the epoch, so that the engine sends a snapshot instead. That
-            # is unnecessary if the command is no longer queued.
+            # The entries were purged during the read. Report a failure, so that the engine sends a snapshot instead.
+            # That is unnecessary if the command is no longer queued.
             if self._queue and self._queue[0][0] is command:
                 self._fail_epoch(command.epoch, RETRY_SECONDS)
         elif error is not None:
@@ -228,23 +229,26 @@ class ReplicationStream:
             self._append.failed()
             self._on_error(response, command.epoch, len(outgoing.request.entries))
             if self._queue:
-                # Send the commands of a later epoch that waited for the capacity that this request has freed.
+                # Send the commands that the engine issued after an earlier failure, and that waited for the capacity
+                # that this request has freed.
                 self._pump()
             return
         self._append.observe(reply.seconds)
         if isinstance(response, Busy):
-            # Nothing was accepted, so this request will not be acknowledged: the engine must probe again.
+            # The peer accepted nothing. Report a failure, so that the engine finds the peer's matching index again and
+            # resends from there.
             self._fail_epoch(command.epoch, self._next_delay())
         elif isinstance(response, Success):
             self._backoff = None
             self._lost = 0
             if self._entries_limit_left:
-                # Count successful responses instead of sent requests, because the requests of a failed epoch are sent
-                # again.
+                # Count successful responses instead of sent requests, because after a failure the same requests are
+                # sent again.
                 self._entries_limit_left -= 1
         if self._peers.last_error:
             self._peers.succeeded(self.target)
-        # A Busy response counts as contact too; the engine changes no progress for it.
+        # Report a Busy response too: it shows the engine that the peer is alive, without advancing the peer's matching
+        # index.
         self._on_response(command, response)
         if self._queue:
             self._pump()
@@ -262,7 +266,8 @@ class ReplicationStream:
             self._fail_epoch(epoch, self._next_delay())
 
     def _shrink(self, epoch: int, count: int) -> None:
-        """Send fewer entries per request after several unanswered ones: a network may lose only large messages."""
+        """Send fewer entries per request after several unanswered requests, because the network may be dropping only
+        large messages."""
         if epoch <= self._failed_epoch or count == 0:
             return
         self._lost += 1
@@ -276,7 +281,8 @@ class ReplicationStream:
         return max(RETRY_SECONDS, next(self._backoff, 0.5))
 
     def _fail_epoch(self, epoch: int, delay: float) -> None:
-        """End an epoch at its first failure; ignore later failures of the same epoch."""
+        """Give up the replication attempt numbered ``epoch``: drop the queued commands, and tell the engine after
+        ``delay`` seconds. Later failures of the same attempt are ignored."""
         if epoch <= self._failed_epoch:
             return
         self._failed_epoch = epoch
@@ -296,7 +302,8 @@ class ReplicationStream:
     # --- snapshots --------------------------------------------------------------------------------------------------
 
     def snapshot_failed(self, command: ReplicateSnapshot, error: BaseException) -> None:
-        """Report a failed transfer after a back-off; the engine then chooses again, with the newest snapshot."""
+        """Report a failed snapshot transfer after a back-off. The engine then decides anew what to send; a new transfer
+        uses the newest snapshot."""
         if self._closed:
             return
         self._peers.failed(self.target, error)
@@ -326,11 +333,12 @@ class ReplicationStream:
 
 
 MAX_INFLIGHT = 32
-"""Limit of heartbeats in flight to one peer. Further ones are dropped; the next tick or read round repeats them."""
+"""Limit of heartbeats in flight to one peer. Further ones are dropped; a later heartbeat replaces them."""
 
 
 class HeartbeatSender:
-    """Sends heartbeats, commit notices and read rounds. A failed one is logged and not retried."""
+    """Sends heartbeats, including those that announce a new commit index or confirm leadership for reads. A failed
+    heartbeat is logged and not retried."""
 
     def __init__(
         self,

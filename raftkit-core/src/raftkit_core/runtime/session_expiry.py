@@ -2,12 +2,13 @@
 its time to live is over.
 
 A new leader gives every session its full time to live, from when its own first entry is applied. So does a leader whose
-quorum lease was interrupted: a paused process cannot know which clients are alive. Sessions expire by a log entry,
-proposed under a valid quorum lease; while it is in the log, keep-alives of its sessions wait.
+lease (the time for which a quorum has recently confirmed it) was interrupted: a paused process cannot know which
+clients are alive. Sessions expire by a log entry, proposed only while the lease is valid. Until that entry is applied,
+keep-alives of its sessions wait.
 
-A leadership transfer is the exception: the old leader passes on the remaining times. They count only if the new
-leader's first entry directly follows the log that they were sent with. A leader that renews a session afterwards
-commits an entry first, which invalidates them.
+A leadership transfer is the exception: the old leader sends the remaining times to the new leader. They are used only
+if the new leader's first entry directly follows the old leader's last entry at the time of sending. If the old leader
+renews a session afterwards, it first commits an entry, which invalidates the times that it sent.
 """
 
 from __future__ import annotations
@@ -26,14 +27,15 @@ from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.messages import TransferLeaderRequest
 
 PASSED_ON_MAX = 240
-"""Limit of sessions whose remaining time a transfer request carries, so that it fits a frame of 4 KiB. The sessions
-that have used up the largest part of their time to live are chosen."""
+"""Limit of sessions whose remaining time a leadership transfer request carries, so that the request fits into a message
+of 4 KiB. The sessions that have used up the largest part of their time to live are chosen."""
 EXPIRED_AT_ONCE = 1000
 """Maximum number of sessions in one expiry entry."""
 
 
 class _Inherited(NamedTuple):
-    """A transfer request, and when it arrived."""
+    """A received leadership transfer request, which carries the sessions' remaining times to live, and when it
+    arrived."""
 
     request: TransferLeaderRequest
     at: float
@@ -55,10 +57,10 @@ class SessionKeeper:
         self._expiring: dict[int, LogId] = {}
         self._inherited: _Inherited | None = None
         self._passed_on = (0, -1)
-        """The leadership number and the last log index of the last transfer request that carried the sessions'
-        remaining times to live."""
+        """Identifies the last leadership transfer request that carried the sessions' remaining times to live: the
+        number of this node's period as leader, and its last log index at that time."""
         self._noted = 0
-        """The number of the last leadership in which this node wrote its wall clock into the log."""
+        """The number of the last period as leader in which this node wrote its wall-clock time into the log."""
 
     def pass_on(self, leadership: int, request: TransferLeaderRequest, now: float) -> TransferLeaderRequest:
         """Add the sessions' remaining times to live to a leadership transfer request."""
@@ -95,7 +97,7 @@ class SessionKeeper:
         return engine.session not in (0, self._noted) and self._system.level(SYSTEM_MACHINE) >= EVICTION_LEVEL
 
     def note_wall_clock(self, engine: Engine, wall: Callable[[], float], now: float) -> None:
-        """Write the wall clock into the log, once in each leadership."""
+        """Propose an entry with this node's wall-clock time, once each time that it becomes leader."""
         if self.needs_wall_clock(engine):
             payload = system_payload(NoteWallClock(int(wall() * 1000)))
             if isinstance(engine.handle_client_write([payload], now), LogId):
@@ -140,7 +142,8 @@ class SessionKeeper:
         return self._system.sessions.details(session_id).is_evicted
 
     def renew(self, session_id: int, now: float) -> None:
-        """The client is alive: restart the session's time to live. An expiry that is already proposed stays."""
+        """Restart the session's time to live, because its client is alive. This does not cancel an expiry that is
+        already proposed."""
         if self._inherited is not None:
             self._inherited.request.sessions_left_ms.pop(session_id, None)
         if session_id in self._deadlines and session_id in self._system.sessions and not self.is_evicted(session_id):
@@ -187,6 +190,7 @@ class SessionKeeper:
         self._expiring = {known: at for known, at in self._expiring.items() if known in sessions}
 
     def proposed(self, session_ids: tuple[int, ...], log_id: LogId) -> None:
-        """The expiry entry of these sessions is in this leader's log."""
+        """Record that the entry ``log_id`` in this leader's log expires these sessions, so that their expiry is not
+        proposed again."""
         for session_id in session_ids:
             self._expiring[session_id] = log_id

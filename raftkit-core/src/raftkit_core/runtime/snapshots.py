@@ -1,7 +1,8 @@
 """Builds snapshots of the state machine, restores from them, and sends them to peers.
 
 Snapshots can be large, so they are streamed in chunks, and builds and transfers run in tasks of their own. A snapshot
-holds the application's machine and the system machine at the same log id, and is published whole or not at all.
+contains the application's state machine and the system machine (raftkit's own state, such as sessions and locks) at the
+same log id. It is published, that is, made the node's current snapshot, whole or not at all.
 """
 
 from __future__ import annotations
@@ -59,7 +60,8 @@ class SnapshotBuilder:
         self._began = 0.0
 
     def begin(self, applied: LogId | None, membership: StoredMembership) -> None:
-        """Take a consistent view of the machine at ``applied``, then write it in a task. Call between two batches."""
+        """Capture the state machine's state at ``applied``, then write it as a snapshot in a background task. Call this
+        only between two batches, so that the state is consistent."""
         if applied is None or self.task is not None or applied == self.published:
             # There is nothing to build: nothing was applied since the last snapshot, or a build is in progress.
             self._built(None)
@@ -98,7 +100,7 @@ async def write_snapshot(
     system: bytes,
     chunks: AsyncIterator[bytes],
 ) -> SnapshotMeta:
-    """Write and publish a snapshot. If that fails, the partial snapshot is discarded."""
+    """Write a snapshot and make it the node's current one. If that fails, the partial snapshot is discarded."""
     sink = await snapshots.sink(meta.snapshot_id)
     try:
         async for piece in encode_snapshot(header, system, chunks):
@@ -112,9 +114,10 @@ async def write_snapshot(
 async def restore(
     snapshots: RaftSnapshotStorage, machine: RaftStateMachine, system: SystemMachine, stalls: StallDetector
 ) -> SnapshotMeta | None:
-    """Restore both machines from the published snapshot; None if there is none.
+    """Restore the application's state machine and raftkit's system machine from the current snapshot. Returns its
+    metadata, or None if there is no snapshot.
 
-    Raises: Fatal, StorageCorrupt, what the machine raises; then the system machine is unchanged.
+    Raises: Fatal, StorageCorrupt, or what the state machine raises. The system machine is unchanged in that case.
     """
     source = await snapshots.source()
     if source is None:

@@ -1,8 +1,8 @@
 """Reports plugin methods that block the event loop or do not finish.
 
 Plugins run in the node's event loop, so one that blocks delays heartbeats and can cause an election; the report names
-it. Timing never changes what a call returns or raises. Each step of plugin code is timed, not each entry. A coroutine
-is timed between its awaits, because only that code blocks.
+it. Timing never changes what a call returns or raises. Plugin code is timed per call, not per log entry. A coroutine is
+timed in steps, each from one suspension to the next, because it blocks the event loop only while it runs.
 """
 
 from __future__ import annotations
@@ -37,7 +37,8 @@ class Busy:
 
 
 def timed_steps(result: Any, stalls: StallDetector, plugin: object, method: str) -> Coroutine[Any, Any, Any]:
-    """Wrap ``result`` of ``plugin.method`` so that each step is timed when it is awaited."""
+    """Wrap the awaitable ``result`` of ``plugin.method``, to measure how long it blocks the event loop between two
+    suspensions."""
     watched: Any = _watch(result, stalls, plugin, method)
     watched.__qualname__ = getattr(result, "__qualname__", method)  # task lists show the plugin's name
     timed: Coroutine[Any, Any, Any] = watched
@@ -45,7 +46,7 @@ def timed_steps(result: Any, stalls: StallDetector, plugin: object, method: str)
 
 
 async def timed_items(items: AsyncIterator[T], stalls: StallDetector, plugin: object, method: str) -> AsyncIterator[T]:
-    """The items of a plugin's asynchronous iterator, each step timed."""
+    """Yield the items of a plugin's asynchronous iterator, and report if producing one blocks the event loop."""
     try:
         while True:
             try:
@@ -66,7 +67,8 @@ async def timed_chunks(
     waits_again: Callable[[], None],
     ended: Callable[[], None],
 ) -> AsyncIterator[bytes]:
-    """The chunks of a machine's snapshot, timed. Raises: Fatal if the machine fails."""
+    """Yield the chunks of a state machine's snapshot, and report if producing one blocks the event loop. Raises: Fatal
+    if the state machine fails."""
     try:
         async with aclosing(timed_items(chunks, stalls, machine, "snapshot")) as timed:  # type: ignore[type-var]
             async for chunk in timed:
@@ -87,7 +89,7 @@ async def _watch(awaitable: Awaitable[T], stalls: StallDetector, plugin: object,
 
 @types.coroutine
 def _timed(awaitable: Awaitable[Any], stalls: StallDetector, plugin: object, method: str) -> Generator[Any, Any, Any]:
-    """As ``await awaitable``, with each step timed."""
+    """As ``await awaitable``, but time each stretch of its code between two suspensions."""
     steps: Any = awaitable.__await__()
     if not hasattr(steps, "send"):
         return (yield from steps)  # a plain iterator has no `send`, so it is not timed
@@ -120,7 +122,7 @@ QUIET_SECONDS = 10.0
 
 
 class StallDetector:
-    """Times plugin calls and reports slow ones to log and instruments."""
+    """Times plugin calls, and reports slow ones in the Python log and to the instruments (monitoring plugins)."""
 
     def __init__(self, node_id: str = "", clock: Clock | None = None, instruments: Instruments | None = None) -> None:
         self._node_id = node_id
@@ -150,15 +152,15 @@ class StallDetector:
         return self.watched(result, plugin, method)
 
     def watched(self, result: Any, plugin: object, method: str) -> Any:
-        """If awaiting ``result`` of ``plugin.method`` runs plugin code, wrap it so that its steps are timed. Otherwise
-        return it unchanged. The caller must time the call that produced ``result``."""
+        """If awaiting ``result`` of ``plugin.method`` runs plugin code, wrap it so that this code is timed between
+        suspensions. Otherwise return it unchanged. The caller must time the call that produced ``result``."""
         kind = type(result)
         if kind is not types.CoroutineType and (kind in _UNWRAPPED_TYPES or not _must_be_awaited(result)):
             return result
         return timed_steps(result, self, plugin, method)
 
     def run(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Call an application's ``function`` in the node's loop."""
+        """Call an application's ``function``, and report it if it blocks the event loop for too long."""
         started = self.now()
         try:
             return function(*arguments)
@@ -166,7 +168,7 @@ class StallDetector:
             self.ran(function, "", started)
 
     def ran(self, plugin: object, method: str, started: float) -> None:
-        """Report the step of ``plugin`` that began at ``started`` if it took too long."""
+        """Report ``plugin.method`` if it has blocked the event loop for too long, from ``started`` until now."""
         seconds = self.now() - started
         if seconds > STALL_SECONDS:
             name = _name(plugin, method)

@@ -1,8 +1,8 @@
 """Owns the state machine: applies entries in order, builds snapshots between batches, installs received ones.
 
 All changes of the machine pass through here, so each committed entry is applied once, and no batch overlaps another
-batch or a restore. Work that finishes at once is done in the same loop iteration; work that must be awaited runs in one
-task at a time. A snapshot is written by another task while entries are applied. Any exception stops the node.
+batch or a restore. Work that finishes at once is done synchronously; work that must be awaited runs in one task at a
+time. A snapshot is written by another task while entries are applied. Any exception stops the node.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ from raftkit_core.types.snapshot import SnapshotMeta
 
 APPLY_BYTES = 1024 * 1024
 APPLY_ENTRIES = 1024
-"""The size limits of one batch for the state machine. A backlog is applied at one batch per iteration of the event
-loop."""
+"""The size limits of one batch for the state machine. While a backlog is applied, other asyncio tasks may run between
+two batches."""
 JOBS_KEPT = 64
 """Maximum number of callers that wait for the state machine, so that a hanging machine does not fill the memory with
 them."""
@@ -44,7 +44,7 @@ Found = TypeVar("Found")
 
 
 class Listener(Protocol):
-    """Callbacks for finished work; the node's loop implements them."""
+    """Callbacks through which the worker reports finished work. ``RaftCore`` implements them."""
 
     def applied(self, batch: Batch, results: Sequence[Any]) -> None:
         """The state machine has applied ``batch``."""
@@ -53,7 +53,7 @@ class Listener(Protocol):
         """A snapshot build has ended; ``meta`` is None if nothing was published."""
 
     def snapshot_installed(self, request_id: RequestId, meta: SnapshotMeta) -> None:
-        """A received snapshot is published and the state machine restored from it."""
+        """A received snapshot has become the node's current one, and the state machine is restored from it."""
 
     def snapshot_refused(self, request_id: RequestId, error: RaftError) -> None:
         """A received snapshot was damaged."""
@@ -88,7 +88,8 @@ class StateMachineWorker:
         self._batches = BatchMaker(machine, system, skipped)
         self.history = OutcomeHistory(self.applied_index, system.outcome_hash)
         self.replay_check = replay_check
-        """Checks the replay of the log against earlier runs; None on a node without a data folder."""
+        """Checks that replaying the log gives the same results as before the restart; None on a node without a data
+        folder."""
         self._hashing = machine if isinstance(machine, HashingMachine) else None
         if self._hashing is not None:
             self._hashing.system_level = 1
@@ -102,7 +103,8 @@ class StateMachineWorker:
         self.changes: ChangeRing | None = ChangeRing() if machine.name == KV_MACHINE else None
         """Recent changes of keys, for watches; None if the machine is not the key-value one."""
         self.lock_waiters = LockWaiters(system)
-        """The callers that wait for locks, elections and registrations."""
+        """The callers that wait for locks, or for the application-level elections and service registrations that are
+        built on locks."""
         self._snapshots = snapshots
         self._writer = writer
         self._upto = index_of(applied)
@@ -130,7 +132,7 @@ class StateMachineWorker:
         self._dead = False
         self._is_pumping = False
         self._is_pausing = False
-        """Whether the next batch waits for the next iteration of the event loop."""
+        """Whether the next batch is postponed so that other asyncio tasks can run first."""
         self._waits: list[tuple[int, int, asyncio.Future[None]]] = []
         self._waits_kept = 64
         self._wait_number = 0
@@ -165,7 +167,8 @@ class StateMachineWorker:
         self._pump()
 
     def install_snapshot(self, request_id: RequestId, meta: SnapshotMeta, sink: SnapshotSink) -> None:
-        """Queue the installation: publish the received bytes, then restore the machine from them."""
+        """Queue the installation of a received snapshot: make it the node's current snapshot, then restore the state
+        machine from it."""
         self._pump()
         self._received[request_id] = sink
         self._jobs.append(lambda: self._install(request_id, meta))
@@ -192,7 +195,7 @@ class StateMachineWorker:
     async def between_batches(self, read: Callable[[], Found], *, after: int = -1) -> Found:
         """Run ``read`` while no batch or restore is in progress, so that the machine's state is exactly that at
         ``applied``. With ``after``, it runs right after that index is applied, unless a batch has passed the index
-        already; only one caller at a time may use this.
+        already; only one caller at a time may pass ``after``.
 
         The caller bounds the time. Raises: Stopped, Overloaded, what ``read`` raises.
         """
@@ -230,7 +233,8 @@ class StateMachineWorker:
                     work = self._jobs.popleft()()
                 elif self.applied_index < self._upto and not self._is_pausing:
                     work = self._apply_next()
-                    # No pause follows entry 0, which may be a batch of its own.
+                    # Let other asyncio tasks run before the next batch, except after entry 0, which may be a batch of
+                    # its own.
                     if 0 < self.applied_index < self._upto:
                         self._pause()
                 else:
@@ -284,7 +288,8 @@ class StateMachineWorker:
     # --- apply ------------------------------------------------------------------------------------------------------
 
     def _apply_next(self) -> Coroutine[Any, Any, None] | None:
-        """Apply the next batch. Returns what must be awaited: a read from storage, or a slow machine."""
+        """Apply the next batch. Returns None if that is finished, or a coroutine that finishes it if the entries must
+        be read from storage or the state machine is asynchronous."""
         start, stop = self.applied_index + 1, self._batch_stop(self._upto + 1)
         entries = self._writer.tail.read(start, stop, APPLY_BYTES)
         if entries is None:
@@ -351,8 +356,8 @@ class StateMachineWorker:
     async def _enter_level(self, machine: HashingMachine, batch: Batch) -> Sequence[Any]:
         assert isinstance(batch, MixedBatch), "a raise is no command"
         if not batch.last_log_id.index:
-            # Start from a clean state: before this feature version, a stale query could change the machine's initial
-            # values.
+            # This is the first entry of the log, so reset the state machine: before this feature version was enabled, a
+            # query served from local state could have changed its initial values.
             machine.reset()
         batch.other_outcomes[batch.last_log_id.index] = await machine.enter_level()
         return ()
@@ -441,7 +446,8 @@ class StateMachineWorker:
         self._listener.snapshot_installed(request_id, published)
 
     async def restore_published(self) -> SnapshotMeta | None:
-        """Restore the machine from the published snapshot; None if there is none."""
+        """Restore the state machine from the node's current snapshot. Returns its metadata, or None if there is no
+        snapshot."""
         meta = await restore(self._snapshots, self.machine, self.system, self._stalls)
         if meta is None:
             return None

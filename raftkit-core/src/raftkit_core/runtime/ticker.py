@@ -11,8 +11,8 @@ from collections.abc import Callable
 
 
 class Ticker:
-    """Calls ``ticked`` every ``period`` seconds of the loop's clock until stopped. Before each tick, it calls ``late``
-    with the seconds by which the timer fired late."""
+    """Calls ``ticked`` every ``period`` seconds of the event loop's clock until stopped. Before each tick, it calls
+    ``late`` with the seconds by which the timer fired late."""
 
     def __init__(
         self, period: float, ticked: Callable[[], None], late: Callable[[float], None] = lambda seconds: None

@@ -1,7 +1,8 @@
 """Refuses writes before they enter the log, if the cluster has no space for them.
 
-A node that cannot write stops, and equal disks fill together. So the leader appends only as many bytes as a quorum has
-reported space for. Commands that free space pass, and so do those of the system machine, such as locks.
+A node that cannot write stops, and disks of equal size fill up at the same time, which would stop the whole cluster. So
+the leader appends only as many bytes as a quorum has reported space for. Commands that free space are always accepted,
+and so are raftkit's own commands, such as those for locks.
 """
 
 from __future__ import annotations
@@ -103,12 +104,12 @@ class WriteLimit:
         return NoSpace(f"there is no space for this write: {self._limit.reason}{rest}", hint=self._limit.hint)
 
     def _always_passes(self, payload: bytes) -> bool:
-        """Whether ``payload`` is accepted even without space: a command of the system machine, one that frees space, or
-        a retry of an applied write, whose caller must learn the outcome."""
+        """Whether ``payload`` is accepted even without space: one of raftkit's own commands (sessions, locks), a
+        command that frees space, or a retry of an applied write, whose caller must learn its result."""
         envelope = decode_envelope(payload)
         if envelope.machine == SYSTEM_MACHINE or self._system.sessions.remembers(envelope.session, envelope.serial):
             return True
         try:
             return self._machine.frees_space(self._machine.codec.decode_command(envelope.body))
-        except Exception:  # a fault of the machine must not stop the leader
+        except Exception:  # If the state machine's code raises, refuse the write instead of stopping the leader.
             return False
