@@ -5,7 +5,7 @@ it is used. The subcommands are built from these folders:
 
 - ``invocation/``: shared options, the choice of cluster and plugins, output, errors and exit statuses.
 - ``remote/``: work on a running cluster, such as status, membership changes and backups.
-- ``node/``: one node on this host, with its settings, log, certificates and stopped store.
+- ``node/``: one node on this host, with its settings, log, certificates and stored Raft data.
 - ``cluster/``: the node processes of ``raftkit local`` and ``raftkit demo``.
 - ``demo/``, ``locks/``, ``plugins/`` and ``sim/``: the work of ``raftkit demo``, ``lock``, ``plugins`` and ``sim``.
 - ``templates/``: the packages that ``raftkit plugins new`` writes.

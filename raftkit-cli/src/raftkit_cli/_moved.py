@@ -1,4 +1,5 @@
-"""Module paths and names of earlier releases, and where they are now. ``raftkit_core.util.moved`` explains the rows."""
+"""Module paths and names of earlier releases, and where they are now. ``raftkit_core.util.moved`` explains the format
+of the table, and uses it to keep old imports working."""
 
 MOVED = {
     "raftkit_cli.cert_files": "raftkit_cli.node.cert_files",

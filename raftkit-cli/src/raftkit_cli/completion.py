@@ -21,7 +21,8 @@ KEYS_MAX = 100
 
 
 def rejoin_urls(environ: MutableMapping[str, str]) -> None:
-    """Rejoin the URLs that precede the word being completed: bash splits ``http://host:1`` into five words."""
+    """Reassemble the URLs that precede the word being completed, because bash splits ``http://host:1`` into five
+    words."""
     words, position = environ.get("COMP_WORDS", "").split("\n"), int(environ.get("COMP_CWORD", "0"))
     before: list[str] = []
     for word in words[:position]:
@@ -34,7 +35,7 @@ def rejoin_urls(environ: MutableMapping[str, str]) -> None:
 
 
 def local_nodes(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
-    """Nodes of the local cluster."""
+    """Complete the id of a node of the local cluster."""
     from raftkit_cli.cluster.layout import ClusterFolder, default_dir
     from raftkit_cli.invocation.failures import CliError
 
@@ -46,7 +47,7 @@ def local_nodes(ctx: click.Context, _param: click.Parameter, incomplete: str) ->
 
 
 def members(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
-    """Members of the selected cluster."""
+    """Complete the id of a member of the selected cluster."""
 
     async def ask(client: ClusterClient) -> list[str]:
         return [member.id for member in (await client.status()).members]

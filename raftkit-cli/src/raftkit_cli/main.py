@@ -99,7 +99,8 @@ class Root(LazyGroup):
                 sys.exit(UNEXPECTED)
             code = _report_error(invocation, error)
         finally:
-            # Remove the commands of plugins: the program may run another command line with other plugins.
+            # Remove the commands that plugins added: a program that embeds this CLI may call it again with other
+            # plugins.
             self.commands = {name: command for name, command in self.commands.items() if name in self.lazy}
         sys.exit(code if isinstance(code, int) else OK)
 

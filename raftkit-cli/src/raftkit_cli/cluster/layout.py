@@ -49,7 +49,7 @@ def default_dir() -> Path:
 class LocalNode(msgspec.Struct, kw_only=True):
     """One node of the local cluster.
 
-    ``pid`` is None if the node is stopped. ``token`` identifies the start of the process, so that a reused pid is
+    ``pid`` is None if the node is stopped. ``token`` identifies the start time of the process, so that a reused pid is
     detected. ``port`` serves clients, and also peers if ``peer_port`` is None.
     """
 
@@ -61,7 +61,8 @@ class LocalNode(msgspec.Struct, kw_only=True):
 
 
 class LocalCluster(msgspec.Struct, kw_only=True):
-    """The state file. ``storage`` and ``state_machine`` are options of ``node run``."""
+    """The content of the state file ``cluster.json``. ``storage`` and ``state_machine`` are passed to each node as
+    options of ``raftkit node run``."""
 
     format: int = 1
     cluster: str
@@ -82,8 +83,8 @@ class LocalCluster(msgspec.Struct, kw_only=True):
         state_machine: str,
         serves_clients: bool = True,
     ) -> LocalCluster:
-        """Nodes n1, n2, … on ``ports``. If the network does not serve clients, each node gets another port for
-        peers."""
+        """Describe a new cluster with the nodes n1, n2, … on ``ports``. If the network adapter does not serve clients,
+        each node gets a second port for its peers."""
         nodes = [LocalNode(id=f"n{number}", port=port) for number, port in zip(range(1, count + 1), ports, strict=True)]
         if not serves_clients:
             for node, port in zip(nodes, free_ports(count, but_not=ports), strict=True):
@@ -91,7 +92,7 @@ class LocalCluster(msgspec.Struct, kw_only=True):
         return cls(cluster=cluster, storage=storage, network=network, state_machine=state_machine, nodes=nodes)
 
     def node(self, node_id: str) -> LocalNode:
-        """Raises: CliError if there is no such node."""
+        """Return the node with this id. Raises: CliError if there is no such node."""
         for node in self.nodes:
             if node.id == node_id:
                 return node
@@ -245,7 +246,7 @@ class ClusterFolder:
         return killed
 
     def kill_all(self) -> None:
-        """``kill -9`` every node."""
+        """Kill every node with SIGKILL."""
         for node in self.cluster.nodes:
             self.kill(node)
 
@@ -338,7 +339,8 @@ def is_port_free(port: int, host: str = "127.0.0.1") -> bool:
 def free_ports(count: int, *, but_not: Sequence[int] = ()) -> list[int]:
     """Return ``count`` different free ports.
 
-    They are below the range for outgoing connections, so that a node finds its port free after a restart.
+    They are below the range from which the system takes ports for outgoing connections, so that a node finds its port
+    free after a restart.
     """
     import random
 

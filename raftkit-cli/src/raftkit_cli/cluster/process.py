@@ -25,7 +25,7 @@ def start_token(pid: int) -> str | None:
     """
     stat = _linux_stat(pid)
     if stat is not None:
-        # Field 22 is the start time since boot, so the boot id is needed too.
+        # Field 22 is the start time, counted from boot. The boot id tells apart processes of different boots.
         return f"{stat[19]}@{_boot_id()}"
     if Path("/proc/self/stat").exists() or os.name != "posix":
         return None
@@ -40,7 +40,7 @@ def _boot_id() -> str:
 
 
 def _linux_stat(pid: int) -> list[str] | None:
-    """Fields of /proc/PID/stat from the third on. (The second one may contain spaces and brackets.)"""
+    """Return the fields of /proc/PID/stat that follow the command name, or None if the file cannot be read."""
     try:
         text = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
     except OSError:
@@ -59,7 +59,8 @@ def _ps(pid: int, field: str) -> str | None:
 
 
 def state_of(pid: int | None, token: str | None) -> ProcessState:
-    """The state of the process. A zombie, or another process with the pid, counts as gone."""
+    """Return the state of the process. ``token`` is its earlier :func:`start_token`. A zombie, or another process that
+    reuses the pid, counts as gone."""
     if pid is None:
         return "gone"
     stat = _linux_stat(pid)
@@ -97,7 +98,7 @@ def send(pid: int, token: str | None, number: int) -> bool:
 
 
 def kill_now(pid: int, token: str | None) -> bool:
-    """``kill -9``. Returns False if the process has ended before."""
+    """Kill the process with SIGKILL. Returns False if it had already ended."""
     return send(pid, token, getattr(signal, "SIGKILL", signal.SIGTERM))
 
 

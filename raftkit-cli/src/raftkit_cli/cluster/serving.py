@@ -31,7 +31,10 @@ class Served:
 def wait_until_served(
     invocation: Invocation, folder: ClusterFolder, started: Iterable[LocalNode], *, wait_s: float
 ) -> Served:
-    """Raises: CliError if a started node dies, or there is no leader within ``wait_s``."""
+    """Wait until the cluster has a leader and answers a linearizable read.
+
+    Raises: CliError if a started node dies, or there is no leader within ``wait_s``.
+    """
 
     async def work() -> Served:
         async with make_client(invocation, Target(folder.cluster.endpoints, "local"), timeout_s=1.0) as client:
@@ -43,7 +46,7 @@ def wait_until_served(
 async def until_served(
     client: ClusterClient, folder: ClusterFolder, started: list[LocalNode], *, wait_s: float
 ) -> Served:
-    """See :func:`wait_until_served`."""
+    """The async form of :func:`wait_until_served`."""
     from raftkit_cli.remote.cluster_status import find_leader
 
     loop = asyncio.get_running_loop()
@@ -52,7 +55,7 @@ async def until_served(
     while True:
         check_alive(folder, started)
         try:
-            # Ask the leader itself, because a restarted node still reports the leader from its saved vote.
+            # Ask the leader itself: a restarted node may still report the leader that it knew before the restart.
             status, leader = await find_leader(client)
             if leader is not None:
                 await client.kv_get(PROBE_KEY)
@@ -70,7 +73,7 @@ async def until_served(
 
 
 def wait_until_answers(invocation: Invocation, folder: ClusterFolder, node: LocalNode, *, wait_s: float) -> NodeStatus:
-    """Raises: CliError if the node dies or does not answer within ``wait_s``."""
+    """Wait until ``node`` reports its status. Raises: CliError if it dies or does not answer within ``wait_s``."""
 
     async def work() -> NodeStatus:
         async with make_client(invocation, Target([folder.cluster.url(node)], "local"), timeout_s=1.0) as client:
@@ -80,7 +83,7 @@ def wait_until_answers(invocation: Invocation, folder: ClusterFolder, node: Loca
 
 
 async def until_answers(client: ClusterClient, folder: ClusterFolder, node: LocalNode, *, wait_s: float) -> NodeStatus:
-    """See :func:`wait_until_answers`."""
+    """The async form of :func:`wait_until_answers`."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + wait_s
     address = folder.cluster.url(node)

@@ -28,7 +28,8 @@ STEP_S = 20.0
 
 
 class Scenario:
-    """One run in ``folder``. ``tell`` prints each step; results are written to ``report``."""
+    """One run of the demo on the cluster in ``folder``. ``print_step`` prints each step, and the results are written to
+    ``report``."""
 
     def __init__(
         self,
@@ -50,7 +51,7 @@ class Scenario:
         """Nodes that should be running."""
 
     async def run(self) -> None:
-        """Raises: CliError (DEMO_FAILED, NODE_FAILED, …) as soon as a check fails."""
+        """Run all steps of the demo. Raises: CliError (DEMO_FAILED, NODE_FAILED, …) as soon as a check fails."""
         folder, report = self._folder, self._report
         async with make_client(
             self._invocation, Target(folder.cluster.endpoints, "local"), timeout_s=REQUEST_S
@@ -116,7 +117,7 @@ class Scenario:
             await asyncio.gather(writing, return_exceptions=True)
         await writer.write(number + 1, is_timed=False)
         report.failover_s = writer.last_ack_at - killed_at
-        # A follower may still report the dead leader.
+        # A follower may still report the killed node as leader. Ignore that answer unless the node was restarted.
         report.next_leader = await self._leader(client, not_this=None if leader in self._alive else leader.id)
         self._print_step(
             f"{report.next_leader} LEADER: the first write sent after the kill is acknowledged"

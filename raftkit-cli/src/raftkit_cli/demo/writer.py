@@ -29,8 +29,8 @@ class Writer:
     async def write(self, number: int, *, is_timed: bool = True) -> None:
         """Write key ``number`` until it is acknowledged.
 
-        After an unknown outcome the key is read, then written again: writing the same value twice is harmless. Only a
-        write with a response counts as acknowledged.
+        If it is unknown whether a write took effect, the key is read back for the report, and then written again:
+        writing the same value twice is harmless. Only a write with a response counts as acknowledged.
         """
         key, value = f"{PREFIX}{number:04}", f"value {number} of {self._nonce}".encode()
         loop = asyncio.get_running_loop()

@@ -36,14 +36,15 @@ def _file(name: str) -> Path | None:
 
 
 def current_context() -> tuple[str, dict[str, Any]] | None:
-    """Name and content of the current context; None if there is none."""
+    """Return the name and the settings of the current context (the saved cluster that commands use by default), or None
+    if there is none."""
     stored = _load()
     name = stored["current"]
     return (name, stored["contexts"][name]) if name in stored["contexts"] else None
 
 
 def named_context(name: str) -> dict[str, Any]:
-    """Raises: CliError if there is no such context."""
+    """Return the settings saved under ``name``. Raises: CliError if there is no such context."""
     contexts = _load()["contexts"]
     if name not in contexts:
         known = ", ".join(sorted(contexts)) or "none"
@@ -64,7 +65,7 @@ def save_context(
     ca: Path | None = None,
     token_file: Path | None = None,
 ) -> None:
-    """Save a context and make it current."""
+    """Save a cluster's connection settings under a name (a context), and make commands use it by default."""
     stored = _load()
     named = {"dir": directory, "ca": ca, "token_file": token_file}
     files = {key: str(path) for key, path in named.items() if path is not None}
@@ -82,7 +83,8 @@ def remember_local(out: Output, name: str, *, endpoints: list[str], directory: P
 
 
 def members_of(name: str, endpoints: list[str]) -> list[str] | None:
-    """The last known addresses of a context's members; None if unknown for these ``endpoints``."""
+    """Return the member addresses last saved for the context ``name``, or None if none were saved for these
+    ``endpoints``."""
     seen = _load_members().get(name)
     if not isinstance(seen, dict) or seen.get("endpoints") != endpoints or not isinstance(seen.get("members"), list):
         return None
@@ -119,7 +121,7 @@ def all_contexts() -> tuple[str | None, dict[str, dict[str, Any]]]:
 
 
 def use_context(name: str) -> None:
-    """Raises: CliError if there is no such context."""
+    """Make commands use the saved cluster ``name`` by default. Raises: CliError if there is no such context."""
     named_context(name)
     stored = _load()
     stored["current"] = name
@@ -127,7 +129,7 @@ def use_context(name: str) -> None:
 
 
 def delete_context(name: str) -> None:
-    """Raises: CliError if there is no such context."""
+    """Delete the settings saved under ``name``. Raises: CliError if there is no such context."""
     named_context(name)
     stored = _load()
     del stored["contexts"][name]
@@ -137,7 +139,7 @@ def delete_context(name: str) -> None:
 
 
 def forget_directory(directory: Path) -> None:
-    """Delete every context of the stopped cluster in ``directory``."""
+    """Delete every context (saved connection settings) that refers to the stopped cluster in ``directory``."""
     stored = _load()
     gone = [name for name, context in stored["contexts"].items() if context.get("dir") == str(directory)]
     if not gone:

@@ -1,7 +1,7 @@
 """Selects the nodes that a command talks to.
 
-The first source that is present wins: ``-e``, ``RAFTKIT_ENDPOINTS``, the current context, ``./raftkit.toml``, the
-default address.
+The first source that is present wins: ``-e``, ``RAFTKIT_ENDPOINTS``, the current context (a cluster saved by ``raftkit
+context set``), ``./raftkit.toml``, the default address.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ DEFAULT_CONFIG_FILE = Path("raftkit.toml")
 
 
 class Target:
-    """Addresses of a cluster, their source (for messages), and the cluster's token and CA files."""
+    """The cluster that a command talks to: its addresses, where they were configured (for error messages), and its
+    access token and CA files."""
 
     def __init__(
         self,
@@ -36,11 +37,11 @@ class Target:
         self.token_file = token_file
         self.ca = ca
         self.context = context
-        """The context from which the endpoints come."""
+        """The name of the context (saved connection settings) that supplied the endpoints, or None."""
         self.is_local = is_local
         """Whether the cluster was started on this machine by ``raftkit local`` or ``demo --keep``."""
         self.members: list[str] | None = None if context is None else members_of(context, endpoints)
-        """Last known addresses of the members of the context; None if unknown."""
+        """The member addresses that an earlier command saved for this context, as a fallback; None if unknown."""
         self.withheld: str | None = None
         """Set if the current cluster's token and CA file are not used, because these endpoints may belong to another
         cluster. The value is the option that makes the command use them, such as ``--context prod``."""
@@ -77,7 +78,8 @@ def resolve(invocation: Invocation) -> Target:
 
 
 def _remembered(invocation: Invocation) -> Target:
-    """The cluster selected by a context, a raftkit.toml or the default, when no address is given."""
+    """Return the cluster selected by a context (saved connection settings), a raftkit.toml or the default address,
+    ignoring endpoints that are given explicitly."""
     if invocation.context is not None:
         return Target.of_context(invocation.context, named_context(invocation.context))
     if invocation.config_path is not None:
@@ -115,12 +117,12 @@ def _elsewhere(invocation: Invocation, endpoints: list[str], source: str) -> Tar
 
 
 def with_scheme(endpoints: tuple[str, ...]) -> list[str]:
-    """``127.0.0.1:7401`` means ``http://127.0.0.1:7401``."""
+    """Prefix ``http://`` to each endpoint that has no scheme."""
     return [endpoint if "://" in endpoint else f"http://{endpoint}" for endpoint in endpoints]
 
 
 def _from_config(path: Path) -> Target:
-    """Return the target of a raftkit.toml.
+    """Return the addresses and credentials of the cluster that a raftkit.toml describes.
 
     Its endpoints are ``[client] endpoints``, else all nodes in ``initial_cluster``, else the node that the file
     configures.

@@ -23,9 +23,9 @@ CONFLICT: Final = 8
 CONFIG: Final = 9
 """Configuration, plugin or environment (a port in use)."""
 STORAGE: Final = 10
-"""A store is corrupt, locked, retired, or belongs to another node."""
+"""A node's stored data is corrupt, locked, retired (barred from further use), or belongs to another node."""
 NOT_COVERED: Final = 11
-"""A check found nothing wrong, but covered too little to pass."""
+"""A check found nothing wrong, but did not exercise all the situations that it requires to pass."""
 TIMEOUT: Final = 124
 INTERRUPTED: Final = 130
 TERMINATED: Final = 143

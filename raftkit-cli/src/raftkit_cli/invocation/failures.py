@@ -29,7 +29,7 @@ class CliError(Exception):
 
 
 class DashedValue(click.UsageError):
-    """An unknown option that may be a value with a leading dash."""
+    """A usage error for an unknown option that the user may have meant as a value, such as ``-5``."""
 
     def __init__(self, word: str, ctx: click.Context) -> None:
         super().__init__(f"No such option {word!r}.", ctx=ctx)
@@ -61,7 +61,8 @@ class Failure:
     ) -> None:
         self.code = code
         self.label = code if cause is None else f"{code}: {cause}"
-        """The code as shown on a terminal. For a node that stopped, it includes the code of the cause."""
+        """The error code as shown on a terminal. If the error is that a node stopped, the code of the cause is
+        appended."""
         self.message = message
         self.hint = hint if hint is not None else HINTS.get(code)
         self.retryable = retryable
@@ -120,7 +121,7 @@ _SYSTEM_HINTS: Final[dict[int | None, str]] = {
 def _system_failure(error: OSError) -> Failure:
     reason, hint = error.strerror or str(error), _SYSTEM_HINTS.get(error.errno)
     if not isinstance(error.filename, str | bytes | os.PathLike):
-        # The command may have done its work, and failed to print the result.
+        # The effect is unknown: the command may have done its work, and only failed to print the result.
         return Failure("SYSTEM", f"the operating system reports: {reason}", hint=hint, outcome="unknown")
     hint = hint or "check that its folder exists and that this user may write there, or name another path"
     return Failure("CONFIG", f"cannot use {os.fsdecode(error.filename)}: {reason}", hint=hint)

@@ -371,5 +371,6 @@ class LazyGroup(SubcommandGroup):
 
 
 def subcommand_name(ctx: click.Context) -> str:
-    """``kv.get`` for ``raftkit kv get``: the name in the JSON schema."""
+    """Return the dotted name of the command, such as ``kv.get`` for ``raftkit kv get``. It is part of the schema name
+    in ``--json`` output."""
     return ".".join(ctx.command_path.split()[1:])

@@ -36,7 +36,7 @@ def loaded_plugins(invocation: Invocation, *, trace: Trace | None = None) -> Loa
 def load_chosen(
     invocation: Invocation, allow: list[str] | None, disable: list[str], *, trace: Trace | None = None
 ) -> LoadedPlugins:
-    """Load the installed plugins and those of the invocation, filtered by ``allow`` and ``disable``."""
+    """Load the installed plugins and ``invocation.plugins``, filtered by the lists ``allow`` and ``disable``."""
     from raftkit_core import load_plugins
 
     return load_plugins(invocation.plugins, hookspecs=[hookspecs], allow=allow, disable=disable, trace=trace)

@@ -13,7 +13,7 @@ _ESCAPE = re.compile(r"""\\(["\\])""")
 
 
 def split_words(line: str) -> list[str]:
-    """Raises: ValueError if a quotation or an escape is not complete."""
+    """Split ``line`` into words as a shell does. Raises: ValueError if a quotation or an escape is not complete."""
     words: list[list[str]] = [[]]
     for part in _PART.finditer(line):
         kind = str(part.lastgroup)

@@ -1,4 +1,7 @@
-"""A command that never outlives its lock. :mod:`raftkit_cli.locks.supervisor` runs it; Windows has no supervisor."""
+"""Runs a child command, and ends it before its lock can expire.
+
+A separate supervisor process (:mod:`raftkit_cli.locks.supervisor`) enforces the deadline, except on Windows.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,8 @@ from raftkit_cli.locks import supervisor
 from raftkit_cli.locks.supervisor import HAS_PROC, KILLED_S, descendants, send
 
 STEP_S = 0.05
-"""A new deadline is sent to the supervisor only if it is at least this many seconds later than the previous one."""
+"""A new deadline is sent to the supervisor process only if it is at least this many seconds later than the previous
+one."""
 
 
 class LockedCommand:
@@ -108,7 +112,7 @@ class LockedCommand:
             self._process.kill()
             self._process.wait()
         pid = self._reported(b"started")
-        if pid is not None and self._process.returncode:  # the supervisor was killed
+        if pid is not None and self._process.returncode:  # the supervisor was killed, so it cannot clean up
             alive = [pid, *descendants(pid)] if self._reported(b"exited") is None else []
             for each in (*alive, -pid):
                 send(each, signal.SIGKILL)
@@ -117,12 +121,12 @@ class LockedCommand:
 
     def _send_message(self, word: str, value: float) -> None:
         if self._channel is not None:
-            with suppress(OSError):  # the supervisor has ended
+            with suppress(OSError):  # the supervisor process has ended, so nothing needs the message
                 self._channel.send(f"{word} {value}\n".encode())
 
     def _reported(self, word: bytes) -> int | None:
         if self._channel is not None:
-            with suppress(OSError):  # the supervisor has sent no new report
+            with suppress(OSError):  # the supervisor process has sent nothing new
                 self._reports += self._channel.recv(4096)
         words = self._reports.split()
         return int(words[words.index(word) + 1]) if word in words else None

@@ -27,8 +27,9 @@ from contextlib import suppress
 POLL_S = 0.02
 KILLED_S = 5.0
 ECHO_S = 0.5
-"""Time window in seconds for detecting a signal that was sent to the whole process group. If the supervisor has itself
-received the signal that raftkit asks it to forward, its group has it too and is not signalled again."""
+"""If the supervisor itself received a signal within this many seconds before raftkit asks it to forward that signal,
+the signal is assumed to have gone to the whole process group (as with Ctrl-C). That group is then not signalled a
+second time."""
 PR_SET_CHILD_SUBREAPER = 36
 FORWARDED = ("SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP", "SIGUSR1", "SIGUSR2", "SIGALRM", "SIGWINCH")
 FOR_ALL = FORWARDED[:3]
@@ -60,8 +61,11 @@ def send(pid: int, number: int) -> bool:
 
 
 def environment() -> dict[str, str]:
-    """This process's environment, without the ``LC_CTYPE`` that Python sets in the C locale, as under cron. Only Linux
-    reports the original value."""
+    """Return this process's environment with ``LC_CTYPE`` as the caller had it.
+
+    Python sets that variable at startup in the C locale (under cron, for example), and the command should not inherit
+    the change. The original value is available only on Linux.
+    """
     found = dict(os.environ)
     with suppress(OSError), open("/proc/self/environ", "rb") as file:
         entries = file.read().split(b"\0")

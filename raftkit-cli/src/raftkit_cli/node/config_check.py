@@ -21,8 +21,8 @@ FILE, DEFAULT = "file", "default"
 class Setting(NamedTuple):
     """One effective setting.
 
-    ``value`` has the form that it has in a file, or is None if it is not set. ``source`` is "file", "default" or the
-    name of an environment variable.
+    ``value`` is written as it would be in a raftkit.toml, or is None if it is not set. ``source`` is "file", "default"
+    or the name of an environment variable.
     """
 
     key: str
@@ -42,12 +42,14 @@ class Setting(NamedTuple):
 
 
 def client_settings(file: NodeFile, written: frozenset[str]) -> list[Setting]:
-    """The settings in ``[client]``, which commands use."""
+    """List the ``[client]`` settings, which CLI commands use to connect. ``written`` is the set of keys that appear in
+    the file."""
     return _from(written, "client", endpoints=file.endpoints, token_file=file.token_file, ca=file.client_ca)
 
 
 def node_settings(settings: NodeSettings, written: frozenset[str]) -> list[Setting]:
-    """Everything ``raftkit node run`` would use, section by section."""
+    """List every setting that ``raftkit node run`` would use. ``written`` is the set of keys that appear in the
+    file."""
     from msgspec.structs import asdict
 
     config = asdict(settings.config)
@@ -90,7 +92,7 @@ def _masked(url: str | None) -> str | None:
 
 
 def check_node(settings: NodeSettings) -> list[str]:
-    """Make the adapters of the node without opening a store or a port. Returns their warnings.
+    """Check the node's settings by creating its adapters, without opening storage or a port. Returns the warnings.
 
     Raises: ConfigError, PluginError.
     """

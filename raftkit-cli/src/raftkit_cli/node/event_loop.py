@@ -16,7 +16,7 @@ INSTALL = "pip install uvloop"
 
 
 def loop_factory(choice: LoopChoice) -> LoopFactory | None:
-    """The factory of the event loop; None: that of asyncio.
+    """Return the event loop factory, or None for asyncio's default.
 
     Raises: ConfigError if ``choice`` is uvloop and it is not installed.
     """

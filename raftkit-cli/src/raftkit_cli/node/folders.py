@@ -21,7 +21,7 @@ USER = "raftkit"
 DEFAULT_PORT = 7401
 OPERATOR = "ops"
 STOP_SECONDS = round(2 * SHUTDOWN_LIMIT_S)
-"""Seconds until systemd kills a stopping node: twice as long as the node needs."""
+"""Seconds until systemd kills a stopping node: twice the node's own time limit for its shutdown."""
 
 _CONFIG = """\
 [node]
@@ -95,7 +95,8 @@ class Machine(NamedTuple):
 
 
 def parse_machine(text: str) -> Machine:
-    """``10.0.0.1``, ``n1.example:7401`` or a URL, ``https://n1.example:7401``. Raises: ConfigError."""
+    """Parse an address such as ``10.0.0.1``, ``n1.example:7401`` or ``https://n1.example:7401``. Raises:
+    ConfigError."""
     from urllib.parse import urlsplit
 
     hint = "write ID=HOST or ID=HOST:PORT, for example n1=10.0.0.1"
@@ -115,7 +116,8 @@ def parse_machine(text: str) -> Machine:
 def write_machines(
     out: Path, machines: Mapping[str, Machine], *, cluster: str | None, program: str, join: bool
 ) -> dict[str, Path]:
-    """Write a folder for each node below ``out``, and beside them the CA, the tokens and the token of the operator.
+    """Write a folder for each node below ``out``. Beside them go the CA, the file of accepted access tokens, and the
+    operator's admin token.
 
     If ``join`` is true, the nodes do not start a cluster, but wait until they are added to one. If ``cluster`` is None,
     the cluster name is taken from the nodes that are in ``out`` already.

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class NodeLog:
-    """The log of one node. It prints only what has changed."""
+    """The diagnostic output of one node (not its Raft log). It prints only what has changed."""
 
     def __init__(self, node_id: str, out: Output) -> None:
         self._node_id = node_id
@@ -67,7 +67,7 @@ class NodeLog:
         self._manager.ready()
 
     def waiting(self, is_pristine: bool, initial_cluster: Mapping[str, object] | None) -> None:
-        """Explain what a node with an empty store waits for."""
+        """If the node has no Raft state yet (``is_pristine``), log how it will become part of a cluster."""
         if not is_pristine:
             return
         if not initial_cluster:
@@ -156,7 +156,8 @@ class NodeLog:
 
 
 def bare_address(url: str) -> str:
-    """The address in a network URL, with its port, as it is written in a membership."""
+    """Convert a network URL to the form in which a membership lists the node: the advertised address with an explicit
+    port."""
     from raftkit_cli.invocation.endpoints import advertised
 
     address = advertised(url).rstrip("/").lower()
@@ -166,7 +167,8 @@ def bare_address(url: str) -> str:
 
 
 def _without_known_traces(record: logging.LogRecord) -> bool:
-    """A log filter that removes tracebacks of storage and identity errors, whose messages are sufficient."""
+    """A log filter that removes the tracebacks of ``StorageError`` and ``IdentityError``, whose messages are
+    sufficient."""
     from raftkit_core.errors import IdentityError, StorageError
 
     if record.exc_info and isinstance(record.exc_info[1], StorageError | IdentityError):
@@ -175,7 +177,7 @@ def _without_known_traces(record: logging.LogRecord) -> bool:
 
 
 def _ignoring_log_errors() -> AbstractContextManager[None]:
-    """Ignore errors of the log, such as a full disk or a closed pipe: the node must go on."""
+    """Ignore errors while printing a log line, such as a full disk or a closed pipe, so that the node keeps running."""
     return contextlib.suppress(OSError)
 
 

@@ -1,4 +1,5 @@
-"""Commands for the store of a stopped node. They have the same options as ``raftkit node run``."""
+"""Helpers for the commands that work on the store (log, vote and snapshot) of a stopped node. These commands locate the
+store with the same options as ``raftkit node run``."""
 
 from __future__ import annotations
 
@@ -31,7 +32,7 @@ TELL_EVERY_S = 1.0
 
 
 class Parts(NamedTuple):
-    """The adapters of one node, not yet opened."""
+    """The log storage, snapshot storage and state machine of one node, not yet opened, with their shared context."""
 
     log: RaftLogStorage
     snapshots: RaftSnapshotStorage
@@ -40,7 +41,7 @@ class Parts(NamedTuple):
 
 
 def store_options(subcommand: Subcommand) -> Subcommand:
-    """Add the options that select the store of a node."""
+    """Add the options that locate a node's stored data, such as ``--id`` and ``--storage``, to a click command."""
     for option in reversed(
         (
             click.option("--id", "node_id", metavar="ID", help="The node's name. [default: as in -c raftkit.toml]"),
@@ -59,7 +60,7 @@ def store_options(subcommand: Subcommand) -> Subcommand:
 
 
 def settings_of(invocation: Invocation, flags: dict[str, Any]) -> NodeSettings:
-    """Raises: ConfigError."""
+    """Combine ``flags``, the raftkit.toml and the defaults into a node's settings. Raises: ConfigError."""
     from raftkit_cli.node.settings import NodeSettings
 
     return NodeSettings.of(invocation, _Flags(flags))
@@ -114,7 +115,7 @@ def check_free(file: Path) -> None:
 
 
 def run(work: Coroutine[Any, Any, T]) -> T:
-    """Run ``work`` in a new event loop. Raises: CliError on Ctrl-C, with a message for an interrupted store command."""
+    """Run ``work`` in a new event loop. Raises: CliError on Ctrl-C, which tells the user to run the command again."""
     try:
         return asyncio.run(work)
     except KeyboardInterrupt as error:
@@ -126,7 +127,7 @@ def run(work: Coroutine[Any, Any, T]) -> T:
 
 
 class Meter:
-    """Prints progress on stderr, once a second and at the end."""
+    """A progress callback that prints on stderr, at most once a second."""
 
     def __init__(self, out: Output) -> None:
         self._out = out

@@ -1,4 +1,4 @@
-"""Returns memory to the system when a node has become quiet.
+"""Returns unused memory to the operating system when a node has become idle.
 
 Python collects cycles only while it allocates, and glibc keeps freed pages. Without this module, a node would keep its
 peak memory usage.
@@ -16,20 +16,22 @@ from contextlib import suppress
 
 INTERVAL_SECONDS = 10.0
 QUIET_CPU_SECONDS = 0.5
-"""The process counts as quiet if it has used less than this much CPU time in the last interval."""
+"""The process counts as idle if it has used less than this much CPU time in the last ``INTERVAL_SECONDS``."""
 WORK_CPU_SECONDS = 5.0
 """CPU seconds that the process must use before memory is released again, unless its memory has grown."""
 GROWTH_BYTES = 32 * 1024 * 1024
-"""Memory growth that triggers a release even after little CPU work, for example from large unread responses."""
+"""If memory usage has grown by this much, memory is released even after little CPU work. Large responses that a client
+does not read can cause such growth."""
 TRIES_MAX = 9
-"""Maximum number of attempts to release grown memory, one per quiet interval. After that, the current size becomes the
-new baseline. The attempts together must last longer than the timeout after which unread responses are dropped."""
+"""Maximum number of attempts to release memory after it has grown, one per idle interval. After that, the current usage
+counts as normal. The attempts together must outlast the timeout after which the node drops responses that a client does
+not read, so that their memory is released too."""
 COLLECTED_BLOCKS_MAX = 1_000_000
 """Skip the garbage collection above this many allocated blocks, because it could delay heartbeats."""
 
 
 async def release() -> None:
-    """Collect garbage, and return free pages."""
+    """Collect garbage, and return free memory pages to the operating system."""
     if sys.getallocatedblocks() <= COLLECTED_BLOCKS_MAX:
         gc.collect()
     if sys.platform == "linux":

@@ -1,4 +1,5 @@
-"""``raftkit plugins check``: runs the conformance kits that fit an installed adapter."""
+"""``raftkit plugins check``: runs the conformance kits (the standard test suites for adapters) that fit an installed
+adapter."""
 
 from __future__ import annotations
 
@@ -21,7 +22,10 @@ _CHECKED = ("storage", "snapshots", "network", "state_machine")
 
 
 def check_target(invocation: Invocation, target: str, only: str, *, python_files: bool = False) -> None:
-    """Run every kit for ``target``. Raises: CliError if a case fails, or there is none."""
+    """Run every conformance test suite that applies to ``target``, a plugin name or an adapter URL.
+
+    Raises: CliError if a test fails, or no test has ``only`` in its name.
+    """
     _require_pytest()
     from raftkit_core.testing.run_kit import run_kit, summary
 
@@ -69,7 +73,7 @@ def check_target(invocation: Invocation, target: str, only: str, *, python_files
 
 
 def _not_tried(cases: list[CaseResult], *, can_cut_power: bool) -> list[str]:
-    """The cases that were left out, with the reason."""
+    """Return output lines that say which tests were skipped, and why."""
     reasons: dict[str, set[str]] = {}
     for case in cases:
         if case.outcome == "skipped":
@@ -91,7 +95,7 @@ def _fields(case: CaseResult) -> dict[str, Any]:
 
 
 def _progress(invocation: Invocation) -> Callable[[CaseResult], None]:
-    """Print a line for each case on a terminal or with ``-v``; for failures always."""
+    """Return a callback that prints a line for each failed test. On a terminal or with ``-v`` it prints every test."""
 
     def told(result: CaseResult) -> None:
         if result.outcome == "failed" or invocation.out.verbose or is_terminal(sys.stderr):
@@ -112,7 +116,8 @@ def _require_pytest() -> None:
 
 
 def _checks(plugins: LoadedPlugins, target: str) -> dict[tuple[str, str], type[ConformanceKit]]:
-    """The kits to run, for everything that a plugin provides or for one URL.
+    """Return the conformance test classes (kits) to run, by adapter kind and URL. ``target`` is either a plugin, all of
+    whose adapters are tested, or one adapter URL.
 
     Raises: CliError (there is no kit), PluginError (the plugin is broken, the URL cannot be read).
     """
@@ -166,7 +171,7 @@ def _kind_of(plugins: LoadedPlugins, url: AdapterUrl, kinds: list[str]) -> str:
         try:
             makers[kind](url, context)
         except (BrokenPlugin, ConfigError) as error:
-            # A replicated class raises if it is tried as any kind other than a state machine.
+            # Try the next kind: an application's replicated class, for example, works only as a state machine.
             refusals.append(error)
         else:
             return kind
@@ -198,7 +203,8 @@ def _kit(kind: str, url: str) -> type[ConformanceKit]:
 
 
 def _certified_context(kit: Any, node_id: str = "n1", group: str = "default") -> Any:
-    """The context of a node with a certificate. Raises: ConfigError without the package cryptography."""
+    """Return the adapter context for a test node, with a new TLS certificate. Raises: ConfigError if the package
+    cryptography is missing."""
     from raftkit_cli.node.cert_files import Authority
     from raftkit_core.testing.conformance.kit import ConformanceKit
     from raftkit_core.types.security import Security
@@ -211,7 +217,7 @@ def _certified_context(kit: Any, node_id: str = "n1", group: str = "default") ->
 
 
 def _commands_of(base: type[Any]) -> dict[str, Any]:
-    """Return the attributes that give the state machine kit its example commands.
+    """Return the methods that supply example commands to the conformance tests for state machines.
 
     The examples are key-value commands. A case is skipped if the machine cannot encode and decode them.
     """

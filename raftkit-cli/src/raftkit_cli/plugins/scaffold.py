@@ -14,7 +14,7 @@ TAKEN = {
     *("core", "sqlite", "redis", "rediss", "http", "https", "cli", "memory", "file", "import", "testing", "raftkit"),
     *("kv", "sqlite-kv", "redis-kv"),
 }
-"""Names that are taken, by raftkit's own packages for example."""
+"""Names that a new plugin cannot have, because raftkit uses them for its own packages, schemes or state machines."""
 
 _NAME = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*\Z")
 _NAME_LENGTH_MAX = 40
@@ -77,7 +77,8 @@ class Names:
 
 
 def check_name(text: str) -> Names:
-    """Parse ``NAME`` or ``raftkit-NAME``. Raises: CliError if it cannot be a scheme, or is taken."""
+    """Parse ``NAME`` or ``raftkit-NAME``. Raises: CliError if the name is not usable as a URL scheme, or is
+    reserved."""
     name = text.removeprefix("raftkit-")
     if not _NAME.match(name) or len(name) > _NAME_LENGTH_MAX:
         raise CliError(

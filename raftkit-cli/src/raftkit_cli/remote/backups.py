@@ -32,7 +32,7 @@ STALE_HINT = "to save what one node has, which may lack acknowledged writes: raf
 
 
 class Source:
-    """The node that a snapshot is taken from. ``address`` is None if it is reached through the endpoints only."""
+    """The node that a snapshot is taken from. If ``address`` is None, requests go to the client's own endpoints."""
 
     def __init__(self, client: ClusterClient, status: NodeStatus, address: str | None) -> None:
         self._client = client
@@ -41,7 +41,8 @@ class Source:
 
     @classmethod
     async def named(cls, client: ClusterClient, known: NodeStatus, node: str | None) -> Source:
-        """Return the source for the member ``node`` of the cluster that the status ``known`` describes.
+        """Return the member ``node`` as the node to take a snapshot from. Its address is looked up in ``known``, the
+        status of any node of the cluster.
 
         If ``node`` is None, the source is the node that reported ``known``.
         """
@@ -63,7 +64,7 @@ class Source:
         self.status = await (client.status() if self.address is None else client.status_of(self.address))
 
     async def build_snapshot(self, wait_s: float) -> None:
-        """Wait for a snapshot with everything that the node has applied."""
+        """Wait until the node has a snapshot of everything that it has applied, and trigger one if necessary."""
         goal, now = self.status.applied, asyncio.get_running_loop().time
         if goal is None:
             raise CliError("NOT_FOUND", f"{self.status.id} has applied nothing yet", hint="raftkit status")
@@ -123,7 +124,7 @@ async def up_to_date_source(client: ClusterClient, node: str | None, timeout_s: 
 
 
 async def _leader_through_peers(client: ClusterClient, first: NodeStatus) -> NodeStatus | None:
-    """The status of a leader whose client address cannot be reached from here."""
+    """Get the leader's status by way of another node, for a leader that cannot be reached from this host."""
     if first.leader is not None:
         with suppress(RaftError):
             statuses = [report.status for report in await client.survey()]
@@ -162,7 +163,8 @@ class BackupFolder:
         """Return a file name that sorts after all earlier backups, even if the clock was set back or two backups fall
         into one second.
 
-        A stale backup does not count among :meth:`backups`, so it never displaces a complete one.
+        A stale backup (one that may lack acknowledged writes) gets a name that :meth:`backups` ignores, so it never
+        causes a complete backup to be pruned.
         """
         seconds = int(time.time())
         for newest in self.backups()[-1:]:
@@ -182,7 +184,8 @@ class BackupFolder:
 
 
 def record_success(file: Path, cluster: str, saved: SavedSnapshot) -> None:
-    """Replace ``file`` by metrics for the text file collector of Prometheus' node exporter."""
+    """Write the time and size of a successful backup to ``file``, as metrics for the text file collector of Prometheus'
+    node exporter."""
     label = cluster.replace("\\", "\\\\").replace('"', '\\"')
     metrics = {"last_success_timestamp_seconds": int(time.time()), "bytes": saved.meta.size_bytes}
     text = "".join(

@@ -24,7 +24,8 @@ GRACE_S = 2.0
 
 
 POLL_S = 1.0
-"""Timeout in seconds for learning the members' addresses, which happens once for each context."""
+"""Timeout in seconds for the extra status request that learns the members' addresses. It is made only if none are saved
+for the selected cluster yet."""
 
 
 def make_client(
@@ -35,7 +36,7 @@ def make_client(
     locks: bool = False,
     lock_ttl: float | None = None,
 ) -> ClusterClient:
-    """A client of ``target``, not yet opened; with ``locks``, one that can hold them.
+    """Create an unopened client for the cluster ``target``. If ``locks`` is true, the client can acquire locks.
 
     ``--token-file`` and ``--cacert`` override the files of the target.
 
@@ -123,7 +124,8 @@ def with_client(
 async def opened(
     invocation: Invocation, target: Target, *, locks: bool = False, lock_ttl: float | None = None
 ) -> AsyncIterator[ClusterClient]:
-    """Yield an open client for ``target``. If the target is a context, the members' addresses are saved on exit."""
+    """Yield an open client for ``target``. If the target comes from a context (saved connection settings), the members'
+    addresses are saved on exit for later commands."""
     async with make_client(invocation, target, locks=locks, lock_ttl=lock_ttl) as client:
         client.remember(target.members or ())
         yield client
@@ -132,7 +134,8 @@ async def opened(
 
 
 async def _remember_members(client: ClusterClient, context: str, target: Target) -> None:
-    """Store the members, so that the next command finds the cluster if the nodes of the context are gone."""
+    """Save the members' addresses, so that the next command finds the cluster even if its configured endpoints are
+    gone."""
     if target.members is None and not client.learned():
         try:
             async with asyncio.timeout(POLL_S):
@@ -145,7 +148,8 @@ async def _remember_members(client: ClusterClient, context: str, target: Target)
 
 
 def _with_token_hint(error: AccessDenied, invocation: Invocation, target: Target) -> AccessDenied:
-    """Improve the hint of ``error`` if the node does not know the token, or if no token was sent to these endpoints."""
+    """Improve the hint of ``error`` if the node rejected the access token, or if the token was deliberately not sent
+    because the endpoints may belong to another cluster."""
     path = invocation.token_file or target.token_file
     if path is None and target.withheld is not None:
         hint = f"if {target.endpoints[0]} belongs to the cluster in use, give it the same token: {target.withheld}"
@@ -159,8 +163,8 @@ def _with_token_hint(error: AccessDenied, invocation: Invocation, target: Target
 
 
 def told_where(error: Unreachable, target: Target) -> Unreachable:
-    """Add to ``error`` the addresses that were tried and their source. An error that a node reports about another node
-    is left as it is."""
+    """Add to ``error`` the addresses that were tried, and where they were configured. An error that a node reports
+    about another node is left as it is."""
     if error.hint is not None and not error.message.startswith("no node "):
         return error
     tried = ", ".join(target.endpoints)

@@ -32,8 +32,10 @@ PER_NODE_S = 2.0
 async def collect_status(
     client: ClusterClient, *, per_node_s: float, digest: bool = False, endpoints: Sequence[str] = ()
 ) -> ClusterStatus:
-    """Ask one endpoint, then every member that it or the leader names, and the other ``endpoints``: the first node may
-    have been removed long ago, or belong to a second cluster.
+    """Collect the status of every node.
+
+    Asks one endpoint first, and then every member that this node or the leader lists. The other ``endpoints`` are asked
+    too, because the first node may have been removed long ago, or may belong to a second cluster.
 
     Raises: Unreachable when no endpoint answers.
     """
@@ -82,8 +84,8 @@ def _is_outsider(answer: NodeStatus, asked: NodeStatus) -> bool:
 async def find_leader(client: ClusterClient, endpoints: Sequence[str] = ()) -> tuple[NodeStatus, NodeStatus | None]:
     """Return the status of the first node that answers, and that of the leader, or None if there is none.
 
-    The first node may be partitioned or removed. Unless it leads a quorum or names a node that does, all members that
-    it knows and all ``endpoints`` are asked.
+    The first node may be partitioned or removed. So unless that node, or the leader that it reports, is a leader in
+    contact with a quorum, all members that it lists and all ``endpoints`` are asked.
     """
     status = await client.status()
     if _leads_a_quorum(status):
@@ -111,7 +113,8 @@ def warn_about(status: NodeStatus, warn: Callable[[str], None]) -> None:
 
 
 async def freshest_address(client: ClusterClient, endpoints: Sequence[str], warn: Callable[[str], None]) -> str | None:
-    """Choose the node from which to read a list that each node serves from its local state.
+    """Choose the node with the most recent state, for a listing (of locks or sessions) that a node answers from its own
+    state without asking the leader.
 
     Returns the leader's address, or None to use the first node that responds. Warns if the chosen node's view may be
     outdated.
@@ -128,7 +131,8 @@ async def freshest_address(client: ClusterClient, endpoints: Sequence[str], warn
 
 
 async def leader_view(client: ClusterClient, endpoints: Sequence[str] = ()) -> NodeStatus:
-    """The leader's own status: the newest membership and the replication of every peer.
+    """Return the status that the leader itself reports, which has the newest membership and every peer's replication
+    progress.
 
     Raises: CliError if there is no leader.
     """
@@ -160,7 +164,7 @@ async def _ask(
             answer = await client.status_of(member.node.client_address, digest=digest)
     except RaftError as error:
         errors[member.id] = error.message
-        # The node runs: it has sent a certificate, which is not trusted here.
+        # The node is running, but it rejects our credentials or we do not trust its certificate.
         if isinstance(error, AccessDenied) or "--cacert" in (error.hint or ""):
             refusing.add(member.id)
     except TimeoutError:
@@ -176,7 +180,7 @@ async def _ask(
 
 
 def as_data(cluster: ClusterStatus) -> dict[str, Any]:
-    """The cluster status as JSON. The names are documented with ``raftkit status``."""
+    """Return the cluster status as JSON data. The documentation of ``raftkit status`` describes the fields."""
     state, sentence = verdict(cluster)
     working, needed, voters = cluster.quorum()
     return {

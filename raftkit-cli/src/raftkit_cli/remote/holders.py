@@ -1,4 +1,4 @@
-"""Shows who holds locks, semaphores, elections and registrations, and who waits."""
+"""Shows which clients hold or wait for locks, including semaphores, elections and registrations."""
 
 from __future__ import annotations
 
@@ -29,15 +29,16 @@ async def ask_locks(client: ClusterClient, cluster: ClusterStatus, seconds: floa
     newest = max(cluster.reachable, key=lambda status: (not status.fatal, status.applied or 0, status is cluster.asked))
     try:
         async with asyncio.timeout(seconds):
-            # Reach the first node through the endpoint again, because its listed address may not be reachable from this
-            # host.
+            # If this is the node that answered first, use the client's endpoint again: the address in the membership
+            # may not be reachable from this host.
             return await client.list_places(address=None if newest is cluster.asked else addresses.get(newest.id))
     except (RaftError, TimeoutError):
         return None
 
 
 def show_holders(out: Output, places: PlacesStatus) -> None:
-    """Print a summary, and a row for each of the first holders and waiters of every name."""
+    """Print a summary, and a row for each holder and waiter that ``places`` lists. Those that it omits are only
+    counted."""
     _summary(out, places)
     rows: list[Sequence[str]] = []
     for line in places.lines:
@@ -71,7 +72,7 @@ def _summary(out: Output, places: PlacesStatus) -> None:
 
 
 def show_locks(out: Output, places: PlacesStatus) -> None:
-    """Print a summary, and a row for each name, within 80 columns."""
+    """Print a summary, and a row for each lock, within 80 columns."""
     _summary(out, places)
     name, holder, waiter = WIDTHS
     rows = [
@@ -83,7 +84,8 @@ def show_locks(out: Output, places: PlacesStatus) -> None:
 
 
 def _who(first: list[PlaceStatus], count: int, width: int) -> str:
-    """Name the first holder or waiter by its value, process or session, and count the others: ``session 17 +2``."""
+    """Format a table cell that shows the first holder or waiter of a lock (its label, else its process, else its
+    session) and the number of others, such as ``session 17 +2``."""
     if not first:
         return "-"
     who = f"{first[0].pid}@{first[0].host}" if first[0].pid else f"session {first[0].session}"

@@ -12,7 +12,8 @@ PERCENTILES = (50.0, 90.0, 99.0, 99.9)
 
 
 class Load:
-    """Concurrent callers, each with one call at a time, and together at most ``rate`` calls per second."""
+    """A load generator with concurrent callers. Each makes one call at a time, and together they make at most ``rate``
+    calls per second."""
 
     def __init__(self, callers: int, seconds: float, rate: float | None = None) -> None:
         self.callers = callers
@@ -27,7 +28,8 @@ class Load:
     async def run(
         self, call: Callable[[int], Awaitable[object]], report: Callable[[str], None], every_s: float
     ) -> None:
-        """Call until the time is up. Errors are counted by code, and the caller continues."""
+        """Let every caller repeat ``call`` for ``seconds``. A failed call is counted by its error code, and does not
+        stop the caller."""
         now = self._now = asyncio.get_running_loop().time
         began = now()
         reporting = asyncio.create_task(self._report_progress(began, report, every_s))

@@ -1,4 +1,5 @@
-"""Membership changes of the ``member`` subcommands. Each is conditional on the members that the command has seen."""
+"""Membership changes of the ``member`` subcommands. A change is made only if the members are still those that the
+command last read, so that it does not undo a concurrent change."""
 
 from __future__ import annotations
 
@@ -14,7 +15,8 @@ if TYPE_CHECKING:
     from raftkit_core.types.membership import Node
 
 ATTEMPTS = 4
-"""Maximum attempts of a change when the membership id has changed but the members have not."""
+"""Maximum attempts of a change that is refused because the membership has a newer version (its id), although the
+members are still the same."""
 PAUSE_S = 0.1
 
 
@@ -90,7 +92,8 @@ class MemberChanges:
         return result
 
     async def _refresh(self, client: ClusterClient) -> None:
-        """Fetch and adopt the current membership id. Raises: MembershipChanged if the members have changed."""
+        """Fetch the current version (id) of the membership, on which the next attempt is conditional. Raises:
+        MembershipChanged if the members themselves have changed."""
         status = await self._fetch_status(client)
         before, now = _by_id(self._members), _by_id(status.members)
         changed = [node_id for node_id in sorted({*before, *now}) if before.get(node_id) != now.get(node_id)]

@@ -1,4 +1,5 @@
-"""``raftkit member rejoin``: plans the remaining steps from the current state, and runs them.
+"""``raftkit member rejoin``: brings back a member that has lost its data or changed its address. The remaining steps
+are planned from the current state of the cluster.
 
 After an interruption, run it again: every step can be repeated. Only the address of a node that has been removed
 already is lost, and must be given by ``--url``.
@@ -21,10 +22,12 @@ if TYPE_CHECKING:
 
 
 class Rejoin:
-    """The plan. ``steps`` are ``move``, or ``remove`` and ``add``, then ``promote``; empty: nothing to do.
+    """The membership changes that bring one node back into the cluster.
 
-    ``move`` changes only the address of a member that has kept its store. It keeps its vote, so this is safe even for
-    the leader and for the only voter.
+    ``steps`` lists those that are still needed: either ``move`` or ``remove`` and ``add``, and then ``promote``.
+
+    ``move`` changes only the address of a member that has kept its data. A voter stays a voter, so this is safe even
+    for the leader and for the only voter.
     """
 
     def __init__(
@@ -58,7 +61,10 @@ class Rejoin:
         endpoints: Sequence[str],
         warn: Callable[[str], None],
     ) -> Rejoin:
-        """Raises: CliError if the address is unknown, or the node does not answer, or another node answers there."""
+        """Compare the node's own status with the leader's membership, and return the steps that are still needed.
+
+        Raises: CliError if the address is unknown, or the node does not answer, or another node answers there.
+        """
         from raftkit_core.types.membership import Node
 
         async def fetch_status(client: ClusterClient) -> NodeStatus:
@@ -133,7 +139,7 @@ class Rejoin:
         address = self.node.client_address if self._leads else None
         try:
             await self._changes.move(client, self.node_id, self.node, address=address)
-        except (BadRequest, ConfigError, NotFound):  # an older node, or a client of another transport
+        except (BadRequest, ConfigError, NotFound):  # an older node or another transport may not support a move
             was_voter = self._member is not None and self._member.voter
             await self._remove(client)
             await self._changes.add(client, self.node_id, self.node)
@@ -152,7 +158,8 @@ class Rejoin:
 
 
 async def _leader_view(client: ClusterClient, endpoints: Sequence[str], moved_to: str | None) -> NodeStatus:
-    """The leader's own status. The moved node may itself be the leader, at an address that no other member knows.
+    """Return the leader's own status. If no leader is found, also ask the address ``moved_to``: the node that has moved
+    there may itself be the leader.
 
     Raises: CliError if there is no leader.
     """
@@ -192,8 +199,8 @@ async def _ask(client: ClusterClient, node_id: str, node: Node) -> NodeStatus:
 
 
 def _check_can_join(answer: NodeStatus, status: NodeStatus, steps: list[str]) -> None:
-    """Raises: CliError if the node's store belongs to another cluster, or was written before this cluster was rebuilt
-    by ``raftkit recover``."""
+    """Raises: CliError if the node's stored data belongs to another cluster, or was written before this cluster was
+    rebuilt by ``raftkit recover``."""
     if steps and answer.cluster_id not in (None, status.cluster_id):
         raise CliError(
             "IDENTITY",

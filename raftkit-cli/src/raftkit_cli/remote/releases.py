@@ -14,7 +14,8 @@ if TYPE_CHECKING:
 
 
 def release_lines(cluster: ClusterStatus) -> list[str]:
-    """A line about the versions of raftkit, and one for each state machine with more than one level."""
+    """Return output lines: one with the nodes' raftkit versions, and others with the level (feature version) that each
+    upgradable state machine has reached."""
     answers = {node_id: answer for node_id, answer in cluster.answers.items() if answer is not None}
     nodes_of: dict[str, list[str]] = {}
     for node_id, answer in answers.items():
@@ -30,7 +31,7 @@ def release_lines(cluster: ClusterStatus) -> list[str]:
         reached, newest = max(level.level for level in known), max(level.newest for level in known)
         is_built_in = name in (SYSTEM_MACHINE, KV_MACHINE)
         if is_built_in and all(_is_ready(answer.levels.get(name), newest) for answer in answers.values()):
-            continue  # a built-in machine's level rises automatically, so there is nothing to report
+            continue  # every node is ready, so the cluster enables the newest feature version by itself
         if reached < newest:
             behind = _behind(cluster, name, newest)
             lines.append(f"{name} is at level {reached} of {newest}: {', '.join(behind) or 'it rises now'}")
@@ -44,7 +45,8 @@ def _is_ready(level: LevelStatus | None, newest: int) -> bool:
 
 
 def _behind(cluster: ClusterStatus, name: str, newest: int) -> list[str]:
-    """Why the machine ``name`` is below its newest level, for each node."""
+    """List the nodes that keep the state machine ``name`` below its newest level (feature version), each with the
+    reason."""
     found = []
     first: str | None = None
     for node_id, answer in cluster.answers.items():

@@ -1,1 +1,1 @@
-"""``raftkit sim``: runs seeds in parallel processes, and shortens those that fail."""
+"""``raftkit sim``: runs seeded cluster simulations in parallel processes, and shrinks failing ones to short tests."""

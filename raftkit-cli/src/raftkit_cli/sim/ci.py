@@ -1,8 +1,9 @@
-"""``raftkit sim --ci``: the checks for every change, in about eight minutes on two cores.
+"""``raftkit sim --ci``: the simulations to run for every code change, in about eight minutes on two cores.
 
-It compares traces of two processes with different hash seeds, then runs seeds that once failed, every planted bug on
-the seeds that are known to detect it, and new seeds, which depend on the date. On a slow machine it runs fewer new
-seeds, but at least a minimum, however long that takes.
+A seed determines one simulation. The command first checks that a seed gives the same events in two processes with
+different ``PYTHONHASHSEED``. It then runs the seeds that once failed, every deliberately planted bug with the seeds
+that are known to detect it, and new seeds, which depend on the date. On a slow machine it runs fewer new seeds, but at
+least a minimum, however long that takes.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 LIMIT_SECONDS = 480.0
 RESERVE_SECONDS = 25.0
 ATTEMPT_SECONDS = 1200.0
-"""Seconds allowed for the minimum number of seeds, on a slow or busy machine."""
+"""Seconds after which no further simulation is started, even if the minimum (``LEAST``) has not been reached."""
 TRACE_SEEDS = range(20)
 TRACE_SECONDS = 10.0
 RUNTIME_SECONDS = 60.0
@@ -33,18 +34,19 @@ WANTED = {"engine": 300, "runtime": 60}
 LEAST = {"engine": 150, "runtime": 20}
 OPERATIONS_WANTED = 50_000
 OTHERS = {3: "stores", 5: "rejoins", 7: "upgrades"}
-"""The profiles of three out of every eight runtime seeds. The other five use the profile ``mixed``."""
+"""The fault profile for a whole-node simulation, by its sequence number modulo 8. The remaining five of every eight use
+the profile ``mixed``."""
 MOVED_SEEDS = 30
 FIRST_DAY = datetime.date(2026, 1, 1)
 
 
 def base_of(day: datetime.date) -> int:
-    """The first new seed of a day. Each day has its own range."""
+    """Return the first simulation seed for ``day``. Each day has its own range, so that CI keeps trying new seeds."""
     return max(0, (day - FIRST_DAY).days) * 1000
 
 
 class CiRun:
-    """One run. It has passed if ``problems`` is empty."""
+    """One execution of ``raftkit sim --ci``. The failures that it finds are collected in ``problems``."""
 
     def __init__(self, invocation: Invocation, *, jobs: int, seed_base: int, scripts: Path) -> None:
         self.invocation = invocation
@@ -66,7 +68,7 @@ class CiRun:
     # --- traces -----------------------------------------------------------------------------------------------------
 
     def compare_traces(self) -> None:
-        """Check that a seed has the same trace in every process."""
+        """Check that simulations are deterministic: a seed must give the same trace of events in two processes."""
         from raftkit_core.testing.simulation.harnesses import HARNESSES
 
         self.step(f"{len(TRACE_SEEDS)} seeds of {TRACE_SECONDS:g} simulated seconds in two processes")
@@ -113,8 +115,8 @@ class CiRun:
     # --- mutants ----------------------------------------------------------------------------------------------------
 
     def kill_mutants(self) -> None:
-        """Check that every planted bug is detected by the seeds recorded for it. Not possible with the native
-        engine."""
+        """Check that every mutant (a deliberately planted bug) is detected by the simulation seeds recorded for it.
+        Skipped if the engine is compiled to native code, where no bug can be planted."""
         from raftkit_core.engine import COMPILED
         from raftkit_core.testing.simulation.harnesses import HARNESSES
         from raftkit_core.testing.simulation.mutants.score import countable, load
@@ -130,7 +132,7 @@ class CiRun:
         for mutant in countable():
             record = records.get(mutant.id)
             if record is None or not record.kills:
-                continue  # no seed is recorded as detecting this mutant
+                continue  # no seed is known to detect this planted bug
             for kill in record.kills:
                 names[len(jobs)] = mutant.id
                 seconds = HARNESSES[mutant.ring].seconds
@@ -139,8 +141,8 @@ class CiRun:
         with WorkerPool(self.jobs) as pool:
             alive = {names[done.id] for done in pool.run(jobs) if done.report.violation is None}
             moved = sorted(alive)
-            # A change to the scenario generator invalidates the recorded seeds. So try the lowest seeds on the mutants
-            # that were not detected.
+            # A change to the simulator can make a recorded seed miss its planted bug. So try the lowest seeds on each
+            # undetected bug before reporting it.
             for seed in range(MOVED_SEEDS):
                 again = [self._mutant_job(number, mutant, seed) for number, mutant in enumerate(sorted(alive))]
                 left = {again[done.id].mutant for done in pool.run(again) if done.report.violation is None}
@@ -164,7 +166,8 @@ class CiRun:
     # --- fresh seeds ------------------------------------------------------------------------------------------------
 
     def run_fresh(self) -> None:
-        """Run seeds of both harnesses in turn, so that both get a share of the time."""
+        """Simulate new seeds, alternating between the two harnesses (Raft engines alone, and whole nodes), so that both
+        get a share of the time."""
         self.step(f"fresh seeds from {self.seed_base}: {WANTED['engine']} engine, {WANTED['runtime']} runtime")
         seconds = {"runtime": RUNTIME_SECONDS}
         run = SeedRun(self.invocation, rings=tuple(WANTED), seconds=seconds, jobs=self.jobs, scripts=self.scripts)
@@ -184,7 +187,8 @@ class CiRun:
             enough = all(given[ring] >= LEAST[ring] for ring in WANTED)
             if (late and enough) or self.elapsed > ATTEMPT_SECONDS:
                 return
-            # Take the harness that is further from its target, or, if time is short, from its minimum.
+            # Choose the kind of simulation that is furthest behind its wanted number of seeds, or, if time is short,
+            # behind its minimum.
             goal = LEAST if late else WANTED
             ring = min(WANTED, key=lambda name: given[name] / goal[name])
             seed = self.seed_base + given[ring]

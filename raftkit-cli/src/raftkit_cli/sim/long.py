@@ -1,4 +1,5 @@
-"""``raftkit sim --long``: runs seeds for hours, and all mutants. It can be interrupted and resumed.
+"""``raftkit sim --long``: runs seeded simulations for hours, and checks that they detect the mutants (deliberately
+planted bugs). It can be interrupted and resumed.
 
 The state file has a JSON line for every finished seed. The next start continues from there.
 """
@@ -28,7 +29,7 @@ STATE = Path("raftkit-sim-long.jsonl")
 
 
 class LongRun:
-    """The finished seeds, read from the state file, and the remaining ones."""
+    """A resumable ``raftkit sim --long``. It reads finished simulations from the state file, and runs the rest."""
 
     def __init__(self, invocation: Invocation, *, jobs: int, seed_base: int, state: Path) -> None:
         self.invocation = invocation
@@ -37,9 +38,9 @@ class LongRun:
         self.state = state
         self.tally = Tally()
         self.done: set[tuple[str, int, str]] = set()
-        """The finished jobs, each as harness, seed and mutant ("" for none)."""
+        """The finished simulations, each as harness ("engine" or "runtime"), seed and planted bug ("" for none)."""
         self.kills: dict[str, dict[int, str]] = {}
-        """For each mutant, the seeds that detected it, each with the name of the check that failed."""
+        """For each planted bug, the seeds that detected it, each with the name of the check that failed."""
         self.tried: dict[str, int] = {}
         self.seconds = 0.0
         if state.exists():
@@ -80,14 +81,14 @@ class LongRun:
     # --- remaining seeds --------------------------------------------------------------------------------------------
 
     def left(self) -> Iterator[tuple[Job, str]]:
-        """Yield the remaining seeds and mutants interleaved, so that an interrupted run has covered some of each
-        kind."""
+        """Yield each remaining simulation with the id of its planted bug ("" for none). The kinds of simulation are
+        interleaved, so that an interrupted run has covered some of each."""
         from raftkit_core.engine import COMPILED
         from raftkit_core.testing.simulation.harnesses import HARNESSES
         from raftkit_core.testing.simulation.mutants import score
         from raftkit_core.testing.simulation.worker import Job
 
-        mutants = () if COMPILED else score.countable()  # mutants cannot be planted in the native engine
+        mutants = () if COMPILED else score.countable()  # no bugs can be planted in a compiled engine
         tries = [(mutant, seed) for seed in range(score.SEEDS) for mutant in mutants]
         number = 0
         for share in range(100):

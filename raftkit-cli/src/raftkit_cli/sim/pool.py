@@ -1,4 +1,4 @@
-"""Worker processes that run seeds. They end together with the pool.
+"""Worker processes that run simulations, one for each job. They end together with the pool.
 
 Jobs and responses are lines of JSON on pipes. A worker also ends when its input is closed.
 """
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from raftkit_core.testing.simulation.worker import Done, Job
 
 JOB_SECONDS = 90.0
-"""Seconds after which a seed counts as hung: its worker is killed, and a violation is reported."""
+"""Real seconds after which a simulation counts as hung: its worker is killed, and a violation is reported."""
 
 
 class Worker:
@@ -82,7 +82,8 @@ class Worker:
 
 
 class WorkerPool:
-    """Runs jobs on ``size`` processes, each with its own hash seed, counted from ``hash_seed``."""
+    """Runs simulation jobs on ``size`` processes. Each process has its own ``PYTHONHASHSEED``, counting up from
+    ``hash_seed``."""
 
     def __init__(self, size: int, *, hash_seed: int = 1) -> None:
         self._results: queue.Queue[tuple[Worker, bytes]] = queue.Queue()
@@ -141,7 +142,8 @@ class WorkerPool:
                 yield self._lost(worker, job)
 
     def _next(self) -> tuple[Worker, bytes] | None:
-        """The next response. It is empty if the worker has ended, or was killed because it was too slow."""
+        """Wait up to 1 s for a worker's next response line, which is empty if the worker has ended. If none arrives,
+        kill the workers that have exceeded their time limit, and return None."""
         try:
             return self._results.get(timeout=1.0)
         except queue.Empty:
@@ -152,7 +154,8 @@ class WorkerPool:
             return None
 
     def _lost(self, worker: Worker, job: Job) -> Done:
-        """The response for a job whose worker has ended: it was too slow, or it crashed."""
+        """Handle a job whose worker has ended without a response. Returns a violation if the job took too long. Raises:
+        CliError if the worker crashed before that."""
         from raftkit_core.testing.simulation.report import SeedReport, Violation
         from raftkit_core.testing.simulation.worker import Done
 

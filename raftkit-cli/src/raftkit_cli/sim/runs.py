@@ -1,4 +1,4 @@
-"""Runs seeds, shows progress, and shrinks failing scenarios to short test scripts."""
+"""Runs seeded simulations, shows progress, and shrinks failing simulations to short test scripts."""
 
 from __future__ import annotations
 
@@ -56,7 +56,12 @@ class Progress:
 
 
 class SeedRun:
-    """The settings of a run: harnesses, profile, simulated time (for all harnesses or for each), and planted bug."""
+    """Runs a batch of simulations, and sums up their results in ``tally``.
+
+    ``rings`` says what is simulated: Raft engines alone ("engine"), whole nodes ("runtime"), or both. ``profile``
+    selects the faults, ``seconds`` is the simulated time (one value, or one for each ring), and ``mutant`` is a bug to
+    plant.
+    """
 
     def __init__(
         self,
@@ -79,7 +84,8 @@ class SeedRun:
         self.tally = Tally()
 
     def job(self, number: int, ring: str, seed: int, profile: str | None = None) -> Job:
-        """Create the job for one seed. ``profile``, if given, overrides the profile of the run."""
+        """Create the worker job that simulates one seed. ``profile``, if given, overrides this batch's fault
+        profile."""
         from raftkit_core.testing.simulation.harnesses import HARNESSES
         from raftkit_core.testing.simulation.worker import Job
 
@@ -96,7 +102,8 @@ class SeedRun:
                 yield self.job(next(numbers), ring, seed)
 
     def run(self, jobs: Iterable[Job], total: int | None = None) -> Tally:
-        """Run ``jobs``. Prints violations at once, and shortens them at the end."""
+        """Run the simulations in ``jobs``. Prints each violation at once. At the end, shrinks the first ones to test
+        scripts if a folder for those was given."""
         progress = Progress(self._invocation, total)
         with WorkerPool(self._jobs) as pool:
             try:
@@ -125,7 +132,7 @@ class SeedRun:
         out.note(f"  see it again: {command}")
 
     def _shorten(self, pool: WorkerPool) -> None:
-        """Shorten the first violations, and save each as a test file."""
+        """Shrink the first failed simulations to fewer actions that still fail, and save each as a pytest file."""
         import msgspec
 
         assert self._scripts is not None
@@ -155,7 +162,7 @@ class SeedRun:
 
 
 def conclude(invocation: Invocation, tally: Tally) -> None:
-    """Print the result of a run. Raises: CliError if it has not passed."""
+    """Print the result of the simulations. Raises: CliError if they have not passed."""
     data = tally.as_data()
     verdict = tally.verdict()
     if verdict == VIOLATED:
@@ -192,7 +199,7 @@ def conclude(invocation: Invocation, tally: Tally) -> None:
 
 
 def tell_tally(invocation: Invocation, tally: Tally) -> None:
-    """Print the counts and the coverage of each harness."""
+    """Print the totals for each kind of simulation, and with ``-v`` how often each kind of event occurred."""
     out = invocation.out
     rows = [
         (name, str(ring.seeds), f"{ring.simulated_s:.0f} s", str(ring.steps), str(ring.operations), str(ring.undecided))

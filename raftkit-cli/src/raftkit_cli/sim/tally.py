@@ -1,4 +1,4 @@
-"""The combined result of many seeds: counts, coverage and violations."""
+"""The combined result of many simulations: totals, counts of the events that occurred, and violated invariants."""
 
 from __future__ import annotations
 
@@ -14,13 +14,14 @@ PASSED, VIOLATED, UNDECIDED, NOT_COVERED = "passed", "violated", "undecided", "n
 
 
 def command_for(ring: str, seed: int, profile: str, seconds: float, mutant: str | None) -> str:
-    """The command that runs one seed again."""
+    """Return the command line that repeats one simulation."""
     options = f"--ring {ring} --seed {seed} --profile {profile} --seconds {seconds:g}"
     return f"raftkit sim {options}" + (f" --mutant {mutant}" if mutant else "")
 
 
 class Found:
-    """A violation, the command that repeats it, and the path of its short script."""
+    """A violation that a simulation found, the command that repeats it, and the path of the test script that it was
+    shrunk to."""
 
     def __init__(self, done: Done, command: str) -> None:
         report = done.report
@@ -51,7 +52,7 @@ class Found:
 
 
 class HarnessTally:
-    """The sum over the seeds of one harness."""
+    """The totals of all simulations of one harness (Raft engines alone, or whole nodes)."""
 
     def __init__(self) -> None:
         self.seeds = 0
@@ -76,7 +77,8 @@ class HarnessTally:
 
 
 class Tally:
-    """All harnesses together."""
+    """The totals of all simulations: ``rings`` has them for each kind of simulation, and ``found`` lists the
+    violations."""
 
     def __init__(self) -> None:
         self.rings: dict[str, HarnessTally] = {}
@@ -98,7 +100,8 @@ class Tally:
         self.rings.setdefault(done.report.ring, HarnessTally()).add(done)
 
     def missing(self) -> dict[str, list[str]]:
-        """Events that should have occurred but did not, for each harness that has run enough seeds."""
+        """Return the events that the simulations were required to cover but never produced, for each kind of
+        simulation. A kind is left out if too few seeds were run to expect full coverage."""
         from raftkit_core.testing.simulation.harnesses import HARNESSES
 
         found = {}
@@ -121,7 +124,8 @@ class Tally:
         return NOT_COVERED if self.missing() else PASSED
 
     def trace_hash(self) -> str | None:
-        """The hash of the traces of all harnesses if only one seed was run; otherwise None."""
+        """Return a hash of the simulated events, by which two runs of a seed can be compared. Returns None unless
+        exactly one seed was run."""
         traces = [tally.traces for tally in self.rings.values()]
         if any(len(trace) != 1 for trace in traces):
             return None

@@ -33,7 +33,8 @@ def bench(invocation: Invocation, operation: str, callers: int, duration: float,
     Values go to keys under raftkit-bench/, which are removed afterwards; the operation get reads one of these keys
     linearizably, while lease and stale read it with weaker guarantees. What is measured is the cluster, the network and
     this client together: a client in Python makes a few thousand requests a second, even if the cluster could handle
-    more. Programs that send many writes or reads in one frame of /v1/ws reach several times this throughput.
+    more. Programs that send many writes or reads in one frame of the WebSocket at /v1/ws reach several times this
+    throughput.
     """
     load = Load(callers, duration, rate)
     try:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 PROGRESS_S = 1.0
 
 FINAL_S_MIN = 10.0
-"""Minimum seconds allowed for the final reads of a recording."""
+"""Minimum seconds allowed for the reads that follow the workload at the end of ``check linearizable``."""
 
 SHOWN = 5
 """How many findings are printed. The JSON contains all."""
@@ -82,8 +82,8 @@ def linearizable(
     """Use a running cluster with several clients, and judge whether every response was right.
 
     Reads, writes, comparisons and deletes go to fresh keys under raftkit-check/, which are removed afterwards. Every
-    call is recorded with its outcome, even if that is unknown; then the check searches for an order that one correct
-    register per key could have produced. Inject faults meanwhile to make the check meaningful.
+    call is recorded with its result, even if it is unknown whether it took effect; then the check searches for an order
+    that one correct register per key could have produced. Inject faults meanwhile to make the check meaningful.
 
     Exit 0: linearizable. Exit 5: it is not, or the search ran out of its budget without a verdict.
     """

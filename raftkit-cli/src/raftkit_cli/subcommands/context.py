@@ -20,7 +20,7 @@ def context() -> None:
 @context.command("list")
 @pass_invocation
 def list_contexts(invocation: Invocation, /) -> None:
-    """Every context, and which one is used."""
+    """List every context (a cluster saved under a name), and show which one is in use."""
     from raftkit_cli.invocation.contexts import all_contexts
 
     current, known = all_contexts()
@@ -91,7 +91,7 @@ def set_context(invocation: Invocation, /, name: str) -> None:
 @click.argument("name", shell_complete=complete_context)
 @pass_invocation
 def use(invocation: Invocation, /, name: str) -> None:
-    """Use NAME from now on."""
+    """Make later commands use the cluster saved as NAME."""
     from raftkit_cli.invocation.contexts import use_context
 
     use_context(name)

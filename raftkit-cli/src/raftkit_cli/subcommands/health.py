@@ -23,7 +23,7 @@ _CODES = {
     "no leader": "NO_LEADER",
     "not initialized": "NO_LEADER",
 }
-"""The error code for each state that ``raftkit status`` shows."""
+"""The error code with which this command fails for each unhealthy cluster state."""
 
 
 @click.command(cls=Subcommand, name="health")

@@ -1,4 +1,4 @@
-"""``raftkit kv``: the key-value machine from the command line."""
+"""``raftkit kv``: reads and writes the built-in key-value state machine from the command line."""
 
 from __future__ import annotations
 

@@ -51,7 +51,7 @@ every subcommand."""
 
 
 class _Wait(Duration):
-    """A duration, or 0."""
+    """The parameter type of ``--wait``: a duration that may also be 0."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         return 0.0 if re.fullmatch(r"0+(\.0+)?(ms|s|m|h)?", str(value)) else super().convert(value, param, ctx)
@@ -111,9 +111,9 @@ def lock(
     raftkit lock list    who holds what, and who waits
 
     Holds the lock until COMMAND and all its descendants have ended, and exits with the status of COMMAND. COMMAND gets
-    raftkit's open files and signals. In its environment, RAFTKIT_FENCING_TOKEN is a number that grows with every
-    holder. If the cluster cannot be reached, COMMAND and its descendants get SIGTERM a fifth of --ttl before the lock
-    may expire, and SIGKILL at that expiry time. They also end if raftkit is killed or paused.
+    raftkit's open files and signals. In its environment, RAFTKIT_FENCING_TOKEN is a number that is higher for each new
+    holder of the lock. If the cluster cannot be reached, COMMAND and its descendants get SIGTERM a fifth of --ttl
+    before the lock may expire, and SIGKILL at that expiry time. They also end if raftkit is killed or paused.
     """
     if not command:
         if name != "list" or wait is not None or ttl is not None or leave_children:
@@ -175,8 +175,9 @@ def _run_under(
         try:
             await _supervise(invocation, running, held, signals)
         finally:
-            # If the session was evicted, the command may still use the rest of the lease to stop. The call blocks the
-            # event loop on purpose, so that a cancellation cannot release the lock while the command is running.
+            # If an operator evicted the session, the lock stays ours until it expires, so the command may use that time
+            # to stop. The call blocks the event loop on purpose, so that a cancellation cannot release the lock while
+            # the command is running.
             running.close(running.deadline if held.is_valid or held.session.is_evicted else 0)
         if running.was_ended:
             raise LockLost(f"{name} could not be renewed, so the command was ended", hint="see: raftkit status")
@@ -244,7 +245,8 @@ def _list_locks(invocation: Invocation) -> PlacesStatus:
 
 
 async def _refuse_reentry(client: ClusterClient, name: str, outer: list[str]) -> None:
-    """Raises: LockHeld if an enclosing ``raftkit lock`` holds ``name`` in this cluster."""
+    """Raises: LockHeld if an enclosing ``raftkit lock`` holds the lock ``name`` in this cluster, because waiting for it
+    would deadlock."""
     if any(each.startswith(f"{quote(name)}=") for each in outer):
         for line in (await client.list_places(name, limit=NAMES_LISTED)).lines:
             if line.name == name and any(f"{quote(name)}={holder.token}" in outer for holder in line.holders):
@@ -269,7 +271,8 @@ def _caught_signals(names: Iterable[str], handle: Callable[[int], None]) -> Iter
 
 
 async def _supervise(invocation: Invocation, running: LockedCommand, held: Held, signals: list[int]) -> None:
-    """Forward lease renewals and signals to the supervisor until the command and its descendants have ended."""
+    """Pass the lock's renewed expiry time, and received signals, to the supervisor process that runs the command.
+    Returns when the command and its descendants have ended."""
     lingered = forwarded = 0
     while running.is_running:
         running.allow(_end_of(held))
@@ -297,5 +300,5 @@ def _mention_descendants(invocation: Invocation, pids: list[int]) -> None:
 
 
 def _end_of(held: Held) -> float:
-    """The monotonic time at which the lock can be lost."""
+    """Return the value of ``time.monotonic`` at which the lock may expire unless it is renewed."""
     return time.monotonic() + held.seconds_left

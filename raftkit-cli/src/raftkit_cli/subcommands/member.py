@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from raftkit_core.admin.status import MembershipResult, MemberStatus, NodeStatus
 
 CAUGHT_UP_ENTRIES = 10
-"""A learner that is at most this many entries behind has caught up, so that a promotion causes no pause."""
+"""A learner counts as caught up if it is at most this many entries behind, so that promoting it does not stall
+writes."""
 
 SEE = "see whether it did: raftkit member list"
 
@@ -234,7 +235,8 @@ def demote(invocation: Invocation, nodes: tuple[str, ...], force: bool, dry_run:
         else:
             work = partial(_changes(invocation, status).demote, node_ids=nodes, force=force)
             result = _make(invocation, "the demotion", work)
-            # A leader older than 0.1.14 would keep leading after its demotion.
+            # A leader older than 0.1.14 (it reports no membership id) would keep leading after its demotion, so
+            # transfer its leadership explicitly.
             if status.id in nodes and status.membership_id is None:
                 hint = "see who leads: raftkit leader show"
                 with_client(invocation, lambda client: client.transfer_leader(), changes="the transfer", hint=hint)
@@ -295,8 +297,8 @@ def rejoin(
 ) -> None:
     """Let NODE come back with an empty or restored store, or at another address: remove, add as a learner, promote.
 
-    Start it first. A node that lost its store has forgotten votes and entries, so its old membership must not count any
-    more. If the command is interrupted, run it again to do the remaining steps.
+    Start it first. A node that lost its data has forgotten its votes and log entries, so it must not vote until it has
+    been added again and has caught up. If the command is interrupted, run it again to do the remaining steps.
     """
     from raftkit_cli.remote.rejoin import Rejoin
 

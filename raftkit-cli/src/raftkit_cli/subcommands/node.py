@@ -188,8 +188,8 @@ async def _serve(settings: NodeSettings, log: NodeLog, stack: contextlib.ExitSta
                 listed = bare_address(settings.initial_cluster[raft.id].peer)
                 if log.address not in (None, listed):
                     log.elsewhere(listed)
-            # Exclude existing objects from garbage collection: a full collection would block the event loop for 18 to
-            # 46 ms.
+            # Collect garbage once, then exclude the surviving objects from later collections. Otherwise each full
+            # collection would block the event loop for 18 to 46 ms.
             gc.collect()
             gc.freeze()
             raft.run_beside(spare_memory.when_quiet(spare_memory.release), "release memory")
@@ -204,7 +204,7 @@ async def _serve(settings: NodeSettings, log: NodeLog, stack: contextlib.ExitSta
 
 
 def _accelerators() -> list[str]:
-    """The optional accelerators that are in use."""
+    """Return the names of the optional speed-ups that are in use: uvloop and the compiled engine."""
     from raftkit_core.engine import COMPILED
 
     loop = type(asyncio.get_running_loop()).__module__.partition(".")[0]
@@ -233,7 +233,7 @@ async def _until_stopped(raft: Raft, log: NodeLog, stop: _StopSignal) -> None:
         await asyncio.wait((watcher, waiter), return_when=asyncio.FIRST_COMPLETED)
         if watcher.done() and not waiter.done():
             await watcher
-            await waiter  # the metrics have ended without an error: the node was shut down by the program
+            await waiter  # the metrics ended without an error, so just wait for a stop signal
     finally:
         for task in (watcher, waiter):
             task.cancel()
@@ -282,7 +282,7 @@ class _StopSignal:
         return handle
 
     def follow_stdin(self, stack: contextlib.ExitStack) -> None:
-        """Stop when standard input ends: the parent process has ended."""
+        """Stop the node when standard input closes, which means that the parent process has ended."""
         loop = asyncio.get_running_loop()
         descriptor = sys.stdin.fileno()
 
@@ -308,7 +308,8 @@ class _StopSignal:
             self._opening.cancel()
 
     def opened(self) -> None:
-        """The node is open: from here on a signal shuts it down gracefully."""
+        """Record that the node has started. From now on a signal shuts it down gracefully instead of cancelling its
+        start."""
         self._opening = None
 
     async def wait(self) -> None:

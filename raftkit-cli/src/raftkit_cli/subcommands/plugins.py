@@ -45,7 +45,7 @@ def list_plugins(invocation: Invocation) -> None:
 @click.argument("name")
 @pass_invocation
 def show(invocation: Invocation, name: str) -> None:
-    """One plugin, by its name or its distribution."""
+    """Show one plugin. NAME is the name of the plugin or of its Python package."""
     loaded = loaded_plugins(invocation)
     loaded.load_all()
     info = _find(loaded.plugins(), name)
@@ -150,7 +150,7 @@ def _try_it(kind: str, name: str, folder: Path) -> list[str]:
 @click.option("--python-files", is_flag=True, help="All its writing goes through Python's os: simulate power losses.")
 @pass_invocation
 def check(invocation: Invocation, target: str, only: str, python_files: bool) -> None:
-    """Run the conformance kit on an installed adapter, without writing a test.
+    """Run raftkit's standard conformance tests on an installed adapter, without writing a test.
 
     TARGET is a plugin, a distribution, or an adapter URL (storage, network, or a state machine's name). Each test case
     needs an empty store. A relative path is therefore placed in a new folder for each case. Any other storage URL must

@@ -38,12 +38,12 @@ def recover(
 ) -> None:
     """Rebuild a cluster from one survivor of a lost quorum.
 
-    When a majority of voters is lost for good, the store with the newest log becomes a new cluster of one. Without
-    --yes it only says what it would do. SOURCE is ID=FOLDER, a FOLDER named like its node, or a raftkit.toml; name
-    every surviving store, and stop its node first. Writes that only the lost nodes had stored are gone. The cluster
-    gets a new id, so that its old nodes are refused; the stores that you name, except the one with the newest log, are
-    retired. Start the survivor first, then the other nodes with empty folders. Make each of them a voter again with
-    raftkit member rejoin ID.
+    When a majority of voters is lost for good, the surviving store (a node's stored data) with the newest log becomes a
+    new cluster of one node. Without --yes it only says what it would do. SOURCE is ID=FOLDER, a FOLDER named like its
+    node, or a raftkit.toml; name every surviving store, and stop its node first. Writes that only the lost nodes had
+    stored are gone. The cluster gets a new id, so that its old nodes are refused; the stores that you name, except the
+    one with the newest log, are retired, which means that no node can start on them again. Start the survivor first,
+    then the other nodes with empty folders. Make each of them a voter again with raftkit member rejoin ID.
 
     \b
     raftkit recover n1=raftkit-data/n1
@@ -92,7 +92,7 @@ def recover(
 
 
 def _parts(invocation: Invocation, source: str, flags: dict[str, Any]) -> Parts:
-    """The adapters of one SOURCE."""
+    """Create the unopened storage adapters and state machine of the node that one SOURCE argument refers to."""
     node_id, separator, folder = source.partition("=")
     path = Path(folder if separator else source)
     if path.suffix == ".toml" and not separator:
@@ -157,7 +157,7 @@ def _fields(candidates: list[Candidate], plan: RecoveryPlan, file: Path | None) 
 
 
 def _print_plan(invocation: Invocation, candidates: list[Candidate], plan: RecoveryPlan) -> None:
-    """Print on stderr what the stores contain and what will be lost, before any change."""
+    """Print on stderr where each surviving node's log ends and what will be lost, before anything is changed."""
     out = invocation.out
     for each in candidates:
         mark = "newest log" if each.node_id == plan.survivor else "older or equal"

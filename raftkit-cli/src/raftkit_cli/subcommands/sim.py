@@ -60,9 +60,9 @@ def sim(
     """Simulate clusters under faults and check every step.
 
     A seed is one run: a cluster on simulated time, network and disks, whose faults and client operations are drawn from
-    the seed. The same seed gives the same run, byte by byte. The engine harness drives engines alone, many seeds a
-    second; the runtime harness runs whole nodes with their loops, stores and transports, and checks the responses that
-    clients received.
+    the seed. The same seed gives the same run, byte by byte. With --ring engine only the nodes' Raft algorithm is
+    simulated, many seeds a second; --ring runtime runs whole nodes with their tasks, storage and transports, and checks
+    the responses that clients received.
 
     A violation is printed with the command that replays it, shrunk, and saved as a test. Exit 5: a violation was found.
     Exit 11: no violation was found, but the run covered too little to pass.
@@ -129,7 +129,8 @@ def _usual_profile(mutant: str | None) -> str:
 
 
 def _rings(ring: str, profile: str, mutant: str | None) -> tuple[str, ...]:
-    """The selected harnesses that support the profile and the mutant."""
+    """Return the kinds of simulation ("engine", "runtime") that ``--ring`` selects and that support the fault profile
+    and the planted bug ``mutant``."""
     import difflib
 
     from raftkit_core.engine import COMPILED

@@ -97,8 +97,8 @@ def save(
 ) -> None:
     """Save the running cluster to a new FILE, or to a new file in FOLDER.
 
-    The backup has every write that was acknowledged before the command began, or the command fails. It gets its name
-    only after every byte was checked. Older backups of the same cluster are deleted last.
+    The backup has every write that was acknowledged before the command began, or the command fails. The file gets its
+    final name only after every byte was checked. Only then does --keep delete older backups of the same cluster.
 
     \b
     raftkit snapshot save state.snapshot
@@ -183,9 +183,9 @@ def _show(invocation: Invocation, file: Path, saved: SavedSnapshot) -> None:
 def restore(invocation: Invocation, /, file: Path, network: str | None, **flags: Any) -> None:
     """Begin a NEW cluster of one node from a saved snapshot FILE.
 
-    Without --yes it only says what it would do. The node's folder must hold no store. Nodes of the cluster the snapshot
-    was taken from are unaffected, and the new cluster refuses them. Start the node, then add others: raftkit member
-    add.
+    Without --yes it only says what it would do. The node's folder must not contain Raft data yet. Nodes of the cluster
+    the snapshot was taken from are unaffected, and the new cluster refuses them. Start the node, then add others:
+    raftkit member add.
 
     \b
     raftkit snapshot restore state.snapshot --id n1 --cluster copy --yes

@@ -1,4 +1,4 @@
-"""``raftkit storage``: checks, copies and moves the store of a stopped node."""
+"""``raftkit storage``: checks, copies and moves the store (log, vote and snapshot) of a stopped node."""
 
 from __future__ import annotations
 
@@ -38,7 +38,8 @@ _dry_run = click.option("--dry-run", is_flag=True, help="Only say what it would 
 def storage() -> None:
     """Check, back up, restore and move a node's store.
 
-    The node must not run meanwhile. Its store is named as for raftkit node run: --id, --data-dir, --storage, or -c.
+    A store is a node's log, vote, identity and snapshot. The node must not run meanwhile. Select its store with the
+    same options as for raftkit node run: --id, --data-dir, --storage, or -c.
     """
 
 
@@ -46,7 +47,7 @@ def storage() -> None:
 @store_options
 @pass_invocation
 def info(invocation: Invocation, /, **flags: Any) -> None:
-    """Show the store's node, its size, and where its log begins and ends."""
+    """Show which node the stored data belongs to, its size, and where the log begins and ends."""
     from raftkit_core.offline.store import open_store
 
     parts = parts_of(settings_of(invocation, flags))
@@ -135,7 +136,8 @@ def _print_findings(invocation: Invocation, report: StoreReport) -> None:
 async def _check_coverage(report: StoreReport, parts: Parts) -> bool:
     """Check that the purged log entries are covered by a snapshot, or by the data of a durable state machine.
 
-    Returns True if they are not, but may be covered by a durable state machine that the user did not name.
+    A gap is recorded in ``report``. Returns True if the gap may only appear because the user did not select the node's
+    durable state machine (one that keeps its own data on disk) with ``--state-machine``.
     """
     from raftkit_core.errors import StorageError
     from raftkit_core.offline.machine import applied_by
@@ -211,7 +213,8 @@ def backup(invocation: Invocation, /, file: Path, dry_run: bool, **flags: Any) -
 
 
 async def back_up_parts(invocation: Invocation, parts: Any, file: Path) -> Copied:
-    """Back up the store of a stopped node, with the state of its durable machine."""
+    """Back up a stopped node's data to ``file``, including the state of a state machine that keeps its own data on
+    disk."""
     from raftkit_core.offline.machine import cover_purged
     from raftkit_core.offline.move import back_up
     from raftkit_core.offline.store import open_store
@@ -235,7 +238,7 @@ def _copied_fields(copied: Copied) -> dict[str, Any]:
 
 
 def _sound(invocation: Invocation, flags: dict[str, Any]) -> StoreReport:
-    """Verify the store and return the report. Raises: CliError if the store is damaged."""
+    """Verify the node's stored data and return the report. Raises: CliError if the data is damaged."""
     from raftkit_core.offline.verify import StoreReport, verify_store
 
     parts = parts_of(settings_of(invocation, flags))
@@ -260,10 +263,11 @@ def _sound(invocation: Invocation, flags: dict[str, Any]) -> StoreReport:
 @_dry_run
 @pass_invocation
 def restore(invocation: Invocation, /, file: Path, dry_run: bool, **flags: Any) -> None:
-    """Create a store from a backup FILE. The location must not hold a store yet.
+    """Restore a node's store (log, vote and snapshot) from a backup FILE. The location must not contain a store yet.
 
-    The backup may be outdated, so the restored store gets a new store id: a node started on it does not vote before it
-    has rejoined (raftkit member rejoin), or the cluster was begun anew from it (raftkit recover).
+    The backup may be outdated, so the restored store gets a new id, by which the cluster tells it from the original. A
+    node started on it does not vote before it has rejoined (raftkit member rejoin), or the cluster was begun anew from
+    it (raftkit recover).
     """
     from raftkit_core.offline.archive import BackupFile
     from raftkit_core.offline.move import copied_of
@@ -330,8 +334,8 @@ def migrate(
 ) -> None:
     """Move a node's log, vote, identity and snapshot to another adapter.
 
-    The old store is retired durably before the new one may be used. If the command is interrupted, run it again.
-    Afterwards start the node with --storage as given to --to.
+    The old copy is durably marked as unusable before the new one may be used, so the node can never run on both. If the
+    command is interrupted, run it again. Afterwards start the node with --storage as given to --to.
 
     \b
     raftkit storage migrate --id n1 --from sqlite:raft.db --to redis://127.0.0.1:6379/0
@@ -395,7 +399,7 @@ def migrate(
 @_dry_run
 @pass_invocation
 def set_addresses(invocation: Invocation, /, members: tuple[tuple[str, str], ...], dry_run: bool, **flags: Any) -> None:
-    """Tell a node's store where the members are now: ID=URL for each that has moved.
+    """Record the members' new addresses in a stopped node's data: give ID=URL for each member that has moved.
 
     For a cluster that cannot elect a leader because most of its nodes have new addresses. Stop every node, run this for
     each store with the same list, then start the nodes with their new --network. If the cluster still has a leader, use
@@ -477,7 +481,7 @@ def skip(invocation: Invocation, /, index: int, dry_run: bool, **flags: Any) -> 
 
 
 def _shown(body: bytes) -> str:
-    """The beginning of a command, read without the application's code."""
+    """Format the beginning of an encoded state machine command for display, without using the application's code."""
     import msgspec
 
     try:
@@ -487,7 +491,8 @@ def _shown(body: bytes) -> str:
 
 
 def _snapshots_stay(source: Any, target: Any) -> bool:
-    """Whether snapshots, and the data of a durable machine, are in the same place before and after."""
+    """Whether a migration from the settings ``source`` to ``target`` leaves the snapshots and the state machine's own
+    files where they are, so that they need not be copied."""
     if source.data_dir.resolve() != target.data_dir.resolve():
         return False
     if source.snapshots is not None:

@@ -1,4 +1,4 @@
-"""``raftkit token``: manages access tokens. Nodes read the file again when it changes, without a restart."""
+"""``raftkit token``: manages access tokens. Nodes read the file of tokens again when it changes, without a restart."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def new(invocation: Invocation, /, name: str, role: Any, tokens: Path | None, ou
 @_tokens_option
 @pass_invocation
 def list_tokens(invocation: Invocation, /, tokens: Path | None) -> None:
-    """Names and roles, never the tokens."""
+    """List the name and role of each access token, but never the token itself."""
     from raftkit_core.admin.tokens import read_tokens
 
     path = _tokens_file(invocation, tokens)
@@ -107,7 +107,8 @@ def revoke(invocation: Invocation, /, name: str, tokens: Path | None) -> None:
 
 
 def _tokens_file(invocation: Invocation, given: Path | None) -> Path:
-    """``--tokens``, else ``[security] tokens`` of the selected raftkit.toml, else ``./tokens``."""
+    """Return the path of the file of access tokens: ``--tokens``, else ``[security] tokens`` of the selected
+    raftkit.toml, else ``./tokens``."""
     from raftkit_cli.invocation.endpoints import DEFAULT_CONFIG_FILE
     from raftkit_core.config_file import load_node_file
 
