@@ -15,14 +15,16 @@ _CODEC = KvCodec()
 
 
 class KvPart(msgspec.Struct, eq=False):
-    """Commands and results of one applied batch."""
+    """The commands and results of one applied batch of log entries, kept so that key watches can create events from
+    them."""
 
     last: int
     entries: Entries
     results: Sequence[Any]
     size_bytes: int
     changes: int
-    """Number of results; each command of a transaction counts as one."""
+    """Size of the batch as counted against the limit of the watch buffer: one for each command, including each command
+    of a successful transaction."""
 
     def commands(self) -> list[KvCommand | Transaction]:
         """Decode the commands."""

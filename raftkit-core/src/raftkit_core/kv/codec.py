@@ -31,7 +31,8 @@ batch blocks the event loop."""
 
 
 class KvCodec(MsgspecCodec):
-    """Codec of all ``kv/1`` machines. Refusals are sent as errors, not as results.
+    """Codec of all implementations of the key-value state machine ``kv/1``. A rejected command reaches its client as an
+    error, so this codec never encodes a rejection as a result.
 
     The field types let decoding check everything except the byte length of a long key, and repeated keys.
     """

@@ -93,7 +93,8 @@ class KvStateMachine(KvMachineBase):
         self._keys = OrderedKeys()
         self._rows_bytes = 0
         self._views: list[ref[KvView]] = []
-        """Views of snapshots that are being written."""
+        """Weak references to the point-in-time views of the state that are being read, for example to write a
+        snapshot."""
 
     def __len__(self) -> int:
         return len(self._cells)
@@ -153,8 +154,8 @@ class KvStateMachine(KvMachineBase):
         return result
 
     def _overwrite(self, commands: Sequence[KvCommand], first: int) -> Sequence[int]:
-        """Apply ``commands`` as long as each is a plain put to an existing key, which is the usual case. Returns the
-        replaced revisions. Same result as :func:`decide`, but faster."""
+        """Apply the leading ``commands`` as long as each is an unconditional put to an existing key, which is the usual
+        case. Returns the replaced revisions. Same result as :func:`decide`, but faster."""
         cells = self._cells
         held = cells.get
         revisions: list[int] = []
@@ -197,7 +198,8 @@ class KvStateMachine(KvMachineBase):
         return cut((KeyValue(key=key, value=cells[key][0], revision=cells[key][1]) for key in keys), query)
 
     def query_in_steps(self, query: Any) -> Any:
-        """See :meth:`RaftStateMachine.query_in_steps`. Short lists are returned directly."""
+        """Answer a query like :meth:`query`. A listing that may be long is returned as an awaitable that lets other
+        tasks run while it reads keys."""
         is_long = isinstance(query, ListKeys) and query.limit > STEP_KEYS
         if is_long and type(self).query is KvStateMachine.query:
             return _list_in_steps(self._view(), query)
@@ -208,14 +210,15 @@ class KvStateMachine(KvMachineBase):
         return with_checkpoints(encode_rows(self._view().rows()))
 
     def _view(self) -> KvView:
-        """Return a view of the current state. As long as the view is referenced, the machine saves old values in it
-        before changing them."""
+        """Return a read-only view that keeps showing the current state while later commands are applied. As long as the
+        view is referenced, the machine saves old values in it before changing them."""
         view = KvView(self._cells, self._keys.parts())
         self._views.append(ref(view, self._views.remove))
         return view
 
     def _keep(self, entries: Sequence[AppliedEntry]) -> None:
-        """In each open view, save the current values of the keys that ``entries`` may change."""
+        """Save the current values of the keys that ``entries`` may change in each point-in-time view that is still
+        being read, so that the view does not see the changes."""
         commands = entries.commands if type(entries) is AppliedEntries else [entry.command for entry in entries]
         for reference in self._views:
             view = reference()

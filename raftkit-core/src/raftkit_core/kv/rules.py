@@ -1,7 +1,8 @@
 """The rules of ``kv/1`` commands, shared by all machines that store its keys.
 
-The memory, SQLite and Redis machines store cells in different places, but must give the same results on every node,
-down to the error messages. So they look up cells, call this module, and store what it returns.
+The memory, SQLite and Redis machines store cells (the value and revision of a key) in different places, but must give
+the same results on every node, down to the error messages. So they look up cells, call this module, and store what it
+returns.
 """
 
 from __future__ import annotations
@@ -32,7 +33,8 @@ TransactionResult: TypeAlias = tuple[WriteResult, ...] | PreconditionFailed
 
 
 def decide(command: KvCommand, index: int, cell: Cell | None) -> tuple[KvResult, Cell | None]:
-    """Return the result of ``command`` at log index ``index``, and the key's cell after it.
+    """Return the result of ``command`` at log index ``index``, and the key's new cell (its value and revision; None if
+    the key does not exist).
 
     Returns the same ``cell`` object if nothing changes. Only ``CompareAndSet`` reads the value in ``cell``, so for
     other commands the caller may pass a dummy value.
@@ -59,7 +61,8 @@ def decide(command: KvCommand, index: int, cell: Cell | None) -> tuple[KvResult,
 def decide_all(
     transaction: Transaction, index: int, cells: Mapping[str, Cell | None]
 ) -> tuple[TransactionResult, dict[str, Cell | None]]:
-    """Return the result of ``transaction``, and the new cell of every key that it changes (None: deleted)."""
+    """Return the result of ``transaction``, and the new value and revision of every key that it changes (None:
+    deleted)."""
     results: list[WriteResult] = []
     changed: dict[str, Cell | None] = {}
     for number, command in enumerate(transaction.commands, start=1):
@@ -91,7 +94,7 @@ def keys_of(entries: Iterable[AppliedEntry]) -> dict[str, bool]:
 def apply_to_cells(
     entries: Iterable[AppliedEntry], cells: dict[str, Cell | None]
 ) -> tuple[list[KvResult | TransactionResult], dict[str, Cell | None]]:
-    """Return the results of ``entries``, and the new cell of every changed key (None: deleted).
+    """Return the results of ``entries``, and the new value and revision of every changed key (None: deleted).
 
     ``cells`` must contain every key that :func:`keys_of` returns for ``entries``. It is updated in place.
     """
@@ -175,7 +178,8 @@ def _refused(key: str, what: str) -> PreconditionFailed:
 
 
 def _shown(key: str) -> str:
-    """``key`` for an error message. ``ascii`` gives the same text on every node, whatever its Unicode version."""
+    """Quote and shorten ``key`` for an error message. Unlike ``repr``, ``ascii`` gives the same text on every node,
+    whatever its Unicode version."""
     return ascii(key if len(key) <= 60 else key[:60] + "...")
 
 

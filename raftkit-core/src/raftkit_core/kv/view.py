@@ -15,7 +15,7 @@ Cells = dict[str, Cell]
 
 
 class KvView:
-    """Keys and cells as they were when the view was created.
+    """The keys and their cells (value and revision) as they were when this object was created.
 
     Nothing is copied; instead the machine calls :meth:`keep` before it changes a cell. Copying a million references
     would block the event loop, both during the copy and in later garbage collections.
@@ -27,19 +27,20 @@ class KvView:
         self._cells = cells
         self._parts = parts
         self._before: Cells = {}
-        """The original content of the cells that changed since the view was created."""
+        """The original value and revision of each key that has changed since this view was created."""
 
     def keep(self, cells: Cells, keys: Iterable[str]) -> None:
-        """Save the cells of ``keys``, which are about to change."""
+        """Save the value and revision of each of ``keys``, which are about to change, so that this view keeps returning
+        the old ones."""
         if cells is not self._cells:
-            return  # the machine was restored and no longer changes these cells
+            return  # a snapshot has replaced the machine's dict, so the dict that this view reads no longer changes
         before = self._before
         for key in keys:
             if key not in before and (cell := cells.get(key)) is not None:
                 before[key] = cell
 
     def rows(self, start: str = "") -> Iterator[Row]:
-        """The rows from the key ``start`` on, in the order of keys."""
+        """Yield key, value and revision for each key from ``start`` on, in key order."""
         before, cells = self._before, self._cells
         first = bisect_left(self._parts, start, key=itemgetter(-1))
         for key in dropwhile(start.__gt__, chain.from_iterable(self._parts[first:])):

@@ -28,7 +28,7 @@ never misses a change."""
 DECODED_BATCHES = 16
 """Number of batches whose decoded commands are cached for other readers."""
 SCAN_ENTRIES = 1024
-"""A reader lets other tasks run after this many entries."""
+"""A watcher lets other asyncio tasks run each time it has scanned this many log entries."""
 
 
 class ChangeRing:

@@ -1,8 +1,8 @@
 """The calling side of a connection to one peer, for any transport.
 
-A channel numbers requests, sends a hello on every new connection (T1), keeps requests in order (T2), ends every call by
-its deadline (T4) and fails pending calls when a connection breaks (T5); the clauses are those of ``RaftNetwork``.
-A transport adds a ``dial`` function and a :class:`Link`.
+A channel (:class:`CallLane`) numbers requests, sends a handshake request (hello) on every new connection (T1), keeps
+requests in order (T2), ends every call by its deadline (T4) and fails pending calls when a connection breaks (T5); the
+clauses are those of ``RaftNetwork``. A transport adds a ``dial`` function and a :class:`Link`.
 
 ::
 
@@ -55,7 +55,7 @@ from raftkit_core.util.deadlines import Deadlines
 CALLS_MAX = 4096
 """Limit of pending calls on one channel."""
 CALL_BYTES_MAX = 2 * MAX_FRAME_BYTES
-"""Limit of pending bytes on one channel; one whole frame always fits."""
+"""Limit for the total size of the pending requests on one channel. A frame of the maximum size fits into it."""
 TIMEOUT_MAX = 3600.0
 
 _ANSWER, _ERROR = int(Kind.ANSWER), int(Kind.ERROR)
@@ -75,7 +75,8 @@ class Link(ABC):
 
     @abstractmethod
     def send(self, frame: bytes, request_id: int) -> None:
-        """Queue ``frame``. Never waits and never raises; a broken connection is reported through ``lost``."""
+        """Queue ``frame``. Never waits and never raises; a broken connection is reported through
+        :meth:`Connection.lost`."""
 
     def send_parts(self, head: bytes, body: bytes, request_id: int) -> None:
         """Send header and body without joining them."""
@@ -124,9 +125,11 @@ class Connection:
             self.hello.set_result(bytes(data))
 
     def received_many(self, frames: Sequence[FrameBytes]) -> None:
-        """Handle frames that arrived together: the node processes their responses as one batch before this returns.
+        """Handle frames that arrived together: the node processes the responses in them as one batch before this method
+        returns.
 
-        The frames are not used after that. A caller that batches with ``RaftService.cork`` may call :meth:`received`.
+        The frames' buffers may be reused afterwards. A caller that starts the batch itself with ``RaftService.cork``
+        may call :meth:`received` for each frame instead.
         """
         service = self._channel._service
         service.cork()
@@ -137,7 +140,8 @@ class Connection:
             service.uncork()
 
     def fail(self, request_id: int, error: RPCError) -> None:
-        """One request cannot be delivered, but the connection is still open."""
+        """Report that one request cannot be delivered although the connection is still open. Only that call fails,
+        unless the handshake is still in progress: then the connection attempt fails."""
         if self.hello is not None:
             self.lost(error)
         elif self._channel._connection is self and self._channel._is_pending(request_id):
@@ -155,7 +159,8 @@ class Connection:
 
 
 Dial = Callable[[Connection], Awaitable[Link]]
-"""Connects and returns a link whose reader calls ``received`` and ``lost``. Raises: RPCError."""
+"""A function that connects to the peer and returns the link. The link must report incoming frames to
+``Connection.received`` and a break to ``Connection.lost``. Raises: RPCError."""
 
 
 class _Call(Reply[Any]):
@@ -168,7 +173,7 @@ class _Call(Reply[Any]):
 
 
 class CallLane:
-    """A channel of ordered calls to one peer. ``name`` appears in messages; ``dial_timeout`` is in seconds."""
+    """A channel of ordered calls to one peer. ``name`` appears in error messages; ``dial_timeout`` is in seconds."""
 
     def __init__(
         self,
@@ -245,7 +250,8 @@ class CallLane:
         return call
 
     async def hello(self, timeout: float) -> HelloResponse:
-        """Send a hello, connecting if needed, and return the response. Raises: RPCError, IdentityError."""
+        """Send a handshake request (hello), connecting if needed, and return the response. Raises: RPCError,
+        IdentityError."""
         if self._connection is not None:
             body = encode_request(Kind.HELLO, self._service.local_hello(self.target))
             try:
@@ -294,13 +300,13 @@ class CallLane:
             self._dialling = None
         if task.cancelled():
             if not self._closed and (self._calls or self._hello_waiters):
-                self._start_dialling()  # a call came after the dial was cancelled
+                self._start_dialling()  # a call arrived after the connection attempt was cancelled, so connect again
         else:
             task.result()
 
     def _stop_dialling_for_nobody(self) -> None:
-        """Stop dialling if no caller is waiting. The next call starts a new dial, which notices a repaired network
-        sooner than the old dial would."""
+        """Cancel the connection attempt if no caller is waiting for it. The next call starts a new attempt, which
+        notices a repaired network sooner than the old attempt would."""
         if self._dialling is not None and not self._calls and not self._hello_waiters:
             self._dialling.cancel()
 
@@ -428,8 +434,8 @@ class CallLane:
             self._drop(NetworkError(f"the connection to {self.target} no longer answers"))
 
     def _probe(self, connection: Connection) -> None:
-        """Test the connection with a hello, which a live peer answers at once. If the hello times out, the connection
-        is dropped and its pending calls fail."""
+        """Test the connection with a handshake request (hello), which a live peer answers at once. If that request
+        times out, the connection is dropped and its pending calls fail."""
         if connection.is_probed:
             return
         connection.is_probed = True

@@ -1,4 +1,4 @@
-"""Network faults between the nodes of a hub: lost, refused and delayed messages, and hooks that inspect them."""
+"""Simulated faults of the in-process network: lost, refused and delayed messages, and hooks that inspect messages."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ PostHook = Callable[[NodeId, NodeId, str], str | None]
 
 
 class Disturbances:
-    """The simulated network faults of an in-process hub.
+    """The simulated faults of one in-process network (a hub).
 
     ``counts`` counts requests by kind, including hellos. ``latency`` is added to every message, in seconds.
     """
@@ -72,7 +72,8 @@ class Disturbances:
         self._changed()
 
     def fault(self, src: NodeId, dst: NodeId) -> str | None:
-        """The fault between two nodes: None, ``silent`` or ``refused``."""
+        """Return the fault for messages from ``src`` to ``dst``: ``silent`` if they are dropped, ``refused`` if
+        requests fail at once, or None if there is no fault."""
         if not self._cuts and not self._isolated:
             return None
         silent = self._cuts.get((src, dst))
@@ -115,7 +116,8 @@ class Disturbances:
         )
 
     def judge(self, src: NodeId, dst: NodeId, frame: bytes) -> float | str | None:
-        """Return the delay of a request in seconds, or :data:`DROP`. Raises: RPCError for the caller."""
+        """Apply the simulated faults and the request hook to one request. Return its delay in seconds, None for no
+        delay, or :data:`DROP`. Raises: RPCError, with which the call must fail."""
         kind = request_kind(kind_of(frame))
         name = KIND_NAMES[int(kind)]
         self.counts[name] += 1

@@ -35,7 +35,8 @@ class Kind(IntEnum):
 
 
 class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True):
-    """Response to SNAPSHOT_OFFSET: number of bytes already received, and a ticket that the stream must present."""
+    """Response to SNAPSHOT_OFFSET: the number of snapshot bytes already received, and a ticket. The sender passes the
+    ticket when it opens the snapshot stream, so that the receiver can match the stream to this request."""
 
     offset: int
     ticket: str = ""
@@ -55,7 +56,8 @@ _Payload = Annotated[bytes, msgspec.Meta(max_length=MAX_ENTRY_BYTES)]
 
 
 class AppendedRun(msgspec.Struct, array_like=True, gc=False):
-    """Consecutive entries with the same leader, time and kind."""
+    """Consecutive log entries in an AppendEntries request that have the same leader, time and kind, so that these
+    fields are sent only once."""
 
     first: LogId
     time_ms: Natural
@@ -64,7 +66,7 @@ class AppendedRun(msgspec.Struct, array_like=True, gc=False):
 
 
 class AppendBody(msgspec.Struct, array_like=True, gc=False):
-    """The encoded form of an append."""
+    """An AppendEntries request in the form that is sent over the network."""
 
     vote: Vote
     prev_log_id: LogId | None

@@ -31,7 +31,7 @@ from raftkit_core.types.snapshot import SnapshotSource
 
 
 class RaftService(Protocol):
-    """One group of one node, as a transport serves it. Implemented by the runtime.
+    """The handlers that a transport calls for the messages to one node of one Raft group. The runtime implements them.
 
     Every handler may raise a ``RaftError``, which the transport sends to the caller as an ``ErrorInfo``. When the
     transport's timeout expires, a handler that is a coroutine is cancelled. A future that a handler returned is not
@@ -52,7 +52,7 @@ class RaftService(Protocol):
         ...
 
     def local_hello(self, target: NodeId) -> HelloRequest:
-        """The first message on a new connection to ``target``."""
+        """Return the handshake request (hello) that must be the first message on a new connection to ``target``."""
         ...
 
     def check_hello(self, target: NodeId, response: HelloResponse) -> None:
@@ -65,8 +65,8 @@ class RaftService(Protocol):
         ...
 
     def admits(self, node_id: NodeId) -> bool:
-        """Whether ``node_id``, whose certificate was checked, may connect now. Called at each hello and vote, only by
-        transports that authenticate peers."""
+        """Whether ``node_id``, whose certificate was checked, may connect now. Only transports that authenticate peers
+        call this method: at each handshake, and again for later requests such as votes."""
         ...
 
     def append_entries(self, request: AppendEntriesRequest, peer: PeerIdentity) -> Awaitable[AppendEntriesResponse]: ...
@@ -78,13 +78,15 @@ class RaftService(Protocol):
     def pre_vote(self, request: VoteRequest, peer: PeerIdentity) -> Awaitable[VoteResponse]: ...
 
     async def snapshot_offset(self, request: InstallSnapshotRequest, peer: PeerIdentity) -> int:
-        """Number of bytes of this snapshot already received; the sender may continue there."""
+        """Return how many bytes of this snapshot the node has already received, so that the sender can resume at that
+        offset."""
         ...
 
     async def install_snapshot(
         self, request: InstallSnapshotRequest, offset: int, chunks: AsyncIterator[bytes], peer: PeerIdentity
     ) -> InstallSnapshotResponse:
-        """Receive the bytes from ``offset`` on, then install. If the stream breaks, the bytes are kept for a resume."""
+        """Receive the snapshot's bytes from ``offset`` on, then install the snapshot. If the stream breaks, the
+        received bytes are kept, so that the sender can resume."""
         ...
 
     def transfer_leader(
@@ -118,11 +120,13 @@ class RaftNetwork(ABC):
 
     @abstractmethod
     async def hello(self, timeout: float) -> HelloResponse:
-        """Connect if needed and return the peer's last hello. Raises: RPCError, IdentityError."""
+        """Connect if needed, and return the peer's latest response to the handshake (hello). Raises: RPCError,
+        IdentityError."""
 
     @abstractmethod
     def append_entries(self, request: AppendEntriesRequest, timeout: float) -> Awaitable[AppendEntriesResponse]:
-        """May be called while others are pending. A request object is encoded once for all peers."""
+        """Send an AppendEntries request, even while earlier ones are pending. A request object that is sent to several
+        peers is encoded only once."""
 
     @abstractmethod
     def heartbeat(self, request: HeartbeatRequest, timeout: float) -> Awaitable[AppendEntriesResponse]: ...
@@ -150,7 +154,8 @@ class RaftNetwork(ABC):
     def forward(self, request: ForwardRequest, timeout: float) -> Awaitable[ForwardResponse]: ...
 
     def backoff(self) -> Iterator[float]:
-        """Delays in seconds after ``Unreachable``; a success restarts them. The default grows from 50 ms to 1 s."""
+        """Yield the delays in seconds between retries after ``Unreachable``. After a successful call, the delays start
+        again from the first. By default they grow from 50 ms to 1 s."""
         delay = 0.05
         while True:
             yield delay
@@ -166,12 +171,14 @@ class RaftNetworkFactory(ABC):
     transport."""
 
     def answer_probes(self, node_id: NodeId) -> AbstractAsyncContextManager[None]:
-        """Return a context manager that is entered while a node opens its adapters and replays its log, and left before
-        ``attach``. Meanwhile a transport may tell health probes that the node is alive. It must not serve peers yet."""
+        """Return a context manager that is entered while a node opens its storage and state machine and replays its
+        log, and left before ``attach``. Meanwhile a transport may tell health probes that the node is alive. It must
+        not serve peers yet."""
         return nullcontext()
 
     def attach(self, raft: object) -> None:
-        """Called with the node's handle before ``serve``, for transports that also serve clients."""
+        """Receive the node's ``Raft`` object before ``serve`` is called. A transport that also serves clients needs it
+        to run their requests."""
         return
 
     @abstractmethod
@@ -180,14 +187,16 @@ class RaftNetworkFactory(ABC):
 
     @abstractmethod
     def connect(self, target: NodeId, node: Node, service: RaftService) -> RaftNetwork:
-        """Return a client for ``target``, which sends the hello of ``service`` on each new connection. Does no IO.
+        """Return a client for ``target``. On each new connection the client first sends the handshake request (hello)
+        that ``service`` creates. This method does no IO.
 
         Raises: ConfigError if ``node.peer`` is no address of this transport.
         """
 
     @abstractmethod
     def advertised(self) -> Node:
-        """This node's address for other members, without a store id."""
+        """Return the address at which other members reach this node. The store id, which identifies the node's stored
+        data, is left unset."""
 
     def validate_address(self, peer: str) -> None:
         """Raises: ConfigError if ``peer`` is no address of this transport. Called before a membership is written."""

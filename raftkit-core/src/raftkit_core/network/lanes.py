@@ -35,7 +35,9 @@ _APPEND_ENTRIES = Kind.APPEND_ENTRIES
 
 
 class LaneNetwork(RaftNetwork):
-    """Implements everything but ``stream_snapshot``. The networks of one factory share ``encoder``."""
+    """Base class for the client of one peer, with separate control and data channels. A transport only has to implement
+    ``stream_snapshot``. All clients of one factory share ``encoder``, so that an append is encoded once for all
+    peers."""
 
     def __init__(self, control: CallLane, data: CallLane, encoder: AppendEncoder) -> None:
         self._control = control
@@ -112,7 +114,8 @@ class LaneNetwork(RaftNetwork):
         chunk, to extend the deadline."""
 
     async def _snapshot_offer(self, request: InstallSnapshotRequest, timeout: float) -> SnapshotOffer:
-        """Ask for the offset where the stream may start, and for its ticket."""
+        """Ask the peer how many bytes of the snapshot it already has, and for a ticket: a string by which the peer will
+        match the snapshot stream to this request."""
         body = encode_request(Kind.SNAPSHOT_OFFSET, request)
         offer: Any = await self._data.call(Kind.SNAPSHOT_OFFSET, body, timeout)
         assert isinstance(offer, SnapshotOffer), "the lane decodes the answer"

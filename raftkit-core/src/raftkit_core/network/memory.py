@@ -1,7 +1,8 @@
-"""The in-process network: ``memory:NAME`` is a hub of the running event loop.
+"""The in-process network. The address ``memory:NAME`` selects a hub, an object that connects nodes in the running event
+loop.
 
-Calls use the same frames, channels and hellos as between processes, so that tests exercise the code that is shipped.
-Scenario tests can add network faults to a hub (``network/disturbances.py``).
+Calls use the same frames, channels and handshakes as between processes, so that tests exercise the code that is
+shipped. Tests can add network faults to a hub (``network/disturbances.py``).
 """
 
 from __future__ import annotations
@@ -40,7 +41,8 @@ from raftkit_core.types.messages import InstallSnapshotRequest, InstallSnapshotR
 from raftkit_core.types.snapshot import SnapshotSource
 
 DIAL_TIMEOUT = 0.25
-"""Timeout of a hello in seconds. It is short, so that nodes reconnect soon after a simulated network fault ends."""
+"""Timeout in seconds for connecting, including the handshake. It is short, so that nodes reconnect soon after a
+simulated network fault ends."""
 CHUNK_TIMEOUT = 60.0
 """Maximum time in seconds between two chunks of a snapshot."""
 KEEPALIVE_INTERVAL = 0.1
@@ -51,26 +53,27 @@ _hubs: WeakKeyDictionary[asyncio.AbstractEventLoop, dict[str, MemoryHub]] = Weak
 
 
 class MemoryHub(Disturbances):
-    """Connects the nodes that use one name in one event loop, and simulates network faults."""
+    """An in-process network. It connects the nodes of one event loop that use the same address ``memory:NAME``, and
+    simulates network faults."""
 
     def __init__(self, name: str) -> None:
         super().__init__()
         self.name = name
         self.serving: dict[NodeId, MemoryNetworkFactory] = {}
         self.due: list[_Pipe] = []
-        """Pipes with frames to deliver."""
+        """The pipes (each one direction of a connection) that have frames ready for delivery."""
         self.is_delivering = False
         """Whether a delivery is scheduled or running."""
 
     @classmethod
     def named(cls, name: str) -> MemoryHub:
-        """The hub ``memory:name`` of the running loop, created on first use."""
+        """Return the in-process network ``memory:name`` of the running event loop; create it on first use."""
         hubs = _hubs.setdefault(asyncio.get_running_loop(), {})
         return hubs.setdefault(name, cls(name))
 
     def deliver(self) -> None:
-        """Deliver due frames, then the immediate responses to them. Further frames wait for the next loop iteration, so
-        that two busy nodes leave time to other tasks."""
+        """Deliver the waiting frames, then the immediate responses to them. Any further frames are left to a later
+        asyncio callback, so that two busy nodes cannot keep other tasks from running."""
         try:
             self._deliver_due()
             if self.due:
@@ -81,12 +84,13 @@ class MemoryHub(Disturbances):
                 self.deliver_soon()
 
     def deliver_soon(self) -> None:
-        """Schedule a delivery in the next loop iteration."""
+        """Schedule :meth:`deliver` as an asyncio callback, which runs after the callbacks that are ready now."""
         self.is_delivering = True
         asyncio.get_running_loop().call_soon(self.deliver)
 
     def _deliver_due(self) -> None:
-        """Deliver due frames inside ``cork``/``uncork``, so that each node processes all its frames as one batch."""
+        """Deliver the waiting frames. The calls of ``cork`` and ``uncork`` around the delivery make each node process
+        all its frames as one batch."""
         due, self.due = self.due, []
         for pipe in due:
             pipe.service.cork()
@@ -99,7 +103,8 @@ class MemoryHub(Disturbances):
 
 
 class _Pipe:
-    """One direction of one connection: delivers frames in order, in a later loop iteration."""
+    """One direction of one connection. It delivers frames in order, from a later asyncio callback and never during the
+    call that sends them."""
 
     def __init__(
         self,
@@ -115,7 +120,7 @@ class _Pipe:
         self._broken = broken
         self._loop = asyncio.get_running_loop()
         self._ready: list[bytes] = []
-        """Frames for the next loop iteration."""
+        """Frames that the next delivery will pass to the receiving node."""
         self._late: deque[tuple[float, bytes]] = deque()
         """Delayed frames and those queued behind them, each with its delivery time."""
         self._timer: asyncio.TimerHandle | None = None
@@ -133,7 +138,8 @@ class _Pipe:
         ready.append(frame)
 
     def push_late(self, frame: bytes, delay: float) -> None:
-        """``push`` after ``delay`` seconds; later frames do not overtake it."""
+        """Queue ``frame`` for delivery after ``delay`` seconds plus the simulated latency. Later frames do not overtake
+        it."""
         delay += self._hub.latency
         if not delay and not self._late:
             self.push(frame)
@@ -150,7 +156,8 @@ class _Pipe:
             self._timer = None
 
     def flush(self) -> None:
-        """Deliver the ready frames. Call it between ``cork`` and ``uncork`` of the receiving node."""
+        """Pass the waiting frames to the receiving node. The caller must call that node's ``cork`` before and
+        ``uncork`` afterwards, so that the node processes them as one batch."""
         frames, self._ready = self._ready, []
         receive = self._receive
         try:
@@ -201,7 +208,8 @@ class _MemoryLink(Link):
         self._closing: asyncio.Task[None] | None = None
         self._aborted = False
         self._request_kinds: dict[int, str] = {}
-        """Kinds of requests by id, for the post-hook."""
+        """The kind of each request by its id. The hook that inspects responses (``post_hook``) gets the kind as an
+        argument."""
         self.served = ServedConnection(
             group,
             lambda: server.services.get(group),
@@ -249,7 +257,7 @@ class _MemoryLink(Link):
             await self._closing
 
     def lose(self, error: RPCError) -> None:
-        """The serving side closed the connection."""
+        """Close the connection from the server side, and report ``error`` to the calling side."""
         self.abort()
         self._connection.lost(error)
 
@@ -316,7 +324,7 @@ class _Stream:
 
 
 class MemoryNetwork(LaneNetwork):
-    """Calls to a peer on the same hub."""
+    """The client for one peer on the same in-process network."""
 
     def __init__(self, factory: MemoryNetworkFactory, target: NodeId, address: NodeId, service: RaftService) -> None:
         self._factory = factory
@@ -384,7 +392,8 @@ class MemoryNetwork(LaneNetwork):
             await asyncio.sleep(KEEPALIVE_INTERVAL)
 
     def _response(self, task: asyncio.Task[InstallSnapshotResponse]) -> InstallSnapshotResponse:
-        """Encode and decode the response, as for other calls."""
+        """Return the response of the finished ``task`` that installed a snapshot, or raise its error. Both are encoded
+        and decoded first, as on a real network."""
         if task.cancelled():
             raise NetworkError(f"{self.target} stopped serving while it received a snapshot")
         error = task.exception()
@@ -395,7 +404,8 @@ class MemoryNetwork(LaneNetwork):
 
 
 class MemoryNetworkFactory(RaftNetworkFactory):
-    """A node on the hub ``memory:name``; its address is ``memory:name/node_id``."""
+    """The transport of one node on the in-process network ``memory:name``. The node's address is
+    ``memory:name/node_id``."""
 
     def __init__(self, name: str, node_id: NodeId) -> None:
         self.name = name
@@ -411,7 +421,7 @@ class MemoryNetworkFactory(RaftNetworkFactory):
 
     @property
     def hub(self) -> MemoryHub:
-        """The hub of the running loop."""
+        """The in-process network that this transport uses in the running event loop."""
         return MemoryHub.named(self.name)
 
     async def serve(self, group: str, service: RaftService) -> None:
@@ -460,7 +470,8 @@ class MemoryNetworkFactory(RaftNetworkFactory):
         self.encoder.clear()
 
     def make_ticket(self, group: str, request: InstallSnapshotRequest, peer: PeerIdentity) -> str:
-        """Remember an announced snapshot, and return a ticket for its stream."""
+        """Remember a snapshot that a peer has announced. Return a ticket, a string that the peer passes to
+        :meth:`open_stream` to identify that snapshot."""
         ticket = str(self._next_ticket)
         self._next_ticket += 1
         self._tickets[ticket] = (group, request, peer)
@@ -469,7 +480,8 @@ class MemoryNetworkFactory(RaftNetworkFactory):
         return ticket
 
     def open_stream(self, offer: SnapshotOffer) -> _Stream:
-        """Start installing the snapshot announced under a ticket. Raises: NetworkError for an unknown ticket."""
+        """Start receiving and installing the snapshot that ``offer.ticket`` identifies (see :meth:`make_ticket`).
+        Raises: NetworkError for an unknown ticket."""
         held = self._tickets.pop(offer.ticket, None)
         if held is None or held[0] not in self.services:
             raise NetworkError(f"{self.node_id} does not expect this snapshot any more")

@@ -1,4 +1,5 @@
-"""The response to one request. Unlike a future, it calls its listener at once, not in the next loop iteration."""
+"""The pending response to one request. Unlike an asyncio future, it calls its listener as soon as the result is set,
+instead of scheduling a callback on the event loop."""
 
 from __future__ import annotations
 
@@ -20,9 +21,9 @@ class Reply(Generic[T]):
 
     # Defaults are class attributes, which makes instances cheap: every write creates four replies.
     answered: bool = False
-    """Whether ``outcome`` is a result."""
+    """Whether the request has succeeded, so that ``outcome`` contains its result."""
     failed: bool = False
-    """Whether ``outcome`` is an error."""
+    """Whether the request has failed, so that ``outcome`` contains its error."""
     outcome: Any = None
     """The result or the error. Only listeners read this attribute; other code calls ``result()``."""
     seconds: float = 0.0

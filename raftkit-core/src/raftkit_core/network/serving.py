@@ -1,7 +1,8 @@
 """The server side of a peer connection, for any transport.
 
-Requests start in the order of arrival, and responses are sent as they finish. Until the service has accepted a hello,
-no other request is accepted. An invalid frame raises ``FrameError``, and the transport closes the connection.
+Requests start in the order of arrival, and responses are sent as they finish. Until the node has accepted the peer's
+handshake request (hello), no other request is accepted. An invalid frame raises ``FrameError``, and the transport
+closes the connection.
 """
 
 from __future__ import annotations
@@ -54,11 +55,12 @@ must not wait for them."""
 REQUEST_BYTES_MAX = CALL_BYTES_MAX + REQUESTS_MAX * FRAME_OVERHEAD_BYTES
 _HELLO, _FORWARD, _APPEND_ENTRIES = Kind.HELLO, Kind.FORWARD, Kind.APPEND_ENTRIES
 ADMITTED_AGAIN = frozenset({Kind.VOTE, Kind.PRE_VOTE, Kind.READ_INDEX, Kind.FORWARD})
-"""For these requests the peer's admission is checked again, because the peer may have been removed from the cluster
-since its hello."""
+"""For these requests the peer's authorization is checked again, because the peer may have been removed from the cluster
+since the handshake."""
 OF_A_LEADER = frozenset({Kind.APPEND_ENTRIES, Kind.HEARTBEAT, Kind.TRANSFER_LEADER})
-"""For these requests the peer's admission is checked again only when the vote in the request changes. A leader that
-removes itself from the cluster must still be able to replicate that change and transfer leadership."""
+"""For these requests the peer's authorization is checked again only when the request's ``vote`` (the leader's term and
+id) changes. A check on every request would keep a leader that removes itself from the cluster from replicating that
+change and transferring leadership."""
 
 
 class _Running:
@@ -77,8 +79,9 @@ class ServedConnection:
     """One accepted connection.
 
     ``find_service`` returns the service of ``group`` or None; ``send`` queues a frame. ``refused`` is called after a
-    refused hello was answered: close the connection when the answer is sent. ``offer`` creates the ticket of a snapshot
-    stream. ``admission`` checks peers at hellos, votes, reads and writes.
+    handshake (hello) has failed; it must close the connection once the response is sent. ``offer`` returns a ticket, a
+    string that identifies an announced snapshot when its stream arrives. ``admission`` checks the peer's authorization
+    at handshakes, votes, reads and writes.
     """
 
     def __init__(
@@ -107,17 +110,20 @@ class ServedConnection:
         self._running_bytes = 0
         self._next_key = 1
         self._last_forward = 0
-        """Request id of the last forwarded operation; ids only grow."""
+        """Request id of the last client operation that the peer forwarded. Ids only grow, so a request whose id is not
+        higher is a duplicate."""
         self._leadership: Vote | None = None
-        """The vote with which the peer was last admitted as leader."""
+        """The term and leader id (``Vote``) in the last leader request for which the peer's authorization was
+        checked."""
         self._greeting = False
         self._closed = False
         self._capacity_waiter: asyncio.Future[None] | None = None
         self._deadlines = Deadlines(self._expired, self._running)
 
     def received_many(self, frames: Sequence[FrameBytes]) -> None:
-        """Handle frames that arrived together, before this returns. The frames are not used after that. A caller that
-        batches with ``RaftService.cork`` may call :meth:`received`.
+        """Handle frames that arrived together; the node processes them as one batch before this method returns. The
+        frames' buffers may be reused afterwards. A caller that starts the batch itself with ``RaftService.cork`` may
+        call :meth:`received` for each frame instead.
 
         Raises: FrameError; the connection must be closed.
         """
@@ -142,8 +148,8 @@ class ServedConnection:
         peer = self.peer
         if peer is None or kind is _HELLO:
             if kind is not _HELLO:
-                # Do not decode the body before a hello was accepted: a small frame from an unknown peer could expand
-                # into many objects.
+                # Do not decode the body before the handshake has succeeded: a small frame from an unknown peer could
+                # expand into many objects and use up memory.
                 raise FrameError(f"{kind.name} before hello" + (" was answered" if self._greeting else ""))
             self._greeting = peer is None
             greeting = decode_request(kind, frame.body)
@@ -184,8 +190,8 @@ class ServedConnection:
         return len(self._running) + self._replying < REQUESTS_MAX and self._running_bytes < REQUEST_BYTES_MAX
 
     async def wait_for_room(self) -> None:
-        """Wait until another frame may be read. The wait always ends, because every request in progress has a
-        deadline."""
+        """Wait until the requests in progress are below their limits in number and bytes, so that another frame may be
+        read. The wait always ends, because every request in progress has a deadline."""
         while not self.has_room and not self._closed:
             self._capacity_waiter = asyncio.get_running_loop().create_future()
             await self._capacity_waiter
@@ -205,8 +211,8 @@ class ServedConnection:
     # --- Handlers ---------------------------------------------------------------------------------------------------
 
     async def _hello(self, request: HelloRequest) -> HelloResponse:
-        """Check the peer's identity, also if it says hello again on an open connection. A refusal ends the
-        connection."""
+        """Handle a handshake request: check the peer's identity, even if the peer repeats the handshake on an open
+        connection. A refusal ends the connection."""
         service = self._find_service()
         try:
             if service is None:

@@ -1,4 +1,5 @@
-"""Transports that serve several groups. Each transport is closed when the last node that uses it stops."""
+"""Transports that the nodes of several Raft groups share. Each transport is closed when the last node that uses it
+stops."""
 
 from __future__ import annotations
 
@@ -10,7 +11,7 @@ from raftkit_core.network.interface import RaftNetworkFactory
 
 
 class SharedNetworks:
-    """The transports of one event loop."""
+    """The shared transports of one event loop, each with a count of the nodes that use it."""
 
     def __init__(self) -> None:
         self._users: dict[RaftNetworkFactory, int] = {}

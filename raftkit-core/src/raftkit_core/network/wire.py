@@ -57,7 +57,8 @@ from raftkit_core.types.vote import LeaderId, Vote
 T = TypeVar("T")
 
 FrameBytes = bytes | memoryview
-"""A received frame. Decoded values are copies, except ``Frame.body``."""
+"""The bytes of a received frame. Decoding copies all values except ``Frame.body``, which still refers to this
+buffer."""
 
 FRAME_OVERHEAD_BYTES = 32
 """Upper limit for the size of a frame without its body."""
@@ -270,7 +271,8 @@ def decode_append(body: bytes | msgspec.Raw) -> AppendEntriesRequest:
             leader = first.leader_id
         if run.kind == MEMBERSHIP:
             for payload in payloads:
-                _guarded(decode_membership, payload)  # it takes effect once it is in the log, so it must be valid
+                # A membership takes effect as soon as it is in the log, so it must be valid.
+                _guarded(decode_membership, payload)
         expected += len(payloads)
         entries.append(Entries(first, run.time_ms, run.kind, payloads))
     if expected > INT_MAX:

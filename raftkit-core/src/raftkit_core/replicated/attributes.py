@@ -1,7 +1,8 @@
 """Descriptors for the attributes of a replicated class.
 
-Each descriptor delegates to the object's ``_raftkit`` attribute. That is the ``State`` when a method runs on a node,
-and the wrapper of the connection in a caller's object.
+Each descriptor delegates to the object's ``_raftkit`` attribute. In the object that a node runs methods on, that
+attribute is the ``State``. In a caller's object, it is a ``Reach``, which sends calls to the cluster and refuses access
+to the state.
 """
 
 from __future__ import annotations
@@ -75,7 +76,8 @@ class Unguarded:
     """Default hooks for constants and cached properties: no change detection, and ordinary caching."""
 
     def guard(self, name: str, value: Any) -> None:
-        """Called when a method reads the constant ``name``."""
+        """Called when a method reads ``name``, a mutable class attribute that is not part of the state. ``State`` backs
+        up the value here to detect changes; this default does nothing."""
 
     def cached(self, name: str, compute: Any, instance: Any) -> Any:
         """Return the value of a cached property."""

@@ -40,8 +40,9 @@ class Replicated:
     ``Inventory(raft, consistency="stale", timeout=2)``.
 
     Arguments of the class: ``name`` (default: the name of the class and ``/1``) must never change once there is data;
-    ``new_in`` names what each later release has added, as in ``{2: ["rename", "add.note", "stock"]}``; ``oldest_level``
-    is the lowest feature level that this release still supports.
+    ``new_in`` maps each feature level (a version number of the class) to the commands, parameters and attributes that
+    it added, as in ``{2: ["rename", "add.note", "stock"]}``; ``oldest_level`` is the lowest feature level that this
+    release still supports.
     """
 
     __raftkit__: ClassVar[Schema]
@@ -97,9 +98,9 @@ class Replicated:
         timeout: float | None = None,
     ) -> None:
         """``connection`` is a ``Raft``, a client or a simulated cluster. It may also be a session, whose commands take
-        effect once even if they are retried, or a held leadership, whose commands are accepted only while that
-        leadership lasts. ``consistency`` (alias: ``policy``) applies to queries, and ``timeout`` (seconds) applies to
-        each call.
+        effect once even if they are retried, or the ``term`` of ``async with raft.leadership() as term``, whose
+        commands are accepted only while the node remains leader in that term. ``consistency`` (alias: ``policy``)
+        applies to queries, and ``timeout`` (seconds) applies to each call.
 
         Raises: ConfigError.
         """
@@ -142,8 +143,9 @@ class Replicated:
 
     @property
     def cluster_level(self) -> int:
-        """The cluster's feature level during the running command. If a release changes what a command does, the command
-        must check this level, so that old and new nodes compute the same state."""
+        """The cluster's feature level during the running command: the version of this class that all nodes currently
+        follow. If a release changes what a command does, the command must check this level, so that old and new nodes
+        compute the same state."""
         return int(vars(self)["_raftkit"].machine.cluster_level)
 
 

@@ -21,7 +21,8 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 class Connection(Protocol):
-    """The connection of a replicated object: a node, a client, a session, a leadership or a simulated cluster.
+    """The object through which a replicated object sends its calls: a node, a client, a client session, the term object
+    that ``raft.leadership()`` yields, or a simulated cluster.
 
     To run queries, it also needs a ``read`` method, and to watch them a ``watch_query`` method. Each of these methods
     may be blocking or async.

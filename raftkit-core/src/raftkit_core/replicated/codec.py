@@ -29,8 +29,8 @@ class CallCodec(MsgspecCodec):
         self._schema = schema
         self._query = msgspec.msgpack.Decoder(schema.query_type)
         self._simple = {each.call_type for each in schema.commands.values() if each.is_immutable and not schema.new_in}
-        """Call types that need no check for unknown fields: their arguments are immutable, and the class has no
-        ``new_in``."""
+        """Call types that can skip the check for unknown fields: their arguments are immutable, and the class declares
+        no additions by later releases (``new_in``)."""
 
     def encode_checked(self, command: Any) -> tuple[bytes, Any]:
         if type(command) in self._simple:
@@ -63,7 +63,7 @@ class CallCodec(MsgspecCodec):
         """Return ``query`` as a call whose arguments were encoded and decoded, like those of a command.
 
         ``query`` may also be the result of ``query_as_json``, or a call whose class comes from a second import of the
-        same module. Raises: BadCommand.
+        same module; the returned call always has this codec's own class. Raises: BadCommand.
         """
         try:
             if not isinstance(query, MethodCall | str):

@@ -1,7 +1,7 @@
 """Change-tracking dicts and sets for the state, so that a call's cost depends only on the keys it touches.
 
-One rule keeps the state safe: a method never holds a committed value that it could change. It gets one of these
-containers, an immutable value, or a copy that stands in for the committed value until the call ends.
+One rule keeps the state safe: a method never gets a reference to a committed value that it could change in place. It
+gets one of these containers, an immutable value, or a copy that stands in for the committed value until the call ends.
 """
 
 from __future__ import annotations
@@ -28,12 +28,15 @@ class Transaction(Protocol):
     unsorted: list[StateDict]
     """Dicts whose key order is wrong, because the current rollback re-inserted removed keys at the end."""
     savepoints: list[Backup]
-    """For each running nested command, a backup of the untracked objects that it may change."""
+    """One backup for each running command that another command has called. It covers the mutable objects that do not
+    track their own changes, so that they can be restored if the inner command fails."""
     undo_steps: list[Callable[[], Any]]
-    """Undo log of the running nested commands; run it in reverse order."""
+    """Functions that undo the changes of commands called by other commands. If such an inner command fails, its
+    functions are called in reverse order."""
 
     def enlist(self, container: Container) -> None:
-        """Register ``container``, which the current call is about to touch for the first time."""
+        """Register ``container`` before the current call first touches it, so that its changes are committed or rolled
+        back when the call ends."""
 
     def refuse_change(self) -> None:
         """Raises: ConfigError, because the state may change only in a command."""
@@ -53,7 +56,7 @@ class StateDict(dict[Any, Any], Tracked):
     path: tuple[Any, ...]
     """The attribute name and the keys that lead to this dict."""
     seed: int
-    """The hash of ``path``."""
+    """The hash of ``path``. It is the start value for the hashes of this dict's entries."""
     before: dict[Any, Any]
     """The committed value of each key that the current call has touched; ABSENT for a key that did not exist."""
     added: list[Any]
@@ -64,7 +67,8 @@ class StateDict(dict[Any, Any], Tracked):
     _is_unsorted: bool
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
-        """``type(x)(…)``, as in ``dataclasses.asdict``, makes a plain dict."""
+        """Return a plain dict, so that code that copies ``x`` with ``type(x)(…)``, such as ``dataclasses.asdict``, gets
+        an ordinary dict."""
         return dict(*args, **kwargs)
 
     @classmethod
@@ -155,7 +159,8 @@ class StateDict(dict[Any, Any], Tracked):
     # --- reads that depend on the order -----------------------------------------------------------------------------
 
     def __iter__(self) -> Iterator[Any]:
-        """Because this is overridden, ``dict(x)``, ``{**x}`` and ``x | y`` call ``keys`` and ``__getitem__``."""
+        """Iterate in insertion order. Overriding this method also makes ``dict(x)``, ``{**x}`` and ``x | y`` call
+        ``keys`` and ``__getitem__`` instead of reading the dict's storage directly."""
         return dict.__iter__(self.in_order())
 
     def __reversed__(self) -> Iterator[Any]:
@@ -378,7 +383,8 @@ class StateSet(set[Any], Tracked):
         return set, (list(self),)
 
     def touched_items(self) -> list[Any]:
-        """The items that the call has touched and that the set has now."""
+        """Return the items that the current method call has added or removed at some point and that are in the set
+        now."""
         return [_stored(self, item) for item in self.before if item in self]
 
     def roll_back(self) -> None:

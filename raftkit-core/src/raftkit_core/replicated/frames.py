@@ -18,7 +18,7 @@ from raftkit_core.state_machine.state_parts import PART_BYTES
 from raftkit_core.util.checkpoint import checkpoint
 
 FRAME_BYTES = 64 * 1024
-"""Target size of one part of a collection."""
+"""Target size of one snapshot frame when a large dict or list is split over several frames."""
 
 _LENGTH = struct.Struct(">I")
 _decode = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw]).decode
@@ -50,7 +50,8 @@ def chunks_of(frames: Iterable[bytes]) -> Iterator[bytes]:
 
 
 async def read_frames(chunks: AsyncIterator[bytes], take: Callable[[str, msgspec.Raw], None]) -> None:
-    """Call ``take(attribute, part)`` for each frame. Raises: ValueError, msgspec.DecodeError."""
+    """Read a snapshot stream, and call ``take`` with the attribute name and the still encoded value of each frame.
+    Raises: ValueError, msgspec.DecodeError."""
     buffer = bytearray()
     async for chunk in chunks:
         buffer += chunk

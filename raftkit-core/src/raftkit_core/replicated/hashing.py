@@ -1,8 +1,10 @@
-"""Computes the hash of a state as a sum: each value is hashed together with its path, and the hashes are added.
+"""Computes the hash of a state as a sum: each value is hashed together with its path (the attribute name and the keys
+that lead to it), and the hashes are added.
 
 The order of keys therefore does not matter. A command updates the sum by adding the hashes of the values that it writes
 and subtracting those of the values that it replaces. Nodes of different releases compare these sums, so any change to
-the computation needs a new feature level of the system machine.
+the computation must be tied to a new feature level (version) of raftkit's built-in system machine. Otherwise equal
+states would seem to differ.
 """
 
 from __future__ import annotations
@@ -26,7 +28,8 @@ committed: Content = methodcaller("committed")
 
 
 def seed_below(seed: int, key: Any, newer: NewerFields) -> int:
-    """Extend the path hash ``seed`` by ``key``."""
+    """Return the hash of a path that is one key longer: ``seed`` is the hash of a container's path, and ``key`` is a
+    key in that container."""
     return crc32(encode(canonical(key, newer)), seed)
 
 
@@ -39,14 +42,16 @@ def entry_hash(seed: int, key: Any, value: Any, newer: NewerFields) -> int:
 
 
 def items_hash(seed: int, items: list[Any], newer: NewerFields) -> int:
-    """Return the sum of the hashes of ``items``, which belong to the set with the path hash ``seed``."""
+    """Return the sum of the hashes of ``items``, which belong to one set. ``seed`` is the hash of that set's path in
+    the state."""
     if are_plain(items):
         return _plain_hash(seed, zip(items, repeat(None)))
     return sum(entry_hash(seed, item, None, newer) for item in items)
 
 
 def _plain_hash(seed: int, pairs: Iterator[tuple[Any, Any]]) -> int:
-    """The sum of :func:`entry_hash` for plain keys and values, but faster."""
+    """Return the sum of :func:`entry_hash` over ``pairs``. This is a fast path for keys and values that are numbers,
+    text, bytes or None."""
     return sum(map(pow, map(crc32, map(encode, pairs), repeat(seed)), repeat(2)))
 
 

@@ -1,11 +1,12 @@
-"""The state of a replicated class under the rules of releases up to 0.1.13. These rules apply while the system machine
-is below feature level 4.
+"""The state of a replicated class under the rules of releases up to 0.1.13. These rules apply until the cluster has
+raised raftkit's built-in state machine (the system machine) to feature level 4, a version that those releases lack.
 
 Log entries from that time must produce exactly the state that those releases produce, bugs included, because older
 nodes apply the same entries and clients have already received the results. So no bug here may be fixed.
 ``replicated/state.py`` has the current rules.
 
-A journal records what a command changes. It records a :class:`StateDict` key by key, and copies other objects whole.
+An undo log (:class:`Journal`) records what a command changes, so that a failed command can be rolled back. It records a
+:class:`StateDict` key by key, and copies other objects whole.
 """
 
 from __future__ import annotations
@@ -58,7 +59,8 @@ def may_change(info: Any) -> bool:
 
 
 def plain_kinds(info: Any) -> frozenset[type]:
-    """The plain types whose values fit this type without further checks."""
+    """Return the plain types (None, bool, int, float, str, bytes) whose values fit the type ``info`` without further
+    checks."""
     if isinstance(info, inspect.UnionType):
         return frozenset().union(*map(plain_kinds, info.types))
     kind = _KINDS.get(type(info))
@@ -101,11 +103,13 @@ class Journal:
         self.is_open = False
         """Whether a command is running."""
         self.dicts: list[StateDict[Any, Any]] = []
-        """Dicts whose touched values must be re-encoded when the command ends (``take_over``)."""
+        """Dicts with values that the command may have changed. When the command ends, ``take_over`` encodes and decodes
+        those values, so that they equal what a snapshot would restore."""
         self.attributes: dict[str, StateAttribute] = {}
-        """Attributes that must be re-encoded when the command ends (``take_over``)."""
+        """Attributes that the command may have changed. When the command ends, ``take_over`` encodes and decodes them,
+        so that they equal what a snapshot would restore."""
         self._steps: list[Callable[[], Any]] = []
-        """Undo steps; run them in reverse order."""
+        """Functions that each undo one change. A rollback calls them in reverse order."""
         self._copied: dict[int, tuple[Any, Any]] = {}
         """Each object that the command has accessed and its backup copy, by the object's id. Keeping a reference to the
         object prevents reuse of its id."""
@@ -129,7 +133,8 @@ class Journal:
         self.end()
 
     def record(self, step: Callable[[], Any]) -> None:
-        """Record ``step``, which undoes the change that is about to be made. Raises: ConfigError outside a command."""
+        """Record ``step``, a function that undoes the change that is about to be made. Raises: ConfigError outside a
+        command."""
         if not self.is_open:
             raise ConfigError(
                 "the state changes in a command only", hint="mark the method that changes it with @command"
@@ -137,7 +142,8 @@ class Journal:
         self._steps.append(step)
 
     def lend(self, value: Any) -> Any:
-        """Record ``value`` for undo and return it, so that the caller may change it in place."""
+        """Back up the content of ``value`` for a rollback, and return ``value``, which the caller may then change in
+        place."""
         if self.is_open:
             self._copy(value)
         return value
@@ -154,7 +160,7 @@ class Journal:
         return True
 
     def _copy(self, value: Any) -> None:
-        """Record the content of ``value`` and of everything in it."""
+        """Back up the content of ``value`` and of every object nested in it, so that a rollback can restore them."""
         if id(value) in self._copied or isinstance(value, StateDict):
             return
         kind: Any = type(value)
@@ -215,8 +221,8 @@ ORDERED_KEYS = 10_000
 
 
 class StateDict(dict[K, V]):
-    """A dict in the state that journals changes per key, so that a command's cost depends only on the keys it
-    changes."""
+    """A dict in the state that writes each changed key to the undo log, so that a command's cost depends only on the
+    keys it changes."""
 
     __slots__ = ("_attribute", "_inserted", "_journal", "touched")
 
@@ -225,7 +231,8 @@ class StateDict(dict[K, V]):
         self._attribute = attribute
         self._journal = journal
         self.touched: dict[K, None] = {}
-        """Keys whose values must be re-encoded when the command ends."""
+        """Keys whose values must be encoded and decoded when the command ends, so that they equal what a snapshot would
+        restore."""
         self._inserted: list[K] | None = None
         """Keys in insertion order; None if the order is not being tracked. Removed keys stay in the list, so a key's
         last occurrence gives its position."""
@@ -248,8 +255,8 @@ class StateDict(dict[K, V]):
         self.touched[key] = None
 
     def take_over(self) -> None:
-        """Encode and decode the touched values, so that they equal what a snapshot would restore. Raises: TypeError if
-        a value does not fit the declared type."""
+        """Encode and decode the values that the command may have changed, so that they equal what a snapshot would
+        restore. Raises: TypeError if a value does not fit the declared type."""
         get = super().__getitem__
         before = {key: get(key) for key in self.touched if key in self}
         self._journal.record(partial(super().update, before))
@@ -294,7 +301,8 @@ class StateDict(dict[K, V]):
         return self
 
     def references(self) -> dict[K, V]:
-        """A plain dict with the same values, for reading only."""
+        """Return a shallow copy as a plain dict. Its values are not backed up for a rollback, so the caller must not
+        change them."""
         return super().copy()
 
     def copy(self) -> dict[K, V]:
@@ -306,7 +314,8 @@ class StateDict(dict[K, V]):
         return copy.deepcopy(dict(self.items()), memo)
 
     def _in_order(self) -> Callable[[], None]:
-        """Return an undo step that restores the current key order. Call it before removing a key."""
+        """Return a function that restores the current key order in a rollback. Call this method before removing a
+        key."""
         size = len(self)
         if not self._journal.is_first(self):
             return _nothing  # the undo step of the command's first removal restores the order
@@ -327,11 +336,12 @@ class StateDict(dict[K, V]):
 
 
 def _nothing() -> None:
-    """An empty undo step, used when the key order need not be restored."""
+    """Do nothing. A rollback calls this function when the key order need not be restored."""
 
 
 class LendingDict(StateDict[K, V]):
-    """A :class:`StateDict` whose values can be changed in place."""
+    """A :class:`StateDict` with mutable values. When a command reads a value, the value is backed up, because the
+    command may change it in place."""
 
     __slots__ = ()
 
@@ -359,7 +369,7 @@ class LendingDict(StateDict[K, V]):
         except KeyError:
             return default
 
-    def __iter__(self) -> Iterator[K]:  # so that dict(…) and {**…} call __getitem__
+    def __iter__(self) -> Iterator[K]:  # overridden so that dict(…) and {**…} call __getitem__, which backs up values
         return super().__iter__()
 
     def values(self) -> Any:
@@ -387,7 +397,8 @@ class StateAttribute:
         members = info.types if isinstance(info, inspect.UnionType) else (info,)
         collections = [each for each in members if isinstance(each, inspect.DictType | inspect.ListType)]
         self.is_in_parts = any(_is_in_parts(each) for each in collections)
-        """Whether snapshots split this attribute into parts, because it is a collection that may be large."""
+        """Whether the attribute is a dict or list that a snapshot encodes in several slices, because it may be
+        large."""
         dicts = [each for each in collections if isinstance(each, inspect.DictType) and _is_in_parts(each)]
         self._is_dict = bool(dicts)
         self._is_lending = any(may_change(each.value_type) for each in dicts)
@@ -410,8 +421,8 @@ class StateAttribute:
             raise TypeError(f"{self._owner}.{self.name}: {error}") from error
 
     def take_over(self, held: dict[str, Any], journal: Journal) -> None:
-        """Encode and decode this attribute's value in ``held``, so that it equals what a snapshot would restore.
-        Raises: TypeError if the value does not fit the declared type."""
+        """Encode and decode this attribute's value in ``held``, the dict of all attribute values, so that it equals
+        what a snapshot would restore. Raises: TypeError if the value does not fit the declared type."""
         value = held[self.name]
         before = journal.copy_of(value)
         if _is_sound(value, self._kinds) or (self._is_flat and before is not None and _is_same(before, value)):
@@ -424,7 +435,8 @@ class StateAttribute:
         held[self.name] = self.adopted(journal, self.restored(value))
 
     def adopted(self, journal: Journal, value: Any) -> Any:
-        """Wrap a dict in a journaling :class:`StateDict`; return other values unchanged."""
+        """Wrap a dict in a :class:`StateDict`, which writes its changes to the undo log; return other values
+        unchanged."""
         if type(value) is not dict or not self._is_dict:
             return value
         return (LendingDict if self._is_lending else StateDict)(self, journal, value)
@@ -567,10 +579,11 @@ class LegacyState(Unguarded):
         return self._levels.as_read_at(level, value) if level < self._levels.newest else value
 
     def begin(self, is_command: bool) -> None:
-        """Do nothing: only queries call this method here, and they run without a journal."""
+        """Do nothing. This method is called only for queries, and under the legacy rules a query has no undo log."""
 
     def roll_back(self) -> None:
-        """Do nothing: only queries call this method here, and they record no changes to undo."""
+        """Do nothing. This method is called only for queries, and under the legacy rules a query has no changes to
+        undo."""
 
     def in_order(self, value: Any) -> Any:
         return value

@@ -25,9 +25,9 @@ ENCODING_ERRORS = (msgspec.MsgspecError, TypeError, ValueError, OverflowError)
 class Losses:
     """Detects data that a command wrote and that would not survive a snapshot and restore.
 
-    A record's ``__post_init__`` runs at each decoding and may recompute a field. That is a loss only if the command has
-    written the field. To tell the two cases apart, this class remembers the field values that such records had when
-    they were created.
+    The ``__post_init__`` of a record (a struct, dataclass or attrs object) runs at each decoding and may recompute a
+    field. That is a loss only if the command has written the field. To tell the two cases apart, this class remembers
+    the field values that such records had when they were created.
     """
 
     def __init__(self) -> None:
@@ -37,9 +37,9 @@ class Losses:
         ``__post_init__`` may only have refreshed a derived field."""
 
     def remember(self, value: Any, *, is_anew: bool = False) -> None:
-        """Remember the field values of each record in ``value`` that has a ``__post_init__`` and is not known yet. With
-        ``is_anew``, also replace what is remembered of ``value`` itself, because its ``__post_init__`` has run
-        again."""
+        """Remember the field values of each struct, dataclass or attrs object in ``value`` that has a
+        ``__post_init__``, unless they are remembered already. With ``is_anew``, replace the remembered values of
+        ``value`` itself, because its ``__post_init__`` has run again."""
         if is_anew:
             self._made.pop(id(value), None)
         for each in objects_in(value, {}):
@@ -127,7 +127,8 @@ def _is_converted(given: Any, restored: Any) -> bool:
 
 
 def unknown_field(data: Any, decoded: Any) -> str | None:
-    """The path of a field that the untyped ``data`` has, and that was dropped in ``decoded``; None if there is none."""
+    """Compare the untyped ``data`` with ``decoded``, its typed form. Return the path of a field that decoding dropped
+    because the type does not declare it; None if there is no such field."""
     record = record_type(type(decoded))
     pairs: Iterable[tuple[Any, Any, Any]] = ()
     if isinstance(data, dict) and record is not None:

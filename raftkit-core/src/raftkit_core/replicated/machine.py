@@ -60,7 +60,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
 
     @property
     def state(self) -> Any:
-        """The replicated object of this node."""
+        """The instance of the replicated class on which this node runs commands and queries."""
         return self._state.instance
 
     # --- commands and queries ---------------------------------------------------------------------------------------
@@ -86,7 +86,8 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         return results
 
     def _apply(self, command: Any) -> tuple[Any, int]:
-        """Return the result, and by how much the state's hash has changed."""
+        """Run a command. Return its result, and the amount by which it changed the state's hash, which is a sum over
+        all values."""
         method, state = self._methods[type(command)], self._state
         if isinstance(state, LegacyState):
             return state.apply(method, command, self._log), 0
@@ -121,8 +122,8 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
 
         A new thread has an empty stack, so a RecursionError does not depend on the caller's depth. Signal handlers do
         not run in it, so they cannot raise. It also has its own ``sys.setprofile`` hook, so setting one does not
-        replace a user's profiler. The hook records the field values of each new record when its ``__post_init__``
-        returns.
+        replace a user's profiler. The hook records the field values of each new struct or dataclass when its
+        ``__post_init__`` returns, so that a field that the command wrote can be told from a derived field.
         """
 
         def remember_records(frame: FrameType, event: str, result: Any) -> None:

@@ -33,7 +33,8 @@ class MethodCall(msgspec.Struct, frozen=True):
     """Base class of the calls of all methods: a command or a query as data."""
 
     __levels__: ClassVar[Callable[[], Levels] | None] = None
-    """A function that returns the feature levels of the replicated class; None if the class has no ``new_in``."""
+    """A function that returns which parameters and fields each version (feature level) of the replicated class added,
+    so that encoding can omit unused new ones. None if the class declares no additions in ``new_in``."""
 
     @classmethod
     def name_in_new_in(cls, parameter: str | None) -> str:
@@ -41,14 +42,14 @@ class MethodCall(msgspec.Struct, frozen=True):
 
 
 def for_older_nodes(call: Any) -> Any:
-    """Return ``call`` without the parameters and fields that were added after level 1 and have their default value.
-    Older nodes would refuse a call that contains them."""
+    """Return ``call`` without the parameters and fields that were added after the first version of the class (feature
+    level 1) and have their default value. Older nodes would refuse a call that contains them."""
     levels = getattr(type(call), "__levels__", None)
     return call if levels is None else levels().as_read_at(1, call)
 
 
 def encode_call(call: MethodCall) -> bytes:
-    """The call as the machine's codec encodes it. Raises: BadCommand."""
+    """Encode ``call`` to the same bytes as the state machine's codec does. Raises: BadCommand."""
     try:
         return with_stack_headroom(lambda call: msgspec.msgpack.encode(for_older_nodes(call)), call)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
@@ -107,7 +108,8 @@ class Method:
         result = type_info(self.result_type)
         self.returns_sets = any(isinstance(each, SetType | FrozenSetType) for each in types_in(result))
         self.result_kinds = plain_types(result)
-        """Plain types of results that need no conversion."""
+        """The scalar types, such as int or str, that already fit the declared return type. A result of such a type
+        needs no conversion."""
         self.parameters = [parameter.name for parameter in parameters]
         self.is_immutable = all(is_immutable(type_info(hints[name])) for name in self.parameters)
         """Whether all parameters have immutable types."""
@@ -119,8 +121,9 @@ class Method:
         self.call_type = self._struct(fields)
         given = [(*field[:2], msgspec.UNSET)[: len(field)] for field in fields]
         self.sent_type = self._struct(given) if marked.is_query else self.call_type
-        """The struct type that a caller sends. For a query, it omits arguments that the caller did not pass, because an
-        older node would refuse a parameter that it does not know, and ``new_in`` need not list query parameters."""
+        """The struct type that a caller sends. For a query, it omits arguments that the caller did not pass. A newer
+        release can therefore add an optional query parameter without declaring it, although older nodes refuse unknown
+        parameters."""
 
     def _struct(self, fields: Sequence[Any]) -> Any:
         return msgspec.defstruct(
@@ -134,7 +137,8 @@ class Method:
         )
 
     def call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> MethodCall:
-        """The call as data. Raises: TypeError, as Python does for wrong arguments."""
+        """Return a struct that represents a call of this method with these arguments. Raises: TypeError, as Python does
+        for wrong arguments."""
         made: MethodCall
         if not self._has_keywords:
             with suppress(TypeError):  # on failure, bind() below raises a clearer error
@@ -225,7 +229,9 @@ class Schema:
         return reduce(or_, [method.call_type for method in self.queries.values()]) if self.queries else None
 
     def _additions(self, parts: Sequence[Any]) -> Iterator[Any]:
-        """Resolve ``new_in`` strings such as ``"rename"`` or ``"add.note"`` to the types and fields that they name."""
+        """Resolve the additions that a class declares for one of its versions in ``new_in``. Strings such as
+        ``"rename"`` (a command) or ``"add.note"`` (a parameter) become the generated types and fields that they refer
+        to."""
         for part in parts:
             if not isinstance(part, str):
                 yield part
@@ -238,14 +244,15 @@ class Schema:
                 yield self.result_type, part
             elif method in self.commands and parameter in self.commands[method].parameters:
                 yield self.commands[method].call_type, parameter
-            elif method not in self.queries:  # queries are not logged, so they need no feature level
+            # Queries never enter the log, so a new query need not be tied to a version of the class.
+            elif method not in self.queries:
                 raise _refused(
                     f"new_in of {self.owner.__name__} names {part!r}, which is no command, parameter or attribute",
                     'write it like new_in={2: ["rename", "add.note", "prices"]}',
                 )
 
     def hidden_at(self, level: int) -> set[str]:
-        """Return the names of the attributes that were added after feature level ``level``."""
+        """Return the names of the attributes that were added after version ``level`` (a feature level) of the class."""
         return {
             part
             for since, parts in self.given_new_in.items()
@@ -271,7 +278,8 @@ class Schema:
 
 @cache
 def _named(owner: Any, name: str) -> type[Exception] | None:
-    """Find an exception class by name in the class, its module, its enclosing function, or the builtins."""
+    """Find the exception class called ``name``. Search the class ``owner`` and its bases, the globals and closures of
+    their methods, and the builtins."""
     namespaces: list[Mapping[str, Any]] = []
     for part in owner.__mro__[:-1]:
         namespaces.append(vars(part))

@@ -1,4 +1,4 @@
-"""How the state holds, copies and checks the values of a declared type."""
+"""How the state stores, copies and checks the values of a declared type."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ from raftkit_core.replicated.values import PLAIN, canonical, encode, record_type
 from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, is_deeper, with_stack_headroom
 
 TRACKED_DEPTH = 8
-"""Maximum nesting depth at which dicts and sets are tracked. A limit is needed because ``Any`` can nest without end."""
+"""Maximum nesting depth at which dicts and sets track their changes key by key; deeper ones are copied as a whole. A
+limit is needed because ``Any`` can nest without end."""
 
 _SCALARS: dict[type, type] = {
     inspect.NoneType: type(None),
@@ -60,8 +61,8 @@ class Shape:
         self.plain_types = plain_types(info)
         self.is_immutable = is_immutable(info)
         self.is_frozen = all(map(_is_frozen, inside))
-        """Whether values are immutable, counting frozen records as immutable although ``object.__setattr__`` can change
-        them."""
+        """Whether values of this type are immutable, if frozen structs and dataclasses count as immutable
+        (``object.__setattr__`` can still change them). Queries read such values without a copy."""
         self.has_post_init = any(map(_has_post_init, inside))
         is_list = [type(each) for each in members] == [inspect.ListType]
         self._has_immutable_items = is_list and is_immutable(members[0].item_type)
@@ -70,8 +71,8 @@ class Shape:
         self._subclass = first if isinstance(first, dict) and type(first) not in (dict, defaultdict) else None
         self.has_length_limit = any(_limits(each) for each in members)
         self.tracked: dict[type, Entries] = {}
-        """If the type allows a dict or a set: the key and value types of that container, under the key ``dict`` or
-        ``set``."""
+        """The key and value types of the change-tracking container that stores a value of this type. They are listed
+        under ``dict`` or ``set``, whichever the type allows."""
         for each in members if depth < TRACKED_DEPTH and self._subclass is None else ():
             if isinstance(each, inspect.AnyType):
                 each = inspect.type_info(dict)
@@ -96,7 +97,8 @@ class Shape:
             return _decode_leniently(self.info, data), str(error)
 
     def copy(self, value: Any, *, is_for_query: bool) -> Any:
-        """A copy of a committed value that a method may change."""
+        """Return a copy of a committed value, so that a method can change the copy without affecting the committed
+        state."""
         if type(value) is list and (self._has_frozen_items if is_for_query else self._has_immutable_items):
             return value.copy()
         try:
@@ -111,7 +113,8 @@ class Shape:
         return made
 
     def restored(self, value: Any, before: Any, losses: Losses) -> tuple[Any, int]:
-        """Return ``value`` as a node would restore it, and its size in bytes. ``before`` is the value it replaces.
+        """Return ``value`` as a node would restore it from a snapshot, and its size in bytes. ``before`` is the value
+        it replaces.
 
         Raises: one of ENCODING_ERRORS if it does not fit the type, or would lose something.
         """
@@ -152,7 +155,7 @@ class Entries:
         return self.value
 
     def restored_key(self, key: Any, losses: Losses) -> Any:
-        """``key`` as a node would restore it. Raises: one of ENCODING_ERRORS."""
+        """Return ``key`` as a node would restore it from a snapshot. Raises: one of ENCODING_ERRORS."""
         (restored,), _ = self._keys.restored([key], None, losses)
         return restored
 
@@ -182,7 +185,7 @@ def types_in(info: Any, *, enters_metadata: bool = True) -> Iterator[Any]:
     stack, seen = [info], set()
     while stack:
         info = stack.pop()
-        if info is None or id(info) in seen:  # a record may contain itself
+        if info is None or id(info) in seen:  # a struct or dataclass type may refer to itself
             continue
         seen.add(id(info))
         yield info

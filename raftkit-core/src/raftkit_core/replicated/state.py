@@ -54,8 +54,8 @@ class _Attributes(Entries):
 class State:
     """The state of one replicated object; implements ``containers.Transaction``.
 
-    ``newer`` lists the fields above the cluster's feature level. It must not change, because stored path hashes depend
-    on it.
+    ``newer`` lists the fields that belong to a newer feature level (version of the class) than the cluster runs. It
+    must not change, because each container stores a hash of its path that was computed with it.
     """
 
     set_type = StateSet
@@ -75,7 +75,8 @@ class State:
         """Values of the cached properties that do not read the state."""
         self._warned: set[str] = set()
         self._has_unsorted = False
-        """Whether a large dict was ever left unsorted."""
+        """Whether a rollback has ever left the keys of a large dict out of insertion order. If not, :meth:`in_order`
+        has nothing to do."""
         # State of the current call:
         self.is_open = self.is_command = self._was_read = False
         self.savepoints: list[Backup] = []
@@ -101,12 +102,14 @@ class State:
 
     @property
     def machine(self) -> Any:
-        """The state machine, for its log index, cluster time and feature level. Counts as a read of the state."""
+        """The state machine, from which methods read the log index, cluster time and feature level. Access counts as a
+        read of the state, so a cached property that uses these values is recomputed in each call."""
         self._was_read = True
         return self._machine
 
     def guard(self, name: str, value: Any) -> None:
-        """Back up the constant ``name``, so that a change to it can be detected and undone when the call ends."""
+        """Back up ``value``, which is not part of the state and so must stay constant. A change to it is then detected
+        and undone when the call ends."""
         if self.is_open and name not in self._guarded:
             backup = self._guarded[name] = Backup()
             backup.add(value)
@@ -128,7 +131,8 @@ class State:
         return self._constants[name]
 
     def call(self, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Done[Any]:
-        """Run a method that another method calls. If a command raises, its own changes are undone."""
+        """Run a command or query that another method of the class calls. If the called command raises, only its own
+        changes are undone."""
         if not self.is_command or function.__name__ in self._schema.queries:
             return Done(function(self.instance, *args, **kwargs))
         backup, depth, steps = Backup(), len(self.savepoints), len(self.undo_steps)
@@ -140,7 +144,8 @@ class State:
         except BaseException:
             while len(self.undo_steps) > steps:
                 self.undo_steps[-1]()
-                # Pop only after success, so that the caller retries a step that hit the recursion limit.
+                # Remove the undo function only after it has succeeded. If it hits the recursion limit, the enclosing
+                # command runs it again.
                 self.undo_steps.pop()
             backup.restore()
             self._sort_small_dicts()
@@ -307,7 +312,8 @@ class State:
             log.warning("%s.%s has a large value, and each call that uses it copies all of it; %s", owner, name, remedy)
 
     def _restore_constants(self) -> list[str]:
-        """Undo the changes of constants; return their names."""
+        """Undo changes to the values that are not part of the state and must stay constant. Return the names of those
+        that had changed."""
         guarded, self._guarded = self._guarded, {}
         return [name for name, backup in reversed(guarded.items()) if backup.restore()]
 
@@ -340,7 +346,8 @@ class State:
     # --- the state as a whole ---------------------------------------------------------------------------------------
 
     def load(self, name: str, part: Any) -> None:
-        """Load a decoded attribute from a snapshot, or the next part of it."""
+        """Load the decoded value of an attribute from a snapshot. A large dict or list arrives in several slices, and
+        each further ``part`` is added to the earlier ones."""
         held = _get(self._root, name)
         if isinstance(held, StateDict) and type(part) is dict:
             self._fill(held, part)
@@ -358,7 +365,8 @@ class State:
         return attribute.shape.decode(encode(attribute.initial))[0]
 
     def _adopted(self, parent: StateDict, key: Any, value: Any) -> Any:
-        """Convert the dicts and sets of a decoded value to tracked containers, for storing in ``parent``."""
+        """Convert the dicts and sets in ``value`` to containers that track their changes, so that it can be stored as
+        ``parent[key]``."""
         entries = parent.entries.value_at(key).tracked.get(type(value))
         if entries is None:
             return value
@@ -377,7 +385,7 @@ class State:
         dict.update(container, content)
 
     def values(self) -> dict[str, Any]:
-        """The attributes, for reading only."""
+        """Return the value of each attribute by name. The caller must not change the values."""
         return dict(dict.items(self.in_order(self._root)))
 
     def _view(self) -> View:
@@ -390,10 +398,12 @@ class State:
         return self._view().frames()
 
     def digested(self) -> Iterator[bytes]:
-        """Yield empty byte strings while hashing, so that the caller can pause, and then the hash of the current state.
+        """Compute the hash of the current state piece by piece. Yield an empty byte string after each piece, so that
+        the caller can let other tasks run, and yield the hash last.
 
-        Two kinds of attribute affect the hash only once they differ from their initial value: those above the cluster's
-        feature level, and those whose initial value passes ``is_simple_default``.
+        Two kinds of attribute affect the hash only once they differ from their initial value: those that belong to a
+        newer feature level (version of the class) than the cluster runs, and those whose initial value passes
+        ``is_simple_default``. Nodes whose class lacks such an attribute therefore compute the same hash.
         """
         hidden = self._schema.hidden_at(self._machine.cluster_level)
         hidden |= {name for name, each in self._schema.attributes.items() if is_simple_default(each.initial)}

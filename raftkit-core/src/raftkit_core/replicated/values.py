@@ -16,10 +16,11 @@ from msgspec.inspect import type_info
 
 PLAIN = frozenset((bool, int, float, str, bytes, type(None)))
 POST_INIT = ("__post_init__", "__attrs_post_init__")
-"""Methods that run whenever a record is decoded."""
+"""Names of the methods that run whenever a struct, dataclass or attrs object is decoded."""
 
 NewerFields: TypeAlias = Mapping[type, Mapping[str, Any]]
-"""For each record type, the fields that the cluster's level does not have yet, with their defaults."""
+"""For each struct or dataclass type, the fields that belong to a newer feature level (version) than the cluster runs,
+with their defaults. Hashes omit such a field while it has its default, so that old and new nodes agree."""
 
 encode = msgspec.msgpack.encode
 
@@ -33,11 +34,13 @@ class RecordType(NamedTuple):
     caches: frozenset[str]
     """Names of the record type's cached properties."""
     defaults: dict[str, Any]
-    """The default of each field whose default passes :func:`is_simple_default`."""
+    """The default of each field whose default is an empty collection, a scalar or an enum member. Hashes omit these
+    fields while they have their default."""
 
 
 def _record_type(kind: Any) -> RecordType | None:
-    """Describe ``kind``; None if it is no record."""
+    """Describe the fields of the class ``kind``; return None if it is not a struct, dataclass, attrs class or named
+    tuple."""
     tag_field = tag = None
     if issubclass(kind, msgspec.Struct):
         fields = dict(zip(kind.__struct_encode_fields__, kind.__struct_fields__, strict=True))
@@ -68,7 +71,7 @@ def _simple_defaults(kind: Any) -> dict[str, Any]:
 
 
 def is_simple_default(value: Any) -> bool:
-    """Whether ``value`` is an empty collection, a plain value or an enum member.
+    """Whether ``value`` is an empty collection, a plain value (number, text, bytes or None) or an enum member.
 
     Hashes omit a field or attribute while it equals such a default, so adding one to a class changes no hash. This is
     safe because a release cannot change such a default unnoticed: a collection default that stops being empty is
@@ -97,8 +100,8 @@ def are_plain(values: Collection[Any]) -> bool:
 def canonical(value: Any, newer: NewerFields) -> Any:
     """``value`` as data whose encoding is the same on every node: sets, dicts and fields are sorted.
 
-    Nodes of different releases compare hashes of the result, so any change to this function needs a new feature level
-    of the system machine.
+    Nodes of different releases compare hashes of the result, so any change to this function must be tied to a new
+    feature level (version) of raftkit's built-in system machine. Otherwise equal states would seem to differ.
     """
     kind = type(value)
     if kind in PLAIN:
@@ -126,8 +129,8 @@ class Tracked:
 
 
 def objects_in(value: Any, seen: dict[int, Any]) -> Iterator[Any]:
-    """Yield ``value`` and all objects nested in it, and add them to ``seen``. Plain values and objects already in
-    ``seen`` are skipped. A tracked container is yielded, but its content is not."""
+    """Yield ``value`` and all objects nested in it, and add them to ``seen``. Numbers, text, bytes, None and objects
+    already in ``seen`` are skipped. A container that tracks its own changes is yielded, but its content is not."""
     stack = [value]
     while stack:
         value = stack.pop()
@@ -174,8 +177,8 @@ class Backup:
 
 
 def _content(value: Any) -> Any:
-    """Return a shallow copy of the mutable content of ``value``; None if ``value`` is immutable or a tracked
-    container."""
+    """Return a shallow copy of the mutable content of ``value``; None if ``value`` is immutable or is a container that
+    tracks its own changes."""
     if isinstance(value, Tracked | tuple):
         return None
     if isinstance(value, dict):
@@ -206,7 +209,7 @@ def _refill(value: Any, content: Any) -> None:
 
 
 def set_attribute(record: Any, name: str, value: Any) -> None:
-    """Set an attribute, also of a frozen record."""
+    """Set an attribute of a struct, dataclass or attrs object, even if the object is frozen."""
     if not isinstance(record, msgspec.Struct):
         object.__setattr__(record, name, value)
     elif name in record.__struct_fields__:

@@ -1,4 +1,5 @@
-"""The state as it was at one moment, read in steps for a snapshot or a digest while commands go on."""
+"""The state as it was at one moment. A snapshot or a digest reads it piece by piece while the node keeps applying
+commands."""
 
 from __future__ import annotations
 
@@ -29,7 +30,8 @@ class View:
         return container.committed() if kept is None else kept[1]
 
     def plain(self, value: Any) -> Any:
-        """``value`` with dicts and lists in place of the tracked dicts and sets."""
+        """Return ``value`` as it was when this view was created, with ordinary dicts and lists in place of the
+        change-tracking dicts and sets."""
         if not isinstance(value, StateDict | StateSet):
             return value
         keys, values = self.content(value)

@@ -104,7 +104,8 @@ class MsgspecCodec:
 
 
 class AppliedEntry(msgspec.Struct, frozen=True, gc=False):
-    """One normal entry to apply. ``time_ms`` is cluster time, the same on every node."""
+    """One log entry with a command to apply. ``time_ms`` is the cluster time of the entry, which is the same on every
+    node."""
 
     log_id: LogId
     time_ms: int
@@ -149,7 +150,8 @@ class AppliedEntries(Sequence[AppliedEntry]):
 
 class NoneRefused(Sequence[T]):
     """Marks the results of a batch in which no command was rejected, so that the node need not scan them for errors.
-    ``apply`` may return an instance of a subclass only if no result is an error; the conformance kit checks this."""
+    ``apply`` may return an instance of a subclass only if no result is an error; the conformance tests for state
+    machines check this."""
 
     __slots__ = ()
 
@@ -159,7 +161,8 @@ class ApplyBatch(Protocol):
 
     @property
     def entries(self) -> Sequence[AppliedEntry]:
-        """Normal entries only; may be empty, because blank and membership entries only move ``last_log_id``."""
+        """The entries that carry commands. The sequence may be empty, because no-op and membership entries only advance
+        ``last_log_id``."""
         ...
 
     @property
@@ -169,12 +172,12 @@ class ApplyBatch(Protocol):
 
     @property
     def last_log_id(self) -> LogId:
-        """The applied position after this batch."""
+        """The id of the last log entry that is applied once this batch is done."""
         ...
 
     def seal(self, results: Sequence[Any]) -> Sequence[tuple[bytes, bytes | None]]:
-        """Return the records of the system machine that this batch changed: a value to store for each key, or None to
-        delete it.
+        """Return the records that this batch changed in raftkit's own replicated state (the system machine), which
+        includes client sessions. Each record is a key with a value to store, or with None to delete the key.
 
         A durable machine calls this method once and stores the records in the same transaction as its data and applied
         position. After a restart it returns all stored records in :class:`AppliedState`. This method may be called from
@@ -193,8 +196,8 @@ def commands_of(batch: ApplyBatch) -> Iterable[tuple[int, int, Any]]:
 
 
 class AppliedState(msgspec.Struct, frozen=True):
-    """The saved state of a durable machine besides its data: applied position, membership, and the system machine's
-    records."""
+    """What a durable state machine saves besides its data: the last applied log id, the membership, and the key-value
+    records of raftkit's own replicated state, such as client sessions."""
 
     applied: LogId | None = None
     membership: StoredMembership = StoredMembership()
@@ -227,18 +230,22 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
     """
 
     name: ClassVar[str]
-    """Name and version (``family/version``), saved in the store identity, in entries and in snapshots."""
+    """Name and version of the state machine (``family/version``). It is saved with the identity of the node's storage,
+    in log entries and in snapshots."""
     durable: bool = False
     codec: Codec
     new_in: ClassVar[Mapping[int, Sequence[Any]]] = {}
-    """What each feature level from 2 on added: types, enum members, ``(type, "field")``. Nothing may be removed."""
+    """Maps each feature level from 2 on to what it added: types, enum members, or fields as ``(type, "field")``. A
+    feature level is a version number of the machine's commands, results and state; it lets old and new nodes work
+    together during an upgrade. Nothing may be removed."""
     oldest_level: ClassVar[int] = 1
-    """The lowest feature level at which this code can apply commands."""
+    """The lowest feature level (version of the machine, see ``new_in``) at which this code can apply commands."""
     query_type: ClassVar[Any] = None
     """Type of the queries that remote clients may send; None if they may send none."""
     cluster_level: int = 1
-    """During ``apply``, the cluster's feature level, which is the same on every node. If a release changes what a
-    command does, ``apply`` must check this level, so that old and new nodes compute the same state."""
+    """During ``apply``, the cluster's feature level: the version of this machine that all nodes currently follow. If a
+    release changes what a command does, ``apply`` must check this level, so that old and new nodes compute the same
+    state."""
 
     async def open(self, context: AdapterContext) -> None:
         """Called once before anything else."""
@@ -247,7 +254,8 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
         """Called once after everything else. Idempotent."""
 
     async def applied_state(self) -> AppliedState:
-        """Return the saved position, membership and records, from which the node resumes. Only for durable machines."""
+        """Return the last applied log id, the membership and raftkit's own records (see :meth:`ApplyBatch.seal`) as
+        they were saved, so that the node resumes from there. Only durable machines need this method."""
         return AppliedState()
 
     @abstractmethod
@@ -269,7 +277,8 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
     async def restore_all(
         self, meta: SnapshotMeta, chunks: AsyncIterator[bytes], records: Mapping[bytes, bytes]
     ) -> None:
-        """Restore a snapshot together with the system machine's ``records``. The node calls this method.
+        """Restore a snapshot together with ``records``, the key-value pairs of raftkit's own replicated state, such as
+        client sessions. The node calls this method.
 
         A durable machine overrides it to store, in one transaction, the data, the position and membership from
         ``meta``, and ``records``, which replace all earlier records.
@@ -277,7 +286,8 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
         await self.restore(meta, chunks)
 
     def digest(self) -> str | Awaitable[str | None] | None:
-        """A hex digest of the logical state, equal on all nodes at the same position; None if not supported.
+        """A hex digest of the logical state, equal on all nodes that have applied the same entries; None if not
+        supported.
 
         Called between two batches. An awaitable must give the digest of the state at the call.
         """

@@ -1,9 +1,10 @@
-"""Feature levels of a state machine: which commands, results and state its code knows at each level.
+"""Feature levels: the numbered versions of a state machine's commands, results and state.
 
 During an upgrade, nodes with older and newer code apply the same log. The newer code declares in ``new_in`` which
-commands, enum members and fields each level added. :class:`Levels` computes a description of everything that is known
-at a level, from that declaration and the codec's types. Nodes compare its fingerprint before they work together. A
-store keeps the description, so that an undeclared change can be reported.
+commands, enum members and fields each level added. :class:`Levels` computes a description (schema) of all types and
+fields that exist at a level, from that declaration and the codec's types. Nodes compare a hash of the description
+before they work together. Each node also saves the description with its data, so that an undeclared change can be
+reported.
 """
 
 from __future__ import annotations
@@ -40,7 +41,8 @@ _NOTHING: Mapping[int, Sequence[Any]] = MappingProxyType({})
 
 
 class Levels:
-    """The levels that the code of one machine supports, ``oldest`` to ``newest``.
+    """The feature levels (numbered versions) that the code of one state machine supports, ``oldest`` to ``newest``.
+    ``new_in`` maps each level to the types, enum members and fields that it added.
 
     A type in ``optional`` that ``new_in`` does not list is assigned a level above ``newest``, so commands of that type
     are never accepted.
@@ -63,10 +65,11 @@ class Levels:
         self._types = types
         """The types of ``command``, ``result`` and ``state``."""
         self._described: dict[int, tuple[Description, dict[str, str]]] = {}
-        """Cache of each level's description, which takes milliseconds to compute."""
+        """The schema of each feature level, cached because it takes milliseconds to compute."""
         self._enters_metadata = False
         self._new: dict[Any, int] = {}
-        """The level of each new type and enum member."""
+        """For each type and enum member that a later version of the machine added, the number of that version (its
+        feature level)."""
         self._new_fields: dict[type, dict[str, int]] = {}
         for level, additions in new_in.items():
             if type(level) is not int or level < 2:
@@ -76,7 +79,8 @@ class Levels:
         for type_ in optional:
             self._new.setdefault(type_, self.newest + 1)
         self.most_needed = max([self.newest, *self._new.values()])
-        """The highest level that any command can need."""
+        """The highest feature level (version of the machine) that any command can require. It exceeds ``newest`` if the
+        codec has optional command types that the machine does not support."""
         for type_, new in self._new_fields.items():
             info = inspect.type_info(type_)
             order = [new.get(field.name, 1) for field in getattr(info, "fields", ())]
@@ -90,7 +94,7 @@ class Levels:
 
     @classmethod
     def of(cls, machine: RaftStateMachine[Any, Any]) -> Levels:
-        """The levels that ``machine`` declares. Raises: ConfigError."""
+        """Return the feature levels (numbered versions) that ``machine`` declares. Raises: ConfigError."""
         types = {
             "command": getattr(machine.codec, "command_type", Any),
             "result": getattr(machine.codec, "result_type", Any),
@@ -101,10 +105,11 @@ class Levels:
         )
 
     def with_annotated_types(self) -> Levels:
-        """Return a copy whose descriptions also cover the types inside ``Annotated[…, Meta(description=…)]``.
+        """Return a copy of this object whose schemas also describe the types inside
+        ``Annotated[…, Meta(description=…)]``.
 
-        The descriptions that nodes exchange and store show such a type only as "metadata". That must stay so, because
-        older releases compare those descriptions.
+        The schemas that nodes exchange and store show such a type only as "metadata". That must stay so, because older
+        releases compare those schemas with their own and would report a mismatch.
         """
         detailed = copy.copy(self)
         detailed._described, detailed._enters_metadata = {}, True
@@ -136,7 +141,8 @@ class Levels:
         )
 
     def check(self, level: int) -> None:
-        """Check that this code can apply what a cluster at ``level`` has written. Raises: LevelMismatch."""
+        """Check that this code is new enough to apply the log of a cluster that runs version ``level`` of the machine.
+        Raises: LevelMismatch."""
         if level > self.newest:
             raise LevelMismatch(
                 f"{self.name} is at level {level}, this code knows up to {self.newest}",
@@ -146,20 +152,22 @@ class Levels:
     # --- descriptions -----------------------------------------------------------------------------------------------
 
     def description(self, level: int) -> Description:
-        """Return this code's schema at ``level``. Equal descriptions mean that the same bytes decode alike."""
+        """Return the schema of the commands, results and state in version ``level`` of the machine. Two programs with
+        equal schemas decode the same bytes alike."""
         return self._describe(level)[0]
 
     def fingerprint(self, level: int) -> str:
-        """A hash of :meth:`description`, 16 hex digits."""
+        """Return a hash of the schema of version ``level``, as 16 hex digits. Nodes compare it to detect incompatible
+        code."""
         text = "\n".join(f"{path}: {what}" for path, what in sorted(self.description(level).items()))
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 
     def difference(self, known: Mapping[str, str], level: int, released: int | None = None) -> Difference | None:
-        """Compare this code's schema at ``level`` with the schema ``known``. Return a difference, or None if they are
-        equal.
+        """Compare this code's schema for version ``level`` of the machine with ``known``, a schema that was recorded
+        from earlier code. Return a difference, or None if they are equal.
 
-        ``released`` is the newest level of the code already in use (default: ``level``). The hint for an addition
-        suggests a level above it.
+        ``released`` is the newest version that the code already in use supports (default: ``level``). If this code only
+        adds to ``known``, the hint suggests declaring the additions in a version after ``released``.
         """
         description, sources = self._describe(level)
         if description == known:
@@ -181,7 +189,9 @@ class Levels:
         return Difference(f"{news[0]} is new", f"say so in the newer code: new_in = {declared}", is_addition=True)
 
     def _declaration(self, released: int, additions: Iterable[str]) -> str:
-        """Return the whole ``new_in`` as Python source, with ``additions`` listed under a level above ``released``."""
+        """Return Python source that an error hint offers as the machine's corrected ``new_in``, the dict of what each
+        version of the machine added. It repeats the existing entries, and lists the undeclared ``additions`` in a
+        version after ``released``, the newest version already in use."""
         added = dict.fromkeys(additions)
         lines = {
             level: [text for text in dict.fromkeys(map(_source, old)) if text not in added]
@@ -211,7 +221,8 @@ class Levels:
     # --- values -----------------------------------------------------------------------------------------------------
 
     def needed(self, command: Any) -> int:
-        """The lowest level that can read all of ``command``. A new field counts only if it differs from its default."""
+        """Return the lowest feature level (version of the machine) that has all the types, enum members and fields in
+        ``command``. A new field counts only if it differs from its default."""
         level = 1
         for part in _parts(command):
             level = max(level, self._new.get(part if isinstance(part, Enum) else type(part), 1))
@@ -221,15 +232,17 @@ class Levels:
         return level
 
     def newer_fields(self, level: int) -> dict[type, dict[str, Any]]:
-        """For each type, the fields that ``level`` does not have, with their defaults."""
+        """Return, for each type, the fields that were added after version ``level`` of the machine, with their
+        defaults."""
         return {
             kind: {name: _default(kind, name) for name, since in fields.items() if since > level}
             for kind, fields in self._new_fields.items()
         }
 
     def as_read_at(self, level: int, value: Any) -> Any:
-        """Return ``value`` without the fields that were added after ``level`` and still have their default. The result
-        encodes to the same bytes as in a release whose newest level is ``level``."""
+        """Return ``value`` without the fields that were added after version ``level`` of the machine and still have
+        their default. If all newer fields have their default, the result encodes to the same bytes as in a release that
+        supports only versions up to ``level``."""
         if not self._new_fields:
             return value
         kind: Any = type(value)
@@ -256,8 +269,9 @@ class Levels:
 
 
 def _source(addition: Any) -> str:
-    """Return an addition as it is written in ``new_in``: ``Remove``, ``Colour.BLUE`` or ``(Add, 'note')``. A type can
-    override this text with a ``name_in_new_in`` method."""
+    """Return the source text that declares a new type, enum member or field in a machine's ``new_in``: ``Remove``,
+    ``Colour.BLUE`` or ``(Add, 'note')``. Error hints show this text. A type can override it with a ``name_in_new_in``
+    method."""
     type_, field = addition if isinstance(addition, tuple) else (addition, None)
     if isinstance(type_, Enum):
         return f"{type(type_).__name__}.{type_.name}"
@@ -268,8 +282,8 @@ def _source(addition: Any) -> str:
 
 
 class _Describer:
-    """Builds a description in ``paths``. ``sources`` maps each field path to the text that declares it in
-    ``new_in``."""
+    """Builds the schema of one version of a machine in ``paths``. ``sources`` maps each field path to the source text
+    that would declare the field as new, for use in error hints."""
 
     def __init__(
         self, level: int, new: Mapping[Any, int], new_fields: Mapping[type, Mapping[str, int]], enters_metadata: bool
@@ -284,8 +298,8 @@ class _Describer:
         """The enclosing types with their field paths, to detect recursive types."""
 
     def describe(self, path: str, info: Any) -> str:
-        """Describe ``info``. Parts that may be extended later get their own field paths below ``path``: fields, enum
-        members, and types with a tag."""
+        """Return the schema text for the type ``info`` at the field path ``path``. Fields, enum members and tagged
+        types get their own entries below ``path``, because a later version may add more of them."""
         match info:
             case inspect.Metadata() if self._enters_metadata:
                 return f"described {self.describe(path, info.type)}"

@@ -28,8 +28,8 @@ _ONE_AT_A_TIME = threading.Lock()
 def with_stack_headroom(function: Callable[[Any], T], argument: Any) -> T:
     """Call ``function(argument)``. After a RecursionError, call it again in a thread with a large stack.
 
-    Raises: RecursionError if the second call also runs out of stack. Python 3.12 stops at about 1,500 levels with any
-    stack.
+    Raises: RecursionError if the second call also runs out of stack. Python 3.12 stops at a nesting depth of about
+    1,500, however large the stack is.
     """
     try:
         return function(argument)

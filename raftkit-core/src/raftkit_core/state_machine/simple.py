@@ -48,8 +48,8 @@ class SimpleStateMachine(RaftStateMachine[Any, Any]):
     ``apply`` must be deterministic: no clock, no randomness, no files, no iteration over sets. To refuse a command,
     raise ``CommandRejected`` before changing anything; any other exception stops the node. Types are whatever msgspec
     can encode. Snapshots keep the order of a dict, so ``apply`` may rely on it. Large dicts and lists of plain values
-    (text, bytes, numbers) are encoded in steps for a snapshot. The rest of the state is encoded in one step that blocks
-    the event loop, so keep it below some tens of MiB.
+    (text, bytes, numbers) are encoded piece by piece for a snapshot, while other tasks keep running. The rest of the
+    state is encoded all at once, which blocks the event loop, so keep it below some tens of MiB.
     """
 
     command_type: ClassVar[Any] = Any

@@ -1,4 +1,5 @@
-"""Encodes the state of a machine in parts, while the machine goes on applying commands."""
+"""Encodes the state of a state machine piece by piece, so that the node can keep applying commands between the
+pieces."""
 
 from __future__ import annotations
 
@@ -15,7 +16,7 @@ from raftkit_core.state_machine.nesting import with_stack_headroom
 
 Order = Literal["deterministic"] | None
 LARGE_ITEMS = 10_000
-"""Collections from this size on are encoded in parts."""
+"""A dict or list with at least this many items is encoded piece by piece, so that it does not block the event loop."""
 PART_ITEMS = 1024
 PART_BYTES = 1024 * 1024
 _PLAIN = {str, bytes, int, float, bool, type(None)}
@@ -83,7 +84,8 @@ def _encode(value: Any, order: Order) -> bytes:
 
 
 def _parts(encoded: bytes, large: dict[bytes, Any], order: Order) -> Iterator[bytes]:
-    """Yield ``encoded`` in parts, with each placeholder replaced by its collection."""
+    """Yield ``encoded`` in chunks, with each placeholder replaced by the encoding of the large collection that it
+    stands for."""
     start = 0
     for found, name in sorted((encoded.index(name), name) for name in large):
         head = found - 2  # the placeholder's two header bytes: type and size
