@@ -10,7 +10,8 @@ from raftkit_core.errors import Overloaded
 from raftkit_core.util.checkpoint import checkpoint
 
 REFUSAL_SHARE = 1 / 16
-"""The fraction of an event loop iteration's time budget that refusing one request uses; see ``checkpoint``."""
+"""The cost that refusing one request passes to ``checkpoint``. About 16 requests are refused at a time, and then other
+asyncio tasks get to run."""
 
 
 class _Waiting(NamedTuple):
@@ -19,10 +20,11 @@ class _Waiting(NamedTuple):
 
 
 class ByteBudget:
-    """A limit on the bytes in use at one time. One address may use at most three quarters of the limit.
+    """A limit on the bytes in use at one time. The requests of one client address (``host``) may use at most three
+    quarters of the limit.
 
-    Requests that do not fit wait briefly: in order within an address, and round-robin between addresses. While nothing
-    is in use, a request of any size fits.
+    Requests that do not fit wait briefly. Those of one address are admitted in order, and the addresses take turns.
+    While nothing is in use, a request of any size fits.
     """
 
     def __init__(self, total_bytes: int, purpose: str) -> None:
@@ -65,7 +67,7 @@ class ByteBudget:
         return self.used_bytes > self._total_bytes // 2
 
     def is_full_for(self, host: str) -> bool:
-        """Whether the total is above the limit, or ``host`` is above its share."""
+        """Whether the bytes in use exceed the limit, or those of ``host`` exceed three quarters of the limit."""
         return self.used_bytes > self._total_bytes or self._used_by.get(host, 0) > self._share_bytes
 
     async def wait(self, host: str, size: int, timeout: float) -> None:
@@ -85,7 +87,8 @@ class ByteBudget:
                 admitted.cancel()
                 self._admit_waiting()  # the request that waited behind this one may fit
         if admitted.cancelled():
-            # Spread the refusals over several event loop iterations, because many requests may time out at once.
+            # Many requests may time out at once. Let other asyncio tasks run between the refusals, so that heartbeats
+            # are not delayed.
             await checkpoint(REFUSAL_SHARE)
             raise Overloaded(
                 f"{self.used_bytes} bytes are {self._purpose}; the limit is {self._total_bytes}, and three quarters of"

@@ -37,7 +37,8 @@ DISCARD_SECONDS = 60.0
 """Seconds for reading and discarding the rest of a refused body."""
 CHUNK_BYTES = 64 * 1024
 CHUNK_SHARE = 1 / 4
-"""The fraction of an event loop iteration's time budget that discarding one chunk uses; see ``checkpoint``."""
+"""The cost that discarding one chunk passes to ``checkpoint``. About four chunks are discarded at a time, and then
+other asyncio tasks get to run."""
 
 
 class UnsupportedBody(BadRequest):
@@ -151,7 +152,8 @@ def check_depth(document: Any) -> None:
 
 
 class Query:
-    """The query string. Unknown and repeated names are refused."""
+    """The parameters of a URL's query string. A name is refused if it is repeated, or if it is neither in ``known`` nor
+    ``timeout_ms``."""
 
     def __init__(self, request: web.Request, *known: str) -> None:
         self._values: dict[str, str] = {}
@@ -200,7 +202,8 @@ class Query:
 
 
 def _pairs(query: str) -> list[tuple[str, str]]:
-    """Decode the query. (aiohttp does not decode invalid UTF-8: ``%FF`` would become the text "%FF".)"""
+    """Split the query string into names and values, and refuse invalid UTF-8. aiohttp's own parser is not used, because
+    it would silently turn ``%FF`` into the text "%FF"."""
     if not query:
         return []
     try:
@@ -227,8 +230,9 @@ ANY_REVISION: AnyRevision = "*"
 
 
 def precondition(request: web.Request, query: Query) -> int | AnyRevision | None:
-    """The revision that a key must have (0: it must not exist): ``If-Match: "17"``, ``If-None-Match: *``, or
-    ``?if_revision=17``. ``If-Match: *`` gives :data:`ANY_REVISION`: the key must exist.
+    """Return the revision that the request requires its key to have, or None if the request is unconditional. The
+    revision comes from ``If-Match: "17"`` or ``?if_revision=17``. ``If-None-Match: *`` gives 0: the key must not exist.
+    ``If-Match: *`` gives :data:`ANY_REVISION`: the key must exist.
 
     Raises: BadRequest if there are several preconditions, or if the precondition is invalid.
     """
@@ -263,7 +267,8 @@ def has_precondition_header(request: web.Request) -> bool:
 
 
 def key_in_path(request: web.Request, *, before: str = "") -> str:
-    """The key in ``/v1/kv/{key}``, or in ``/v1/kv/{key}/before``. It may contain slashes.
+    """Return the key in the path ``/v1/kv/{key}``. The key may contain slashes. ``before`` is a last path segment that
+    follows the key and is not part of it, such as ``cas`` in ``/v1/kv/{key}/cas``.
 
     Decoded from the raw path, because aiohttp does not decode invalid UTF-8: ``%FF`` would become the key "%FF". The
     other parts of the path may contain escapes too, as in ``/v1/%6bv/a``.

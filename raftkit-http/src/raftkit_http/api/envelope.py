@@ -1,4 +1,4 @@
-"""The envelope of every response, and the HTTP status of every error.
+"""The envelope, a JSON object that wraps the data or the error of every response, and the HTTP status of every error.
 
 ``{"schema": "raftkit.status/1", "ok": true, "data": …}`` or ``{"schema": "raftkit.error/1", "ok": false, "error": …}``.
 A client that sends ``Accept: application/msgpack`` gets the same document in MessagePack.
@@ -83,9 +83,11 @@ class ErrorBody(msgspec.Struct, frozen=True, kw_only=True):
     leader: str | None = None
     leader_node: Node | None = None
     oldest: int | msgspec.UnsetType = msgspec.UNSET
-    """Only for ``COMPACTED``: the lowest revision at which a watch can begin on this node."""
+    """Set only for the error ``COMPACTED``, which means that the changes that a watch asked for are no longer kept. It
+    is the lowest revision at which a watch can begin on this node."""
     raised: str | msgspec.UnsetType = msgspec.UNSET
-    """Only for ``COMMAND_REJECTED``: the exception that a method of a replicated class raised."""
+    """Set only for the error ``COMMAND_REJECTED``, if the state machine is a replicated class (a Python class whose
+    method calls are the commands). It is the type of the exception that the method raised."""
 
     @classmethod
     def of(cls, info: ErrorInfo) -> ErrorBody:
@@ -119,8 +121,8 @@ _msgpack = msgspec.msgpack.Encoder()
 
 
 def status_of(error: BaseException) -> int:
-    """Return the HTTP status of an error. An exception that a command of a replicated class has raised counts as a
-    refusal and gets 409. Any other exception that is not a RaftError gets 500."""
+    """Return the HTTP status of an error. If a method of a replicated state machine class raised the exception, the
+    command counts as rejected and gets 409. Any other exception that is not a RaftError gets 500."""
     if not isinstance(error, RaftError) and isinstance(error.__cause__, errors.CommandRejected):
         error = error.__cause__
     for cls in type(error).__mro__:
@@ -130,7 +132,7 @@ def status_of(error: BaseException) -> int:
 
 
 def success(request: web.Request, kind: str, data: Any, *, status: int = 200) -> web.Response:
-    """A response of schema ``raftkit.<kind>/1``."""
+    """Return a successful response that wraps ``data`` and has the schema name ``raftkit.<kind>/1``."""
     return _response(request, Success(f"raftkit.{kind}/1", True, data), status, {})
 
 
@@ -146,7 +148,8 @@ def failure(
 
 
 def encoder_for(request: web.Request) -> Callable[[Any], bytes]:
-    """Return the encoder, JSON or MessagePack, for parts of the response to ``request``; see :class:`msgspec.Raw`."""
+    """Return the encoder, JSON or MessagePack, of the format that ``request`` asks for. Handlers use it to encode the
+    items of a large response in advance, and embed them as :class:`msgspec.Raw`."""
     return _msgpack.encode if request.headers.get("Accept") == MSGPACK_TYPE else _json.encode
 
 

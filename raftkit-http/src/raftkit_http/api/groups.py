@@ -1,4 +1,5 @@
-"""The client APIs of the groups that share one address. A request names its group in the header ``Raftkit-Group``."""
+"""The client APIs of several independent Raft groups that are served at one address. A request selects its group with
+the header ``Raftkit-Group``."""
 
 from __future__ import annotations
 
@@ -58,7 +59,8 @@ class GroupApis:
         return handle
 
     def _refusing(self, route: Route, request: web.Request) -> Awaitable[web.StreamResponse]:
-        """Refuse a request that names no group served here. The usual access checks run first."""
+        """Refuse a request for a Raft group that is not served here, or a request that does not say which of several
+        groups it is for. The usual access checks run first."""
         given = request.headers.get(GROUP_HEADER)
         if given is None:
             known = ", ".join(sorted(self._apis))

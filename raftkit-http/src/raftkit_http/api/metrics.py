@@ -1,4 +1,5 @@
-"""``/metrics``. Each node has its own registry, because a process can run several nodes."""
+"""The Prometheus metrics at ``/metrics``. Each node has its own Prometheus registry, because a process can run several
+nodes."""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ _BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5
 
 
 class Measured(NamedTuple):
-    """Counters and measurements of a node, which are available even if its status is not."""
+    """Counters and measurements that ``/metrics`` can export even if the node does not report its status in time."""
 
     counters: NodeCounters
     figures: NodeStats
@@ -76,7 +77,7 @@ class ApiMetrics:
 
 
 class CertificateCollector(Collector):
-    """The expiry of the certificates in use. A node without TLS has no samples."""
+    """Exports the expiry times of the TLS certificates in use. For a node without TLS it exports no values."""
 
     def __init__(self) -> None:
         self.expiry: Callable[[], Mapping[str, float]] = dict
@@ -93,7 +94,8 @@ class CertificateCollector(Collector):
 
 
 class NodeCollector(Collector):
-    """A :class:`NodeStatus` as gauges. A log position that does not exist yet has no sample, instead of 0."""
+    """Exports a :class:`NodeStatus` as Prometheus gauges. A log position that does not exist yet is left out, instead
+    of being exported as 0."""
 
     def __init__(self) -> None:
         self.status: NodeStatus | None = None

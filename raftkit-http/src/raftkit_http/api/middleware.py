@@ -3,8 +3,8 @@
 :meth:`ClientApi.guarded` authorises each request, kv requests included: it identifies the caller with
 :mod:`raftkit_http.server.access`, and requires the role of the :class:`Route`.
 
-A handler gets a :class:`Call` and returns a response. It need not catch errors or watch the time. A change runs in a
-task of :class:`ClientApi`, so it is not interrupted if the client disconnects.
+A handler gets a :class:`Call` and returns a response. It need not catch errors or watch the time. An operation that
+changes the cluster's state runs in a task of :class:`ClientApi`, so it is not interrupted if the client disconnects.
 """
 
 from __future__ import annotations
@@ -55,18 +55,19 @@ T = TypeVar("T")
 log = logging.getLogger("raftkit_http.api")
 
 Role = RouteRole
-"""The role that a route requires. ``open`` routes show no data."""
+"""The role that a caller needs for a route. An ``open`` route needs no token and reveals no stored data."""
 
 SMALL_BODY_BYTES = 256 * 1024
-"""Limit for bodies without a command."""
+"""Size limit for request bodies that contain no state machine command."""
 LARGE_ANSWER_BYTES = 64 * 1024
 """Responses above this size count towards ``max_unsent_bytes``."""
 UNCOUNTED_BODY_BYTES = 16 * 1024
 """Bodies up to this size do not count towards ``max_received_bytes``, because ``max_requests`` limits their number."""
 WAIT_SHARE = 0.8
-"""The share of a short request timeout that may be spent waiting for a lock."""
+"""The fraction of a short request timeout that may be spent waiting for a lock. The rest is left for responding."""
 GRACE_SECONDS = 1.0
-"""Seconds to wait for ``Raft`` after the deadline, before the outcome is reported as unknown."""
+"""Extra seconds after a request's deadline in which ``Raft`` may still return its own result or error. After that the
+handler is cancelled, and the client is told that its change may or may not have happened."""
 
 
 class ApiLimits(msgspec.Struct, frozen=True, kw_only=True):
@@ -91,10 +92,11 @@ class ApiLimits(msgspec.Struct, frozen=True, kw_only=True):
     max_unsent_bytes: int = 256 * 1024 * 1024
     """Maximum total size of the large responses that clients have not read yet. Above this size, reads are refused."""
     patience: float = 1.0
-    """Seconds that a request waits for one of the byte budgets above before it is refused. A request never waits longer
-    than half of its timeout."""
+    """Seconds that a request waits for free bytes within ``max_received_bytes`` or ``max_writing_bytes`` before it is
+    refused. A request never waits longer than half of its timeout."""
     watch_progress_seconds: float = 10.0
-    """Seconds between progress events on an idle watch. It must be shorter than the idle timeout of proxies."""
+    """Seconds between the progress events that a watch sends while nothing changes. It must be shorter than the idle
+    timeout of proxies, or they would close the connection."""
     watch_write_seconds: float = 10.0
     """Close a watch if its reader has read nothing for this long."""
     close_timeout: float = 2.0
@@ -115,8 +117,9 @@ class Route(msgspec.Struct, frozen=True):
     """Skip the check of ``Host``, and serve the route even if there are too many connections. This is for probes and
     scrapers, which may use any name or address of the node."""
     long_lived: bool = False
-    """The route is a stream: it has no deadline and does not count as a request, unlike the requests sent over it. Its
-    handler must call :meth:`Call.require_slot`."""
+    """Whether the route serves a stream, such as a WebSocket or a watch. A stream has no deadline and does not count
+    towards ``max_requests``, but requests sent over it do. Its handler must call :meth:`Call.require_slot` itself to
+    enforce the connection limits."""
     answers: dict[str, Any] = {}
     """The type of the response's ``data`` field, by the name of the response's schema."""
     body: Any = None
@@ -127,7 +130,7 @@ class Route(msgspec.Struct, frozen=True):
     raw_body: str | None = None
     """A media type other than JSON that the request body may have."""
     media: str | None = None
-    """The media type of a response without an envelope."""
+    """The media type of the response, if it is not the usual JSON object with ``schema``, ``ok`` and ``data``."""
     status: int = 200
     headers: tuple[str, ...] = ()
     about: str = ""
@@ -153,12 +156,14 @@ class Call:
         self.query = query
         self.caller = caller
         self.changing = False
-        """Whether a change has been passed to ``Raft``. After that a timeout means an unknown outcome."""
+        """Whether a change has been passed to ``Raft``. If the request times out after that, the client must be told
+        that the change may or may not have happened."""
         self.begun: web.StreamResponse | None = None
         """The response, once its header has been sent. After that no error response is possible."""
         self.host = request.remote or ""
         self.encode = encoder_for(request)
-        """Encodes parts of the response."""
+        """Encodes a value in the format of the response, JSON or MessagePack, so that a large response can be encoded
+        item by item."""
         self.body_bytes = 0
         """Size of the body, once it has been read."""
         self.now = asyncio.get_running_loop().time
@@ -167,7 +172,8 @@ class Call:
         self._timeout: Timeout | None = None
         self._half_time = self.remaining / 2
         self._budget_wait_seconds = min(api.limits.patience, self._half_time)
-        self._owned = owned  # whether the handler already runs in a task that the API owns
+        # True if the handler already runs in a task from ``ClientApi.own``, which a disconnect does not cancel.
+        self._owned = owned
 
     @property
     def remaining(self) -> float:
@@ -190,21 +196,23 @@ class Call:
         return seconds
 
     def require_slot(self) -> None:
-        """Raises: Overloaded if the request came on a connection beyond the listener's limits."""
+        """Raises: Overloaded if the request's connection was accepted although the server had reached its connection
+        limit. Such a connection is only for peers and health probes."""
         if is_surplus(self.request):
             raise errors.Overloaded(
                 f"{self.raft.id} has too many connections at work", hint="share connections, or ask another node"
             )
 
     def require_response_budget(self) -> None:
-        """Call this right before reading values. Raises: Overloaded if clients leave too many responses unread."""
+        """Call this right before reading values for a response. Raises: Overloaded if the responses that clients have
+        not read yet already take too much memory (``max_unsent_bytes``)."""
         if self.api.unsent.is_full_for(self.host):
             raise errors.Overloaded(
                 f"too many answers of {self.raft.id} wait for clients that do not read them", hint="ask another node"
             )
 
     async def change(self, operation: Coroutine[Any, Any, T]) -> T:
-        """Run a change to its end, even if the client disconnects."""
+        """Run ``operation``, which changes the cluster's state, to its end, even if the client disconnects."""
         self.changing = True
         if self._owned:
             return await operation
@@ -221,8 +229,8 @@ class Call:
     async def write(self, operation: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Like :meth:`change`, for writing commands: first waits until the write fits into ``max_writing_bytes``.
 
-        Writes from a WebSocket count towards that limit but do not wait, because they must keep their order. The
-        WebSocket's window limits them instead.
+        Writes from a WebSocket count towards that limit but do not wait, because they must keep their order. Instead,
+        each WebSocket limits how many of its requests are in progress.
 
         Raises: Overloaded if the write does not fit in time; nothing was proposed then.
         """
@@ -269,7 +277,8 @@ class Call:
 
 
 def command_limit_bytes(raft: Raft) -> int:
-    """Limit for bodies with a command, including base64 and JSON escapes."""
+    """Return the size limit for request bodies that contain a state machine command. It allows for the growth of the
+    command through base64 and JSON escapes."""
     return 2 * raft.config.max_entry_bytes + SMALL_BODY_BYTES
 
 
@@ -295,7 +304,8 @@ class ClientApi:
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def share_budget(self, other: ClientApi) -> None:
-        """Use the byte budgets of ``other``, which serves another group in the same process."""
+        """Share the memory limits and their counters with ``other``, which serves another Raft group in the same
+        process, so that the limits apply to both groups together."""
         self.listing, self.received = other.listing, other.received
         self.writing, self.unsent = other.writing, other.unsent
 
@@ -312,7 +322,8 @@ class ClientApi:
             task.exception()  # mark the exception as retrieved, because the client may have disconnected
 
     async def close(self) -> None:
-        """Refuse new requests, wait up to ``close_timeout`` for changes, then close the WebSockets. Idempotent."""
+        """Refuse new requests, wait up to ``close_timeout`` for running changes to finish, then close the WebSockets.
+        Idempotent."""
         self.closing = True
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=self.limits.close_timeout)
@@ -440,7 +451,7 @@ class ClientApi:
 
     @contextmanager
     def admitted(self, *, count: bool = True) -> Iterator[None]:
-        """Count the request as running during the block, unless ``count`` is False.
+        """Count the request towards ``max_requests`` during the ``with`` block, unless ``count`` is False.
 
         Raises: Stopped, Overloaded. In both cases the request has had no effect.
         """
@@ -463,7 +474,8 @@ class ClientApi:
 
     @contextmanager
     def waiting(self, *, was_running: bool = False) -> Iterator[None]:
-        """Count a request that waits for a lock; meanwhile it does not count as running.
+        """Count a request that waits for a lock towards ``max_waiting`` instead of ``max_requests`` during the ``with``
+        block. ``was_running`` means that the caller is inside :meth:`admitted`, and so is counted already.
 
         Raises: Stopped, Overloaded.
         """
@@ -493,7 +505,8 @@ class ClientApi:
 
 
 def is_surplus(request: web.Request) -> bool:
-    """Whether the connection of ``request`` is beyond the listener's limits, and so has only a surplus slot."""
+    """Whether the connection of ``request`` was accepted beyond the server's connection limits. Such a connection is
+    only for peers and health probes."""
     connection = request.get(CONNECTION)
     return connection is not None and connection.is_surplus
 

@@ -1,6 +1,8 @@
-"""Removes details from errors: only admins see names of files, plugins and machines, which are also in the node's log.
+"""Removes internal details from errors. Only admins see file paths and the texts of storage, plugin and fatal errors;
+the node's log has these details too.
 
-Every caller gets the error code, the outcome and whether to retry. Without tokens every caller is an admin.
+Every caller learns the error code, whether the request took effect, and whether to retry. If the node has no tokens
+configured, every caller is an admin.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.api.decode import discard_body
 
 PIECE_BYTES = 1024 * 1024
-"""Bytes of a large response that are sent in one step."""
+"""A large response is written in pieces of this size, and other asyncio tasks may run between two pieces."""
 
 
 async def send_in_pieces(request: web.Request, response: web.StreamResponse, body: bytes) -> web.StreamResponse:

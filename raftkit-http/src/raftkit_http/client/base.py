@@ -1,7 +1,7 @@
 """A client of one cluster that sends each call as an HTTP request. If a node fails, the client asks another node.
 
-A change is sent again only if it provably had no effect: it was never sent, or a node answered ``not_applied`` and
-``retryable``. If its response is lost, the caller gets ``OutcomeUnknown``.
+A change is sent again only if it provably had no effect: it was never sent, or a node answered with an error that is
+marked ``not_applied`` and ``retryable``. If its response is lost, the caller gets ``OutcomeUnknown``.
 """
 
 from __future__ import annotations
@@ -78,9 +78,9 @@ kv_codec = KvCodec()
 
 
 class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
-    """See :class:`ClusterClient`. ``timeout`` (seconds) bounds each call, retries included. ``discover=False`` asks
-    only the given endpoints, for members whose advertised addresses cannot be reached from here. ``group`` is needed
-    where several groups share an address.
+    """See :class:`ClusterClient`. ``timeout`` (seconds) bounds each call, retries included. With ``discover=False`` the
+    client asks only the given endpoints; use that if the addresses that the members advertise cannot be reached from
+    here. ``group`` selects the Raft group if several are served at one address.
 
     Use it as ``async with HttpClusterClient(["http://127.0.0.1:7401"]) as client``.
 
@@ -131,7 +131,8 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
             await session.close()
 
     def _discover(self, endpoint: str) -> None:
-        """Fetch the list of members from ``endpoint`` in the background, so that they are known if that node fails."""
+        """Fetch the list of members from ``endpoint`` in the background, so that the client can switch to another
+        member if that node fails."""
         loop, endpoints = asyncio.get_running_loop(), self._endpoints
 
         async def ask() -> None:
@@ -155,7 +156,8 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
 
     @property
     def admin(self) -> ClusterAdmin:
-        """Leadership and membership operations, like ``admin`` of an embedded node. Returns this client itself."""
+        """Leadership and membership operations, like ``admin`` of a node that runs in this process. Returns this client
+        itself."""
         return self
 
     async def status(self, *, digest: bool = False) -> NodeStatus:
@@ -278,8 +280,8 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
     # --- Writes -----------------------------------------------------------------------------------------------------
 
     async def write(self, command: Any, *, timeout: float | None = None) -> Any:
-        """Write a kv command, JSON-like data that the machine's codec can read, or bytes that its codec has encoded.
-        Returns the result as JSON-like data; :meth:`execute` gives it a type.
+        """Write a command: a kv command, JSON-like data that the state machine's codec can read, or bytes that this
+        codec has encoded. Returns the result as JSON-like data; use :meth:`execute` for a typed result.
 
         Raises: OutcomeUnknown if it was sent and its response was lost. After any other error it had no effect.
         """
@@ -318,7 +320,8 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
             ) from error
 
     async def _nodes_without_transactions(self) -> list[str]:
-        """Return the ids of the nodes that support only level 1 of ``kv/1``. Nodes that respond late are left out."""
+        """Return the ids of the nodes whose release is too old for transactions: they support only level (feature
+        version) 1 of the state machine ``kv/1``. Nodes that do not respond in time are left out."""
         older: set[str] = set()
 
         async def ask(endpoint: str | None) -> None:
@@ -352,9 +355,9 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
         consistency: AnyReadPolicy = ReadPolicy.READ_INDEX,
         timeout: float | None = None,
     ) -> KeyList:
-        """At most ``limit`` keys with ``prefix`` after ``after``, in order. They are read in pages, each with the given
-        ``consistency`` and ``timeout``; keys may change between two pages. A watch from the list's ``revision + 1``
-        misses nothing."""
+        """Return at most ``limit`` keys that begin with ``prefix`` and sort after the key ``after``, in order. They are
+        read in pages, each with the given ``consistency`` and ``timeout``; keys may change between two pages. A watch
+        from the list's ``revision + 1`` misses no later change."""
         check_text(prefix=prefix, after=after)
         found = KeyList()
         while len(found) < limit:
@@ -409,9 +412,9 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
         policy: AnyReadPolicy | None = None,
         timeout: float | None = None,
     ) -> Any:
-        """Run a kv query, or a query of your own machine, given as its class or as JSON-like data. The result of your
-        own machine is JSON-like data; :meth:`query` gives it a type. ``consistency`` (alias: ``policy``) is
-        linearizable by default.
+        """Run a kv query, or a query of your own state machine, given as an instance of its query class or as JSON-like
+        data. The result of your own state machine is JSON-like data; use :meth:`query` for a typed result.
+        ``consistency`` (alias: ``policy``) is linearizable by default.
 
         Raises: BadRequest if the machine takes no such query.
         """
@@ -434,7 +437,8 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
     def watch_query(
         self, query: Any, consistency: AnyReadPolicy | None = None, *, policy: AnyReadPolicy | None = None
     ) -> AsyncGenerator[Any, None]:
-        """Yield the result of a query of your own machine, and yield it again after each change. See :meth:`watch`."""
+        """Yield the result of a query of your own state machine, and yield it again after each change. See
+        :meth:`watch`."""
 
         @cache
         def follower() -> Follower:
@@ -456,7 +460,8 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
         only: str | None = None,
         timeout: float | None = None,
     ) -> T:
-        """Ask one node after the other until one gives a final response, or the time is up."""
+        """Ask one node after the other until one returns a result or an error that must not be retried, or the time is
+        up."""
         session, endpoints = self._http(), self._endpoints
         attempt = Attempt(endpoints, self._timeout if timeout is None else timeout, changes=changes, only=only)
         if changes:
@@ -479,7 +484,8 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
 def make_client(
     endpoints: list[str], options: Mapping[str, Any], kind: Callable[..., HttpClusterClient] | None = None
 ) -> HttpClusterClient:
-    """The factory for ``raftkit_register_clients``. Options: ``timeout`` (seconds), ``token``, ``ca``."""
+    """Create a client; this is the factory that the plugin hook ``raftkit_register_clients`` registers. Options:
+    ``timeout`` (seconds), ``token``, ``ca``."""
     unknown = sorted(set(options) - {"ca", "timeout", "token"})
     if unknown:
         raise UnknownOption(f"the http client has no option {unknown[0]!r}", hint="known options: ca, timeout, token")
@@ -488,7 +494,8 @@ def make_client(
 
 @contextmanager
 def _older_node_errors(what: str) -> Iterator[None]:
-    """Raises: LevelTooLow if a node of 0.1.13 or before does not know the route, the operation or the field."""
+    """Explain the error with which a node of 0.1.13 or before refuses a route, operation or field that it lacks.
+    ``what`` describes the attempted action for the message. Raises: LevelTooLow in place of that error."""
     try:
         yield
     except (NotFound, BadRequest) as error:
@@ -505,7 +512,8 @@ def _older_node_errors(what: str) -> Iterator[None]:
 
 
 def _decoder_for(request: Any) -> Callable[[HasResult], Any]:
-    """A call of a replicated class gets its result unchanged; other commands and queries get JSON-like data."""
+    """Return the function that decodes the result of ``request``. A method call on a replicated state machine class
+    gets its result with the original values; other commands and queries get JSON-like data."""
     from raftkit_core.replicated.schema import MethodCall
 
     return exact_result if isinstance(request, MethodCall) else json_result

@@ -87,7 +87,8 @@ class SyncClient(SyncCalls):
         close_in_children(self)
 
     def __reduce__(self) -> tuple[Callable[..., SyncClient], tuple[Any, ...]]:
-        """Pickle only the arguments, including the token. The copy has no connection, session or lock."""
+        """Pickle only the constructor's arguments, including the access token. The unpickled client shares no
+        connection, client session or held lock with this client."""
         return partial(type(self), **self._make.keywords), self._make.args
 
     def __enter__(self) -> SyncClient:
@@ -134,7 +135,8 @@ class SyncClient(SyncCalls):
 
     def _adopt(self, connection: _Connection) -> _Connection:
         if self._connection is not None:
-            # Another greenlet has connected first: a lock created before gevent's patching does not exclude greenlets.
+            # Another greenlet has connected first. This can happen despite ``_lock``, because a lock that was created
+            # before gevent's monkey-patching does not exclude greenlets.
             connection.abandon()
         else:
             self._abandon = finalize(self, connection.abandon)
@@ -163,7 +165,7 @@ class SyncClient(SyncCalls):
 
     # --- the calls --------------------------------------------------------------------------------------------------
 
-    if TYPE_CHECKING:  # blocking() cannot carry overloads
+    if TYPE_CHECKING:  # ``blocking()`` loses overloads, so they are repeated here for type checkers
 
         @overload
         def read(

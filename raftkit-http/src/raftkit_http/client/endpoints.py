@@ -11,7 +11,8 @@ from raftkit_http.protocol.settings import parse_peer_address
 
 MAX_LEARNED = 64
 WARM_SECONDS = 1.0
-"""If a node has responded within this many seconds, a change is sent to it without a probe request first."""
+"""If a node has responded within this many seconds, the client sends it a change without first checking that the node
+is still reachable."""
 
 
 @lru_cache(1024)
@@ -41,11 +42,13 @@ class Endpoints:
         self._failed: set[str] = set()
         self._answered: dict[str, float] = {}
         self.discover: Callable[[str], None] | None = None
-        """Called with a node that has just answered, when it is time to ask for the members."""
+        """A callback that fetches the list of members. It is called with the endpoint that has just responded, once the
+        time ``discover_at`` has been reached."""
         self.discover_at = float("inf" if fixed else "-inf")
 
     def checked(self, address: str) -> str:
-        """``address`` as an endpoint. Raises: ConfigError if it is invalid, or a token would travel unencrypted."""
+        """Convert ``address`` to the form ``http://host:port`` or ``https://host:port``. Raises: ConfigError if it is
+        invalid, or if the access token would be sent to it unencrypted."""
         endpoint = normalize(address)
         if self._secret and _is_exposed(endpoint):
             raise ConfigError(
@@ -94,7 +97,7 @@ class Endpoints:
                 self._learned = [endpoint, *self._learned][:MAX_LEARNED]
 
     def learn(self, members: Iterable[MemberStatus]) -> None:
-        """Replace the learned addresses by those of ``members``."""
+        """Replace the addresses learned from earlier responses by the client addresses of ``members``."""
         self.remember(member.node.client_address for member in members)
 
     @property
@@ -102,7 +105,8 @@ class Endpoints:
         return list(self._learned)
 
     def remember(self, addresses: Iterable[str]) -> None:
-        """Replace the learned addresses. Those to which a token would travel unencrypted are left out."""
+        """Replace the addresses learned from earlier responses by ``addresses``, leaving out those to which the access
+        token would be sent unencrypted."""
         if self._fixed:
             return
         learned = self._addresses(addresses)

@@ -25,7 +25,7 @@ from raftkit_http.protocol.schema import FAILOVER_HEADER, GROUP_HEADER, JSON_TYP
 T = TypeVar("T")
 
 MAX_ANSWER_BYTES = 40 * 1024 * 1024
-"""Enough for one entry of 16 MiB in JSON."""
+"""Size limit of a response. It is enough for the content of one log entry of 16 MiB in JSON."""
 STREAM_FROM_BYTES = 256 * 1024
 CONNECT_SECONDS = 2.0
 CALLS_MAX = 100
@@ -103,7 +103,8 @@ class Turns:
         self._waiting: deque[asyncio.Future[bool]] = deque()
 
     async def acquire(self, timeout: float) -> None:
-        """Wait for a slot; :meth:`release` frees it. The last fifth of ``timeout`` (seconds) is left for the call.
+        """Wait until fewer than ``count`` calls are running. The caller must call :meth:`release` afterwards. The wait
+        takes at most four fifths of ``timeout`` (seconds), so that time is left for the call itself.
 
         Raises: QueueTimeout.
         """
@@ -126,7 +127,7 @@ class Turns:
             raise QueueTimeout(f"{self._count} calls of this client are under way already")
 
     def release(self) -> None:
-        """Free a slot, or give it to the next waiting call."""
+        """Record that a call has ended, and let the next waiting call start."""
         while self._waiting:
             if _settle(self._waiting.popleft(), True):
                 return
@@ -134,7 +135,8 @@ class Turns:
 
 
 def _settle(waiter: asyncio.Future[bool], has_slot: bool) -> bool:
-    """Wake a waiter. Returns False if it has timed out or was cancelled."""
+    """Wake a waiting call: ``has_slot`` is True if it may start, and False if its time is up. Returns False if its wait
+    had already ended."""
     if waiter.done():
         return False
     waiter.set_result(has_slot)

@@ -22,11 +22,12 @@ PLACES = "/v1/places"
 MARGIN_SECONDS = 5.0
 """Time allowed for the response to a long poll, in addition to its wait."""
 SHARES = 5
-"""The timeout of a long poll, as a multiple of its wait. A call divides its timeout among the nodes, and this factor
-leaves the first of three nodes enough time for the whole wait."""
+"""The timeout of a long poll is this multiple of the time that the node is asked to wait. The client divides a timeout
+among the nodes that it may try, and with this factor the first of three nodes still gets enough time for the whole
+wait."""
 WATCHES_MAX = CALLS_MAX // 2
-"""Maximum number of long polls of one client. Further watches poll periodically, so that other calls get a connection.
-"""
+"""Maximum number of long polls with which one client watches locks for changes. Further locks are polled periodically
+instead, so that connections remain free for other calls."""
 POLL_SECONDS = 1.0
 
 
@@ -43,7 +44,7 @@ def older_nodes_named() -> Iterator[None]:
 
 
 class Ask(Protocol):
-    """Asks one node after the other."""
+    """A function that sends a request to one node after the other until one serves it, and returns the response."""
 
     async def __call__(self, outgoing: Outgoing, into: type[T], *, timeout: float) -> T: ...
 
@@ -56,7 +57,8 @@ class HttpLockCalls(LockCalls):
         self._watches = 0
 
     def is_final(self, error: RaftError) -> bool:
-        """Fatal and NeedsRejoin are not final for a client: the node may come back, or another node may serve."""
+        """Whether a retry cannot succeed. A client does retry after Fatal and NeedsRejoin, because these errors concern
+        only one node: it may come back, or another node may serve the request."""
         return super().is_final(error) and not isinstance(error, Fatal | NeedsRejoin)
 
     async def open_session(self, ttl: float) -> ClientSession:
@@ -89,7 +91,7 @@ class HttpLockCalls(LockCalls):
             self._watches -= 1
 
     async def _line(self, name: str, query: str, timeout: float) -> Line:
-        # Slashes are quoted too, or "a/../b" would become "b".
+        # Percent-encode slashes too, or URL normalisation would turn the lock name "a/../b" into "b".
         outgoing = Outgoing(method="GET", path=f"{PLACES}/{quote(name, safe='')}{query}")
         with older_nodes_named():
             return (await self._ask(outgoing, LineAnswer, timeout=timeout)).to_line()

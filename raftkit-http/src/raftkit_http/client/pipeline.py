@@ -5,8 +5,9 @@ A request counts as sent once its frame has been passed to the socket. If it fai
 closed when it is idle. If a request gets no response and nothing else arrives either, the following requests use a new
 WebSocket; earlier requests wait on the old WebSocket until their deadline.
 
-Requests are queued here while the window of requests in flight is full. Only the time after sending counts towards a
-node's timeout. It is counted in timer ticks, so that a busy client does not mistake its own delay for a silent node.
+The number of requests in flight is limited; this limit is called the window. Further requests are queued here. Only the
+time after sending counts towards a node's timeout. That time is measured by counting the ticks of a periodic timer, not
+by the clock, so that a busy client does not mistake its own delay for a silent node.
 """
 
 from __future__ import annotations
@@ -44,18 +45,19 @@ T = TypeVar("T")
 WINDOW = 1024
 """Maximum number of requests in flight to one node."""
 WINDOW_MIN = 64
-"""The initial window. It grows as long as responses come within :data:`QUICK_SECONDS`."""
+"""The initial limit on requests in flight. The limit grows towards :data:`WINDOW` as long as responses come within
+:data:`QUICK_SECONDS`."""
 QUICK_SECONDS = 1.0
 WINDOW_BYTES = 2 * 1024 * 1024
-"""Maximum total size of the requests in flight, unless they are a single frame. A node queues as many requests and
-bytes."""
+"""Maximum total size of the requests in flight; a single frame may be larger. This limit and :data:`WINDOW` match what
+a node queues for one WebSocket by default."""
 MAX_FRAME_REQUESTS = 256
 MAX_FRAME_BYTES = 240 * 1024
 """Maximum size of a frame's requests; a larger request is sent by POST. Every node accepts frames of 256 KiB."""
 REQUEST_BYTES = 64
-"""Bytes counted for each request in addition to its command or key."""
+"""The allowance for encoding overhead that is added to the size of each request's command or key."""
 POST_BYTES = 4096
-"""Bytes counted for a :class:`Post`. This is an upper bound on its size."""
+"""The size that is assumed for a :class:`Post` when the size limits are checked. No such request is larger."""
 IDLE_SECONDS = KEEPALIVE_SECONDS
 """Close a WebSocket after this many seconds without a request, because it costs the node memory and pings."""
 HANDSHAKE_SECONDS = 1.0
@@ -68,7 +70,7 @@ SILENCE_SECONDS = 0.9
 CLOSE_SECONDS = 1.0
 RECONNECT_SECONDS = 1.0
 REFUSED_SECONDS = 30.0
-"""How long to wait after a refusal before trying to open a WebSocket again."""
+"""Seconds for which POST is used after a node or proxy has refused a WebSocket, before a WebSocket is tried again."""
 
 
 class NoUpgrade(NotSent):
@@ -130,8 +132,8 @@ class Pipeline:
         self._waiting[pending.kind].add(pending)
         self._send_waiting()
         loop = asyncio.get_running_loop()
-        # ``call_soon`` delays the timeout by one loop iteration, so that a response that arrived while this process was
-        # busy is read first.
+        # ``call_soon`` lets asyncio process pending I/O once more before the request fails, so that a response that
+        # arrived while this process was busy is read first.
         deadline = loop.call_at(pending.deadline, loop.call_soon, self._late, pending)
         try:
             answer = await pending.answer
@@ -145,8 +147,8 @@ class Pipeline:
                 connection.end_if_unused()
 
     def _reconnect(self, now: float) -> None:
-        """Replace the connection because its node cannot serve. A load balancer may route the new one to another
-        node."""
+        """Replace the connection, because its node has reported that it lacks a quorum or that its state has diverged.
+        A load balancer may route the new connection to another node."""
         if self._connection is not None and now - self._reconnected_at >= RECONNECT_SECONDS and not self._is_closed:
             self._reconnected_at = now
             self._replace(self._connection)
@@ -229,8 +231,8 @@ class Pipeline:
 
 
 class _Flight:
-    """A frame that was sent and has no response yet. ``age`` is the time since it was sent, in seconds counted by
-    ticks. ``is_due`` is False for a long poll."""
+    """A frame that was sent and has no response yet. ``age`` is the seconds since it was sent, counted in timer ticks.
+    ``is_due`` means that a prompt response is expected; it is False for a long poll."""
 
     __slots__ = ("age", "is_due", "requests", "sent_at")
 
@@ -258,9 +260,11 @@ class _Connection:
         self._waiting = waiting
         self._ended = ended
         self._kinds = list(KINDS)
-        """The kinds of requests, served round robin."""
+        """The kinds of requests (writes, reads, posts) in the order in which they get to send the next frame. A kind
+        that has sent a frame moves to the end."""
         self._most: dict[Kind, int] = {"writes": MAX_FRAME_REQUESTS, "reads": MAX_FRAME_REQUESTS, "posts": 1}
-        """Maximum number of requests per frame, by kind. Lowered for reads while their values exceed one response."""
+        """Maximum number of requests per frame, by kind. The number for reads is lowered when the node reports that the
+        requested values do not fit into one response."""
         self._flights: dict[int, _Flight] = {}
         self._window = min(WINDOW_MIN, WINDOW)
         self._in_flight = 0
@@ -271,7 +275,7 @@ class _Connection:
         self._heard_at = self._now()
         self._probing: asyncio.Future[None] | None = None
         self.silence = 0.0
-        """Seconds spent waiting for a response that is due, or for the connection to open."""
+        """Seconds in which nothing has arrived although a response, or the opening of the connection, was expected."""
         self.is_open = False
         self.is_replaced = False
         """Whether a newer connection has replaced this one."""
@@ -283,7 +287,8 @@ class _Connection:
 
     @property
     def expects_response(self) -> bool:
-        """Whether a response is due."""
+        """Whether the node should send something soon: the connection is still opening, or a request other than a long
+        poll is in flight."""
         return not self.is_open or any(flight.is_due for flight in self._flights.values())
 
     @property
@@ -291,7 +296,8 @@ class _Connection:
         return self.expects_response and self.silence >= SILENCE_SECONDS
 
     def tick(self) -> bool:
-        """Advance the timeouts by one tick. Returns whether requests got no response in time."""
+        """Add one timer tick to the waiting times, and fail the requests that have timed out. Returns whether any
+        request failed."""
         if self.expects_response:
             self.silence += TICK_SECONDS
         missed = False
@@ -396,7 +402,8 @@ class _Connection:
                 await self._work.wait()
 
     async def _probe(self, socket: aiohttp.ClientWebSocketResponse) -> None:
-        """Check that the node still answers, before a write that could not be retried elsewhere. Raises: Lost."""
+        """Check that the node still answers on an idle connection. This precedes a write without a session, which could
+        not be retried at another node once it had been sent. Raises: Lost."""
         self.is_open = False  # queued requests wait as they do while a connection is being opened
         probing = self._probing = asyncio.get_running_loop().create_future()
         await socket.send_bytes(PROBE_FRAME)
@@ -406,7 +413,8 @@ class _Connection:
         self.is_open = True
 
     def _next_frame(self) -> bytes | None:
-        """Encode the next requests of one group that fit into the window, and mark them as sent."""
+        """Encode the next queued requests that can share a frame, as many as the limits on requests in flight allow,
+        and mark them as sent. Returns None if no request can be sent now."""
         size_bytes = MAX_FRAME_BYTES
         if self._in_flight:
             size_bytes = min(size_bytes, WINDOW_BYTES - self._bytes_in_flight)

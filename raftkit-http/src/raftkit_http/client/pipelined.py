@@ -67,7 +67,8 @@ class Client(HttpClusterClient):
     Without a session a write is sent again only if it provably had no effect. Writes of a session
     (:meth:`open_session`) can be sent any number of times and take effect only once.
 
-    ``lock_ttl`` is the number of seconds for which this client's locks and registrations outlive it.
+    ``lock_ttl`` is the number of seconds after which this client's locks and registrations expire if it stops renewing
+    them, for example after a crash.
     """
 
     def __init__(
@@ -98,8 +99,8 @@ class Client(HttpClusterClient):
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
-        """Close the client. Blocks that hold a lock are cancelled, and have 10 seconds to end. After that, running
-        writes fail. A write that was already sent fails with ``OutcomeUnknown``."""
+        """Close the client. The ``async with`` blocks that hold a lock are cancelled, and have 10 seconds to end. After
+        that, running writes fail. A write that was already sent fails with ``OutcomeUnknown``."""
         try:
             if self._places is not None:
                 await self._places.close()
@@ -120,7 +121,7 @@ class Client(HttpClusterClient):
 
     def _untyped_result(self, command: Any, response: WriteAnswer) -> Any:
         if isinstance(command, bytes) and response.result_b64 is not msgspec.UNSET:
-            # Unlike JSON, a WebSocket keeps NaN and integer keys
+            # Unlike JSON, the MessagePack on a WebSocket preserves NaN and integer keys, so keep them in the result.
             return msgspec.to_builtins(exact_result(response))
         return super()._untyped_result(command, response)
 
@@ -169,7 +170,8 @@ class Client(HttpClusterClient):
     def open_session(
         self, ttl: float = DEFAULT_TTL_MS / 1000, *, timeout: float | None = None
     ) -> OpeningSession[HttpSession]:
-        """A session that lasts until it is closed, or ``ttl`` seconds after its last keep-alive.
+        """Open a client session, whose writes take effect only once even if they are retried. It lasts until it is
+        closed, or until ``ttl`` seconds after its last keep-alive.
 
         ``async with client.open_session() as session``; or await it, and close it yourself.
 
@@ -192,7 +194,8 @@ class Client(HttpClusterClient):
         return HttpSession(self, opened, sent_at)
 
     async def _open_for_locks(self, ttl: float) -> HttpSession:
-        """Open the session for locks. Prefer the leader: it handles keep-alives and learns of a grant first.
+        """Open the client session that owns this client's locks. Also look up the leader for later requests, because
+        the leader handles keep-alives and is the first to learn that a lock was granted.
 
         Only this session sends keep-alives over the WebSocket. Other sessions may have a time to live that is shorter
         than the time needed to replace a dead WebSocket.
@@ -217,7 +220,7 @@ class Client(HttpClusterClient):
         return self._places
 
     async def _enter(self, enter: Enter, once: Callable[[], SessionSerial], timeout: float) -> Entered:
-        """Send a lock request, and retry it until the outcome is known."""
+        """Send a lock request, and retry it until it is known whether the request took effect."""
         data = self._data()
         data.seek_leader()
 
@@ -254,7 +257,8 @@ class Client(HttpClusterClient):
     async def _send_limited(
         self, kind: Kind, send: Send[T], timeout: float | None, *, changes: bool = False, again: Attempts | None = None
     ) -> T:
-        """Wait for a free slot among the requests in flight, then try the nodes in order. Raises: Overloaded."""
+        """Wait until this client has fewer than the maximum number of calls of ``kind`` in flight, then call ``send``
+        for one node after the other. Raises: Overloaded."""
         slots, now = self._data().slots[kind], asyncio.get_running_loop().time
         timeout = self._timeout if timeout is None else timeout
         until = now() + timeout
@@ -323,7 +327,7 @@ def _is_name(key: object) -> bool:
 
 
 def _encoded(command: Any) -> bytes | None:
-    """Encode ``command`` as the machine's codec does. Returns None if only the node can encode it.
+    """Encode ``command`` as the state machine's codec does. Returns None if only the node can encode it.
 
     Raises: BadCommand.
     """

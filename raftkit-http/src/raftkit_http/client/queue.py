@@ -1,4 +1,4 @@
-"""Requests that wait in a client until the window of their connection has free slots."""
+"""Requests that wait in a client while their WebSocket is opening or has the maximum number of requests in flight."""
 
 from __future__ import annotations
 
@@ -12,15 +12,17 @@ Kind = Literal["writes", "reads", "posts"]
 KINDS: tuple[Kind, ...] = ("writes", "reads", "posts")
 
 SLOW_ANSWERS = 3.0
-"""Responses may take this many times as long as recent ones before their node counts as silent."""
+"""A request does not time out at a node before this multiple of the longest recent response time has passed."""
 FADING = 0.9
-"""Each response multiplies the longest recent response time by this factor."""
+"""After each response, the remembered longest response time is multiplied by this factor, so that old delays are
+gradually forgotten."""
 
 
 class Pending:
-    """One request; ``item`` is its part of a frame. Requests of one ``group`` can share a frame: writes of one session
-    (or of none), or reads of one consistency. A ``Post`` has a frame of its own. ``attempt_timeout``: how many
-    seconds its node may take for the response."""
+    """One request that waits to be sent or answered. ``item`` is what it adds to a WebSocket frame. Requests with the
+    same ``group`` can share a frame: the group is the session of a write (None without a session), or the consistency
+    of a read. A ``Post`` has a frame of its own. ``attempt_timeout`` is the seconds that the node may take to
+    respond."""
 
     __slots__ = ("answer", "attempt_timeout", "deadline", "group", "is_sent", "item", "kind", "size", "started")
 
@@ -44,7 +46,9 @@ class Pending:
 
 
 class WaitingRequests:
-    """The requests of one kind. Their groups are served round robin, so that frames stay full with many sessions."""
+    """The queued requests of one kind: writes, reads or posts. They are kept in groups that can share a frame, such as
+    the writes of one session. The groups take turns, so that frames are full even if many sessions write
+    alternately."""
 
     def __init__(self) -> None:
         self._groups: OrderedDict[str | None, deque[Pending]] = OrderedDict()
@@ -90,8 +94,8 @@ class WaitingRequests:
     def _is_over(self, pending: Pending, now: float) -> bool:
         """Whether the request must not be sent: its caller has gone, or the response would come too late.
 
-        In the second case the request fails here, because a write that timed out after sending would have an unknown
-        outcome. A request that was queued only briefly is always sent.
+        In the second case the request fails here, because after sending a write and timing out, the caller could not
+        know whether the write took effect. A request that was queued only briefly is always sent.
         """
         left, whole = pending.deadline - now, pending.deadline - pending.started
         if left < max(0.2 * whole, min(0.5 * whole, 2 * self._answer_seconds)):

@@ -14,7 +14,7 @@ from raftkit_http.protocol.schema import KeyValueAnswer, KeyValueBody, WriteAnsw
 
 
 class PostItem(NamedTuple):
-    """A request of the kind ``posts``, and the type of its response."""
+    """A POST request that is sent as a WebSocket frame instead of by HTTP, and the type of its response."""
 
     post: Post
     into: type[Any]
@@ -44,7 +44,8 @@ _errors = msgspec.msgpack.Decoder(ErrorInfo)
 
 
 def encode_frame(number: int, requests: Sequence[Pending], timeout_ms: int) -> bytes:
-    """Encode ``requests`` as one frame. They must all be of the same kind and group."""
+    """Encode ``requests`` as one frame. They must all have the same ``kind`` and ``group``: for example, writes of one
+    session, or reads of one consistency."""
     first = requests[0]
     if first.kind == "posts":
         return _encoder.encode((number, first.item.post.path, first.item.post.document, timeout_ms))

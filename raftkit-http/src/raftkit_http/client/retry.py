@@ -39,7 +39,8 @@ PROBE_SECONDS = 1.0
 BACKOFF_SECONDS = 0.05
 BACKOFF_SECONDS_MAX = 0.5
 ATTEMPT_SECONDS = 1.0
-"""How long the first round waits for each response to a write under a session. Doubled in each further round."""
+"""Seconds to wait for a node's response to a write that belongs to a client session, before the next node is tried. The
+time is doubled after each pass over all nodes, up to ``ATTEMPT_SECONDS_MAX``."""
 ATTEMPT_SECONDS_MAX = 4.0
 _MIN_SHARE_SECONDS = 0.25
 
@@ -50,7 +51,8 @@ class Attempt:
     Args:
         changes: The call changes something: it is sent to another node only if it provably had no effect.
         only: Ask this node only.
-        again: The call is a write under a session: it is retried until its outcome is known.
+        again: Given for a write in a client session, which the cluster applies only once. Such a write is retried
+            until it is known whether it took effect.
     """
 
     def __init__(
@@ -70,13 +72,15 @@ class Attempt:
         self._now = asyncio.get_running_loop().time
         self._deadline = self._now() + timeout
         self._needed = 0.0
-        """The longest time, in seconds, that a refusal has taken. A change is not sent if less time is left, because a
-        refusal could then come too late and the outcome would be unknown."""
+        """The longest time, in seconds, that a node has taken to refuse this change. The change is not sent again if
+        less time is left: a refusal could then come after the deadline, and the caller would not learn that the change
+        had no effect."""
         self._reasons: dict[str, str] = {}
         self._refusal: RaftError | None = None
 
     async def run(self, send: Send[T]) -> T:
-        """Return the response of a node."""
+        """Call ``send`` for one node after the other, with a pause after each pass over all nodes, and return the first
+        successful response."""
         delay = BACKOFF_SECONDS
         while True:
             answered = await self._round(send)
@@ -93,8 +97,8 @@ class Attempt:
             delay = min(delay * 2, BACKOFF_SECONDS_MAX)
 
     async def _round(self, send: Send[T]) -> T | None:
-        """Ask each node once, until one gives a final response. Raises: the error in that response, or
-        OutcomeUnknown."""
+        """Ask each node once, and return the first successful response, or None if there was none. Raises: a node's
+        error that must not be retried, or OutcomeUnknown."""
         candidates = self._endpoints.order() if self._only is None else [self._only]
         for position, endpoint in enumerate(candidates):
             remaining = self._remaining()
@@ -142,7 +146,8 @@ class Attempt:
         ):
             self._endpoints.failed(endpoint)  # the next call begins with another node
         if isinstance(error, Fatal | NeedsRejoin) and error.outcome == "not_applied":
-            pass  # that node has stopped or must rejoin; another one may work
+            # That node has stopped, or cannot serve until it rejoins the cluster. Another node may work.
+            pass
         elif self._again is not None:
             told = self._again.failed(error)
             if told is not None:
@@ -222,8 +227,8 @@ async def send_change(
     now = asyncio.get_running_loop().time
     until = now() + seconds
     if endpoints.is_warm(endpoint, now()):
-        # After two iterations of the event loop the connection pool knows of connections that were closed meanwhile.
-        # Without them the change may be sent on a dead connection, and its outcome would be unknown.
+        # Yield to asyncio twice, so that the connection pool notices connections that the node has closed meanwhile.
+        # Otherwise the change might be sent on a dead connection, and the caller could not know whether it took effect.
         await asyncio.sleep(0)
         await asyncio.sleep(0)
     else:

@@ -28,11 +28,13 @@ T = TypeVar("T")
 
 DATA_SOCKET = "/v1/ws"
 SESSION_SOCKET = f"/v1/ws?version={SOCKET_VERSION}"
-"""The path of a second WebSocket, so that keep-alives do not wait behind large writes or responses."""
+"""The path of a second WebSocket, for lock requests and keep-alives, so that these do not wait behind large writes or
+responses."""
 SEEK_SECONDS = 1.0
 """The minimum time between two requests that look up the leader."""
 SEEK_WRITES = 8
-"""The minimum number of writes between two leader lookups: for fewer writes, an extra hop is cheaper."""
+"""The minimum number of writes between two leader lookups. For fewer writes, letting a follower forward them is cheaper
+than a lookup."""
 
 
 class DataPath:
@@ -101,7 +103,8 @@ class DataPath:
         return await exchange(self._session, endpoint, get_of(key, consistency), KeyValueAnswer, left, attempt_timeout)
 
     async def post(self, endpoint: str, post: Post, into: type[T], timeout: float, attempt_timeout: float) -> Answer[T]:
-        """Raises: NotSent, Lost, ConfigError."""
+        """Send ``post`` over the WebSocket for lock requests and keep-alives, or by HTTP if no WebSocket is allowed.
+        Raises: NotSent, Lost, ConfigError."""
         now = asyncio.get_running_loop().time
         until = now() + timeout
         try:

@@ -1,4 +1,4 @@
-"""The client side of a watch: a stream of changes from one node, each revision once.
+"""The client side of a watch: a stream of changes from one node at a time, in which no change is delivered twice.
 
 If the stream breaks, it continues at another node after the last revision seen. A node may no longer have the next
 revision; ``Compacted`` is raised if no node that answers has it.
@@ -33,12 +33,14 @@ from raftkit_http.protocol.results import json_result
 from raftkit_http.protocol.schema import PROGRESS_HEADER, KvEventBody, QueryEventBody, Revision
 
 SILENCE_SECONDS = 35.0
-"""Switch to another node if a node sends nothing for this many seconds. If the node announces a progress interval, the
-limit is ``SILENT_INTERVALS`` times that interval, kept between ``SILENCE_SECONDS_MIN`` and this value."""
+"""Switch to another node if a node sends nothing for this many seconds. If the node announces how often it sends
+progress events while idle, the limit is ``SILENT_INTERVALS`` times that interval, kept between ``SILENCE_SECONDS_MIN``
+and this value."""
 SILENT_INTERVALS = 2.5
 SILENCE_SECONDS_MIN = 2.0
 SHARE_SECONDS_MIN = 0.25
-"""Each node has at least this long to begin its response."""
+"""The watch's timeout is divided among the nodes, but each node gets at least this many seconds to begin its
+response."""
 BACKOFF_SECONDS = 0.1
 BACKOFF_SECONDS_MAX = 1.0
 
@@ -107,7 +109,8 @@ async def _next_chunk(response: aiohttp.ClientResponse, seconds: float) -> bytes
 
 
 class Follower:
-    """One watch over all endpoints. It fails after ``timeout`` seconds without a response."""
+    """Runs one watch, and switches to another node when the stream breaks. It fails after ``timeout`` seconds without a
+    response from any node. It has nothing to do with a Raft follower."""
 
     def __init__(
         self,
@@ -175,7 +178,9 @@ class Follower:
                 else:
                     self._reasons[endpoint] = "the stream ended"
                 if self._answered_at > started:
-                    break  # start again with the best node
+                    # This node did serve the watch for a while, so start a new pass with the endpoints in their current
+                    # order.
+                    break
             if self._answered_at > started:
                 delay = BACKOFF_SECONDS
                 self._answered_at = self._now()  # the timeout counts from the end of the stream
@@ -228,8 +233,8 @@ class Follower:
             raise Lost(reason_of(error)) from error
 
     def _take(self, endpoint: str, name: str, payload: bytes) -> list[KvEvent | QueryEventBody]:
-        """Handle an event. Returns the changes that it completes. Raises: Lost if it is invalid; the error of an
-        ``end`` event."""
+        """Handle one server-sent event, and return the changes that can be delivered now. The changes of a transaction
+        are held back until its last change arrives. Raises: Lost if it is invalid; the error of an ``end`` event."""
         event = read_event(name, payload)
         if isinstance(event, RaftError):
             raise event

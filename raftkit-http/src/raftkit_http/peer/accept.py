@@ -1,4 +1,6 @@
-"""The server side of peer connections: ``GET /raft/v1/{group}/control`` and ``…/data``, upgraded to frames."""
+"""The server side of connections between nodes. Each peer opens two channels: ``GET /raft/v1/{group}/control`` for
+small messages such as heartbeats, and ``…/data`` for large ones. Each request is upgraded from HTTP to length-prefixed
+frames. The first frame is the hello, in which the peer identifies itself."""
 
 from __future__ import annotations
 
@@ -27,10 +29,10 @@ CONTROL_FRAME_BYTES = 4096
 CONNECTIONS_MAX = 512
 """Maximum number of peer connections, many more than a cluster needs."""
 CONNECTIONS_PER_PEER_MAX = 4
-"""Maximum number of connections for one node, channel and group. A node uses only one connection. Any further
-connections are stale, or were opened for a single hello."""
+"""Maximum number of connections from one peer for one Raft group and one channel (control or data). A peer uses only
+one such connection. Any others are stale, or were opened only to exchange the hello, the first message."""
 HELLO_DEADLINE = 5.0
-"""Seconds until a new connection must have sent its hello."""
+"""Seconds in which a new connection must send its hello, the first message, in which the peer identifies itself."""
 UNSENT_BYTES_MAX = 2 * MAX_FRAME_BYTES
 """Stop reading requests of a peer that has this many bytes of responses unread."""
 STOP_TIMEOUT = 2.0
@@ -58,12 +60,13 @@ class PeerAdmission:
             if not service.admits(node_id):
                 raise AccessDenied(f"{node_id} is no member", hint="add it: raftkit member add")
         if CONNECTION in self._request:
-            # The listener never closes a peer's connection to free a slot for a new connection.
+            # Mark the connection as a peer's, so that the server never closes it to make room for a new connection.
             self._request[CONNECTION].is_peer = True
 
 
 class PeerEndpoint:
-    """Accepts peer connections for all groups of a listener. With ``certified`` peers need a certificate of a node."""
+    """Accepts connections from peers for all Raft groups that are served at one address. If ``certified`` is true, each
+    peer must present a TLS certificate that contains its node id."""
 
     def __init__(self, *, certified: bool = False) -> None:
         self.certified = certified
@@ -110,8 +113,8 @@ class PeerEndpoint:
                 accepted.ended.set_result(None)
 
     def _close_oldest_silent(self) -> bool:
-        """Close the oldest connection that has sent no hello; a real node sends its hello at once. Returns whether a
-        connection was closed."""
+        """Close the oldest connection whose peer has not identified itself with a hello message yet; a real node does
+        so at once. Returns whether a connection was closed."""
         for accepted in self._accepted:
             if not accepted.is_greeted:
                 accepted.abort()
@@ -120,7 +123,8 @@ class PeerEndpoint:
         return False
 
     def greeted(self, newest: _Accepted) -> None:
-        """Called after the hello of ``newest``: closes the oldest connections of that peer if it has too many."""
+        """Close the oldest connections from the peer of ``newest`` if that peer has too many. Called once the peer has
+        identified itself on ``newest``."""
         same = [accepted for accepted in self._accepted if accepted.serves == newest.serves and accepted is not newest]
         for accepted in same[: max(0, len(same) + 1 - CONNECTIONS_PER_PEER_MAX)]:
             accepted.abort()
@@ -136,7 +140,8 @@ class _Accepted:
     def __init__(self, request: web.Request, endpoint: PeerEndpoint) -> None:
         self.group = request.match_info["group"]
         self.serves: tuple[str, str, NodeId] | None = None
-        """Group, channel and peer, once the hello was accepted."""
+        """The Raft group, the channel (control or data) and the peer's node id. None until the peer has identified
+        itself."""
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._request = request
         self._endpoint = endpoint
@@ -161,7 +166,7 @@ class _Accepted:
         self._frames = FrameProtocol(
             transport,
             transport.get_protocol(),
-            max_frame_bytes=CONTROL_FRAME_BYTES,  # this small limit applies until the hello is accepted
+            max_frame_bytes=CONTROL_FRAME_BYTES,  # applies until the peer has identified itself
             received=self._received,
             broken=self._broken,
             lost=self._connection_lost,

@@ -16,11 +16,13 @@ from raftkit_http.protocol.certificates import HINTS, NOT_TRUSTED, certified_ids
 from raftkit_http.protocol.frames import UPGRADE_HEADERS, FrameProtocol
 
 HELLO_ANSWER_BYTES_MAX = 64 * 1024
-"""Maximum size of the response to the hello. Until it has arrived, the peer is not trusted."""
+"""Maximum size of the peer's response to the hello, the first message, in which the nodes identify themselves. The
+limit is small because the peer is not trusted before that response."""
 
 
 class FrameLink(Link):
-    """The connection of one channel to a peer. Received frames are delivered as soon as they are read."""
+    """An outgoing connection to a peer, for either the control channel or the data channel. Received frames are
+    delivered as soon as they are read."""
 
     def __init__(
         self, response: aiohttp.ClientResponse, connection: Connection, name: str, max_frame_bytes: int
@@ -46,7 +48,8 @@ class FrameLink(Link):
 
     def send(self, frame: bytes, request_id: int) -> None:
         if request_id and self._frames.max_frame_bytes != self._max_frame_bytes:
-            self._frames.max_frame_bytes = self._max_frame_bytes  # the hello was accepted
+            # Requests are sent only after the handshake has succeeded, so large responses are allowed from now on.
+            self._frames.max_frame_bytes = self._max_frame_bytes
         self._frames.send(frame)
 
     def send_parts(self, head: bytes, body: bytes, request_id: int) -> None:
@@ -93,7 +96,8 @@ async def dial_frames(
     max_frame_bytes: int,
     tls: ssl.SSLContext | None = None,
 ) -> FrameLink:
-    """Open a connection to the peer ``name``. With ``tls``, the peer's certificate must name that node.
+    """Open a connection to the peer ``name``. With ``tls``, the peer's certificate must contain ``name`` as its node
+    id.
 
     Raises: Unreachable.
     """
@@ -110,7 +114,8 @@ async def dial_frames(
         hint = "one CA must have signed both certificates" if reason == NOT_TRUSTED else HINTS.get(reason)
         raise Unreachable(f"no TLS with {name} at {url}: {reason}", hint=hint) from error
     except (aiohttp.ClientError, OSError) as error:
-        is_name = isinstance(error, aiohttp.ClientConnectorDNSError)  # our resolver's message is more specific
+        # For a DNS error, show the error itself: the message of ``_PeerResolver`` is more specific than ``reason_of``.
+        is_name = isinstance(error, aiohttp.ClientConnectorDNSError)
         raise Unreachable(f"cannot connect to {name} at {url}: {error if is_name else reason_of(error)}") from error
     held = response.connection
     if (

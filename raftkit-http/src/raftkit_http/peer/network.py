@@ -1,4 +1,5 @@
-"""The transport ``http://…``: two connections with frames to each peer, and a PUT request for each snapshot."""
+"""The transport ``http://…`` between nodes. A node opens two connections to each peer, one for small control messages
+and one for data, and sends each snapshot in a PUT request."""
 
 from __future__ import annotations
 
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftkit_http.network")
 
 DIAL_TIMEOUT = 1.0
-"""Seconds to connect and get the response to the hello."""
+"""Seconds to connect to a peer and get its response to the hello, the first message, which identifies this node."""
 
 
 RELOAD_INTERVAL = 2.0
@@ -49,7 +50,7 @@ RELOAD_INTERVAL = 2.0
 
 
 class HttpNetwork(LaneNetwork):
-    """One peer at ``http://host:port``."""
+    """Sends Raft messages and snapshots to one peer at ``http://host:port``."""
 
     def __init__(self, factory: HttpNetworkFactory, target: NodeId, address: Address, service: RaftService) -> None:
         self._factory = factory
@@ -112,7 +113,8 @@ class HttpNetworkFactory(RaftNetworkFactory):
         own = settings.clients_security
         self._clients_tls = None if own is security else TlsContexts(own)
         self.access = Access(security, names=_own_names(settings))
-        # If clients use the listener of the peers, a certificate is optional: clients have tokens instead.
+        # If clients and peers use the same port, a client certificate must be optional, because clients authenticate
+        # with access tokens instead.
         verify = ssl.CERT_OPTIONAL if settings.clients is None else ssl.CERT_REQUIRED
         listeners = 1 if settings.clients is None else 2
         tls = _served(self._tls, verify) if peers_tls else None
@@ -133,7 +135,8 @@ class HttpNetworkFactory(RaftNetworkFactory):
         self._closed = False
         self._watching: asyncio.Task[None] | None = None
         self._complaints: dict[str, str | None] = {}
-        """The last error of each kind of file, so that it is logged only once."""
+        """The last error from reloading each kind of file (certificates or tokens), so that an error is logged only
+        once."""
         self.server.add_routes(self._endpoint.routes())
 
     def check_certificate(self, node_id: NodeId) -> None:
@@ -239,7 +242,8 @@ class HttpNetworkFactory(RaftNetworkFactory):
         return network
 
     def advertised(self) -> Node:
-        """Raises: ConfigError if the port is 0 and the server has not started."""
+        """Return the addresses at which peers and clients should reach this node. Raises: ConfigError if the port is 0
+        and the server has not started."""
         peer = _advertised(self.settings.advertise, self.server)
         if self.clients is self.server:
             return Node(peer)
@@ -300,7 +304,8 @@ def _own_names(settings: HttpSettings) -> frozenset[str]:
 
 
 class _PeerResolver(AbstractResolver):
-    """Resolves names only to addresses that a member may have: never to a metadata service, for example."""
+    """Resolves host names, but drops the IP addresses that are not allowed for a member, such as the link-local address
+    of a cloud's metadata service."""
 
     def __init__(self, networks: tuple[IpNetwork, ...]) -> None:
         self._networks = networks

@@ -1,7 +1,8 @@
 """Sends and receives snapshots as streamed requests: ``PUT /raft/v1/{group}/snapshot/{id}?offset=``.
 
 The sender first announces the snapshot on the data connection. The response contains the offset to start at and a
-ticket. The ticket proves that the PUT belongs to that announcement, and that it is between the same two nodes.
+ticket, a random string that is valid for one PUT. The ticket proves that the PUT belongs to that announcement, and that
+it is between the same two nodes.
 
 The response to the PUT begins when all bytes have been read. While the snapshot is being installed it contains a
 MessagePack nil every second, then one frame with the result. So the sender sees progress and needs no overall deadline.
@@ -52,7 +53,7 @@ _NIL = b"\xc0"
 
 
 class _Announced:
-    """An announced snapshot, which may be sent once."""
+    """A snapshot that a peer has announced and may now upload with one PUT request."""
 
     def __init__(self, group: str, request: InstallSnapshotRequest, peer: PeerIdentity) -> None:
         self.group = group
@@ -77,7 +78,8 @@ class Pace:
 
 
 class SnapshotReceiver:
-    """The receiving side: tickets, and the handler of the PUT."""
+    """Receives snapshots: issues a one-time ticket when a peer announces a snapshot, and handles the PUT request that
+    presents the ticket."""
 
     def __init__(
         self,
@@ -90,7 +92,8 @@ class SnapshotReceiver:
         self._running: dict[asyncio.Task[InstallSnapshotResponse], str] = {}
 
     def announce(self, group: str, request: InstallSnapshotRequest, peer: PeerIdentity) -> str:
-        """Return a ticket for one stream. If there are too many tickets, the oldest one becomes invalid."""
+        """Record that ``peer`` is about to send a snapshot, and return a ticket, a random string that authorises one
+        PUT request. If there are too many unused tickets, the oldest one becomes invalid."""
         ticket = secrets.token_hex(16)
         self._announced[ticket] = _Announced(group, request, peer)
         while len(self._announced) > TICKETS_MAX:
@@ -155,7 +158,7 @@ class SnapshotReceiver:
         return response
 
     async def stop(self, group: str) -> None:
-        """End the streams of ``group`` and forget its tickets."""
+        """Cancel the snapshot transfers that the Raft group ``group`` is receiving, and forget the announced ones."""
         self._announced = {key: held for key, held in self._announced.items() if held.group != group}
         tasks = [task for task, served in self._running.items() if served == group]
         for task in tasks:
@@ -226,7 +229,8 @@ async def send_snapshot(
     tls: ssl.SSLContext | None = None,
     pace: Pace | None = None,
 ) -> InstallSnapshotResponse:
-    """Send the bytes from ``offer.offset`` on and return the response.
+    """Upload the snapshot ``source`` to the peer ``name``, from byte ``offer.offset`` on, and return the peer's
+    response.
 
     Raises: NetworkError, RemoteError, and whatever ``source`` raises. The caller cancels it at its deadline.
     """

@@ -36,7 +36,8 @@ HANDSHAKE_ROUNDS_MAX = 16
 
 
 def certified_ids(certificate: Mapping[str, Any] | None) -> frozenset[NodeId]:
-    """The node ids that a verified certificate (``getpeercert()``) names."""
+    """Return the node ids in a verified certificate (``getpeercert()``): those in its ``raftkit:node:`` URIs or, if it
+    has none, its DNS names other than ``localhost``."""
     names: tuple[tuple[str, str], ...] = () if not certificate else certificate.get("subjectAltName", ())
     said = frozenset(name.removeprefix(NODE_URI) for kind, name in names if kind == "URI" and name.startswith(NODE_URI))
     return said or frozenset(name for kind, name in names if kind == "DNS" and name != "localhost")
@@ -61,7 +62,7 @@ class OwnCertificate(msgspec.Struct, frozen=True):
 
     @property
     def expiry(self) -> str | None:
-        """The date of expiry if it is near, else None."""
+        """A phrase such as "expires on DATE" if the certificate expires soon or has expired, else None."""
         left = self.valid_until - time.time()
         if not self.valid_until or left > min((self.valid_until - self.valid_from) / 10, EXPIRY_IS_NEAR):
             return None

@@ -1,4 +1,5 @@
-"""Reads when a certificate and its CA expire. The module ``ssl`` shows only certificates that it has verified.
+"""Reads when a certificate and its CA expire. The files are parsed here, because the module ``ssl`` shows only
+certificates that it has verified.
 
 The format: RFC 5280, section 4.1.
 """
@@ -20,7 +21,8 @@ _KEY_ID = 0x80
 
 
 class Expiry(NamedTuple):
-    """Unix times; None if unknown. ``ca`` is the earliest among the CAs that the certificate depends on."""
+    """When a certificate and its CA expire, as Unix times; None if unknown. ``ca`` is the earliest expiry among the CAs
+    that the certificate depends on."""
 
     certificate: float | None = None
     ca: float | None = None
@@ -34,7 +36,8 @@ class _Certificate(NamedTuple):
     valid_until: float
 
     def is_issued_by(self, other: _Certificate) -> bool:
-        """Compares key ids too, because an old and a new CA often have the same name."""
+        """Whether ``other`` is the issuer of this certificate. Key ids are compared as well as names, because an old
+        and a new CA often have the same name."""
         if self.issuer != other.subject:
             return False
         return self.issuer_key_id is None or other.key_id in (None, self.issuer_key_id)
@@ -69,7 +72,7 @@ def _certificates_in(path: Path | None) -> list[_Certificate]:
 
 
 def _parse(der: bytes) -> _Certificate:
-    """Raises: ValueError, LookupError."""
+    """Extract the names, the key ids and the expiry from a DER-encoded certificate. Raises: ValueError, LookupError."""
     fields = [field for field in _elements(_first(_first(der))) if field[0] != _VERSION]
     _serial, _algorithm, (_, issuer), (_, validity), (_, subject), *rest = fields
     _, (kind, end) = _elements(validity)

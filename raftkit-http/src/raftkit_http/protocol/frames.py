@@ -18,21 +18,23 @@ from typing import cast
 from raftkit_core.network.wire import FrameError
 
 UPGRADE_HEADERS = {"Connection": "Upgrade", "Upgrade": "tcp", "Raftkit-Frames": "1"}
-"""Headers of the request and of its response. (``tcp`` has no meaning; aiohttp needs a token that it knows.)"""
+"""Headers of the upgrade request and of its response. The value ``tcp`` has no meaning here; it is used because aiohttp
+upgrades only to protocol names that it knows."""
 SWITCHING = b"HTTP/1.1 101 Switching Protocols\r\n%b\r\n" % b"".join(
     f"{name}: {value}\r\n".encode() for name, value in UPGRADE_HEADERS.items()
 )
 LENGTH_BYTES = 4
 _length = Struct(">I").unpack_from
 FRAME_DEADLINE = 120.0
-"""Seconds from the first byte of a frame to the last: longer than any request waits for its response."""
+"""Seconds allowed from the first byte of a frame to the last, after which the connection is closed. This is longer than
+any request waits for its response."""
 READ_BYTES_MIN = 16 * 1024
 READ_BYTES_MAX = 256 * 1024
 """Maximum normal size of the read buffer, which grows when a read fills it. For a larger frame the buffer grows as the
 bytes arrive, not because of the announced length."""
 
 GATHERED_BYTES_MAX = 64 * 1024
-"""Bytes at which the gathered outgoing frames are written without waiting for more."""
+"""Outgoing frames that are collected for one combined write are written as soon as they reach this many bytes."""
 
 
 class FrameProtocol(asyncio.BufferedProtocol):
@@ -67,7 +69,7 @@ class FrameProtocol(asyncio.BufferedProtocol):
         """The buffer from ``_start`` to ``_end`` contains an incomplete frame."""
         self._writable: asyncio.Future[None] | None = None
         self.is_full = False
-        """The write buffer is above its high-water mark."""
+        """Whether asyncio has asked to pause writing, because too many bytes wait in the transport's write buffer."""
         self._gathered: list[bytes] | None = None
         """Parts of outgoing frames that will be written together. While this is None, each frame is written at once."""
         self._gathered_bytes = 0
@@ -82,9 +84,11 @@ class FrameProtocol(asyncio.BufferedProtocol):
         transport.set_protocol(self)
 
     def send(self, frame: bytes, rest: bytes = b"") -> None:
-        """Write a frame, or its two parts. The caller must limit the number of unsent bytes.
+        """Send one frame, which consists of ``frame`` followed by ``rest``. The caller must limit the number of unsent
+        bytes.
 
-        Frames that are sent while several received ones are delivered are written together afterwards.
+        While the ``received`` callback handles several frames, the frames that it sends are collected and then written
+        together.
         """
         if self.is_over:
             return
@@ -119,11 +123,11 @@ class FrameProtocol(asyncio.BufferedProtocol):
 
     @property
     def unsent_bytes(self) -> int:
-        """Bytes in the write buffer, if it is above its high-water mark; else 0."""
+        """The number of bytes in the write buffer while asyncio has asked to pause writing; else 0."""
         return bytes_unsent(self.transport) if self.is_full else 0
 
     async def writable(self) -> None:
-        """Wait until the write buffer is below its low-water mark, or the connection ends."""
+        """Wait until the write buffer has drained enough for asyncio to resume writing, or the connection ends."""
         if not self.is_over:
             if self._writable is None:
                 self._writable = asyncio.get_running_loop().create_future()
@@ -266,8 +270,8 @@ def _probe_idle_connections(sock: socket.socket) -> None:
 
 
 def _send_unpaced_within_one_machine(sock: socket.socket) -> None:
-    """Switch off paced congestion control (BBR) if both ends are on one machine. It sets a timer for nearly every
-    append of 64 KiB, which can cost more than sending it."""
+    """Switch off paced congestion control (BBR) if both ends are on one machine. BBR sets a timer for nearly every
+    AppendEntries message of 64 KiB, which can cost more than sending the message."""
     if hasattr(socket, "TCP_CONGESTION"):
         with suppress(OSError):  # the connection has ended, or the system does not allow the option
             if sock.getsockname()[0] == sock.getpeername()[0]:

@@ -42,8 +42,8 @@ class EnterRequest(Request, kw_only=True):
 
 
 class EnteredAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """``token`` is the fencing token. It is 0 while the request is in the wait queue, and null if the request was not
-    queued because of ``now_or_never``."""
+    """The response to a lock request. ``token`` is the fencing token, a number that increases with each grant. It is 0
+    while the request is in the wait queue, and null if the lock was not free and ``now_or_never`` forbade waiting."""
 
     token: int | None
     slot: int
@@ -51,7 +51,8 @@ class EnteredAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GrantedRequest(Request):
-    """Body of ``POST /v1/places/granted``."""
+    """Body of ``POST /v1/places/granted``, which waits up to ``wait_ms`` until the session has a granted lock request
+    with a fencing token above ``after``."""
 
     session: SessionText
     after: Annotated[int, Meta(ge=0, lt=MAX_SAFE_INT)] = 0
@@ -59,7 +60,8 @@ class GrantedRequest(Request):
 
 
 class GrantedBody(msgspec.Struct, frozen=True, kw_only=True):
-    """A granted lock request. ``place`` is the ``serial`` with which it was made."""
+    """A granted lock request. ``place`` identifies it by the sequence number (``serial``) with which it was made.
+    ``token`` is its fencing token."""
 
     place: int
     token: int
@@ -67,14 +69,16 @@ class GrantedBody(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GrantedAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """The session's granted lock requests with a token above ``after``; empty if none was granted in time."""
+    """The session's granted lock requests whose fencing token is above the request's ``after``; empty if none was
+    granted in time."""
 
     granted: list[GrantedBody]
     wait_cut_short: CutShort = UNSET
 
 
 class LeaveRequest(Request):
-    """Body of ``POST /v1/places/leave``. ``place`` is the ``serial`` of the lock request to release."""
+    """Body of ``POST /v1/places/leave``, which releases a lock or withdraws a waiting lock request. ``place`` is the
+    sequence number (``serial``) with which the lock was requested."""
 
     session: SessionText
     place: Serial
@@ -86,7 +90,8 @@ class PlaceLeftAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HolderBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One holder of a lock. ``session`` is the number at the end of the holder's session token."""
+    """One holder of a lock. ``session`` is the numeric id of the holder's client session, which is the last part of the
+    session's identifying string. ``token`` is the holder's fencing token."""
 
     session: int
     token: int

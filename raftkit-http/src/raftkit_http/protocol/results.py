@@ -35,7 +35,8 @@ def accepts_msgpack(headers: Mapping[str, str]) -> bool:
 
 
 def result_fields(result: Any, as_msgpack: bool) -> dict[str, Any]:
-    """Return the field of a response that carries ``result``."""
+    """Return the response field for ``result`` as a dict with one key: ``result``, or ``result_b64`` if it is sent as
+    MessagePack."""
     if as_msgpack and type(result) not in _SAME_IN_JSON:
         with suppress(OverflowError):  # MessagePack cannot encode integers of more than 64 bits, but JSON can
             return {"result_b64": msgspec.msgpack.encode(msgspec.to_builtins(result, builtin_types=(bytes,)))}
@@ -43,7 +44,8 @@ def result_fields(result: Any, as_msgpack: bool) -> dict[str, Any]:
 
 
 def exact_result(response: HasResult) -> Any:
-    """Return the result as plain data with the machine's own values. Raises: RaftError if it cannot be decoded."""
+    """Return the result as built-in Python values. If it came as MessagePack, values that JSON would change, such as
+    bytes and integer keys, are preserved. Raises: RaftError if it cannot be decoded."""
     if response.result_b64 is msgspec.UNSET:
         return response.result
     try:
@@ -62,7 +64,7 @@ def json_result(response: HasResult) -> Any:
 
 
 def not_json(error: TypeError, *, is_write: bool = False) -> RaftError:
-    """Return the error for a result that JSON cannot hold."""
+    """Return the error for a result that JSON cannot represent."""
     return RaftError(
         f"{'the command was applied, but its' if is_write else 'the'} result cannot be written as JSON: {error}",
         hint=f"upgrade raftkit-http in the client, or send the header {RESULTS_HEADER}: {MSGPACK}",

@@ -37,7 +37,7 @@ OWNER_HEADER = "Raftkit-Owner"
 FAILOVER_HEADER = "Raftkit-Failover"
 PROGRESS_HEADER = "Raftkit-Progress-Ms"
 GROUP_HEADER = "Raftkit-Group"
-"""The group that a request is for, where several share an address."""
+"""The header that selects the Raft group of a request, if several groups are served at one address."""
 
 SOCKET_VERSION = 2
 """The newest version of the frames of ``/v1/ws``."""
@@ -59,7 +59,7 @@ TagText = Annotated[str, Meta(max_length=256, pattern=r"^[^\x00-\x1f\x7f]*\Z")]
 SessionText = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}-[1-9][0-9]{0,15}\Z")]
 Serial = Annotated[int, Meta(ge=1, lt=MAX_SAFE_INT)]
 COMMANDS = ("put", "delete", "cas", "command", "command_b64")
-"""The forms of a write in JSON."""
+"""The fields of a JSON write request that can contain its command. Exactly one of them must be given."""
 
 
 class Request(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
@@ -124,10 +124,12 @@ class CasRequest(CasValueRequest, kw_only=True):
 
 
 class WriteRequest(Request):
-    """Body of ``POST /v1/write``: exactly one of the commands. ``put``, ``delete`` and ``cas`` need the kv machine.
+    """Body of ``POST /v1/write``: exactly one of the commands. ``put``, ``delete`` and ``cas`` need the key-value state
+    machine.
 
-    With ``session`` and ``serial`` the command takes effect only once, however often it is sent. Results up to
-    ``acknowledged_floor`` may be forgotten.
+    With ``session`` and ``serial``, a sequence number within that session, the command takes effect only once, however
+    often it is sent. The cluster keeps the result for retries; it may forget the results of sequence numbers up to
+    ``acknowledged_floor``.
     """
 
     session: SessionText | UnsetType = UNSET
@@ -152,7 +154,7 @@ class KvWriteRequest(Request):
 
 
 class TransactionRequest(Request):
-    """Body of ``POST /v1/transaction``: commands for different keys."""
+    """Body of ``POST /v1/transaction``: kv commands that are applied atomically. Each must be for a different key."""
 
     commands: Annotated[list[KvWriteRequest], Meta(min_length=1, max_length=MAX_TRANSACTION_COMMANDS)]
 
@@ -184,7 +186,7 @@ class ReadRequest(Request):
 
 
 class KeyValueBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One key with its value, as it is sent."""
+    """One key with its value and revision, in the form in which a response contains it."""
 
     key: str
     revision: int
@@ -295,7 +297,7 @@ class OpenSessionRequest(Request):
 
 
 class SessionRequest(Request):
-    """Body of a keep-alive and of a close."""
+    """Body of the requests that keep a client session alive or close it."""
 
     session: SessionText
 
@@ -316,7 +318,7 @@ class EvictRequest(Request):
 
 
 class EvictedAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """The session ends ``ttl_ms`` after its last renewal."""
+    """The response to a request to evict a session. The session ends ``ttl_ms`` after its last renewal."""
 
     id: int
     ttl_ms: int
@@ -330,7 +332,8 @@ class SessionClosedAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeBody(Request):
-    """A :class:`~raftkit_core.types.membership.Node` as a client writes it."""
+    """The addresses, storage id and tags of a node in a request; the JSON form of
+    :class:`~raftkit_core.types.membership.Node`."""
 
     peer: Address
     client: Address | None = None
@@ -355,7 +358,8 @@ class MembershipRequest(Request, kw_only=True):
 
 class AddLearnerRequest(MembershipRequest):
     """A request to add a learner. With ``blocking``, the response comes when the learner has caught up. With ``bind``,
-    the member is bound to the store id that the learner reports now."""
+    the membership records the unique id of the learner's current storage, so that the cluster notices if the node later
+    returns with other or empty storage."""
 
     id: NodeIdText
     node: NodeBody
@@ -386,7 +390,8 @@ class SetMembersRequest(MembershipRequest):
 
 
 class MoveMemberRequest(MembershipRequest):
-    """The new address of a member. Its store id and its role do not change. Its tags change only if tags are given."""
+    """A request to change the address of a member. The member keeps its role and the storage id that is recorded for
+    it. Its tags change only if tags are given."""
 
     id: NodeIdText
     node: NodeBody
@@ -511,11 +516,11 @@ class TransferAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 _NO_TEXT = bytes(code for code in range(32) if code not in b"\b\t\n\f\r")
-"""Control characters, which JSON writes as six characters each."""
+"""The control characters that JSON writes as six characters each. A value that contains one is sent as base64."""
 
 
 def text_of(data: bytes) -> str | None:
-    """``data`` as text, or None if it is not text."""
+    """Return ``data`` as text, or None if it is not UTF-8 or contains a control character of ``_NO_TEXT``."""
     try:
         text = data.decode()
     except UnicodeDecodeError:
@@ -525,7 +530,8 @@ def text_of(data: bytes) -> str | None:
 
 
 def one_of_bytes(name: str, text: str | UnsetType, data: bytes | UnsetType) -> bytes:
-    """Bytes that are given as text or as base64. Raises: BadRequest unless exactly one is given."""
+    """Return the bytes of a value that a request gives either as ``text`` in the field ``name``, or as ``data`` in its
+    base64 variant. Raises: BadRequest unless exactly one is given."""
     if isinstance(text, str) and isinstance(data, UnsetType):
         return text.encode()
     if isinstance(data, bytes) and isinstance(text, UnsetType):

@@ -60,7 +60,7 @@ class Address(msgspec.Struct, frozen=True):
 class HttpSettings(msgspec.Struct, frozen=True):
     """Settings of one node's HTTP transport.
 
-    ``advertise`` is None if the listen address is advertised. ``clients`` is None if clients use the listener of the
+    ``advertise`` is None if the listen address is advertised. ``clients`` is None if clients use the same address as
     peers. ``snapshot_rate`` limits all snapshots that this node sends together, in bytes per second.
     """
 

@@ -122,7 +122,8 @@ class TlsContexts:
         self.expiry = read_expiry(self._security.cert, self._security.ca)
 
     def _check_renewed(self, stamp: Stamp, own: OwnCertificate) -> None:
-        """Raises: ConfigError if peers accept the old certificate but not the new one."""
+        """Refuse reloaded certificate files that would cut this node off from its peers. Raises: ConfigError if peers
+        accept the old certificate but not the new one."""
         if not self._own.is_good or stamp[1] == self._stamp[1]:
             return
         problems = own.problems

@@ -153,7 +153,8 @@ async def delete_member(call: Call) -> web.Response:
 
 
 def _condition(text: str | None) -> LogId | None:
-    """Parse ``if_membership``. Raises: BadRequest."""
+    """Parse ``if_membership``: the log id of the membership that must still be current for the change to be made.
+    Raises: BadRequest."""
     try:
         return None if text is None else parse_log_id(text)
     except ValueError:
@@ -181,7 +182,7 @@ async def post_transfer(call: Call) -> web.Response:
 
 
 async def post_snapshot(call: Call) -> web.Response:
-    """Snapshot this node only."""
+    """Trigger a snapshot on the node that received the request, and on no other node."""
     await call.json(EmptyRequest)
     call.raft.trigger().snapshot()
     return success(call.request, "snapshot", SnapshotAnswer(node=call.raft.id))

@@ -38,7 +38,7 @@ STEP_BYTES = 256 * 1024
 """After this many bytes of a list, or ``STEP_ITEMS`` items, the handler yields to the event loop, so that heartbeats
 are not delayed."""
 KEY_CHARACTER_BYTES = 6
-"""Maximum size of a character in JSON."""
+"""The maximum number of bytes that one character of a key takes in JSON, when it is escaped."""
 
 
 async def get_key(call: Call) -> web.Response:
@@ -101,8 +101,8 @@ async def _write_if(
 ) -> web.Response:
     """Write ``command`` if its key is at the ``wanted`` revision.
 
-    For "any revision" it reads the key and writes if the revision is still the same. If another write comes in between,
-    it repeats the read and the write.
+    If ``wanted`` is ``ANY_REVISION``, the key only has to exist. Then the function reads the key and writes if the
+    revision is still the same. If another write comes in between, it repeats the read and the write.
     """
     if wanted is not ANY_REVISION:
         return success(call.request, "write", await propose(call, replace(command, if_revision=wanted), once))
@@ -143,7 +143,8 @@ async def read_key(call: Call, key: str, policy: ReadPolicy) -> KeyValueAnswer:
 
 
 async def read_keys(call: Call, keys: Sequence[str], policy: ReadPolicy) -> list[Any]:
-    """Read several keys at one read position. Raises: RequestTooLarge above ``MAX_LIST_BYTES``."""
+    """Read several keys after a single consistency check for ``policy``. Raises: RequestTooLarge if the keys and values
+    together exceed ``MAX_LIST_BYTES``."""
     require_kv(call.raft)
     call.require_response_budget()
 
@@ -151,7 +152,8 @@ async def read_keys(call: Call, keys: Sequence[str], policy: ReadPolicy) -> list
     size = 0
 
     def is_enough(item: KeyValue | None) -> bool:
-        """Stop reading once the answer is too large: a thousand values may be a gigabyte."""
+        """Add ``item`` to the result, and return whether the result is now too large. The caller then stops reading,
+        because a thousand values could take a gigabyte."""
         nonlocal size
         found.append(item)
         size += 0 if item is None else len(item.key) + len(item.value)
@@ -183,13 +185,15 @@ async def read_keys(call: Call, keys: Sequence[str], policy: ReadPolicy) -> list
             f"the values of these {len(keys)} keys have more than the {MAX_LIST_BYTES} bytes that one answer takes",
             hint="ask for fewer keys at once",
         )
-    # Count the response before it is encoded, because many sockets may read at the same moment.
+    # Count the response towards ``max_unsent_bytes`` already while it is encoded. Otherwise many WebSockets that read
+    # at the same moment could all pass that limit.
     with call.api.sending(call.host, size):
         return await encoded(call, found)
 
 
 async def encoded(call: Call, found: Sequence[KeyValue | None]) -> list[Any]:
-    """Encode keys and their values for the response, yielding to the event loop between steps."""
+    """Encode keys and their values for the response. Other asyncio tasks may run after every ``STEP_ITEMS`` items or
+    ``STEP_BYTES`` bytes."""
     items: list[Any] = []
     size = 0
     for item in found:
@@ -205,14 +209,14 @@ async def encoded(call: Call, found: Sequence[KeyValue | None]) -> list[Any]:
 
 
 async def confirm_position(call: Call, policy: ReadPolicy) -> None:
-    """Wait until this node has applied the read position of ``policy``. A stale read after that has the guarantees of
-    ``policy``."""
+    """Wait until this node has applied all entries that a read with ``policy`` must see (Raft's read index). A local
+    read after that has the guarantees of ``policy``."""
     if policy is not ReadPolicy.STALE:
         await call.raft.read(_nothing, policy, timeout=call.remaining)
 
 
 def _nothing(machine: Any) -> None:
-    """A query that only waits for its read position."""
+    """A query that reads nothing. It is run only for the consistency check that precedes every query."""
 
 
 async def read_list(call: Call, query: ListKeys, policy: ReadPolicy) -> ListAnswer:

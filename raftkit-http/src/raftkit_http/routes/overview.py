@@ -20,7 +20,7 @@ from raftkit_http.protocol.schema import MAX_SAFE_INT, ClusterAnswer, ClusterNod
 
 MAX_EVENTS = 512
 SURVEY_SHARE = 0.5
-"""The share of the request's timeout in which the other members must respond."""
+"""The fraction of the request's remaining time that the other members get to report their status."""
 
 
 async def get_cluster(call: Call) -> web.Response:
@@ -32,7 +32,8 @@ async def get_cluster(call: Call) -> web.Response:
 async def get_locks(call: Call) -> web.Response:
     call.require_response_budget()
     places = await call.raft.list_places(call.query.text("prefix") or "", limit=call.query.limit())
-    call.require_response_budget()  # check again: other responses may have used up the budget during the await
+    # Check again, because other unread responses may have reached the memory limit during the await.
+    call.require_response_budget()
     return success(call.request, "places", places)
 
 
@@ -44,7 +45,8 @@ async def get_events(call: Call) -> web.Response:
 
 
 def _events_after(call: Call) -> dict[str, int]:
-    """Parse ``n1:12,n2:40``: the number of the last known event of each node. Raises: BadRequest."""
+    """Parse the parameter ``events_after``, such as ``n1:12,n2:40``. For each node it gives the number of the last
+    event that the client already has. Raises: BadRequest."""
     text = call.query.text("events_after")
     found: dict[str, int] = {}
     for part in text.split(",") if text else ():
@@ -59,7 +61,7 @@ def _events_after(call: Call) -> dict[str, int]:
 
 
 def cluster_answer(asked: str, reports: list[NodeReport], places: PlacesStatus | None = None) -> ClusterAnswer:
-    """Summarise the reports as ``raftkit status`` does."""
+    """Summarise the members' status reports as ``raftkit status`` does. ``asked`` is the id of this node."""
     own = next(report.status for report in reports if report.id == asked)
     assert own is not None, "a node always reports itself"
     answers: dict[str, NodeStatus | None] = {report.id: report.status for report in reports}

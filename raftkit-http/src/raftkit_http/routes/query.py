@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def query_of(raft: Raft, data: Any) -> Any:
-    """Convert JSON-like data to a query of the machine. Raises: BadRequest."""
+    """Convert JSON-like data to a query of the state machine. Raises: BadRequest."""
     machine = raft.machine
     if machine.query_type is None:
         hint = "use get or list" if machine.name == KV_MACHINE else "give its class a query_type"
@@ -35,7 +35,7 @@ def query_of(raft: Raft, data: Any) -> Any:
 
 
 async def ask(call: Call, query: Any, policy: ReadPolicy) -> QueryResult:
-    """Raises: as ``Raft.read``."""
+    """Run ``query`` on the state machine and return the data of the response. Raises: as ``Raft.read``."""
     call.require_response_budget()
     found = await call.raft.read(query, policy, timeout=call.remaining)
     return QueryResult(**result_fields(found, accepts_msgpack(call.request.headers)))

@@ -45,7 +45,8 @@ async def post_session(call: Call) -> web.Response:
 
 
 def _owner(call: Call) -> Owner:
-    """Return the owner of a new session: the process named in the owner header, or else the client's address.
+    """Return the owner of a new session: the process named in the header ``Raftkit-Owner``, or else the client's
+    address.
 
     Raises: BadRequest if the header is malformed.
     """
@@ -62,7 +63,8 @@ async def get_sessions(call: Call) -> web.Response:
     after = call.query.integer("after", minimum=0, maximum=MAX_SAFE_INT - 1) or 0
     call.require_response_budget()
     sessions = await call.raft.list_sessions(after=after, limit=call.query.limit())
-    call.require_response_budget()  # check again: other responses may have used up the budget during the await
+    # Check again, because other unread responses may have reached the memory limit during the await.
+    call.require_response_budget()
     return success(call.request, "sessions", sessions)
 
 

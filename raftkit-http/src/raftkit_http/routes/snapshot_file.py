@@ -1,4 +1,5 @@
-"""``GET /v1/snapshot``: the node's published snapshot as the bytes of its container, for ``raftkit snapshot save``."""
+"""``GET /v1/snapshot``: downloads the node's current snapshot in raftkit's snapshot file format, for
+``raftkit snapshot save``."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ EVERYTHING_ELSE = "/{tail:.*}"
 
 
 def routes() -> list[Route]:
-    """Every route, in matching order."""
+    """Return every route, in the order in which requests are matched against them."""
     return [
         Route("GET", "/v1", "open", "This list", get_index, answers={"index": schema.IndexAnswer}),
         *data_routes(),

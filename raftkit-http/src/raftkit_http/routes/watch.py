@@ -1,5 +1,5 @@
-"""``GET /v1/watch``: changes as server-sent events, from any node: of keys, in log order and without gaps, or of the
-answer to a query.
+"""``GET /v1/watch``: streams changes as server-sent events, from any node. A watch follows either keys, whose changes
+come in log order and without gaps, or the result of a query.
 
     id: 17
     event: put                    put, delete; answer; progress (all changes up to this revision have been sent); end
@@ -56,7 +56,8 @@ HEADERS = {
 POLL_SECONDS = 1.0
 """Seconds between checks whether the client of an idle watch is still connected."""
 FAILOVER_PROGRESS_SECONDS = 2.0
-"""Seconds between progress events for a client that fails over to another node when this one is silent."""
+"""Seconds between progress events, which show that an idle watch is alive, for a client that can fail over. The
+interval is short so that such a client soon notices a dead node."""
 WRITE_BYTES = 64 * 1024
 
 _json = msgspec.json.Encoder()
@@ -90,7 +91,8 @@ async def get_watch(call: Call) -> web.StreamResponse:
 
 
 async def _open(call: Call) -> KvWatch | QueryWatch:
-    """Raises: Compacted, Stopped, Overloaded; BadRequest, NotFound."""
+    """Check the request and the limits, and start a watch of keys or of a query. Raises: Compacted, Stopped,
+    Overloaded; BadRequest, NotFound."""
     call.require_slot()
     api = call.api
     asked = call.query.text("query")
@@ -132,7 +134,8 @@ def _start(call: Call) -> int | None:
 
 
 class WatchStream:
-    """Sends changes to one client, and progress events while there are none."""
+    """Sends changes to one client. While nothing changes, it sends progress events, which report the current revision
+    and show that the node is alive."""
 
     def __init__(self, call: Call, watch: KvWatch | QueryWatch, response: web.StreamResponse) -> None:
         self._call = call
@@ -160,7 +163,8 @@ class WatchStream:
             await self._end(error)
 
     async def _forward(self) -> None:
-        """Send the changes of one progress interval, or a progress event if there are none."""
+        """Wait for the next changes and send them. If none come before the next progress event is due, send that event
+        instead."""
         loop = asyncio.get_running_loop()
         until = loop.time() + _progress_seconds(self._call)
         while not self._is_gone():
@@ -176,7 +180,8 @@ class WatchStream:
             _check_contact(self._call)
 
     async def _send_all(self, events: Sequence[KvEvent | QueryAnswer]) -> None:
-        # Spread the work over several event loop iterations, because all watches may wake up for the same events.
+        # All watches may wake up for the same events. Let other asyncio tasks run in between, so that heartbeats and
+        # writes are not delayed.
         await checkpoint(1 / 4, line="watches")
         pending = bytearray()
         self._sent = events[-1].revision
@@ -199,7 +204,8 @@ class WatchStream:
             await self._send(bytes(pending))
 
     def _result_frame(self, event: QueryAnswer) -> bytes:
-        """Raises: RaftError if the client takes only JSON, and JSON cannot hold the result."""
+        """Encode a query result as an ``answer`` event. Raises: RaftError if the client accepts only JSON, and JSON
+        cannot represent the result."""
         try:
             fields = result_fields(event.result, accepts_msgpack(self._call.request.headers))
             return _frame("answer", QueryEventBody(revision=event.revision, **fields), event.revision)

@@ -3,9 +3,10 @@
 Request ``[id, op, body]`` or ``[id, op, body, timeout_ms]`` with ``id`` an integer the client chooses.
 
 - ``write``: body is the command encoded by the machine's codec.
-- ``writes``: body is ``[session, [[serial, floor, command]…]]``. Without a session (null) serials and floors are 0.
+- ``writes``: body is ``[session, [[serial, floor, command]…]]``. ``serial`` is the write's sequence number in the
+  client session, and results up to the number ``floor`` may be forgotten. Without a session (null) both are 0.
 - ``read``: body is what ``POST /v1/read`` takes.
-- ``reads``: body is ``[consistency, [key…]]``. One read position is confirmed for all keys.
+- ``reads``: body is ``[consistency, [key…]]``. One consistency check covers all keys.
 - ``/v1/sessions/keep-alive``, ``/v1/places``, ``/v1/places/granted``, ``/v1/places/leave``: body and data are those of
   the POST. Nodes up to 0.1.9 would close the connection, so a client that sends these opens ``/v1/ws?version=2``, which
   they refuse.
@@ -18,9 +19,9 @@ single frame may exceed these limits. Further frames are queued, up to ``max_soc
 another :data:`WINDOW_BYTES`. Frames beyond that are refused as ``OVERLOADED`` and have no effect. Pings are always
 answered. Writes of one socket are proposed in the order of their frames.
 
-A response is in flight until the client has read it, except for :data:`UNSENT_BYTES`. Values are looked up for one
-frame at a time, and only when earlier responses have been read. So a client that does not read occupies the memory of
-one response, not of a whole window.
+A request counts as in flight until the client has read its response, or at most :data:`UNSENT_BYTES` remain to be sent.
+Values are looked up for one frame at a time, and only when earlier responses have been read. So a client that does not
+read occupies the memory of one response, not of all its requests in flight.
 """
 
 from __future__ import annotations
@@ -56,15 +57,16 @@ PING_SECONDS = 20.0
 MAX_IN_FRAME = 1024
 """Maximum number of writes or reads in one frame."""
 STEP_BYTES = 1024 * 1024
-"""A frame of this size, or with :data:`MAX_IN_FRAME` writes or reads, uses the whole time budget of one loop
-iteration."""
+"""After starting frames of this total size, or with :data:`MAX_IN_FRAME` writes or reads in total, the node lets other
+asyncio tasks run before it starts more."""
 CLOSE_SECONDS = 2.0
 WINDOW_BYTES = 2 * 1024 * 1024
 """Maximum total size of a socket's frames in flight, and separately of its waiting frames. A single frame may be
 larger."""
 
 UNSENT_BYTES = 256 * 1024
-"""A client has stopped reading if more than this waits to be sent to it."""
+"""If more than this many bytes wait to be sent to a client, the node waits for the client to read before it looks up
+more values for it."""
 
 
 PostPath = Literal["/v1/sessions/keep-alive", "/v1/places", "/v1/places/granted", "/v1/places/leave"]
@@ -104,7 +106,7 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 def decode_socket_frame(data: bytes) -> Frame:
-    """Raises: BadRequest."""
+    """Decode a WebSocket message as a request frame. Raises: BadRequest."""
     try:
         frame = _frames.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -121,7 +123,8 @@ async def get_socket(call: Call) -> web.WebSocketResponse:
     if len(api.sockets) >= api.limits.max_sockets:
         raise Overloaded(f"{api.raft.id} serves {api.limits.max_sockets} WebSockets already", hint="close some")
     # compress=False: compression costs more than it saves in a data centre, and a few bytes could unpack to gigabytes.
-    # autoping=False: pings count as messages for the deadline on incomplete messages.
+    # autoping=False: the handler must see pings, or their bytes would look like a message that never ends, and the
+    # connection would be closed.
     socket = web.WebSocketResponse(
         compress=False,
         max_msg_size=call.command_limit_bytes,
@@ -142,7 +145,8 @@ async def get_socket(call: Call) -> web.WebSocketResponse:
 
 
 class Taken(NamedTuple):
-    """A received frame. ``deadline`` is a time of the event loop."""
+    """A received request frame. ``weight`` is its number of writes or reads, and ``size`` its length in bytes.
+    ``deadline`` is on the clock of ``loop.time()``."""
 
     frame: Frame
     weight: int
@@ -151,7 +155,8 @@ class Taken(NamedTuple):
 
 
 class SocketConnection:
-    """Serves one WebSocket: reads all frames, and runs as many at once as fit into the window."""
+    """Serves one WebSocket. It reads request frames and handles them concurrently, up to ``max_socket_window`` writes
+    and reads and :data:`WINDOW_BYTES`. Further frames are queued, or refused if the queue is full."""
 
     def __init__(self, call: Call, socket: web.WebSocketResponse) -> None:
         self._call = call
@@ -224,8 +229,8 @@ class SocketConnection:
     def _begin(self, taken: Taken) -> None:
         self._running += taken.weight
         self._running_bytes += taken.size
-        # Keeps the order of writes: tasks start in the order of their creation, pass the checkpoint in that order, and
-        # propose before they wait again.
+        # Writes keep their order although each frame has its own task: tasks start in the order of their creation,
+        # resume from ``checkpoint`` in that order, and propose their commands before they wait again.
         self._api.own(self._serve(taken))
 
     def _ended(self, ended: Taken) -> None:
@@ -334,7 +339,7 @@ def _weight(frame: Frame) -> int:
 
 
 def _body_of(frame: Frame, into: type[T]) -> T:
-    """Raises: BadRequest."""
+    """Convert the body of ``frame`` to the type ``into``. Raises: BadRequest."""
     try:
         return msgspec.convert(frame.body, into, strict=True)
     except (msgspec.ValidationError, RecursionError) as error:
@@ -342,7 +347,8 @@ def _body_of(frame: Frame, into: type[T]) -> T:
 
 
 async def _post(call: Call, frame: Frame) -> Any:
-    """Run a frame that is equivalent to a POST request. The metrics count it as that request."""
+    """Handle a frame whose ``op`` is the path of a POST route, as that route would. The metrics count it as a request
+    to that route."""
     into, handler = _POSTS[frame.op]
     try:
         call.caller.require("write")

@@ -1,4 +1,4 @@
-"""``POST /v1/write``: a command of the state machine, as JSON or encoded by the machine's codec."""
+"""``POST /v1/write``: a command of the state machine, as JSON or encoded by the state machine's codec."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def command_of_data(raft: Raft, data: Any) -> Any:
 
 
 def require_kv(raft: Raft) -> None:
-    """Raises: NotFound if this cluster runs another machine."""
+    """Raises: NotFound if this cluster runs a state machine other than the key-value store."""
     if raft.machine.name != KV_MACHINE:
         raise NotFound(
             f"this cluster runs the machine {raft.machine.name}, which has no keys",
@@ -111,8 +111,9 @@ def check_size(raft: Raft, encoded: bytes) -> None:
 
 
 def once_of_headers(request: web.Request) -> SessionSerial | None:
-    """Parse the headers ``Raftkit-Session``, ``Raftkit-Serial`` and ``Raftkit-Acknowledged-Floor`` of a write. Returns
-    None if they are absent. Raises: BadRequest."""
+    """Parse the headers ``Raftkit-Session``, ``Raftkit-Serial`` and ``Raftkit-Acknowledged-Floor`` of a write. The
+    session and its sequence number let the cluster apply a retried write only once. Returns None if they are absent.
+    Raises: BadRequest."""
     session, serial = one_header(request, SESSION_HEADER), one_header(request, SERIAL_HEADER)
     floor = one_header(request, FLOOR_HEADER)
     if session is None and serial is None and floor is None:
@@ -128,7 +129,8 @@ def once_of_headers(request: web.Request) -> SessionSerial | None:
 
 
 def once_of_body(body: WriteRequest, from_headers: SessionSerial | None) -> SessionSerial | None:
-    """Session and serial of a JSON write. Raises: BadRequest."""
+    """Return the session and the sequence number that make a JSON write safe to retry. They come from the body or else
+    from the headers; None if neither has them. Raises: BadRequest."""
     if isinstance(body.session, msgspec.UnsetType) and isinstance(body.serial, msgspec.UnsetType):
         if body.acknowledged_floor:
             raise BadRequest("acknowledged_floor needs session and serial")
@@ -149,7 +151,7 @@ def _once(session: str, serial: int, floor: int) -> SessionSerial:
 
 
 def session_ref(token: str) -> SessionRef:
-    """Parse a session token. Raises: BadRequest."""
+    """Parse the string that identifies a client session in requests. Raises: BadRequest."""
     try:
         return SessionRef.parse(token)
     except ValueError as error:
@@ -179,7 +181,8 @@ def _as_msgpack(call: Call) -> bool:
 async def propose_many(
     call: Call, commands: Sequence[Any], serials: Sequence[SessionSerial] | None
 ) -> Sequence[WriteAnswer | RaftError]:
-    """Write several commands as one append. Each has its own result or error."""
+    """Propose several commands together, and return a result or an error for each. ``serials`` has the session and the
+    sequence number of each command, or is None for writes without a session."""
     metrics, clock = call.api.metrics, call.now
     started = clock()
     outcomes = await call.write(lambda: call.raft.write_many(commands, serials, timeout=call.remaining))

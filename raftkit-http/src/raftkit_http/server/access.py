@@ -45,7 +45,8 @@ class TooManyFailures(AccessDenied):
 
 
 class Caller(msgspec.Struct, frozen=True):
-    """The caller that stands for a request without a valid token on an open route."""
+    """The identity and the role of the client that sent a request. ``token`` is its access token, or None if it was not
+    identified by a token."""
 
     name: str
     role: Role
@@ -70,7 +71,7 @@ class Caller(msgspec.Struct, frozen=True):
 _RANK: dict[str, int] = {"read": 0, "write": 1, "admin": 2}
 ANYONE = Caller("anyone", "admin")
 NOBODY = Caller("nobody", "read")
-"""A caller without a valid token on an open route."""
+"""Stands for a caller without a valid token, who may use only the routes that require no role."""
 
 
 class Access:
@@ -115,7 +116,8 @@ class Access:
         self._check_origin(request)
         caller = self._caller(request, role, now)
         if not caller.by_token and not any_host:
-            # Prevent DNS rebinding: an attacker's web page can send requests to this machine, but it has no token.
+            # Prevent DNS rebinding, by which an attacker's web page reaches this node under the attacker's host name.
+            # Such a page has no token, so only requests without a token need the check.
             self._check_host(request)
         return caller
 

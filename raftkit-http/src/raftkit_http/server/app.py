@@ -22,7 +22,7 @@ logger = logging.getLogger("raftkit_http.server")
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 CLIENT_BODY_BYTES_MAX = 24 * 1024 * 1024
-"""Enough for an entry of 16 MiB as base64 in JSON."""
+"""Size limit of a request body. It is enough for a log entry of 16 MiB as base64 in JSON."""
 BODY_DEADLINE = 20.0
 """Seconds in which a client must send a body. aiohttp has no such deadline."""
 SHUTDOWN_TIMEOUT = 2.0
@@ -30,7 +30,8 @@ SHUTDOWN_TIMEOUT = 2.0
 HEADERS_MAX = 64
 HEADER_LINE_BYTES_MAX = 8190
 URL_BYTES_MAX = 32 * 1024
-"""Enough for two keys of 4,096 bytes, percent-encoded: a list request has ``prefix`` and ``after``."""
+"""Size limit of a URL. It is enough for two percent-encoded keys of 4,096 bytes, because a request to list keys has
+both ``prefix`` and ``after``."""
 
 STREAMED_PREFIX = ("/raft/", "/v1/")
 """Handlers of these paths read the body themselves, with deadlines of their own."""
@@ -43,7 +44,8 @@ class HttpServer:
     """
 
     def __init__(self, listen: Address, tls: ssl.SSLContext | None = None, *, listeners: int = 1) -> None:
-        """``listeners``: how many listeners the node has."""
+        """``listeners`` is the number of HTTP servers that the node runs. They divide the available file descriptors
+        among them."""
         self.listen = listen
         self.app = web.Application(
             client_max_size=CLIENT_BODY_BYTES_MAX, middlewares=[_track_request, _read_body_first], logger=logger
@@ -169,7 +171,8 @@ def _listen_error(listen: Address, error: OSError) -> Exception:
 
 @web.middleware
 async def _track_request(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Tell the connection when a request begins and ends."""
+    """Report the start and the end of each request to its :class:`GuardedConnection`, which needs them to tell whether
+    the connection is idle."""
     transport = request.transport
     connection = None if transport is None or transport.is_closing() else transport.get_protocol()
     if not isinstance(connection, GuardedConnection):

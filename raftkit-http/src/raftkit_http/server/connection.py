@@ -19,7 +19,8 @@ HEADER_DEADLINE = 5.0
 HEADER_BYTES_MAX = 64 * 1024
 """After this many bytes of a request, reading pauses until aiohttp has found a complete header in them."""
 READ_BYTES = 64 * 1024
-"""Maximum size of one read. Hundreds of clients may begin to send large bodies in the same event loop iteration."""
+"""Maximum size of one read from a socket. It is small to limit memory use when hundreds of clients begin to send large
+bodies at the same moment."""
 KEEPALIVE_TIMEOUT = 3660.0
 """Seconds a connection may idle between requests: longer than any proxy keeps one.
 
@@ -37,8 +38,8 @@ class GuardedConnection(asyncio.Protocol):
         """The client is an authenticated node of this cluster, so the connection is never closed in favour of a new
         one."""
         self.is_surplus = False
-        """Whether the connection is beyond the listener's limits. Such a connection serves only peers and health
-        probes, and is closed afterwards."""
+        """Whether the connection was accepted although the server had reached its connection limits. Such a connection
+        serves only peers and health probes, and is closed afterwards."""
         self.messages: int | None = None
         """The number of complete WebSocket messages received, or None before the upgrade. See
         :meth:`message_arrived`."""
@@ -131,8 +132,8 @@ class GuardedConnection(asyncio.Protocol):
 
     @property
     def idle_since(self) -> float | None:
-        """The loop time since which the connection has been idle. None while a request is handled or a response is
-        sent."""
+        """The time (``loop.time()``) since which the connection has been idle. None while a request is handled or a
+        response is sent."""
         return self._waiting_since if self._waits_for_header and not self.unread_bytes else None
 
     @property

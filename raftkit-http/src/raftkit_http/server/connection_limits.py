@@ -1,8 +1,9 @@
 """Decides which connections a listener keeps when there are too many.
 
 There is a limit for all connections and one for each address. A new connection beyond these limits replaces an idle
-connection. If no connection is idle, the new one gets a *surplus* slot, where only peers and health probes are served;
-other requests are answered with 503. A busy connection or a peer's connection is never closed to free a slot.
+connection. If no connection is idle, the new one is kept as a *surplus* connection, one of a small reserve on which
+only peers and health probes are served; other requests are answered with 503. A busy connection or a peer's connection
+is never closed to make room.
 """
 
 from __future__ import annotations
@@ -20,12 +21,12 @@ class Connection(Protocol):
 
     @property
     def is_peer(self) -> bool:
-        """An authenticated node of this cluster."""
+        """Whether the other end is an authenticated node of this cluster."""
 
     @property
     def idle_since(self) -> float | None:
-        """The loop time since which the connection has been idle. None while a request is handled or a response is
-        sent."""
+        """The time (``loop.time()``) since which the connection has been idle. None while a request is handled or a
+        response is sent."""
 
     def drop(self) -> None:
         """Close at once."""
@@ -35,7 +36,8 @@ C = TypeVar("C", bound=Connection)
 
 
 class ConnectionSlots(Generic[C]):
-    """The open connections of a listener. Times are those of the event loop."""
+    """Counts the open connections of a listener against its limits. Regular connections are within the limits. Surplus
+    connections are a small reserve beyond them, for peers and health probes. Times are values of ``loop.time()``."""
 
     def __init__(self, *, total_max: int, per_address_max: int, surplus_max: int) -> None:
         self._total_max = total_max
@@ -54,27 +56,28 @@ class ConnectionSlots(Generic[C]):
         return [*self._regular, *self._surplus]
 
     def has_free_slot(self, host: str, now: float) -> bool:
-        """Whether a connection from ``host`` can get a regular slot. Closes an idle connection if that is needed."""
+        """Whether a new connection from ``host`` fits within the connection limits. If necessary, an idle connection is
+        closed to make room."""
         same = self._by_host.get(host)
         if same is not None and len(same) >= self._per_address_max:
             return self._close_idle(same, now - IDLE_SECONDS)
         return len(self._regular) < self._total_max or self.close_idle(now)
 
     def add(self, connection: C) -> None:
-        """Give the connection a regular slot. ``has_free_slot`` must have returned True."""
+        """Count the connection towards the connection limits. ``has_free_slot`` must have returned True."""
         self._regular[connection] = None
         self._by_host.setdefault(connection.host, OrderedDict())[connection] = None
 
     def add_surplus(self, connection: C, now: float) -> bool:
-        """Give the connection a surplus slot, if necessary by closing a surplus connection that has sent no request
-        yet. Returns False if no slot is free."""
+        """Add the connection to the small reserve beyond the connection limits. If the reserve is full, a connection in
+        it that has sent no request yet is closed. Returns False if there is still no room."""
         if len(self._surplus) >= self._surplus_max and not self._close_idle(self._surplus, now):
             return False
         self._surplus[connection] = None
         return True
 
     def remove(self, connection: C) -> None:
-        """Free the slot of the connection. Idempotent."""
+        """Stop counting the connection towards the limits. Idempotent."""
         self._surplus.pop(connection, None)
         if connection in self._regular:
             del self._regular[connection]

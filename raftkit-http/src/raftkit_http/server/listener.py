@@ -9,9 +9,10 @@ stage          ends after                       then
 TLS handshake  :data:`HANDSHAKE_DEADLINE`       closed
 header         ``connection.HEADER_DEADLINE``   closed
 body           its handler's deadline           408
-answer         :data:`STALL_DEADLINE` with less closed
-               than :data:`ANSWER_RATE_MIN`
-               taken of it (a peer: nothing)
+response       :data:`STALL_DEADLINE` in which  closed
+               the client reads slower than
+               :data:`ANSWER_RATE_MIN`, or a
+               peer reads nothing
 message        :data:`MESSAGE_DEADLINE` (on a   closed
                WebSocket)
 idle           aiohttp's keep-alive timeout     closed
@@ -54,24 +55,26 @@ SWEEP_INTERVAL = 5.0
 CONNECTIONS_MAX = 6144
 """Maximum number of open connections. The limit is lowered if the process may not open enough file descriptors."""
 CONNECTIONS_PER_ADDRESS_MAX = 4096
-"""Enough for 1,000 programs behind one address, each with a WebSocket, a watch and two other requests."""
+"""Maximum number of connections from one IP address. It is enough for 1,000 programs behind that address, each with a
+WebSocket, a watch and two other requests."""
 SURPLUS_MAX = 256
 """Maximum number of connections beyond the two limits above. Client requests on them are refused with 503."""
 BACKLOG = 512
 ACCEPTS_PER_ITERATION = 16
-"""Maximum number of connections accepted in one event loop iteration. With one per iteration, a busy node would accept
-connections more slowly than they arrive."""
+"""After accepting this many connections, the listener lets other asyncio tasks run. If it did so after every
+connection, a busy node would accept connections more slowly than they arrive."""
 ACCEPT_PAUSE = 0.2
 """Seconds to wait before accepting again after the system has run out of file descriptors."""
 ACCEPT_FAILURES_AT_ONCE = 16
 _OUT_OF_DESCRIPTORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 _NOT_OF_THIS_MACHINE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
-"""A name can have addresses that the machine lacks, such as ``::1`` for ``localhost`` in a container without IPv6."""
+"""Errors that mean that this machine lacks an address, which is then skipped. A host name can resolve to such an
+address, for example ``localhost`` to ``::1`` in a container without IPv6."""
 _TCP_NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None)
 
 
 class _Accepted:
-    """An accepted connection, from before its TLS handshake."""
+    """An accepted connection. It is tracked from the moment it is accepted, even before its TLS handshake."""
 
     def __init__(self, host: str, handler: GuardedConnection, sock: socket.socket) -> None:
         self.host = host
@@ -111,7 +114,7 @@ class _Accepted:
         return self._seconds_left <= 0
 
     def is_message_overdue(self, now: float) -> bool:
-        """Whether a message takes too long to arrive."""
+        """Whether an incomplete WebSocket message has been arriving for ``MESSAGE_DEADLINE`` or longer."""
         if not self.handler.is_amid_message or self.handler.messages != self._messages:
             self._messages = self.handler.messages
             self._message_since = now
@@ -238,7 +241,7 @@ class Listener:
         self._tasks.append(loop.create_task(self._sweep(), name="sweep connections"))
 
     def _listen(self, family: int, address: tuple[str | int, ...]) -> None:
-        """Raises: OSError."""
+        """Open a listening socket at ``address``. Raises: OSError."""
         sock = socket.socket(family, socket.SOCK_STREAM)
         try:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -326,7 +329,7 @@ class Listener:
 
     def _opened(self, accepted: _Accepted, opening: asyncio.Task[None]) -> None:
         """Clean up after the task that opened a connection. This is a done callback, because a task that is cancelled
-        before its first step runs none of its own code."""
+        before it has started runs none of its own code."""
         accepted.opening = None
         error = None
         if not opening.cancelled():
