@@ -72,7 +72,7 @@ def encode_vote(vote: Vote) -> bytes:
 
 
 def decode_vote(blob: bytes) -> Vote | None:
-    """Decode a vote. The empty value means "never voted"; the field itself always exists."""
+    """Decode a vote. Empty bytes mean that the node has never voted; the Redis hash field exists even then."""
     return _unseal("vote", blob, _vote_decoder)
 
 
@@ -101,14 +101,15 @@ def decode_membership(blob: bytes) -> StoredMembership | None:
 
 
 def encode_cell(key: bytes, value: bytes, revision: int) -> bytes:
-    """Encode a cell, the stored form of a key's value: the revision (8 bytes), then a checksum over key, revision and
-    value, then the value."""
+    """Encode a cell, the stored form of a key's value: the revision (the log index of the key's last change, 8 bytes),
+    then a checksum over key, revision and value, then the value."""
     head = revision.to_bytes(_REVISION_BYTES, "big")
     return head + zlib.crc32(value, zlib.crc32(key, zlib.crc32(head))).to_bytes(_CRC_BYTES, "big") + value
 
 
 def decode_cell(key: bytes, blob: bytes) -> tuple[bytes, int]:
-    """Return value and revision. Raises: StorageCorrupt."""
+    """Verify the stored form of ``key``'s value, and return the value and its revision (the log index of its last
+    change). Raises: StorageCorrupt."""
     head, crc = blob[:_REVISION_BYTES], blob[_REVISION_BYTES : _REVISION_BYTES + _CRC_BYTES]
     value = blob[_REVISION_BYTES + _CRC_BYTES :]
     if zlib.crc32(value, zlib.crc32(key, zlib.crc32(head))) != int.from_bytes(crc, "big"):
@@ -117,8 +118,8 @@ def decode_cell(key: bytes, blob: bytes) -> tuple[bytes, int]:
 
 
 def revision_of(blob: bytes) -> int:
-    """Return the revision from the first bytes of a cell. The checksum is not verified, because that would need the
-    whole value."""
+    """Return a key's revision (the log index of its last change) from the first bytes of its stored value. The checksum
+    is not verified, because that would need the whole value."""
     return int.from_bytes(blob[:_REVISION_BYTES], "big")
 
 
@@ -127,7 +128,8 @@ def encode_record(key: bytes, value: bytes) -> bytes:
 
 
 def decode_record(key: bytes, blob: bytes) -> bytes:
-    """Raises: StorageCorrupt."""
+    """Verify and remove the checksum of a record, a piece of raftkit's own state that is stored beside the keys.
+    Raises: StorageCorrupt."""
     value = blob[_CRC_BYTES:]
     if zlib.crc32(value, zlib.crc32(key)) != int.from_bytes(blob[:_CRC_BYTES], "big"):
         raise _damaged("state machine", f"the record {key!r}", "its checksum does not match")

@@ -2,8 +2,8 @@
 
 Redis can lose confirmed writes: by FLUSHALL, a restart without its file, an older copy, or a promoted replica. Redis
 itself does not show that afterwards, and a voter that trusted it could vote twice in one term. So every change has a
-sequence number, saved in Redis and here (the high-water mark). A store with a lower number than this file is
-``StoreLostWrites``.
+sequence number, saved in Redis and here (the high-water mark). If Redis has a lower number than this file, opening the
+store raises ``StoreLostWrites``.
 
 **When it is written.** After Redis has confirmed a change and before the caller gets the result. Writing it earlier
 could report a loss after a crash in between. Writing it only every N entries is not enough, because a promoted replica
@@ -18,7 +18,8 @@ With ``durability=strict`` Redis loses entries only through an operator or a bro
 
 **What it cannot detect**: a loss while ``data_dir`` is lost too, and an old copy of both restored together.
 
-The file has two slots, written alternately, each with a checksum, so an interrupted write damages only one of them.
+The file has two fixed-size areas ("slots") for its record, written alternately, each with a checksum, so an interrupted
+write damages only one of them.
 """
 
 from __future__ import annotations
@@ -44,7 +45,8 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
-    """The last confirmed change. ``vote``, ``last`` and ``purged`` are values of ``codec``."""
+    """The last change that Redis confirmed: its sequence number, and the vote, last log id and last purged log id after
+    it, encoded by ``codec``."""
 
     store_id: str = ""
     seq: int = 0
@@ -57,7 +59,8 @@ _decode = strictly(msgspec.msgpack.Decoder(Record).decode)
 
 
 class HighWaterMark:
-    """The high-water mark file of one group in one ``data_dir``. Not for concurrent use."""
+    """A local file that records the last change that Redis confirmed for one Raft group, so that lost writes are
+    detected. Not for concurrent use."""
 
     def __init__(self, path: Path, *, sync: bool) -> None:
         self.path = path
@@ -73,7 +76,7 @@ class HighWaterMark:
     def load(self) -> None:
         """Read the file; ``record`` stays None if there is none.
 
-        Raises: StorageCorrupt if it has no readable slot, StorageError if it cannot be read.
+        Raises: StorageCorrupt if both copies of the record are damaged, StorageError if it cannot be read.
         """
         try:
             with self.path.open("rb") as file:
@@ -94,7 +97,8 @@ class HighWaterMark:
         self._synced = self._writes
 
     def check(self, seen: Record | None, location: str) -> None:
-        """Compare the high-water mark with ``seen``, the state found in Redis, which is None if Redis has no data.
+        """Check that Redis still has the last change that this file recorded. ``seen`` is the state found in Redis, or
+        None if Redis has no data.
 
         Raises: StoreLostWrites; IdentityError if this file belongs to another store.
         """
@@ -164,7 +168,8 @@ class HighWaterMark:
         try:
             await asyncio.get_running_loop().run_in_executor(self._thread, sync_data, self._file)
         except OSError as error:
-            # The system may have dropped the data, so that a later successful sync would prove nothing.
+            # Fail permanently: the operating system may have dropped the unwritten data, so a later successful sync
+            # would prove nothing.
             self._failure = self._error("write", error)
             raise self._failure from error
         self._synced = upto

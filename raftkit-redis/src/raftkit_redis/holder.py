@@ -1,4 +1,5 @@
-"""The holder of a store, and whether its process has ended.
+"""Describes the holder, the process that has exclusive use of a node's data in Redis, and checks whether that process
+has ended.
 
 Redis cannot tell a crashed holder from a slow one, so a store stays claimed until it is released. It may be taken over
 only if its process is *known* to have ended, which can be checked only on the same machine: by pid and start time, by a
@@ -19,8 +20,8 @@ from raftkit_core.types.adapter import AdapterContext
 
 
 class Holder(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A handle that holds a store. ``since`` is wall time, for information. A field whose value could not be determined
-    is empty.
+    """The process that has exclusive use of a node's data in Redis. ``since`` is the wall-clock time at which it opened
+    the data, and is only informational. A field whose value could not be determined is empty.
 
     ``process_start`` is in clock ticks since boot; ``pid_space`` distinguishes containers of one machine, in which
     equal pids are different processes.
@@ -62,8 +63,8 @@ def encode_holder(holder: Holder) -> bytes:
 
 
 def decode_holder(blob: bytes) -> Holder | None:
-    """Decode a holder. Returns None if ``blob`` is unreadable; that is not an error, because the holder is used only
-    for messages and to check whether its process has ended."""
+    """Decode the description of the process that has the store open. Returns None if ``blob`` is unreadable; that is
+    not an error, because the description is used only for messages and to check whether its process has ended."""
     try:
         return msgspec.json.decode(blob, type=Holder)
     except (msgspec.DecodeError, ValueError, RecursionError):

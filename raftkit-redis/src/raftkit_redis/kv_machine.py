@@ -1,8 +1,9 @@
 """``redis-kv://``: the key-value machine ``kv/1``, durable in one Redis server.
 
-The contract is ``raftkit_core.state_machine.interface``. A batch needs two exchanges: one reads the cells it touches,
-one writes cells, position, membership and records in a single script. No other process can write in between; the script
-checks that.
+The contract is ``raftkit_core.state_machine.interface``. A batch needs two round trips. The first reads the values of
+the keys that the batch touches. The second is a single script that writes the new values, the last applied log id, the
+membership and raftkit's own records, such as client sessions. No other process can write in between; the script checks
+that.
 """
 
 from __future__ import annotations
@@ -34,9 +35,9 @@ from raftkit_redis.scripts import Script
 from raftkit_redis.uncancelled import uncancelled
 
 LOAD_BYTES = 1024 * 1024
-"""Maximum size written by one script of a restore (plus one row)."""
+"""Maximum number of bytes that one Lua script writes while a snapshot is restored (plus one row)."""
 _DECODE_BYTES = 64 * 1024
-"""How much of a chunk is decoded before other tasks run."""
+"""Bytes of a snapshot that are decoded at a time before other asyncio tasks may run."""
 _SUBJECT = "state machine"
 
 T = TypeVar("T")
@@ -59,13 +60,17 @@ class RedisKvStateMachine(KvMachineBase):
         self._lock = asyncio.Lock()
         self._generation = 0
         self._generations = {0}
-        """All generations that may exist: the current one, those of open views, and the one being restored."""
+        """The generations that may exist in Redis. A generation is a numbered copy of the whole state; each snapshot
+        restore creates one. These are the current one, those that open snapshot readers use, and the one being
+        restored."""
         self._loading: int | None = None
         self._free_slots = list(range(VIEWS_MAX))
         self._views: dict[int, int] = {}
-        """Generation of every open view, by slot."""
+        """For each open view (a point-in-time reader), maps its slot number to the generation (copy of the state) that
+        it reads."""
         self._kept: set[int] = set()
-        """The view slots for which Redis may still contain saved cells."""
+        """The slot numbers of the views (point-in-time readers) for which Redis may still contain saved old values.
+        These values must be deleted when the view ends."""
         self._abandoned: list[int] = []
 
     def __repr__(self) -> str:
@@ -179,8 +184,9 @@ class RedisKvStateMachine(KvMachineBase):
         return found
 
     async def _blobs(self, whole: int, keys: Sequence[bytes], generation: int | None = None) -> list[bytes] | None:
-        """Read the encoded cells of ``keys``: the first ``whole`` cells completely, the others only as far as their
-        revision. Returns None if ``generation`` is no longer the current one."""
+        """Read the stored values of ``keys``: the first ``whole`` values completely, and of the others only the leading
+        bytes with the revision. Returns None if a snapshot restore has replaced ``generation``, the copy of the state
+        to read."""
         generation = self._generation if generation is None else generation
         arguments: list[Argument] = [generation, whole, *keys]
         response = await self._ask(kv_scripts.CELLS, [self._opened().names.cells(generation)[0]], arguments)
@@ -213,14 +219,16 @@ class RedisKvStateMachine(KvMachineBase):
         found = items_of(page)
         if page.next_first is None or is_enough(found, query):
             return cut(found, query)
-        view = self.snapshot()  # a view keeps the list consistent across several pages
+        # The list needs several pages, so read it from a point-in-time view, which concurrent writes do not change.
+        view = self.snapshot()
         try:
             return await view.list_keys(first, last, query)
         finally:
             await view.aclose()
 
     async def _read_now(self, read: Callable[[int], Awaitable[T | None]]) -> T:
-        """``read`` the current generation; repeat if a restore has replaced it meanwhile."""
+        """Call ``read`` with the number of the current copy of the state. Retry if it returns None, which means that a
+        snapshot restore has replaced that copy."""
         while (found := await read(self._generation)) is None:
             await self._begun()
         return found
@@ -231,8 +239,8 @@ class RedisKvStateMachine(KvMachineBase):
     # --- Views ------------------------------------------------------------------------------------------------------
 
     def snapshot(self) -> View:
-        """Open a view of the current state. While it is open, every change first saves the old cells of its keys for
-        the view.
+        """Return a view, a reader of the state as it is now. While the view is open, every write first saves the old
+        values of its keys, so that the view can still read them.
 
         Raises: StorageError if too many views are open.
         """
@@ -254,7 +262,7 @@ class RedisKvStateMachine(KvMachineBase):
         )
 
     async def _begun(self) -> None:
-        """Wait for the changes that have already begun."""
+        """Wait until the writes that have already begun are finished."""
         async with self._lock:
             return
 
@@ -272,7 +280,8 @@ class RedisKvStateMachine(KvMachineBase):
             await self._forget(slots)
 
     async def _forget(self, slots: Sequence[int]) -> None:
-        """Free slots, and remove the data that no view needs any more."""
+        """Release the slot numbers of ended views (point-in-time readers) for reuse, and delete the saved values and
+        old copies of the state that no open view needs."""
         for slot in slots:
             self._views.pop(slot, None)
         keys = [key for slot in slots if slot in self._kept for key in self._opened().names.view(slot)]
@@ -301,7 +310,8 @@ class RedisKvStateMachine(KvMachineBase):
     async def restore_all(
         self, meta: SnapshotMeta, chunks: AsyncIterator[bytes], records: Mapping[bytes, bytes]
     ) -> None:
-        """Load the rows into a new generation, then switch to it in one script.
+        """Restore a snapshot: load its rows into a new copy of the state, then switch to that copy in one atomic
+        script.
 
         Raises: StorageCorrupt for a bad stream, with the state unchanged; StorageError or a subclass.
         """
@@ -321,7 +331,9 @@ class RedisKvStateMachine(KvMachineBase):
             generation = max(self._generations) + 1
             self._generations.add(generation)
             self._loading = generation
-            await self._tidy([])  # saves the new generation's number before it gets data
+            # Record the number of the new copy in Redis before it gets data, so that its keys can be found and deleted
+            # after a crash.
+            await self._tidy([])
             return generation
 
     async def _load(self, generation: int, rows: Sequence[Argument]) -> None:
@@ -391,14 +403,15 @@ class RedisKvStateMachine(KvMachineBase):
         return self._opened()
 
     def _fail(self, error: StorageError) -> StorageError:
-        """Keep the first failure; nothing more is written through this handle."""
+        """Remember the first failure, so that this object refuses all further writes."""
         if self._failure is None:
             self._failure = error
         return error
 
 
 async def _decoded(chunks: AsyncIterator[bytes], last_index: int) -> AsyncIterator[list[Argument]]:
-    """Keys and cells of a snapshot stream, in groups. Raises: StorageCorrupt."""
+    """Decode a snapshot, and yield its keys and encoded values in lists of about ``LOAD_BYTES``. Raises:
+    StorageCorrupt."""
     decoder = RowDecoder()
     pending: list[Argument] = []
     size = 0

@@ -1,5 +1,8 @@
 """The Lua scripts of ``redis-kv``: each changes the state in one atomic step, or not at all.
 
+A *cell* is the stored value of a key, with its revision. A *generation* is a numbered copy of the whole state; each
+snapshot restore creates one. *Records* are raftkit's own state, such as client sessions.
+
 ``KEYS[1]`` is the meta hash, with the same fields for the holder as in ``scripts``. Its other fields:
 
 =========== ====================================================================================================
@@ -76,7 +79,8 @@ for i = 1, 4 do if not values[i] then return {'BROKEN', 'a field of the meta has
 return {'OK', held[4], values[1], values[2], values[3], values[4], redis.call('HGETALL', KEYS[2])}
 """,
 )
-"""KEYS: meta, records. Records come as a flat list, or as a map with protocol RESP3."""
+"""Returns the last applied log id, the membership, the numbers of the copies of the state, and raftkit's own records.
+KEYS: meta, records. The records come as a flat list, or as a map with protocol RESP3."""
 
 SIZE = Script(
     "kv-size",
@@ -87,7 +91,7 @@ for i = 2, #KEYS do size = size + (redis.call('MEMORY', 'USAGE', KEYS[i], 'SAMPL
 return {'OK', held[4], size}
 """,
 )
-"""KEYS: meta, data, keys. Redis estimates their memory from a sample."""
+"""Returns the memory that the state uses, as Redis estimates it from a sample. KEYS: meta, data, keys."""
 
 CELLS = Script(
     "kv-cells",
@@ -104,7 +108,8 @@ end
 return answer
 """,
 )
-"""KEYS: meta, data. Returns ``""`` for a missing key, and no cells if the generation is not the current one."""
+"""Returns the stored values of the given keys, with ``""`` for a missing key. Returns no values if a snapshot restore
+has replaced the requested copy of the state. KEYS: meta, data."""
 
 RANGE = Script(
     "kv-range",
@@ -135,9 +140,10 @@ end
 return {'OK', held[4], rows, done, kept, kept_done}
 """,
 )
-"""KEYS: meta, data, keys, and optionally the hash and zset of a view. Returns the first rows of the range from the
-generation and from the view, each with a flag that tells whether the range is complete. Returns no rows if the
-generation is not the current one."""
+"""Reads one page of a key range. KEYS: meta, data, keys, and optionally the hash and zset with the old values that were
+saved for a view (a point-in-time reader). Returns the first rows of the state and the first saved rows, each with a
+flag that tells whether the range is complete. Without a view, it returns no rows if a snapshot restore has replaced the
+requested copy of the state."""
 
 APPLY = Script(
     "kv-apply",
@@ -175,7 +181,8 @@ if ARGV[6] ~= '' then redis.call('HSET', KEYS[1], 'membership', ARGV[6]) end
 return {'OK', seq}
 """,
 )
-"""KEYS: meta, data, keys, records, then hash and zset of every view of this generation. Applies one batch."""
+"""Applies one batch. KEYS: meta, data, keys, records, then a hash and a zset for each open view (point-in-time reader)
+of the current state, in which the script saves the old values."""
 
 LOAD = Script(
     "kv-load",
@@ -188,7 +195,8 @@ redis.call('HSET', KEYS[1], 'seq', seq)
 return {'OK', seq}
 """,
 )
-"""KEYS: meta, then data and keys of the generation being restored."""
+"""Adds rows of a snapshot to the new copy of the state that a restore is filling. KEYS: meta, then the data and keys of
+that copy."""
 
 SWITCH = Script(
     "kv-switch",
@@ -202,7 +210,7 @@ redis.call('HSET', KEYS[1], 'seq', seq, 'applied', ARGV[4], 'applied_at', ARGV[5
 return {'OK', seq}
 """,
 )
-"""KEYS: meta, records. Makes another generation the current one."""
+"""Completes a snapshot restore by making the newly loaded copy of the state the current one. KEYS: meta, records."""
 
 TIDY = Script(
     "kv-tidy",
@@ -217,4 +225,5 @@ redis.call('HSET', KEYS[1], 'seq', seq, 'generations', ARGV[4])
 return {'OK', seq}
 """,
 )
-"""KEYS: meta, then the keys to remove. Saves which generations may still exist."""
+"""Deletes unused Redis keys, and saves the numbers of the copies of the state that may still exist. KEYS: meta, then
+the keys to delete."""

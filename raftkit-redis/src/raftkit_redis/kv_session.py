@@ -1,4 +1,4 @@
-"""The connection to the state of a ``redis-kv`` machine: key names, and the claim on them."""
+"""The connection of a ``redis-kv`` state machine: the names of its Redis keys, and its exclusive ownership of them."""
 
 from __future__ import annotations
 
@@ -16,12 +16,14 @@ from raftkit_redis.scripts import IDENTITY, Script
 from raftkit_redis.session import FencedSession, Seen
 
 VIEWS_MAX = 8
-"""Maximum number of views (snapshots, digests, long lists) that are open at once. Each view uses the fixed Redis key
-names of its slot, so that leftovers of a crash can be found and removed."""
+"""Maximum number of views (point-in-time readers for snapshots, digests and long lists) that are open at once. Each
+view gets a slot, a number below this limit that is part of its Redis key names. The names are thus fixed, so leftovers
+of a crash can be found and removed."""
 
 
 class KvKeys:
-    """Key names of one machine. The braces keep them in one hash slot, and separate from a log with the same prefix."""
+    """The Redis key names of one state machine. The braces keep the keys in one Redis Cluster hash slot, and separate
+    from those of a log with the same prefix."""
 
     def __init__(self, prefix: str) -> None:
         self._start = f"{{{prefix}}}:kv"
@@ -29,7 +31,8 @@ class KvKeys:
         self.records = f"{self._start}:records"
 
     def cells(self, generation: int) -> tuple[str, str]:
-        """Names of the hash with cells and the zset with keys."""
+        """Return the names of the hash of values and the sorted set of keys for ``generation``, one numbered copy of
+        the state."""
         return f"{self._start}:data:{generation}", f"{self._start}:keys:{generation}"
 
     def view(self, slot: int) -> tuple[str, str]:
@@ -43,8 +46,8 @@ class KvKeys:
 class KvSession(FencedSession):
     """The connection of a ``redis-kv`` machine.
 
-    It needs no high-water mark: if Redis loses writes of the machine, the node applies those entries again from its
-    log.
+    Unlike the log, it needs no local file to detect lost writes: if Redis loses writes of the state machine, the node
+    applies those entries again from its log.
     """
 
     peek = kv_scripts.PEEK
@@ -90,7 +93,8 @@ class KvSession(FencedSession):
                 )
 
     async def change_identity(self, blob: bytes) -> None:
-        """Raises: StorageError or a subclass."""
+        """Save the encoded record of which node and cluster this state belongs to. Raises: StorageError or a
+        subclass."""
         await self.commit(IDENTITY, [blob], subject="identity")
 
     async def change(self, script: Script, keys: Sequence[str], arguments: Sequence[Argument]) -> None:

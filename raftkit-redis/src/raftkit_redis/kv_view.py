@@ -1,4 +1,4 @@
-"""Reads a range of keys of ``redis-kv`` page by page, from the current state or from a view."""
+"""Reads a range of keys of ``redis-kv`` page by page, from the current state or from a point-in-time view of it."""
 
 from __future__ import annotations
 
@@ -34,8 +34,9 @@ async def read_page(
     last: str | bytes,
     rows: int = PAGE_ROWS,
 ) -> Page | None:
-    """Read a page. ``first`` and ``last`` are in the format of ``ZRANGEBYLEX``. Without ``slot`` it reads the current
-    state, and returns None if ``generation`` is no longer the current one. Raises: StorageError or a subclass."""
+    """Read a page. ``first`` and ``last`` are in the format of ``ZRANGEBYLEX``. ``slot`` is the number of the
+    point-in-time view to read. If it is None, the current state is read, and the result is None if a snapshot restore
+    has replaced ``generation``, the requested copy of the state. Raises: StorageError or a subclass."""
     keys = [connection.names.meta, *connection.names.cells(generation)]
     if slot is not None:
         keys += connection.names.view(slot)
@@ -46,8 +47,8 @@ async def read_page(
     _, _, flat, is_whole, kept_flat, is_kept_whole = response
     cells = dict(zip(flat[::2], flat[1::2], strict=True))
     kept = dict(zip(kept_flat[::2], kept_flat[1::2], strict=True))
-    # The rows of the generation or of the view may have been cut off. Keys after the cut are unknown, so the page ends
-    # at the earliest cut.
+    # The script may have cut off the current rows, or the old rows saved for the view, at its size limit. Keys after a
+    # cut are unknown, so the page ends at the earliest cut.
     ends = [flat[-2]] if not is_whole else []
     ends += [kept_flat[-2]] if not is_kept_whole else []
     end = min(ends, default=None)
@@ -64,10 +65,12 @@ def items_of(page: Page) -> list[KeyValue]:
 
 
 class View(AsyncIterator[bytes]):
-    """The state at the moment of creation, as chunks of the ``kv/1`` stream.
+    """A reader of the state as it was when this object was created. It yields chunks in the snapshot format of
+    ``kv/1``.
 
-    ``begun`` is awaited before the first read, because a change that is already on its way does not save old cells for
-    this view. ``ended`` is called when the view is closed, ``abandoned`` if it is garbage-collected instead.
+    ``begun`` is awaited before the first read, because a write that was already sent does not save old values for this
+    view and must finish first. ``ended`` is called when the view is closed, ``abandoned`` if it is garbage-collected
+    instead.
     """
 
     def __init__(

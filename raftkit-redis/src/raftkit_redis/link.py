@@ -104,7 +104,8 @@ class RedisLink:
         """
         connection = self._connection
         if connection is None or not connection.is_connected:
-            # redis-py would connect by itself here, without any check of the server.
+            # Raise instead of letting redis-py reconnect silently, which would bypass the check of the server's
+            # settings and data.
             raise driver.ConnectionError("not connected")
         responses: list[Any] = []
         try:

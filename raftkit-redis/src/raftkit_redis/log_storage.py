@@ -59,8 +59,8 @@ class RedisLogStorage(RaftLogStorage):
         self._connection = FencedSession(self._options, context, self._high_water_mark)
         self._reader = FencedReader(self._options, f"raftkit:{context.node_id}:read")
         try:
-            # Opening continues if the caller is cancelled, so that no claim is left behind in Redis. The timeouts in
-            # the options limit how long it takes.
+            # Opening continues if the caller is cancelled, so that `close` can release the store and Redis does not
+            # keep it marked as in use. The timeouts in the options limit how long it takes.
             return await uncancelled(self._open(self._connection))
         except BaseException:
             self._connection.given_up = True
@@ -120,8 +120,8 @@ class RedisLogStorage(RaftLogStorage):
             arguments = self._encode(batch)
             response = await self._commit(scripts.WRITE, arguments, subject=subject)
             self._remember(batch, arguments, bytes(response[2]))
-            # Always sync the high-water mark after a vote: an undetected lost vote is the worst case, and votes are
-            # rare.
+            # After a vote, always fsync the local file that records Redis's last confirmed change. An undetected lost
+            # vote could let the node vote twice in one term, and votes are rare, so this costs little.
             await self._save_high_water_mark(sync=batch.vote is not None)
 
     def _encode(self, batch: LogBatch) -> list[Argument]:
@@ -145,7 +145,8 @@ class RedisLogStorage(RaftLogStorage):
         ]
 
     def _remember(self, batch: LogBatch, arguments: list[Argument], last_entry: bytes) -> None:
-        """Update the vote, last and purged log ids for the next record of the high-water mark."""
+        """Update the cached vote, last log id and last purged log id after ``batch``. They are then saved in a local
+        file, which is used to detect that Redis has lost writes."""
         if batch.vote is not None:
             self._vote = bytes(arguments[0])  # type: ignore[arg-type]
         last = codec.decode_log_id("last", self._last)
@@ -191,7 +192,8 @@ class RedisLogStorage(RaftLogStorage):
         return self._connection
 
     def _fail(self, error: StorageError) -> StorageError:
-        """Keep the first failure; nothing more is written through this handle (clause L7)."""
+        """Remember the first failure, so that this object refuses all further writes (clause L7 of
+        ``RaftLogStorage``)."""
         if self._failure is None:
             self._failure = error
         return error

@@ -30,8 +30,10 @@ class UrlOptions(msgspec.Struct, frozen=True):
     - ``durability``: ``strict`` refuses a server that may lose a confirmed write; ``relaxed`` accepts it, reports that
     in
       ``info()``, and still refuses replicas, Sentinel, Cluster and eviction.
-    - ``takeover``: take the store from a holder that may still run. That one can no longer write.
-    - ``witness``: ``async`` or ``sync``, when the high-water mark is synced; see ``high_water_mark``.
+    - ``takeover``: open the store although the process that has it open may still run. That process can then no
+      longer write.
+    - ``witness``: whether the local file that detects lost Redis writes is synced with every write (``sync``) or
+      shortly after it (``async``); see ``high_water_mark``.
     - ``timeout_ms``: maximum time for a response, and again to find out whether an unanswered write was made.
     - ``loading_timeout_ms``: maximum time at open for a server that loads its data or writes its first AOF.
     - ``password_env``, ``password_file``: source of the password, so that it is in no URL and no process list.
@@ -85,7 +87,7 @@ class RedisOptions:
             )
         prefix = given.prefix or f"raftkit:{context.cluster}/{context.group}/{context.node_id}"
         if not _PREFIX.match(prefix):
-            # Braces would put the keys into different hash slots.
+            # Braces in the prefix would put the keys into different Redis Cluster hash slots.
             raise BadAdapterUrl(
                 f"{url}: {prefix!r} cannot start a key",
                 hint="use up to 200 letters, digits or . _ : / @ - for prefix, first a letter or digit",
@@ -129,7 +131,8 @@ class RedisOptions:
 
     @property
     def meta_key(self) -> str:
-        """Key of the meta hash. The braces keep both keys in one hash slot."""
+        """The Redis key of the hash with the log's metadata. The braces keep it in the same Redis Cluster hash slot as
+        the list of entries."""
         return f"{{{self.prefix}}}:meta"
 
     @property

@@ -1,7 +1,8 @@
 """A locked file in the node's folder, whose lock ends with the process.
 
-After a crash it proves that the former holder has ended, even in a new container, where a process id proves nothing.
-This works only with the same folder on a machine that was not restarted since.
+After a crash, being able to take the lock proves that the process which had the Redis store open has ended, even in a
+new container, where a process id proves nothing. This works only with the same folder on a machine that was not
+restarted since.
 """
 
 from __future__ import annotations
@@ -13,15 +14,16 @@ from raftkit_core.util.forks import close_in_children
 
 
 class ProcessLock:
-    """A lock on ``path``, which is created if needed. It is only used as proof, and keeps no process out."""
+    """A lock on ``path``, which is created if needed. Taking it proves that the process which locked it before has
+    ended. A process that fails to take it is not kept out by that."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._fd = -1
 
     def take(self) -> str:
-        """Return an id of the locked file on this machine; "" if it cannot be locked, for example by another process's
-        lock."""
+        """Lock the file, and return an id that identifies it on this machine. Returns "" if the file cannot be locked,
+        for example because another process has locked it."""
         try:
             import fcntl
         except ImportError:  # Windows

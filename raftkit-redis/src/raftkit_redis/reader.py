@@ -35,7 +35,8 @@ class FencedReader:
         *,
         subject: str,
     ) -> list[Any]:
-        """Run a read-only script as the owner of ``connection``. Its response is ``OK, seq, ...``.
+        """Run a read-only script with the owner id of ``connection``, so that it fails if another process has taken
+        over the store. The response starts with ``OK`` and the sequence number of the last change.
 
         Raises: StorageError or a subclass; StoreLostWrites if Redis has lost changes that it had confirmed.
         """

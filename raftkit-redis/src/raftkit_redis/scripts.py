@@ -1,6 +1,6 @@
 """The Lua scripts of the log: each changes the store in one atomic step, or not at all.
 
-``KEYS[1]`` is the meta hash, ``KEYS[2]`` the log list; both share one hash slot. Fields of meta:
+``KEYS[1]`` is the meta hash, ``KEYS[2]`` the log list; both share one Redis Cluster hash slot. Fields of meta:
 
 ========== =====================================================================================================
 format     version of this layout
@@ -51,8 +51,9 @@ local held = redis.call('HMGET', KEYS[1], 'owner', 'epoch', 'holder', 'seq', 'fi
 if not held[1] then return {'GONE'} end
 if held[1] ~= ARGV[1] then return {'FENCED', held[3] or ''} end
 """
-# Read scripts check only the owner, not the epoch, because a concurrent write may be raising the epoch. The release
-# script also checks only the owner: the epoch is unknown if the response to the claim was lost.
+# Read scripts check only the owner id and not the epoch (the counter of connections), because a write that reconnects
+# may be raising the epoch at the same time. The release script also checks only the owner id: the client does not know
+# the epoch if the response to the claim script was lost.
 
 _SHAPE = """
 local first, next = tonumber(held[5]), tonumber(held[6])
@@ -85,7 +86,8 @@ return answer
 )
 """Reads a store without changing it."""
 
-# The last part of the claim scripts, for a log or a state machine.
+# The end of the scripts that take exclusive ownership of a log or a state machine: record the new owner, unless the
+# owner or the identity has changed since the client read them.
 TAKEN = (
     """
 if owner ~= ARGV[3] then return {'HELD', redis.call('HGET', KEYS[1], 'holder')} end
@@ -113,7 +115,8 @@ end
 """
     + TAKEN,
 )
-"""Claims the store if the given owner still holds it (``""`` means that nobody holds it). Returns epoch and seq."""
+"""Takes exclusive ownership of the store, if its owner is still the one that the client read (``""`` for nobody).
+Returns the new epoch (connection counter) and the sequence number of the last change."""
 
 RENEW = Script(
     "renew",
@@ -128,8 +131,8 @@ if held[1] ~= ARGV[1] then return {'FENCED', held[2] or ''} end
 return {'OK', string.format('%.0f', redis.call('HINCRBY', KEYS[1], 'epoch', 1)), held[3]}
 """,
 )
-"""Raises the epoch after a reconnect, so that nothing sent on the old connection can still run. Returns epoch and
-seq."""
+"""Increments the epoch (connection counter) after a reconnect, so that writes sent on the old connection are refused.
+Returns the new epoch and the sequence number of the last change."""
 
 RELEASE = Script(
     "release",
@@ -248,5 +251,5 @@ if ARGV[6] ~= '' and entries == 0 then last = redis.call('LINDEX', KEYS[2], -1) 
 return {'OK', fields[2], last}
 """,
 )
-"""Writes one ``LogBatch`` and returns seq. If the batch truncated the log without adding entries, or had already been
-written, the script also returns the log's last entry."""
+"""Writes one ``LogBatch`` and returns the sequence number of that change. If the batch truncated the log without adding
+entries, or had already been written, the script also returns the log's last entry."""

@@ -36,7 +36,8 @@ _MIN_BULK_BYTES = MAX_ENTRY_BYTES + 64 * 1024
 
 @dataclass(frozen=True, slots=True)
 class ServerFacts:
-    """Facts about a server. Settings that it does not show are missing in ``config``."""
+    """The version and settings of a Redis server. Settings that the server does not reveal are missing from
+    ``config``."""
 
     run_id: str
     version: str
@@ -62,7 +63,8 @@ class ServerFacts:
 
     @property
     def can_wait_for_fsync(self) -> bool:
-        """Whether ``WAITAOF`` answers after the flush, within about a second. Not with ``appendfsync no``."""
+        """Whether ``WAITAOF`` answers after the flush, within about a second. This is never the case with
+        ``appendfsync no``."""
         if not self.has_waitaof or not self.aof_enabled:
             return False
         fsync = self.config.get("appendfsync")
@@ -94,7 +96,7 @@ class ServerFacts:
 
 
 async def ask_server(link: RedisLink) -> ServerFacts:
-    """Read the facts. Raises: the driver's exceptions if even INFO is refused."""
+    """Query the server's version and settings. Raises: the driver's exceptions if even INFO is refused."""
     info = _parse_info(await link.call("INFO", "everything"))
     return ServerFacts(
         run_id=info.get("run_id", ""),

@@ -1,4 +1,5 @@
-"""One handle's access to one store: the claim, the connection for writes, and the last confirmed change.
+"""Exclusive write access to one node's data in Redis (its store). Opening claims the store by saving a random owner id
+in it. The store also has an epoch, which counts connections, and a sequence number, which counts changes.
 
 Every change goes through :meth:`FencedSession.commit`: one script that checks this handle's owner id, epoch and
 sequence number. If the connection breaks during a change, the outcome is unknown, and is checked instead of repeating
@@ -43,12 +44,13 @@ logger = logging.getLogger("raftkit.redis")
 _RECONNECT_PAUSE_S = 0.05
 
 _live_owners: set[str] = set()
-"""Owner ids of this process's open handles. If a claim names this process but has another owner id, it was left behind
-by a failed close."""
+"""The random owner ids of the stores that this process has open. If Redis records this process as the user of a store,
+but with an id that is not in this set, a failed close left that record behind, and the store may be opened again."""
 
 
 class Seen(NamedTuple):
-    """What was found in the store before claiming it. The defaults describe an empty store."""
+    """The owner and contents that were read from Redis before taking ownership of the store. The defaults describe an
+    empty store."""
 
     owner: str = ""
     identity_blob: bytes = b""
@@ -57,7 +59,8 @@ class Seen(NamedTuple):
 
 
 class FencedSession:
-    """The claim on a store and its connection for writes. Raises only errors of ``raftkit_core``.
+    """Exclusive ownership of a node's data in Redis, and the connection for writing it. Raises only errors of
+    ``raftkit_core``.
 
     Not for concurrent use: the caller holds a lock.
 
@@ -89,7 +92,8 @@ class FencedSession:
     # --- Opening and closing ----------------------------------------------------------------------------------------
 
     async def open(self) -> StoreIdentity | None:
-        """Connect, check the server, compare with the high-water mark, and claim the store.
+        """Connect, check the server's settings, check against the local record that Redis has lost no confirmed write,
+        and take exclusive ownership of the store.
 
         Raises: as ``RaftLogStorage.open``.
         """
@@ -130,7 +134,8 @@ class FencedSession:
         self._adopt(facts)
 
     def _adopt(self, facts: ServerFacts) -> None:
-        """Use ``facts`` from now on. Warns if the server has begun to pause its flushes."""
+        """Use ``facts`` as the server's settings from now on. Logs a warning if the server is newly configured not to
+        fsync during background saves."""
         if self.facts is not None and not self.facts.pauses_fsync:
             check_pauses(facts, self.options, is_new_store=False)
         self.facts = facts
@@ -176,7 +181,8 @@ class FencedSession:
             await asyncio.sleep(_RECONNECT_PAUSE_S)
 
     def _parse_peek(self, response: list[Any], me: Holder) -> Seen:
-        """Parse the response of ``peek``. Raises: IdentityError, StorageCorrupt, StorageLocked, StorageError."""
+        """Parse the response of the ``peek`` script, which reads the store before it is opened, and check that this
+        process may open it. Raises: IdentityError, StorageCorrupt, StorageLocked, StorageError."""
         if response[0] == b"OK":
             _, form, owner, holder_blob, seq, identity_blob, vote, purged, next_index, last = response
             seen = self._seen(form, owner, holder_blob, identity_blob, me)
@@ -229,7 +235,8 @@ class FencedSession:
         )
 
     async def close(self) -> None:
-        """Release the claim and disconnect. Idempotent, never raises; a claim that cannot be released is logged."""
+        """Give up ownership of the store and disconnect. Idempotent and never raises; a failure to give up ownership is
+        logged."""
         try:
             if self.claimed:
                 self.claimed = False
@@ -275,7 +282,8 @@ class FencedSession:
         return await self._link.run(script, self.keys, tail, then=self._proof())
 
     async def _reestablish(self, *, in_flight: bool) -> bool:
-        """Reconnect, check the server again, and raise the epoch. Returns whether the change in flight was made.
+        """Reconnect, check the server again, and increment the epoch (connection counter), so that Redis refuses writes
+        from the old connection. Returns whether the change in flight was made.
 
         Raises: StorageError or a subclass; the driver's exceptions after the timeout.
         """

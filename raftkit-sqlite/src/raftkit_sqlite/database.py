@@ -1,5 +1,5 @@
-"""Runs jobs on one SQLite connection in aiosqlite's thread. A job needs only one thread switch, however many statements
-it runs.
+"""Runs jobs (functions that take the connection) on one SQLite connection in aiosqlite's thread. A job needs only one
+thread switch, however many statements it runs.
 
 aiosqlite switches threads for each driver call, and a transaction with three switches takes up to 0.2 ms longer. So a
 job is queued first; then ``commit`` of our connection class, which aiosqlite calls in its thread, runs it. Tasks start
@@ -50,7 +50,7 @@ class JobConnection(sqlite3.Connection):
 
 
 class Database:
-    """The event loop's side of the connection."""
+    """The object through which asyncio code runs functions on a SQLite connection, in that connection's thread."""
 
     def __init__(self, connection: aiosqlite.Connection, jobs: deque[Job], thread: threading.Thread) -> None:
         self._connection = connection

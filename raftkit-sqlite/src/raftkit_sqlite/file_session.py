@@ -37,7 +37,8 @@ _FREE_PAGES_KEPT = 1024
 
 
 class FileSession(ABC):
-    """One opened file. ``failure`` is the first failed write; nothing is written after it."""
+    """Base class for one open SQLite file. ``failure`` is the error of the first failed write; nothing is written after
+    it."""
 
     form: ClassVar[schema.FileForm]
 
@@ -129,10 +130,11 @@ class FileSession(ABC):
 
     @contextmanager
     def _closing(self) -> Iterator[None]:
-        """Keep the lock file's record correct while the connection closes.
+        """While the connection closes, update the note in the lock file that says whether a write-ahead log must exist.
 
-        SQLite checkpoints and removes the write-ahead log on close, so the next holder must not expect that file. After
-        a disk failure the file may remain; if it is still complete, it is recorded as expected again.
+        SQLite checkpoints and removes the write-ahead log on close, so the next process that opens the store must not
+        expect that file. After a disk failure the file may remain; if it is still complete, it is recorded as expected
+        again.
         """
         was_expected, length = self.lock.expects_wal, self.lock.expected_length
         self.lock.expect_wal(False)
@@ -235,7 +237,8 @@ class FileSession(ABC):
             if self._is_durable:
                 self._expect_wal()
         except BaseException as error:
-            # SQLite ignores a failed sync and accepts the next write as if nothing had been lost.
+            # Refuse all further writes: after a failed sync, SQLite would accept the next write as if nothing had been
+            # lost.
             self._latch(connection, error, subject=subject, verb="write")
 
     def _latch(self, connection: sqlite3.Connection, error: BaseException, *, subject: str, verb: str) -> None:

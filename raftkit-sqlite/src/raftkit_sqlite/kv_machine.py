@@ -160,12 +160,12 @@ class SqliteKvStateMachine(KvMachineBase):
             await view.aclose()
 
     def snapshot(self) -> View:
-        """Return a view of the current state, which yields chunks of at most 256 KiB. The write-ahead log cannot be
-        truncated until the view is closed."""
+        """Return a view, a reader of the state as it is now, which yields chunks of at most 256 KiB. The write-ahead
+        log cannot be truncated until the view is closed."""
         store, _ = self._opened()
         assert self._readers is not None, "opened with the store"
-        # This generation's table still exists: a restore drops the old table only after the event loop has seen the new
-        # generation.
+        # The table of this generation (copy of the state) still exists: a snapshot restore drops the old table only
+        # after the event loop has seen the switch to the new one.
         return View(self._readers, store.position.generation)
 
     def digest(self) -> Awaitable[str]:

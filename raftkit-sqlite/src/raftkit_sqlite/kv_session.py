@@ -1,7 +1,8 @@
 """The state of ``sqlite-kv``, in the thread of its writing connection; every function here blocks.
 
-Rows are in the table ``data_G``; ``meta`` has the current generation G. A restore fills the next generation and
-switches to it in one small transaction. Unused generations are dropped, at the latest when the file is opened.
+Rows are in the table ``data_G``; ``meta`` has the current generation G, the number of the copy of the state that is in
+use. A snapshot restore fills the next generation and switches to it in one small transaction. Unused generations are
+dropped, at the latest when the file is opened.
 """
 
 from __future__ import annotations
@@ -59,7 +60,8 @@ class KvStore(msgspec.Struct, frozen=True):
 
 
 class Position(msgspec.Struct, frozen=True, array_like=True):
-    """``meta`` row ``position``, written with every batch, in the same transaction."""
+    """The ``meta`` row ``position``: the last applied log id, the membership, and the number of the table with the
+    current state. It is written with every batch, in the same transaction."""
 
     applied: LogId | None = None
     membership: StoredMembership = StoredMembership()
@@ -105,7 +107,8 @@ def row_checksum(key: bytes, value: bytes, revision: int) -> int:
 
 
 class KvSession(FileSession):
-    """One opened state. ``position`` is replaced as a whole, after its transaction is durable."""
+    """The open SQLite file of a key-value state machine. ``position``, which includes the last applied log id, is
+    replaced as a whole after each transaction is durable."""
 
     form = FORM
 
@@ -115,7 +118,8 @@ class KvSession(FileSession):
         self._options = options
         self._store = KvStore(context.node_id, context.group, context.cluster)
         self._loading: int | None = None
-        """The generation that a restore is filling, with unsynced transactions; None if there is no restore."""
+        """The number of the table that a snapshot restore is filling, with unsynced transactions; None if no restore is
+        running."""
 
     # --- Opening ----------------------------------------------------------------------------------------------------
 
@@ -129,8 +133,8 @@ class KvSession(FileSession):
     def _settings(self) -> Mapping[str, str | int]:
         return {
             "locking_mode": "normal",  # snapshots and queries use other connections
-            # The log is purged up to what this file has applied, so applied batches must survive a power loss. With
-            # NORMAL the last transactions could be lost, after their log entries were purged.
+            # The Raft log is purged up to what this file has applied, so applied batches must survive a power loss.
+            # With synchronous=NORMAL the last transactions could be lost after their log entries were purged.
             "synchronous": schema.SYNCHRONOUS["full"],
             "wal_autocheckpoint": self._options.wal_autocheckpoint,
             "busy_timeout": BUSY_MS,
@@ -200,7 +204,8 @@ class KvSession(FileSession):
     # --- Applying ---------------------------------------------------------------------------------------------------
 
     def apply(self, connection: sqlite3.Connection, batch: ApplyBatch) -> list[Any]:
-        """Write data, position, membership and records in one transaction, durable on return.
+        """Apply ``batch``. One transaction, durable on return, writes the changed keys, the last applied log id, the
+        membership and raftkit's own records, such as client sessions.
 
         Raises: StorageError.
         """
@@ -251,7 +256,7 @@ class KvSession(FileSession):
     # --- Restoring --------------------------------------------------------------------------------------------------
 
     def begin_load(self, connection: sqlite3.Connection) -> None:
-        """Create an empty generation for a restore. Raises: StorageError."""
+        """Create the empty table that a snapshot restore will fill. Raises: StorageError."""
         self._require_alive()
         self.settle(connection)
         generation = self.position.generation + 1
@@ -274,7 +279,8 @@ class KvSession(FileSession):
         self._transaction(connection, lambda: connection.executemany(insert, rows), subject=_SUBJECT)
 
     def switch(self, connection: sqlite3.Connection, meta: SnapshotMeta, records: Mapping[bytes, bytes]) -> None:
-        """Switch to the loaded generation, with position, membership and records, in one durable transaction."""
+        """Complete a snapshot restore: in one durable transaction, make the loaded table the current one, and save the
+        snapshot's last log id, its membership and raftkit's own ``records``."""
         self._require_alive()
         if self._loading is None:
             raise StorageError(f"{self._path}: the restore was interrupted by another change")
@@ -306,7 +312,8 @@ class KvSession(FileSession):
             self.lock.expect_wal(True)
 
     def drop_unused(self, connection: sqlite3.Connection) -> None:
-        """Drop all generations except the current one. Open views of an older one stay readable."""
+        """Drop all key-value tables except the current one. Read transactions that are already open can still read a
+        dropped table."""
         names = [name for (name,) in connection.execute("SELECT name FROM sqlite_schema WHERE name GLOB 'data_[0-9]*'")]
         unused = [name for name in names if name != table_of(self.position.generation)]
         if unused and self.failure is None:
@@ -315,7 +322,7 @@ class KvSession(FileSession):
 
 
 def check_row(path: Path, key: bytes, value: bytes, revision: int, crc: int) -> None:
-    """Raises: StorageCorrupt."""
+    """Verify the checksum of a key's row. Raises: StorageCorrupt."""
     try:
         is_right = row_checksum(key, value, revision) == crc
     except (TypeError, struct.error):  # damage may also change the type of a value

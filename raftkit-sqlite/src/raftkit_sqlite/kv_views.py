@@ -30,7 +30,7 @@ Result = TypeVar("Result")
 
 
 class Readers:
-    """The read connections of one open state, and their thread."""
+    """A pool of read-only connections to one state machine file, and the thread in which they are used."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -98,7 +98,8 @@ class Readers:
 
 
 class View(AsyncIterator[bytes]):
-    """The state at the moment of creation, as chunks of the ``kv/1`` stream.
+    """A reader of the state as it was when this object was created. It yields chunks in the snapshot format of
+    ``kv/1``.
 
     Its connection is returned at the end of the stream, by ``aclose``, or when the view is garbage-collected.
     """

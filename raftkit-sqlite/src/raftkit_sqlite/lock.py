@@ -1,4 +1,5 @@
-"""Locks a store with an OS lock on a small file beside it, which names the holder.
+"""Locks a database file with an OS lock on a small file beside it. That lock file also records the holder, the process
+that has the lock.
 
 The kernel releases the lock when the holder ends for any reason, so there are no stale locks. The lock file is not
 deleted on release, unless it was just created and the store then failed to open.
@@ -24,7 +25,8 @@ from raftkit_sqlite.wal import WalLength
 
 LOCK_SUFFIX = ".lock"
 NAME_WAIT_S = 0.2
-"""How long a refused process waits for the name of a holder that has just taken the lock."""
+"""Seconds that a process which failed to get the lock waits for the winning process to write its name into the lock
+file."""
 _LOCK_BYTE = 1 << 30
 """On Windows a locked byte cannot be read, so lock one far behind the holder's name."""
 _RECORD_BYTES = 512
@@ -32,7 +34,8 @@ _RECORD_BYTES = 512
 
 
 class Holder(msgspec.Struct, frozen=True):
-    """The holder of a store.
+    """The contents of the lock file: the process that has the lock, and what it recorded about SQLite's write-ahead
+    log.
 
     ``wal``: confirmed writes are in the write-ahead log, so that file must exist. ``synced``: every transaction in it
     was synced before the next began, so that damage can be distinguished from an interrupted write. ``length``: the
@@ -62,21 +65,23 @@ class FileLock:
 
     @property
     def expects_wal(self) -> bool:
-        """Whether the last holder left confirmed writes in its write-ahead log."""
+        """Whether the process that last had the lock recorded that SQLite's write-ahead log contains confirmed
+        writes."""
         return self._holder is not None and self._holder.wal
 
     @property
     def expects_synced_wal(self) -> bool:
-        """Whether every transaction in that write-ahead log was synced before the next began."""
+        """Whether every transaction in SQLite's write-ahead log was synced before the next began."""
         return self._holder is not None and self._holder.synced
 
     @property
     def expected_length(self) -> WalLength:
-        """The last recorded length of that write-ahead log."""
+        """The length of SQLite's write-ahead log as last recorded in the lock file. A shorter log may have lost
+        writes."""
         return WalLength() if self._holder is None else self._holder.length
 
     def expect_wal(self, expected: bool, *, synced: bool = False) -> None:
-        """Record durably whether the next holder must find a write-ahead log, even after a crash.
+        """Record durably whether the next process to take the lock must find a write-ahead log, even after a crash.
 
         If the record cannot be written, the next holder expects no write-ahead log, so that a healthy store is never
         refused.

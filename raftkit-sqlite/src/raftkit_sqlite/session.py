@@ -1,4 +1,4 @@
-"""The log in aiosqlite's thread; every function here runs there and blocks.
+"""Reads and writes the Raft log in SQLite. Every function here runs in aiosqlite's thread and blocks.
 
 This file does not use asyncio. :class:`Session` owns the connection's state, so that a cancelled caller cannot leave it
 partly changed.
@@ -32,7 +32,8 @@ _ROW_OVERHEAD_BYTES = 48
 
 
 class Session(FileSession):
-    """One opened store. ``state`` is replaced as a whole, after its transaction is durable."""
+    """The open SQLite file of a Raft log. ``state``, the cached vote and log bounds, is replaced as a whole after each
+    transaction is durable."""
 
     form = schema.LOG
 

@@ -86,7 +86,9 @@ def _damage(file: BinaryIO) -> str | None:
             if sums == (first, second):
                 if is_current and page:
                     continue
-                is_current = True  # only the salts are damaged: frames of an older log have other checksums
+                # The checksum fits, so this frame belongs to the current log and only its header fields are damaged. A
+                # frame left from an older log would have another checksum.
+                is_current = True
             elif is_current and not size and _had_size(order, before, content, (first, second)):
                 size = 1
             damaged = number

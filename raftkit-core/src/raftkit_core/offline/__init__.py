@@ -1,6 +1,7 @@
-"""Tools for the store of a stopped node: inspect, verify, copy, and recover from a lost quorum.
+"""Tools to inspect, verify and copy the store of a stopped node (its log, snapshots and identity record), and to
+recover from a lost quorum.
 
-They use only the storage interfaces, so they work with any adapter, and lock the store meanwhile.
+The tools use only the storage interfaces, so they work with any adapter, and they lock the store while they run.
 
 - :mod:`.store` opens a store, :mod:`.verify` reads all of it;
 - :mod:`.archive` is the backup format, :mod:`.move` writes and restores backups, and moves a store to another adapter;

@@ -1,8 +1,8 @@
 """Sets new member addresses in each store of a stopped cluster.
 
 This is needed if the addresses of all nodes have changed: the nodes cannot reach each other, so no leader can be
-elected to change the membership. The log stays unchanged. The addresses are saved in the store's identity and used
-until the log has a newer membership.
+elected to change the membership. The log stays unchanged. The addresses are saved in the store's identity record,
+beside the log, and used until the log has a newer membership.
 """
 
 from __future__ import annotations
@@ -22,9 +22,11 @@ from raftkit_core.types.membership import Membership, Node, StoredMembership
 async def set_addresses(
     store: OfflineStore, standing: Standing, addresses: Mapping[NodeId, Node], *, write: bool = True
 ) -> Membership:
-    """Return the membership with the new addresses; members not named keep theirs. Without ``write`` nothing is saved.
+    """Save new ``addresses`` for some members, and return the resulting membership. Other members keep their addresses.
+    If ``write`` is False, nothing is saved.
 
-    Raises: IdentityError if a node is no member, or the store is retired; StorageError.
+    Raises: IdentityError if a node is no member, or the store is retired (marked so that no node may start on it);
+    StorageError.
     """
     found = await look(store, standing)
     if found.retired:

@@ -46,7 +46,8 @@ _ORDER = {HEADER: 0, ENTRIES: 1, SNAPSHOT: 2, END: 3}
 
 
 class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
-    """Identity and contents of the saved store. ``created_ms`` is wall time, for information."""
+    """The first section of a backup: which store was saved, and what it contained. ``created_ms`` is the wall-clock
+    time of the backup and is only informational."""
 
     identity: StoreIdentity
     state: LogState

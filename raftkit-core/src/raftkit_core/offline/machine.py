@@ -40,7 +40,8 @@ async def standing_of(store: OfflineStore, machine: RaftStateMachine, context: A
 
 
 async def applied_by(machine: RaftStateMachine, context: AdapterContext) -> AppliedState:
-    """The saved state of a durable machine. Raises: StorageError, StorageCorrupt."""
+    """Open a state machine that keeps its state on disk, and return its last applied log id, its membership and the
+    records that raftkit stores in it. Raises: StorageError, StorageCorrupt."""
     try:
         await machine.open(context)
         return await machine.applied_state()
@@ -49,7 +50,8 @@ async def applied_by(machine: RaftStateMachine, context: AdapterContext) -> Appl
 
 
 def _may_create(context: AdapterContext) -> AdapterContext:
-    """A context that may create the machine's data, which a restored store does not have yet."""
+    """Return a copy of ``context`` that allows the state machine to create its storage. A node that was restored from a
+    backup has only a log and a snapshot, so opening its state machine would fail otherwise."""
     found = copy.copy(context)
     found.creates = True
     return found

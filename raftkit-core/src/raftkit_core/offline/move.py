@@ -1,7 +1,8 @@
 """Backup, restore, and migration to another adapter.
 
-While a store is being filled, its identity is marked as ``retired``: no node can start on it before it is complete, and
-the same command continues after an interruption.
+While a store is being filled, the field ``retired`` of its identity record is set. No node can then start on the
+incomplete store, and repeating the command continues an interrupted copy. Each store also has a random store id, which
+the membership records for each node so that replaced data is detected.
 
 - A *restored* store is an older copy, which may miss votes and entries that were acknowledged since. So it gets a new
   store id: as the membership names the old one, a node started on it must first rejoin as a learner (``NeedsRejoin``).
@@ -60,7 +61,8 @@ async def back_up(
 ) -> Copied:
     """Write ``store`` to a new file at ``path``, then read and check the file.
 
-    Raises: IdentityError for an unfinished store; StorageCorrupt for a damaged one; StorageError.
+    Raises: IdentityError for a store whose restore, migration or recovery was interrupted; StorageCorrupt for a damaged
+    one; StorageError.
     """
     if store.identity.retired.startswith(UNFINISHED):
         raise IdentityError(f"{store.location} is {store.identity.retired}", hint="finish that first")
@@ -161,8 +163,9 @@ async def fill(
     chunks: Callable[[], AsyncIterator[bytes]],
     progress: ProgressListener,
 ) -> None:
-    """Copy a store, or continue an interrupted copy. The snapshot is copied first, because a purged log is useless
-    without it. The vote, the purge position and the missing entries follow, and ``committed`` is written last."""
+    """Copy a log and a snapshot into ``target``, or continue an interrupted copy. The snapshot is copied first, because
+    a purged log is useless without it. The vote, the last purged log id and the missing entries follow, and the commit
+    index is written last."""
     if snapshot is not None and await target.snapshots.current() != snapshot:
         sink = await target.snapshots.sink(snapshot.snapshot_id)
         try:
@@ -237,7 +240,8 @@ class StoreLocation(msgspec.Struct, frozen=True):
 async def migrate(
     source: StoreLocation, target: StoreLocation, *, copy_snapshots: bool, progress: ProgressListener = no_progress
 ) -> Copied:
-    """Move a store. ``copy_snapshots`` is False if both sides keep snapshots in the same place.
+    """Move a node's log and snapshots from ``source`` to ``target``, then retire the source: mark it so that no node
+    can start on it. ``copy_snapshots`` is False if both sides keep snapshots in the same place.
 
     A crash before the source is retired leaves the source unchanged. After a later crash, repeat the same call to
     finish the target. Until then the target is marked as unfinished.

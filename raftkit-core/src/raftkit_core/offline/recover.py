@@ -2,10 +2,11 @@
 
 Data that only the lost nodes had cannot be recovered. This module chooses the survivor with the newest log, reports
 what may be lost, and gives the cluster a new id, so that nodes of the old one are refused. A majority of old nodes
-could still form the *old* cluster: pass their stores too, to retire them, or make sure that they never start again.
+could still form the *old* cluster: pass their stores too, so that they are retired (marked as unusable), or make sure
+that they never start again.
 
-The identity with the new cluster id is written first, marked as unfinished, then the membership. In the other order the
-survivor would for a moment be a majority of one in the old cluster.
+The new cluster id is saved first, with a flag that keeps the node from starting. The new membership is written after
+that. In the other order the survivor would for a moment be a majority of one in the old cluster.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ RECOVERY = f"{UNFINISHED}the recovery of cluster "
 
 
 class Candidate(msgspec.Struct, frozen=True, kw_only=True):
-    """State of one store. ``last_log_id`` includes a snapshot that is ahead of the log."""
+    """The state of one stopped node's store, from which the cluster might be recovered. If the snapshot is ahead of the
+    log, ``last_log_id`` is that of the snapshot."""
 
     node_id: NodeId
     location: str
@@ -56,14 +58,15 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
     kept_uncommitted: int
     """Number of the survivor's entries not known to be committed; they are kept and become committed."""
     missing_voters: tuple[NodeId, ...]
-    """Voters whose stores were not given; data that only they had is lost."""
+    """Voters whose stored data was not supplied for the recovery. Entries that only these voters had are lost."""
     had_quorum: bool
     """Whether the given stores belong to a majority of the voters. If so, no acknowledged data is lost, and the cluster
     could have been restarted without a recovery."""
 
 
 async def look(store: OfflineStore, standing: Standing) -> Candidate:
-    """Read the state of a store. Raises: StorageError, StorageCorrupt."""
+    """Read the vote, log position and membership of a stopped node, so that it can be compared with other survivors.
+    Raises: StorageError, StorageCorrupt."""
     snapshot = await store.snapshots.current()
     state = await store.log.read_state()
     end = await read_log_end(store.log, next_index(state.last_purged), state.last_log_id)
@@ -94,8 +97,8 @@ async def _holds(store: OfflineStore, state: LogState, log_id: LogId | None) -> 
 
 
 def choose_survivor(candidates: list[Candidate]) -> Candidate:
-    """Return the store with the newest log. Logs are compared as in an election: by leader id, then by index. A store
-    whose recovery was interrupted is always chosen first.
+    """Return the store with the newest log. Logs are compared as in an election: by the term and leader of the last
+    entry, then by its index. A store whose recovery was interrupted is always chosen first.
 
     Raises: IdentityError if the stores belong to different clusters, or none is usable.
     """
@@ -117,7 +120,11 @@ def choose_survivor(candidates: list[Candidate]) -> Candidate:
 
 
 def plan_recovery(candidates: list[Candidate], *, random_hex: str) -> RecoveryPlan:
-    """Raises: IdentityError; StorageError if the survivor is no member, or there is no membership."""
+    """Choose the survivor, and compute the cluster id, vote and membership entry that make it the only voter of a new
+    cluster. Nothing is written.
+
+    Raises: IdentityError; StorageError if the survivor is no member, or there is no membership.
+    """
     survivor = choose_survivor(candidates)
     old_id = survivor.retired.removeprefix(RECOVERY) if survivor.retired else str(survivor.cluster_id)
     before = survivor.membership.membership
@@ -133,9 +140,9 @@ def plan_recovery(candidates: list[Candidate], *, random_hex: str) -> RecoveryPl
     assert last is not None, "a survivor has a log"
     term = max(last.term, 0 if survivor.vote is None else survivor.vote.term) + 1
     leader_id = LeaderId(term, survivor.node_id)
-    # The other nodes stay in the membership as learners without a store id. The survivor therefore contacts them, so
-    # they learn that their cluster exists and do not initialize a second cluster. Their old stores are refused because
-    # they have the old cluster id.
+    # The other nodes stay in the membership as learners, without the store id that would tie each of them to its old
+    # data. The survivor therefore contacts them, so they learn that their cluster exists and do not initialize a second
+    # cluster. Their old stores are refused because they have the old cluster id.
     nodes = {node_id: Node(other.peer, other.client, None, other.tags) for node_id, other in before.nodes.items()}
     nodes[survivor.node_id] = Node(node.peer, node.client, survivor.store_id, node.tags)
     membership = Membership.of([(survivor.node_id,)], nodes)
@@ -160,15 +167,16 @@ def plan_recovery(candidates: list[Candidate], *, random_hex: str) -> RecoveryPl
 
 
 def _is_store_of_member(candidate: Candidate, membership: Membership) -> bool:
-    """Whether the candidate is the store that the membership names for its node. A store restored from a backup has
-    another store id, and may lack acknowledged entries."""
+    """Whether ``candidate`` has the data with which its node was a member. The membership records the random id of each
+    member's store; if none is recorded, any store is accepted. A store restored from a backup has another id, and may
+    lack acknowledged entries."""
     node = membership.nodes.get(candidate.node_id)
     return node is not None and node.store_id in (None, candidate.store_id)
 
 
 async def apply_recovery(store: OfflineStore, plan: RecoveryPlan) -> None:
-    """Make the survivor's store the first store of the new cluster. After a crash, make a new plan and call this
-    function again.
+    """Write ``plan`` to the survivor's store, which makes that node the only voter of the new cluster. After a crash,
+    make a new plan and call this function again.
 
     Raises: StorageError, also if the store has changed since the plan was made; it is then left unchanged.
     """
@@ -186,7 +194,8 @@ async def apply_recovery(store: OfflineStore, plan: RecoveryPlan) -> None:
 
 
 async def _check_unchanged(store: OfflineStore, plan: RecoveryPlan) -> None:
-    """Check that the store has not changed since it was read: a supervisor may have started its node."""
+    """Check that the store has not changed since the plan was made. A process supervisor may have started the node in
+    between, which would make the plan outdated."""
     state = await store.log.read_state()
     snapshot = await store.snapshots.current()
     vote_term = 0 if state.vote is None else state.vote.term
@@ -202,7 +211,8 @@ async def _check_unchanged(store: OfflineStore, plan: RecoveryPlan) -> None:
 
 
 async def retire_for(store: OfflineStore, plan: RecoveryPlan) -> None:
-    """Retire the store of another node of the old cluster, so that it cannot return by accident."""
+    """Mark the store of another node of the old cluster as retired, so that this node cannot be started on it by
+    accident."""
     reason = f"its cluster was recovered from {plan.survivor} as {plan.new_cluster_id}"
     if not store.identity.retired:
         await store.save_identity(msgspec.structs.replace(store.identity, retired=reason))

@@ -42,7 +42,8 @@ def pieces(path: Path) -> Iterator[bytes]:
 
 
 def inspect(path: Path, *, progress: ProgressListener = no_progress) -> SavedSnapshot:
-    """Raises: StorageCorrupt, StorageError."""
+    """Read the snapshot file at ``path``, verify its checksums, and return its header and sizes. Raises:
+    StorageCorrupt, StorageError."""
     decoder = SnapshotDecoder()
     digest = hashlib.sha256()
     size = machine = chunks = 0
@@ -86,7 +87,8 @@ async def seed_cluster(
 ) -> StoreIdentity:
     """Create the store of a new single-node cluster at an empty location, with the state of the snapshot.
 
-    Raises: IdentityError if there is a store already, or the snapshot is of another machine; StorageError.
+    Raises: IdentityError if there is a store already, or the snapshot was taken of another kind of state machine;
+    StorageError.
     """
     if saved.header.machine != machine:
         raise IdentityError(

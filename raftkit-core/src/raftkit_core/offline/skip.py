@@ -1,4 +1,5 @@
-"""Marks a committed entry that crashes the state machine, so that the node refuses it instead of applying it."""
+"""Implements ``raftkit storage skip``: marks a committed entry that crashes the state machine, so that the node rejects
+the entry's command instead of applying it."""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ from raftkit_core.types.log_id import index_of
 
 
 async def entry_to_skip(store: OfflineStore, machine: RaftStateMachine, context: AdapterContext, index: int) -> Entry:
-    """Return the entry at ``index``.
+    """Return the entry at ``index``, after checking that the operator may exclude it from being applied.
 
     Raises: ConditionFailed unless it is a command that this node has never applied.
     """

@@ -1,4 +1,4 @@
-"""Opens the store of a stopped node, with an exclusive lock."""
+"""Opens the store of a stopped node (its log, snapshots and identity record), with an exclusive lock."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def no_progress(_: Progress) -> None:
 
 
 class OfflineStore:
-    """An open store: identity, log and snapshots."""
+    """The open log and snapshot storage of a stopped node, with the identity record that says whose data they are."""
 
     def __init__(
         self, identity: StoreIdentity, log: RaftLogStorage, snapshots: RaftSnapshotStorage, location: str
@@ -87,13 +87,13 @@ async def open_target(
     shares_snapshots: bool = False,
     is_begun: bool = False,
 ) -> AsyncIterator[OfflineStore]:
-    """Open a store as the target of a copy. ``identity.retired`` must mark the store as unfinished, so that no node can
-    start on it before :func:`~raftkit_core.offline.move.finish`. If a store with the same mark exists, it is opened, so
-    that an interrupted copy can continue. Nothing is ever overwritten.
+    """Open a store as the target of a copy. ``identity.retired`` must be set to a text that describes the unfinished
+    copy, so that no node can start on the store before :func:`~raftkit_core.offline.move.finish`. If a store with the
+    same text exists, it is opened, so that an interrupted copy can continue. Nothing is ever overwritten.
 
     Raises: IdentityError if the location contains another store, or an old snapshot (unless ``shares_snapshots`` is
-    set). ``is_begun`` means that an earlier run has already filled a target. A missing store is then an IdentityError
-    too, because a node may have used that target since, which would make a second copy outdated.
+    set). ``is_begun`` means that an earlier attempt has already filled a target. A missing store is then an
+    IdentityError too, because a node may have used that target since, which would make a second copy outdated.
     """
     assert identity.retired, "no node may start on an unfinished store"
     async with AsyncExitStack() as stack:
@@ -148,7 +148,7 @@ async def write_log(log: RaftLogStorage, batch: LogBatch) -> None:
 
 
 class LogEnd(msgspec.Struct, frozen=True):
-    """The last two memberships in a log, and the cluster time of its last entry."""
+    """The last two memberships in a log, and the timestamp that the leader gave the log's last entry."""
 
     memberships: tuple[StoredMembership, ...]
     time_ms: int

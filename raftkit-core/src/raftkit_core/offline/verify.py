@@ -114,7 +114,7 @@ async def _check_log(log: RaftLogStorage, state: LogState, report: StoreReport, 
     while index <= last:
         entries = await _read(log, index, last, report)
         if not entries:
-            index += 1  # reported already; continue with the next entry
+            index += 1  # `_read` has reported this entry as damaged; continue with the next one
             before = None
             continue
         for entry in entries:
@@ -192,7 +192,7 @@ async def _check_snapshot(
 
 
 async def _read_container(meta: SnapshotMeta, chunks: object, progress: ProgressListener) -> tuple[SnapshotHeader, int]:
-    """Check every byte against every checksum. Raises: StorageCorrupt."""
+    """Read a snapshot, verify all its checksums, and return its header and its size. Raises: StorageCorrupt."""
     decoder = SnapshotDecoder()
     digest = hashlib.sha256()
     size = 0

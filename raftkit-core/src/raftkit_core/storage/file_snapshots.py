@@ -1,9 +1,9 @@
 """Snapshots as files in one folder, for every node with a data folder.
 
-``current.snapshot`` is the published one. A rename replaces it after the new file is durable, so a crash leaves the old
-or the new one, complete. ``<snapshot id>.tmp`` is being written, and useless after a crash. ``<snapshot id>.part`` is
-an interrupted transfer that can resume; only the newest is kept. There is no index file: each snapshot has its own
-header.
+``current.snapshot`` is the published snapshot, the complete one that the node uses. A rename replaces it after the new
+file is durable, so a crash leaves the old or the new one, complete. ``<snapshot id>.tmp`` is being written, and useless
+after a crash. ``<snapshot id>.part`` is an interrupted transfer that can resume; only the newest is kept. There is no
+index file: each snapshot has its own header.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class FileSnapshotStorage(RaftSnapshotStorage):
 
     async def open(self, context: AdapterContext) -> None:
         """Remove leftovers of a crash, and check the whole published snapshot. Raises: StorageCorrupt, StorageError;
-        StorageLocked if another group of the node uses the folder."""
+        StorageLocked if another Raft group of the node uses the folder."""
         for other in _open_storages:
             is_same_node = other._owner == context.node_id and other.folder.resolve() == self.folder.resolve()
             if is_same_node and other._group != context.group:
@@ -177,8 +177,8 @@ class FileSnapshotStorage(RaftSnapshotStorage):
         return usage.free if usage.total > 0 else None  # some file systems report nothing
 
     def _publish(self, sink: _FileSink, meta: SnapshotMeta) -> SnapshotMeta:
-        """Make the sink's file the current snapshot. Runs in a thread, one call at a time. ``_current`` is set in that
-        thread, so that it is up to date even if the caller was cancelled."""
+        """Make the file that ``sink`` has written the current snapshot. Runs in a thread, one call at a time.
+        ``_current`` is set in that thread, so that it is up to date even if the caller was cancelled."""
         found = check_file(sink.fd, sink.path)
         check_fits(meta, found)
         if self._current is not None and log_id_lt(found.last_log_id, self._current.last_log_id):
@@ -282,7 +282,8 @@ class _FileSink(SnapshotSink):
             await in_thread(self.finish, keep)
 
     def finish(self, keep: bool) -> None:
-        """In a thread: close the file, then delete it or keep it for a resume."""
+        """Close the file and delete it, or with ``keep`` retain it so that the transfer can resume. Runs in a
+        thread."""
         self._is_done = True
         try:
             with _translated("write", self.path):

@@ -1,4 +1,4 @@
-"""The check that a store belongs to the node that opens it; all log storages call it."""
+"""Checks that stored data belongs to the node that opens it. All log storages call this check."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from raftkit_core.types.identity import STORE_FORMAT, StoreIdentity
 
 
 def check_store_identity(identity: StoreIdentity | None, context: AdapterContext, location: str) -> None:
-    """Refuse the store of another node or group, or of a newer format. A new store (None) is accepted.
+    """Refuse stored data that belongs to another node or Raft group, or that has a newer format. ``identity`` is None
+    for a new, empty store, which is accepted.
 
     Raises: IdentityError.
     """

@@ -18,8 +18,8 @@ from raftkit_core.types.vote import Vote
 
 
 class LogBatch(msgspec.Struct, frozen=True, gc=False):
-    """One durable write. Each part is optional. A storage writes the batch atomically, or writes its parts in exactly
-    this order and makes each part durable before the next: ``vote``, ``truncate_since`` (remove that index and all
+    """One durable write. Each field is optional. A storage writes the batch atomically, or writes its fields in exactly
+    this order and makes each one durable before the next: ``vote``, ``truncate_since`` (remove that index and all
     after), ``purge_upto`` (remove the entries up to that log id, and save it as the last purged one), ``entries``,
     ``committed``."""
 
@@ -41,7 +41,8 @@ class LogBatch(msgspec.Struct, frozen=True, gc=False):
 
 
 class LogState(msgspec.Struct, frozen=True):
-    """What a log store holds. ``last_log_id`` is ``last_purged`` when no entry is left."""
+    """The saved vote (term and candidate), the last committed log id and the bounds of a log. ``last_log_id`` equals
+    ``last_purged`` when no entry is left."""
 
     vote: Vote | None = None
     committed: LogId | None = None
@@ -60,7 +61,9 @@ class StorageInfo(msgspec.Struct, frozen=True):
 
 
 class RaftLogStorage(UsesDisk, ABC):
-    """The log, the vote and the identity of one node.
+    """Durable storage for one node's log, its vote (the current term and the node voted for) and its identity (a record
+    of which node and cluster the data belongs to). The stored data is called the store, and an instance of this class
+    is a handle on it.
 
     The runtime calls one method at a time, except ``read`` and ``info``, which may overlap anything.
 
@@ -82,12 +85,14 @@ class RaftLogStorage(UsesDisk, ABC):
     """
 
     takes_columns: ClassVar[bool] = False
-    """Whether ``write`` accepts an :class:`Entries`, which is faster but shared, so it must not be changed. If False,
-    ``LogBatch.entries`` is a list that belongs to the storage."""
+    """Whether ``write`` accepts an :class:`Entries` object, which keeps many entries in columns. That is faster than a
+    list, but other code shares the object, so the storage must not change it. If False, ``LogBatch.entries`` is a list
+    that belongs to the storage."""
 
     @abstractmethod
     async def open(self, context: AdapterContext) -> StoreIdentity | None:
-        """Lock the store and return its identity; None for a new one, whose identity the caller then saves.
+        """Lock the store and return its identity, the record of which node and cluster it belongs to. Returns None for
+        a new store; the caller then saves an identity.
 
         Raises: StorageLocked, IdentityError, StorageCorrupt, StorageError.
         """
@@ -98,15 +103,15 @@ class RaftLogStorage(UsesDisk, ABC):
 
     @abstractmethod
     async def close(self) -> None:
-        """Release everything. Idempotent."""
+        """Release the lock, and end all threads and connections. Idempotent."""
 
     @abstractmethod
     async def info(self) -> StorageInfo:
-        """Size and settings; must be quick."""
+        """Return the store's location, size and settings. Must return quickly."""
 
     @abstractmethod
     async def read_state(self) -> LogState:
-        """Vote and log bounds, as last made durable."""
+        """Return the vote, the last committed log id and the bounds of the log, as they were last made durable."""
 
     @abstractmethod
     async def read(self, start: int, stop: int, max_bytes: int) -> list[Entry]:
@@ -130,9 +135,10 @@ class RaftLogStorage(UsesDisk, ABC):
 
 
 class SmallMethodsLogStorage(RaftLogStorage):
-    """A base class for simple adapters: ``write`` calls one small method per part, in the order of :class:`LogBatch`.
+    """A base class for simple adapters: ``write`` calls one small method for each field of a :class:`LogBatch`, in the
+    order given there.
 
-    Each must be durable when it returns.
+    Each method must have made its change durable when it returns.
     """
 
     async def write(self, batch: LogBatch) -> None:
@@ -166,7 +172,7 @@ class SmallMethodsLogStorage(RaftLogStorage):
 
 
 class SnapshotSink(ABC):
-    """A snapshot being written; at the end it is published or aborted."""
+    """A writer for one new snapshot. At the end the snapshot is published (made the current one) or aborted."""
 
     offset: int
     """Number of bytes already written: a resumed transfer continues there."""
@@ -176,7 +182,8 @@ class SnapshotSink(ABC):
 
     @abstractmethod
     async def publish(self, meta: SnapshotMeta) -> SnapshotMeta:
-        """Check the bytes, then make them durable and current in one step. Returns the meta with size and digest.
+        """Check the bytes, then make them durable and the node's current snapshot in one atomic step. Returns the
+        snapshot's metadata, including size and digest.
 
         Raises: StorageCorrupt if size, digest or structure do not match ``meta``.
         """
@@ -188,7 +195,8 @@ class SnapshotSink(ABC):
 
 
 class RaftSnapshotStorage(UsesDisk, ABC):
-    """Published snapshots of one node.
+    """Storage for the snapshots of one node. To publish a snapshot means to make a completely written one the node's
+    current snapshot.
 
     - **N1** Publishing is atomic: after a crash the old or the new snapshot is current, never none or half of one.
     - **N2** Publishing is monotonic: a snapshot older than the current one is dropped, and the current one returned.
@@ -204,15 +212,17 @@ class RaftSnapshotStorage(UsesDisk, ABC):
 
     @abstractmethod
     async def current(self) -> SnapshotMeta | None:
-        """The published snapshot, or None."""
+        """Return the metadata of the current snapshot, or None if there is no snapshot."""
 
     @abstractmethod
     async def source(self) -> SnapshotSource | None:
-        """A reader of the published snapshot, or None. It stays readable until closed."""
+        """Return a reader of the current snapshot, or None if there is no snapshot. The reader works until it is
+        closed."""
 
     @abstractmethod
     async def sink(self, snapshot_id: str, *, resume: bool = False) -> SnapshotSink:
-        """Start writing; with ``resume`` continue with the bytes that an earlier sink of this id has kept."""
+        """Return a writer for a new snapshot. With ``resume``, it continues after the bytes that an aborted writer of
+        the same ``snapshot_id`` has kept."""
 
     @abstractmethod
     async def size_bytes(self) -> int: ...

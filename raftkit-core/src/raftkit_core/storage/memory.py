@@ -58,7 +58,8 @@ class MemoryDisk:
         """An interrupted snapshot transfer: snapshot id, and the bytes so far. At most one."""
 
     def crash(self) -> None:
-        """Simulate a killed process: the contents stay, the lock is released, and the old handle is closed."""
+        """Simulate a killed process: the contents stay, the lock is released, and the log storage that had the disk
+        open can no longer use it."""
         self.holder = None
         self.opened_by = None
 
@@ -315,7 +316,8 @@ def _end_of(entries: Sequence[Entry], first: int) -> int:
 
 
 async def _check(meta: SnapshotMeta, data: bytes | bytearray) -> SnapshotMeta:
-    """As :func:`_check_container`, in a thread if the snapshot is large."""
+    """Verify the snapshot ``data`` with :func:`_check_container`. A large snapshot is verified in a thread, so that the
+    event loop is not blocked."""
     if len(data) <= LARGE_BYTES:
         return _check_container(meta, data)
     return await in_thread(_check_container, meta, data)

@@ -1,10 +1,10 @@
-"""The receipts file in a node's data folder. It records which entries the node applied, and a hash of their outcomes,
-so that a later replay of the log can be compared with them.
+"""The receipts file in a node's data folder. A receipt records the index up to which the node applied entries, and a
+hash of their results. When the log is replayed after a restart, the new results are compared with the receipts.
 
-A receipt is written before a batch's responses are sent, without a sync: it survives a killed process, but a power loss
-may lose the last ones. The file is a ring buffer of fixed-size records. The first record is special. After a crash, the
-node applies the entries that may have caused the crash one by one, and writes each entry's index to that record first.
-A record that is torn, or of another store or cluster, fails its checksum and is ignored.
+A receipt is written, without an fsync, before the clients get the results of a batch: it survives a killed process, but
+a power loss may lose the last ones. The file is a ring buffer of fixed-size records. The first record is special. After
+a crash, the node applies the entries that may have caused the crash one by one, and writes each entry's index to that
+record first. A record that is torn, or of another store or cluster, fails its checksum and is ignored.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ class Receipt(NamedTuple):
 
 
 class ReceiptFile:
-    """Reads and writes receipts. An IO error is logged once and never stops the node. ``identity`` returns the store's
-    current identity."""
+    """Reads and writes receipts, the records of applied entries and of the hashes of their results. An IO error is
+    logged once and never stops the node. ``identity`` is a function that returns the store's current identity."""
 
     def __init__(self, folder: Path, identity: Callable[[], StoreIdentity]) -> None:
         group = identity().group
@@ -45,12 +45,13 @@ class ReceiptFile:
         self._descriptor: int | None = None
         self._seed = 0
         self._slot = 0
-        """Position of the newest receipt in the ring buffer."""
+        """Position of the newest record in the file, which is a ring buffer."""
         self._has_failed = False
 
     def read(self) -> tuple[list[Receipt], int | None]:
-        """Return the receipts in log order, and the index of an entry that the node began to apply but never finished
-        (None if there is no such entry)."""
+        """Return the receipts (records of applied entries) in log order, and the index of an entry that the node began
+        to apply but never finished. That entry may have crashed the node. The index is None if there is no such entry.
+        """
         content, seed = b"", self._seed_of_store()
         try:
             with self._path.open("rb") as file:

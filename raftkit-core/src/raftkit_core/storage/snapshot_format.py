@@ -3,10 +3,11 @@
     "raftkit-snapshot/1\\n"
     section*    kind (1 byte), length (4 bytes, big endian), crc32 over kind, length and payload (4 bytes), payload
 
-Sections come in this order: one ``H`` (header, MessagePack), any number of ``S`` (state of the system machine), any
-number of ``M`` (state of the user's machine), one ``E`` whose payload is the sha256 over all bytes before it. Nothing
-follows. A payload is at most 1 MiB; state may be split into sections anywhere. Any deviation is a ``StorageCorrupt``.
-The checksums find damage early, before a machine reads it; the sha256 finds missing or exchanged sections.
+Sections come in this order: one ``H`` (header, MessagePack), any number of ``S`` (raftkit's own replicated state, such
+as client sessions), any number of ``M`` (state of the user's state machine), one ``E`` whose payload is the sha256 over
+all bytes before it. Nothing follows. A payload is at most 1 MiB; state may be split into sections anywhere. Any
+deviation is a ``StorageCorrupt``. The checksums find damage early, before a machine reads it; the sha256 finds missing
+or exchanged sections.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from raftkit_core.types.snapshot import SnapshotMeta, is_snapshot_id
 MAGIC = b"raftkit-snapshot/1\n"
 MAX_SECTION_BYTES = 1024 * 1024
 MAX_SYSTEM_BYTES = 256 * 1024 * 1024
-"""Limit of the system section, which is held in memory."""
+"""Size limit for raftkit's own state in a snapshot (such as client sessions), because it is read into memory."""
 
 HEADER, SYSTEM, MACHINE, END = b"H", b"S", b"M", b"E"
 
@@ -39,7 +40,8 @@ _FEED_BYTES = MAX_SECTION_BYTES
 class SnapshotHeader(msgspec.Struct, frozen=True, kw_only=True):
     """The header of a snapshot: a :class:`SnapshotMeta` without size and digest, plus cluster id and state machine.
 
-    ``machine`` is the state machine's name and version (``kv/1``). ``time_ms`` is the cluster time at ``last_log_id``.
+    ``machine`` is the state machine's name and version (``kv/1``). ``time_ms`` is the timestamp that the leader gave
+    the entry ``last_log_id``.
     """
 
     snapshot_id: str
@@ -61,7 +63,8 @@ class SnapshotHeader(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def meta(self, *, size_bytes: int, sha256: str) -> SnapshotMeta:
-        """The meta of the whole container; ``sha256`` is in hex."""
+        """Return the metadata of the snapshot, given the size and the SHA-256 (in hex) of the whole encoded
+        snapshot."""
         return SnapshotMeta(
             last_log_id=self.last_log_id,
             membership=self.membership,
@@ -73,7 +76,8 @@ class SnapshotHeader(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def check_fits(promised: SnapshotMeta, found: SnapshotMeta) -> None:
-    """Compare the announced meta with the received one. Size 0 and digest ``""`` match anything.
+    """Compare the metadata that was announced for a snapshot with that of the bytes received. Size 0 and digest ``""``
+    match anything.
 
     Raises: StorageCorrupt, naming the fields that differ.
     """
@@ -98,7 +102,8 @@ def check_snapshot_id(snapshot_id: str) -> None:
 
 
 async def encode_snapshot(header: SnapshotHeader, system: bytes, machine: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """The container, in pieces of little more than 1 MiB. Larger chunks of ``machine`` are split."""
+    """Encode a snapshot, and yield it in pieces of little more than 1 MiB. ``system`` is raftkit's own state, such as
+    client sessions. ``machine`` yields the state machine's data; larger chunks of it are split."""
     check_snapshot_id(header.snapshot_id)
     digest = hashlib.sha256()
     start = MAGIC + _section(HEADER, msgspec.msgpack.encode(header, order="deterministic"))
@@ -117,7 +122,7 @@ async def encode_snapshot(header: SnapshotHeader, system: bytes, machine: AsyncI
 
 
 class SnapshotDecoder:
-    """Checks a container while its bytes arrive, split anywhere, and returns the machine's chunks.
+    """Verifies an encoded snapshot while its bytes arrive in pieces of any size, and extracts the state machine's data.
 
     Only after :meth:`finish` is the whole container known to be sound.
     """
@@ -137,7 +142,8 @@ class SnapshotDecoder:
         return bytes(self._system)
 
     def feed(self, data: bytes | memoryview) -> list[bytes]:
-        """Add bytes; return the machine chunks that they complete. Raises: StorageCorrupt."""
+        """Add the next bytes of the snapshot. Returns the chunks of state machine data that are now complete. Raises:
+        StorageCorrupt."""
         chunks: list[bytes] = []
         view = memoryview(data)
         for start in range(0, len(data), _FEED_BYTES):  # in pieces, to keep the buffer small
@@ -146,7 +152,7 @@ class SnapshotDecoder:
         return chunks
 
     def finish(self) -> SnapshotHeader:
-        """Check that the container is complete. Raises: StorageCorrupt."""
+        """Check that the whole snapshot has arrived, and return its header. Raises: StorageCorrupt."""
         if self._last_kind != END or self.header is None or self._buffer:
             raise _corrupt("cut off: it ends before its last section is complete")
         return self.header
@@ -216,7 +222,8 @@ class SnapshotDecoder:
 
 
 class SnapshotReader:
-    """A container being read: ``header`` and ``system``, then the machine's chunks, which can be read once."""
+    """A snapshot that is being read. ``header`` and ``system`` (raftkit's own state, such as client sessions) are
+    available at once. The state machine's data follows as a stream, which can be read only once."""
 
     def __init__(self, decoder: SnapshotDecoder, source: AsyncIterator[bytes], ready: list[bytes]) -> None:
         assert decoder.header is not None, "made by read_snapshot once the header is in"
@@ -239,7 +246,8 @@ class SnapshotReader:
 
 
 async def read_snapshot(source: AsyncIterator[bytes]) -> SnapshotReader:
-    """Read up to the machine's first section. Raises: StorageCorrupt."""
+    """Read a snapshot up to the start of the state machine's data, and return a reader for the rest. Raises:
+    StorageCorrupt."""
     decoder = SnapshotDecoder()
     ready: list[bytes] = []
     while not decoder.is_system_complete:

@@ -32,7 +32,8 @@ def in_a_loop(
             runner.get_loop().set_exception_handler(lambda _loop, context: unhandled.append(context))
             leaked = runner.run(_run_and_find_leaks(test(*args, **kwargs)))
             del leaked[50:]
-            gc.collect(1)  # a failed task reports its exception to the loop when it is garbage-collected
+            # A failed task reports its unhandled exception only when it is garbage-collected, so collect now.
+            gc.collect(1)
             problems = [f"leaked task: {text}" for text in leaked]
             problems += [f"unhandled in the loop: {_describe(context)}" for context in unhandled]
         if problems:

@@ -1,6 +1,7 @@
 """Short builders for tests that drive the engine directly: ids, entries, memberships, and engines in a given state.
 
-Each node has the store id :func:`store_of` returns, unless stated otherwise. Times are in seconds.
+Unless stated otherwise, each node's store id (the id of its stored data) is the one that :func:`store_of` returns.
+Times are in seconds.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class FixedEntropy:
 
 
 def store_of(node_id: NodeId) -> str:
-    """The store id that :func:`membership` records for ``node_id``."""
+    """Return a fixed id for the stored data of ``node_id``. :func:`membership` records this id for the node."""
     return node_id.encode().hex().zfill(32)
 
 
@@ -48,7 +49,8 @@ def vote(term: int, node_id: NodeId = "n1", *, committed: bool = False) -> Vote:
 
 
 def log_id(term: int, node_id: NodeId, index: int) -> LogId:
-    """Build a log id. Term 0 stands for the entry of ``initialize``, which no leader proposed."""
+    """Build a log id. Term 0 stands for the first membership entry, written by ``initialize``, which no leader
+    proposed."""
     return LogId(ZERO_LEADER_ID if term == 0 else LeaderId(term, node_id), index)
 
 
@@ -71,7 +73,8 @@ def node(node_id: NodeId, *, bound: bool = True) -> Node:
 def membership(
     *configs: str | Iterable[NodeId], learners: str | Iterable[NodeId] = (), bound: bool = True
 ) -> Membership:
-    """Build a membership: ``membership("n1 n2 n3")`` is uniform, ``membership("n1 n2", "n2 n3")`` is joint."""
+    """Build a membership. ``membership("n1 n2 n3")`` has one set of voters; ``membership("n1 n2", "n2 n3")`` has two,
+    as in joint consensus."""
     sets = [config.split() if isinstance(config, str) else list(config) for config in configs]
     others = learners.split() if isinstance(learners, str) else list(learners)
     ids = {node_id for config in sets for node_id in config} | set(others)
@@ -163,13 +166,14 @@ def flush(engine: Engine, now: float = 0.0) -> list[Command]:
 
 
 def grant(engine: Engine, voter: NodeId, asked: Vote, now: float = 0.0, *, pre_vote: bool = False) -> None:
-    """Deliver the response in which ``voter`` grants the vote ``asked``."""
+    """Deliver the response in which ``voter`` grants its vote for ``asked``, the candidate's term and node id."""
     answered = engine.on_pre_vote_response if pre_vote else engine.on_vote_response
     answered(asked, voter, VoteResponse(store_of(voter), asked, True, None), now)
 
 
 def elect(engine: Engine, now: float = 0.0) -> list[Command]:
-    """Win an election with the grant of every other voter; the granted vote is *not* flushed yet.
+    """Make ``engine`` win an election with the votes of all other voters. The write that saves its victory is *not*
+    reported as durable yet.
 
     Returns the commands that the engine emitted after its own candidacy became durable.
     """

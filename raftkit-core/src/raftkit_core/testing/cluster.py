@@ -1,8 +1,8 @@
-"""A cluster of whole nodes in one process, on memory adapters, for scenario tests.
+"""A cluster of whole nodes in one process, with storage and network in memory, for tests of several nodes together.
 
 Nodes are reached through the public :class:`~raftkit_core.node.raft.Raft` handle. Their disks outlive them, so that
-they can be stopped, killed and started again; the hub between them can lose, refuse and delay messages. In a
-virtual-time loop no real time passes, and the same seed gives the same run.
+they can be stopped, killed and started again; the in-memory network between them can lose, refuse and delay messages.
+On an event loop with virtual time, no real time passes and the same seed gives the same behaviour.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ _names = itertools.count(1)
 class MemoryCluster:
     """A set of nodes by id, with their disks and the in-memory network (``hub``) between them.
 
-    ``storage``, ``snapshots``, ``machine`` and ``network`` make a node's adapters; the defaults are the memory ones and
-    ``kv``.
+    ``storage``, ``snapshots``, ``machine`` and ``network`` are factories for these components of a node. The defaults
+    are the in-memory implementations and the key-value state machine.
     """
 
     def __init__(
@@ -121,7 +121,7 @@ class MemoryCluster:
         self.disk(node_id).crash()
 
     async def restart(self, node_id: NodeId) -> Raft:
-        """Kill ``node_id`` if it runs, and start it on what its disk holds."""
+        """Kill ``node_id`` if it runs, and start it again with the data on its disk."""
         if node_id in self.rafts:
             await self.kill(node_id)
         return await self.start(node_id)

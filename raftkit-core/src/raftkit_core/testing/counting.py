@@ -15,7 +15,7 @@ class Add(msgspec.Struct, frozen=True, tag="add"):
 
 
 class Counter(SimpleStateMachine):
-    """``counter/1``. From a URL: ``import:raftkit_core.testing.counting:Counter``."""
+    """The state machine ``counter/1``. To load it by URL, use ``import:raftkit_core.testing.counting:Counter``."""
 
     name = "counter/1"
     command_type = Add

@@ -38,7 +38,7 @@ class Inside:
 
     @property
     def places(self) -> LockTable:
-        """The lock requests, granted and waiting, as of ``applied``."""
+        """The granted and waiting requests for distributed locks, as of the last applied entry."""
         return self._core.worker.system.places
 
     @property
@@ -48,12 +48,14 @@ class Inside:
 
     @property
     def system_state(self) -> bytes:
-        """Sessions and feature versions (levels), encoded: equal on all nodes that have applied the same entries."""
+        """The encoding of raftkit's own replicated state, such as client sessions and the feature version that the
+        cluster has enabled. It is equal on all nodes that have applied the same entries."""
         return self._core.worker.system.encode()
 
     @property
     def queued(self) -> list[int]:
-        """The number of requests in each message of the inbox. Writes that arrive together share one message."""
+        """The number of requests in each message that waits in the node's input queue. Writes that arrive together
+        share one message."""
         return [message.count() if isinstance(message, ClientWrite) else 1 for message in self._core.inbox]
 
     @property

@@ -19,7 +19,8 @@ from typing import Any
 
 
 class UnsyncedFiles:
-    """Records what is synced in ``folder``. Its initial contents count as durable. Only one watch may be active."""
+    """Records what is synced in ``folder``. Its initial contents count as durable. Only one instance may be active at a
+    time, because it patches ``os.fsync``."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder

@@ -1,5 +1,5 @@
-"""The pytest plugin ``raftkit`` (entry point ``pytest11``): runs the kits' ``async def`` cases, quotes their clauses,
-and gives tests a simulated cluster.
+"""The pytest plugin ``raftkit`` (entry point ``pytest11``): runs the ``async def`` tests of the conformance kits, adds
+the violated contract clause to their failure reports, and gives tests a simulated cluster.
 
 Every pytest run in an environment with raftkit-core loads it, so it imports nothing until a kit or the fixture is
 found. It runs ``async def`` tests of the kits, and those that use ``raftkit_cluster``. It runs all ``async def`` tests
@@ -36,7 +36,7 @@ def pytest_configure(config: pytest.Config) -> None:
 def raftkit_cluster(request: pytest.FixtureRequest) -> Any:
     """A :class:`raftkit_core.testing.Simulation` for an ``async def`` test: whole nodes in virtual time, three of them
     unless the marker ``raftkit_cluster(nodes=5, seed=7, machine=…)`` says otherwise. It starts when it is first
-    awaited; when the test is over its rules are checked (``sim.check()``) and everything is taken down.
+    awaited; when the test is over its invariants are checked (``sim.check()``) and all nodes are stopped.
 
     If the fixture is parametrized (``indirect=True``), the parameter is the seed. Heartbeats are every 250 ms, which is
     quick to simulate; pass ``config=`` for other settings.
@@ -68,7 +68,8 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Iterator[Any]:
 
 @contextmanager
 def run_in_a_loop(pyfuncitem: pytest.Function, **how: Any) -> Iterator[None]:
-    """Within the block, replace an ``async def`` test (also one of hypothesis) by a plain function with its own loop.
+    """Within the block, replace an ``async def`` test (also one of hypothesis) by a plain function that runs it in its
+    own event loop.
 
     Other async plugins (pytest-asyncio, anyio) then leave it alone. ``how`` is passed to ``async_tests.in_a_loop``.
     """

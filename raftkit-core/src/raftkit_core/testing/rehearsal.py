@@ -30,10 +30,11 @@ R = TypeVar("R", bound=Replicated)
 def rehearse(kind: type[R], *, step_ms: int = 1000, level: int | None = None) -> R:
     """An object of the class ``kind`` for tests of its methods: ``rehearse(Inventory).add("bolt", 10).result()``.
 
-    There is no cluster. Each command runs on two copies of the state, ``step_ms`` of cluster time after the one before.
-    AssertionError names the method if it reads the clock, draws random numbers, does I/O, or if the copies differ, as
-    they do if it depends on the order of a set. (This is not detected for set literals such as ``{a, b}``.) ``level``
-    is what methods see as ``cluster_level``; default: the newest of the class.
+    There is no cluster. Each command runs on two copies of the state, with a timestamp ``step_ms`` later than that of
+    the previous command. AssertionError names the method if it reads the clock, draws random numbers, does I/O, or if
+    the copies differ, as they do if it depends on the order of a set. (This is not detected for set literals such as
+    ``{a, b}``.) ``level`` is the feature version that methods read from ``cluster_level``; it defaults to the newest
+    one that the class defines.
     """
     return kind(Rehearsal(kind, step_ms, level))
 
@@ -283,7 +284,8 @@ class _Watched(_OrderedState):
         try:
             has_changed = self.is_open and not self.is_command and self.prepare([]) != 0
         except TypeError:
-            has_changed = False  # the state cannot be encoded, for example because of a cache attribute
+            # The state cannot be encoded, for example because of a cache attribute, so a change cannot be detected.
+            has_changed = False
         super().roll_back()
         if has_changed:
             raise _QueryChanged
@@ -291,7 +293,8 @@ class _Watched(_OrderedState):
 
 @contextmanager
 def _sets_as(kind: type, method: Any) -> Iterator[None]:
-    """Let ``set(…)`` in the module of ``method`` give sets of the type ``kind``."""
+    """Within the block, make ``set(…)`` in the module of ``method`` create instances of ``kind``, so that the test
+    controls their iteration order."""
     names = method.__globals__
     if "set" in names:
         yield

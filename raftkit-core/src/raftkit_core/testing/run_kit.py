@@ -1,4 +1,5 @@
-"""Runs a kit without pytest's runner, for ``raftkit plugins check`` and for the tests of the kit itself.
+"""Runs a conformance kit (a test suite for an adapter) without pytest's runner, for ``raftkit plugins check`` and for
+the tests of the kit itself.
 
 pytest must be installed (the cases use it), but nothing is collected: each case is run, one after the other, in a new
 folder and a new event loop.

@@ -1,7 +1,7 @@
 """An event loop whose time jumps: when every task waits, the clock moves to the next timer at once.
 
 No real time is waited for, so hours of timeouts run in milliseconds and runs are deterministic. Sockets, pipes and
-subprocesses are refused, and threads do not exist: ``run_in_executor`` runs the function on the loop in its next
+subprocesses are refused, and threads do not exist: ``run_in_executor`` runs the function in the event loop's next
 iteration, so that the caller continues first, as with a thread.
 """
 
@@ -24,7 +24,8 @@ OWNER: ContextVar[str | None] = ContextVar("raftkit_owner", default=None)
 
 
 ITERATIONS_AT_ONCE_MAX = 200_000
-"""Limit of loop iterations at one instant. More means a busy wait, which would never end in virtual time."""
+"""Limit of event loop iterations without the virtual clock advancing. More iterations indicate a busy wait, which would
+never end, because the clock advances only when all tasks wait."""
 
 
 class VirtualDeadlock(RuntimeError):
@@ -61,7 +62,8 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         for position, handle in enumerate(ready):
             if _context_of(handle).get(OWNER) == owner:
                 kept.append(handle)
-                # keep the length: the loop has already counted the ready handles
+                # Replace the callback instead of removing it: asyncio has already counted the ready callbacks and will
+                # pop that many.
                 ready[position] = asyncio.Handle(_nothing, (), self)
         timers = self._scheduled  # type: ignore[attr-defined]
         mine = [timer for timer in timers if _context_of(timer).get(OWNER) == owner]

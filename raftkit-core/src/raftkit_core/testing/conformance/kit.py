@@ -1,4 +1,5 @@
-"""The base of all conformance kits.
+"""The base of all conformance kits, the test suites that check an adapter against the numbered clauses of its
+interface. It gives each test case a folder, looks up the clauses, and detects cases that a subclass overrides.
 
 It gives each test case a folder, looks up the clauses of the contract, and detects cases that a subclass overrides.
 """
@@ -31,12 +32,14 @@ class PowerSwitch(Protocol):
         ...
 
     def restore(self) -> None:
-        """Reset the store to what was durable at the cut. Called after the old handle is closed."""
+        """Discard all data that was not durable when :meth:`cut` was called. Called after the storage has been
+        closed."""
         ...
 
 
 class ConformanceKit:
-    """Base of the kits. A kit is a class of pytest cases; a subclass named ``Test…`` supplies the adapter to test.
+    """Base class of the conformance kits. A kit is a class of pytest tests ("cases") for one adapter interface; a
+    subclass named ``Test…`` supplies the adapter to test.
 
     Do not replace a case, unless the override is marked ``xfail(reason=…)`` to show what the adapter cannot do. The
     methods that are not cases are hooks for the subclass.
@@ -119,14 +122,14 @@ def clauses_of(interface: Any) -> dict[str, str]:
 
 
 def quote(kit: Any, case: str) -> str | None:
-    """Return number and text of the clause that ``case`` of ``kit`` checks, as in ``L4: …``."""
+    """Return the number and text of the contract clause that the test named ``case`` checks, as in ``L4: …``."""
     clause = clause_of(case)
     text = clauses_of(kit.interface).get(clause) if clause is not None else None
     return None if text is None else f"{clause}: {text}"
 
 
 def case_names(kit: type[ConformanceKit]) -> list[str]:
-    """Every case of a kit, in the order they are written."""
+    """Return the names of all tests of the conformance suite ``kit``, in source order."""
     return list(dict.fromkeys(name for name, _ in _cases(kit)))
 
 

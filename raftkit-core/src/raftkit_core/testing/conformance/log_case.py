@@ -21,7 +21,8 @@ from raftkit_core.types.log_id import LogId
 from raftkit_core.types.vote import LeaderId, Vote
 
 Opener: TypeAlias = Callable[[], RaftLogStorage]
-"""Creates a new handle on the same store at each call. A second call stands for a second process, or a restart."""
+"""A function that returns a new storage object for the same stored data at each call. A second call simulates a second
+process, or a restart."""
 
 NODE = "n1"
 
@@ -80,7 +81,8 @@ async def read_all(storage: RaftLogStorage, start: int, stop: int, max_bytes: in
 
 @asynccontextmanager
 async def opened(opener: Opener, at: AdapterContext | None = None) -> AsyncIterator[RaftLogStorage]:
-    """Open a store handle, and close it when the block ends. A new store gets an identity, as in the runtime."""
+    """Open a log storage, and close it when the block ends. If the store is new, first save an identity record (its
+    node and cluster), as a starting node does."""
     storage = opener()
     where = context() if at is None else at
     found = await storage.open(where)

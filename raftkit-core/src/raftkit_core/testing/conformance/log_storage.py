@@ -48,7 +48,8 @@ from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.vote import LeaderId
 
 AT_ONCE_S = 4.0
-"""Seconds within which a second opener must be refused, even on a busy machine. SQLite's own lock timeout is 5 s."""
+"""Seconds within which opening an already open store must fail, even on a busy machine. This is below SQLite's own lock
+timeout of 5 s."""
 
 __all__ = [
     "NODE",

@@ -20,15 +20,15 @@ from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.types.vote import LeaderId
 
 Opener: TypeAlias = Callable[[], RaftStateMachine]
-"""Creates a new handle on the same store at each call. A durable machine keeps its state, a volatile one starts
-empty.
-"""
+"""A function that returns a new state machine object for the same storage at each call. A durable machine then finds
+its earlier state; an in-memory machine starts empty."""
 
 Record: TypeAlias = tuple[bytes, bytes | None]
 
 
 class MadeBatch:
-    """A stand-in for ``ApplyBatch``. ``sealed`` records the arguments of each call of :meth:`seal`."""
+    """A test double for ``ApplyBatch``. A durable machine passes its results to :meth:`seal` to get the records that it
+    must store with them; ``sealed`` lists the results of each such call."""
 
     def __init__(
         self,
@@ -113,7 +113,8 @@ async def stream(chunks: Iterable[bytes], error: Exception | None = None) -> Asy
 class StateMachineCase(ConformanceKit):
     """Hooks for the author of a state machine.
 
-    Set ``url`` or override :meth:`opener`. Unless the machine is ``kv/1``, also override :meth:`commands`.
+    Set ``url`` or override :meth:`opener`. Unless the machine implements the built-in key-value store ``kv/1``, also
+    override :meth:`commands`.
     """
 
     interface = RaftStateMachine
@@ -121,7 +122,7 @@ class StateMachineCase(ConformanceKit):
     """Name or URL of a plugin's machine, as in ``--state-machine``. A relative path is resolved in ``folder``."""
 
     def opener(self) -> Opener:
-        """Return a function that creates handles on one new, empty state machine."""
+        """Return a function that creates state machine objects, all for the same new, empty storage."""
         if self.url is None:
             raise NotImplementedError("give url = '…' or opener() in the subclass")
         return _PluginOpener(*self.new_place(self.url))
@@ -129,7 +130,7 @@ class StateMachineCase(ConformanceKit):
     def commands(self, count: int) -> list[Any]:
         """Return ``count`` valid commands, the same ones at every call. The machine may reject some of them.
 
-        The default returns commands of ``kv/1``.
+        The default returns commands of the key-value machine ``kv/1``.
         """
         rng = random.Random(7)
         made: list[Any] = []
@@ -153,7 +154,8 @@ class StateMachineCase(ConformanceKit):
         return [Put("taken", b"1")], Put("taken", b"2", if_revision=0)
 
     def relatives(self) -> Sequence[Opener]:
-        """Return openers for other implementations of the same machine. Each must restore the others' snapshots."""
+        """Return factories, like that of :meth:`opener`, for other implementations of the same state machine. Each
+        implementation must be able to restore the snapshots of the others."""
         return ()
 
     async def make_next_write_fail(self, machine: RaftStateMachine) -> None:
@@ -180,7 +182,7 @@ class StateMachineCase(ConformanceKit):
         return opener, machine
 
     def context_of(self, opener: Opener) -> AdapterContext:
-        """Return the context for opening the handles of ``opener``."""
+        """Return the adapter context with which to open the state machines that ``opener`` creates."""
         return opener.context if isinstance(opener, _PluginOpener) else self.context()
 
 

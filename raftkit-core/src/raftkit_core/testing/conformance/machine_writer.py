@@ -1,8 +1,9 @@
 """``python -m raftkit_core.testing.conformance.machine_writer URL FOLDER``: apply until killed, printing the progress.
 
-The batch at index N puts key ``count`` to N, sets record ``count`` to N, deletes record ``r(N-1)`` and sets ``r(N)``;
-every third one carries a membership of index N. ``N`` is printed once ``apply`` returned. If the kill cuts the last
-line short, the reader must ignore that line.
+The batch at index N puts key ``count`` to N, sets the record ``count`` to N (records are raftkit's own data, which the
+machine stores beside its keys), deletes record ``r(N-1)`` and sets ``r(N)``; every third batch also carries a
+membership of index N. ``N`` is printed once ``apply`` returned. If the kill cuts the last line short, the reader must
+ignore that line.
 """
 
 from __future__ import annotations

@@ -37,7 +37,7 @@ def snapshot_meta(index: int | None, snapshot_id: str = "aa-01") -> SnapshotMeta
 
 
 async def container(meta: SnapshotMeta, state: bytes = b"state") -> bytes:
-    """The bytes of a snapshot with this meta."""
+    """Return an encoded snapshot with the metadata ``meta`` and the state machine data ``state``."""
 
     async def chunks() -> AsyncIterator[bytes]:
         for start in range(0, len(state), 1 << 20):
@@ -70,7 +70,8 @@ class SnapshotStorageConformance(ConformanceKit):
     url: str | None = None
 
     def opener(self) -> SnapshotOpener:
-        """Return a function that creates handles on one new, empty store. Published snapshots must survive closing."""
+        """Return a function that creates storage objects, all for the same new, empty location. Published snapshots
+        must survive closing such an object."""
         if self.url is None:
             raise NotImplementedError("give url = '…' or opener() in the subclass")
         url, at = self.new_place(self.url)
@@ -393,7 +394,7 @@ class SnapshotStorageConformance(ConformanceKit):
 
     @pytest.mark.parametrize("snapshot_id", ["", "../../etc/passwd", "a/b", "A" * 65, "x\0y"])
     async def test_n3_an_id_that_no_snapshot_has_is_refused(self, snapshot_id: str) -> None:
-        """Ids come from peers and may become file names."""
+        """Snapshot ids come from peers and may become file names, so a malformed id must be refused."""
         async with self.opened(self.opener()) as storage:
             with pytest.raises(RaftError):
                 await storage.sink(snapshot_id, resume=True)

@@ -215,7 +215,8 @@ class StateMachineConformance(MachineDurabilityCases):
     async def test_m3_snapshots_that_nobody_reads_to_the_end_cost_nothing_later(self) -> None:
         async with self.opened(self.opener()) as machine, self.opened(self.opener()) as other:
             for number, batch in enumerate(batches_of(self.commands(400), 10)):
-                view = machine.snapshot()  # the snapshot is left unread, left half read, or closed half read
+                # The loop leaves one snapshot unread, leaves one half read, and closes one half read.
+                view = machine.snapshot()
                 if number % 3:
                     await anext(view, None)
                 close = getattr(view, "aclose", None)

@@ -1,7 +1,7 @@
 """Compares a history with the final log.
 
-Every acknowledged write must be in the log, and no definitely failed write may be. A write may occur only once, except
-for retries under a session, which must take effect only once.
+Every acknowledged write must be in the log, and no definitely failed write may be. A write may occur only once, unless
+the client retried it within a client session; it must then take effect only once.
 """
 
 from __future__ import annotations
@@ -41,7 +41,8 @@ def _lost(operations: Sequence[Operation], durable: Sequence[DurableWrite]) -> l
 
 
 def _missing(operations: Sequence[Operation], durable: Sequence[DurableWrite]) -> list[Finding]:
-    """Find completed writes without a revision, such as refused ones, for which the log has no matching entry."""
+    """Find completed writes that reported no log index, such as writes whose condition failed, for which the log has no
+    matching entry."""
     answered = [o for o in operations if o.kind != "get" and o.outcome in ("ok", "refused")]
     named = {o.revision for o in answered if o.revision is not UNSET and o.changed}
     left = Counter(signature(entry) for entry in durable if entry.index not in named)
@@ -57,7 +58,8 @@ def _missing(operations: Sequence[Operation], durable: Sequence[DurableWrite]) -
 
 
 def _unwanted(operations: Sequence[Operation], durable: Sequence[DurableWrite]) -> list[Finding]:
-    """Find writes that occur in the log more often than they were called. Retries under a session count once."""
+    """Find writes that occur in the log more often than they were called. Retries of one write within a client session
+    count as one write."""
     writers = [operation for operation in operations if operation.kind != "get"]
     allowed = Counter(signature(operation) for operation in writers if operation.outcome != "failed")
     failed = {signature(operation): operation for operation in writers if operation.outcome == "failed"}

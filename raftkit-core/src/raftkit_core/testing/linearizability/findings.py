@@ -10,7 +10,8 @@ import msgspec
 from raftkit_core.testing.linearizability.history import Operation
 
 Verdict = Literal["linearizable", "violation", "undecided"]
-"""``undecided``: a search ran out of its budget. That is not a pass."""
+"""The result of a check. ``undecided`` means that the search for a valid order of operations reached its step limit, so
+the history has not passed."""
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
@@ -31,14 +32,14 @@ class Report(msgspec.Struct, kw_only=True):
     verdict: Verdict = "linearizable"
     findings: list[Finding] = []
     undecided: list[str] = []
-    """Keys whose search ran out of its budget."""
+    """Keys for which the search for a valid order of operations reached its step limit without a result."""
     operations: int = 0
     outcomes: dict[str, int] = {}
     keys: int = 0
     decided_by: dict[str, int] = {}
     """The number of keys whose verdict each checker gave, by the name of the checker."""
     steps: int = 0
-    """Total number of search steps."""
+    """Total number of steps that the search for a valid order of operations took, over all keys."""
 
     @property
     def is_pass(self) -> bool:

@@ -22,9 +22,8 @@ FORMAT = "raftkit-history/1"
 Kind = Literal["put", "get", "cas", "delete"]
 
 Outcome = Literal["ok", "refused", "failed", "unknown"]
-"""``refused``: it was applied, but its condition did not hold. ``failed``: it never takes effect. ``unknown``: it may
-have taken effect, or may do so later, at most once.
-"""
+"""How an operation ended. ``refused``: it was applied, but its condition did not hold. ``failed``: it never takes
+effect. ``unknown``: it may have taken effect, or may do so later, at most once."""
 
 
 class Header(msgspec.Struct, frozen=True, kw_only=True, tag_field="line", tag="header"):
@@ -36,7 +35,7 @@ class Header(msgspec.Struct, frozen=True, kw_only=True, tag_field="line", tag="h
     config: dict[str, Any] = {}
     note: str = ""
     has_final_log: bool = False
-    """Whether the final log follows the operations."""
+    """Whether the file also contains the cluster's committed log at the end of the test, after the operations."""
 
 
 class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, tag_field="line", tag="op"):
@@ -59,7 +58,8 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     expected: str | UnsetType | None = UNSET
     """For cas, the value that the key must have; None if it must be absent."""
     if_revision: int | UnsetType = UNSET
-    """For put and delete, the revision that the key must have; 0 if it must be absent."""
+    """For put and delete, the revision (log index of the last change) that the key must have; 0 if it must be
+    absent."""
     found: str | UnsetType | None = UNSET
     """For get, the value read; None if the key was absent."""
     revision: int | UnsetType = UNSET
@@ -146,7 +146,8 @@ class History:
     def __init__(self, operations: Iterable[Operation] = (), *, header: Header | None = None) -> None:
         self.header = Header() if header is None else header
         self.durable: list[DurableWrite] | None = None
-        """The final log. None if it was not available, which is not the same as an empty log."""
+        """The committed writes in the cluster's log at the end of the test. None if it was not available, which is not
+        the same as an empty log."""
         self._ended = list(operations)
         self._open: dict[int, Call] = {}
 

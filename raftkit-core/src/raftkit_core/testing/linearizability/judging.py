@@ -28,10 +28,10 @@ def judge(
 ) -> Report:
     """Check whether one correct register per key could have produced this history. All keys begin absent.
 
-    ``durable`` is the whole final log if available (default: the history's own). ``budget`` bounds the search of one
-    key; a search that is not finished makes the verdict ``undecided``. ``search_all`` searches also the keys that the
-    zone check can decide, and reports where the two disagree. With ``first_only``, no key is searched if the cheap
-    checks find a violation.
+    ``durable`` is the whole final log if available (default: the history's own). ``budget`` limits the steps of the
+    search for a valid order of one key's operations; a search that is not finished makes the verdict ``undecided``.
+    ``search_all`` also searches the keys that the faster check in ``zones`` can decide, and reports where the two
+    disagree. With ``first_only``, no key is searched if the cheap checks find a violation.
     """
     if isinstance(history, History):
         durable = history.durable if durable is None else durable
@@ -78,7 +78,8 @@ def _judge_key(
         if not search_all:
             return zoned
     if is_explained:
-        # Cross-check with the search, but only on a small budget.
+        # The order of the log already proves this key linearizable. The search only double-checks that, so it normally
+        # gets a low step limit.
         decided["log order"] += 1
         budget = budget if search_all else min(budget, SECOND_OPINION)
     try:
@@ -91,8 +92,8 @@ def _judge_key(
     report.steps += steps
     if not is_explained:
         decided["search"] += 1
-    # The zone check uses only values, so the search may find violations that the zone check misses. If only the zone
-    # check finds a violation, one of the two checkers has a bug.
+    # The zone check (see ``zones``) compares only values and ignores log indexes, so the search may find violations
+    # that the zone check misses. If only the zone check finds a violation, one of the two checkers has a bug.
     if zoned and not searched:
         return [*zoned, finding("judge", key, "the zone check and the search disagree: one of them has a bug")]
     if searched and is_explained:

@@ -24,13 +24,14 @@ class _Version:
     def __init__(self, maker: Operation | None, revision: int) -> None:
         self.maker = maker
         self.revision = revision
-        """The revision of the key; 0 if it was absent."""
+        """The log index of the change that wrote this value; 0 if the key is absent."""
         self.observers: list[Operation] = []
         """Operations that observed this version: reads, refused writes, and writes that changed nothing."""
 
 
 def explains(operations: Sequence[Operation], durable: Sequence[DurableWrite]) -> bool:
-    """Whether the order of ``durable``, the committed commands of one key, linearizes its settled ``operations``."""
+    """Whether the log order of ``durable``, the committed commands of one key, is a valid linearization of that key's
+    ``operations``. The operations must have been prepared by ``settling.settle``."""
     versions = _replayed(operations, durable)
     if versions is None:
         return False
@@ -52,7 +53,8 @@ def explains(operations: Sequence[Operation], durable: Sequence[DurableWrite]) -
 
 
 def _replayed(operations: Sequence[Operation], durable: Sequence[DurableWrite]) -> list[_Version] | None:
-    """Replay the log into the versions of the key. Returns None if an operation's result contradicts the replay."""
+    """Replay the log, and return the successive states of the key. Returns None if an operation's result contradicts
+    the replay."""
     claimed = {
         operation.revision: operation
         for operation in operations

@@ -24,7 +24,7 @@ DEFAULT_BUDGET = 2_000_000
 
 KEEP = -1
 ABSENT = 0
-"""The version of a key that does not exist."""
+"""The number of the state in which the key does not exist. The search numbers all states ("versions") of a key."""
 
 
 class OutOfBudget(Exception):
@@ -37,7 +37,7 @@ class _Budget:
 
 
 class Move:
-    """An operation as the search sees it.
+    """An operation, reduced to a transition between the numbered states ("versions") of a key.
 
     ``admits`` holds the versions of the key on which it can run (None means all). ``target`` is the version it
     produces.
@@ -54,14 +54,16 @@ class Move:
 
 
 def search(operations: Sequence[Operation], *, budget: int = DEFAULT_BUDGET) -> tuple[list[Finding], int]:
-    """Check the settled operations of one key. Returns the findings and the number of steps taken.
+    """Search for a valid linearization of one key's operations, which ``settling.settle`` has prepared. Returns the
+    violations found and the number of search steps taken.
 
     Raises: OutOfBudget.
     """
     moves, unknown, versions = _compile(operations)
     left = _Budget(budget)
     segments = _segments(moves)
-    # Depth-first search over the segments. Each frame lazily yields the possible end states of one segment.
+    # Depth-first search over the segments, the stretches of the history between moments with no operation in progress.
+    # Each frame lazily yields the possible end states of one segment.
     seen: set[tuple[int, int, int]] = set()
     furthest = 0
     entered = {ABSENT}
@@ -96,7 +98,8 @@ def search(operations: Sequence[Operation], *, budget: int = DEFAULT_BUDGET) -> 
 class _Versions:
     """All versions that the key can have.
 
-    A version is either "absent" or a value with the revision that wrote it. The revision is UNSET if it is not known.
+    A version is either "absent" or a value with its revision, the log index of the write. The revision is UNSET if it
+    is not known.
     """
 
     def __init__(self) -> None:
@@ -132,7 +135,7 @@ class _Versions:
 
 
 def compile_moves(operations: Sequence[Operation]) -> tuple[list[Move], list[Move]]:
-    """Convert operations into two lists of moves.
+    """Convert operations into two lists of moves, which are transitions between states of the key.
 
     The first list holds the moves that certainly happened. The second holds the writes of unknown outcome that another
     move could depend on.
@@ -238,7 +241,8 @@ def _segments(moves: list[Move]) -> list[list[Move]]:
 def _end_states(
     moves: list[Move], unknown: list[Move], version: int, used: int, budget: _Budget
 ) -> Iterator[tuple[int, int]]:
-    """Yield each possible state after ``moves`` once, as (version, bit set of the unknown writes used)."""
+    """Try the valid orders of ``moves``, and yield each distinct result once: the state of the key, and a bit set of
+    the writes of unknown outcome that the order used."""
     followers, is_return, head = _event_list(moves)
     count = len(moves)
     before = [0] * len(followers)

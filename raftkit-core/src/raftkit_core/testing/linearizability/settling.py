@@ -1,7 +1,7 @@
 """Prepares ("settles") a history for the checkers.
 
-Reads without a response and definitely failed operations are dropped. The final log resolves writes of unknown outcome
-where it can.
+Reads without a response and definitely failed operations are dropped. Where possible, the committed log at the end of
+the test decides whether a write of unknown outcome took effect.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ Signature = tuple[str, str, str | UnsetType]
 def settle(operations: Iterable[Operation], durable: Sequence[DurableWrite] | None = None) -> list[Operation]:
     """Return the operations that a search must put in order. Among them, only writes can have an unknown outcome.
 
-    If the final log is given, a write of unknown outcome that is not in the log is dropped. A put that matches exactly
-    one log entry becomes ``ok``, with the index of that entry as its revision. It counts as finished by the time any
-    client saw a later revision.
+    If the final log is given, a write of unknown outcome that is not in the log is dropped. A put or cas that alone
+    matches exactly one log entry gets the index of that entry as its revision. If it is an unconditional put and a
+    client has seen that revision or a later one, it becomes ``ok`` and counts as finished by the time of that response.
     """
     kept = [
         operation

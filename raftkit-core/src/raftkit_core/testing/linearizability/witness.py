@@ -19,7 +19,8 @@ CHECK = "witness"
 
 
 def check_witness(operations: Sequence[Operation]) -> list[Finding]:
-    """Find contradictions in a whole history. It takes all keys and unsettled operations, including failed ones."""
+    """Find results that contradict the log indexes which the cluster reported. ``operations`` is the unfiltered history
+    of all keys, including failed operations."""
     changes = sorted(
         (o for o in operations if o.outcome == "ok" and o.kind != "get" and o.revision is not UNSET),
         key=_revision,
@@ -45,7 +46,7 @@ def _same_index(changes: list[Operation]) -> list[Finding]:
 
 
 def _against_real_time(operations: Sequence[Operation], changes: list[Operation]) -> list[Finding]:
-    """Check that a change called after a response with index i has an index above i."""
+    """Check that a write which started after a response reported the log index i has an index above i."""
     told = sorted(
         (o for o in operations if o.outcome == "ok" and o.revision is not UNSET and o.consistency != "stale"),
         key=lambda o: o.returned,
@@ -188,7 +189,7 @@ class _KeyCheck:
 
 
 def _is_vague(operation: Operation) -> bool:
-    """Whether the operation may have taken effect without reporting its revision.
+    """Whether the operation may have taken effect without reporting its revision (log index).
 
     It can then explain any revision that no other operation reported.
     """

@@ -45,7 +45,8 @@ class Cluster:
 
 
 def can_decide(operations: Sequence[Operation]) -> bool:
-    """Whether these settled operations of one key are plain reads and writes of unique values."""
+    """Whether :func:`check_zones` can judge these operations of one key: they must be plain reads, and writes of unique
+    values. The operations must have been prepared by ``settling.settle``."""
     written = set()
     for operation in operations:
         if operation.kind == "put":
@@ -58,7 +59,7 @@ def can_decide(operations: Sequence[Operation]) -> bool:
 
 
 def check_zones(operations: Sequence[Operation]) -> list[Finding]:
-    """Check the settled operations of one key. :func:`can_decide` must be true for them."""
+    """Return the violations of linearizability among one key's operations. :func:`can_decide` must be true for them."""
     clusters: dict[str | None, Cluster] = {None: Cluster(None)}
     for operation in operations:
         if operation.kind == "put":
@@ -76,7 +77,7 @@ def check_zones(operations: Sequence[Operation]) -> list[Finding]:
                     finding(CHECK, operation.key, "a value was read before it was written", operation, cluster.write)
                 ]
             cluster.add(operation)
-    # An unknown write that no read saw has no end time, so it constrains nothing.
+    # A write of unknown outcome that no read saw has no end time, so it constrains nothing.
     return _conflicts([cluster for cluster in clusters.values() if cluster.first_end != INFINITY])
 
 
