@@ -1,4 +1,4 @@
-"""Runs the commands that an engine emits, and checks its responses against the rules."""
+"""Runs the commands (write, send, apply) that a simulated node's Raft engine emits, and checks the safety rules."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ from raftkit_core.types.messages import (
 
 
 class HarnessCommands:
-    """Runs one command at a time. The caller parks commands that wait for a log write."""
+    """Runs one engine command at a time. The caller holds a command back until the log write it needs is durable."""
 
     def __init__(self, harness: HarnessEnvironment) -> None:
         self.harness = harness

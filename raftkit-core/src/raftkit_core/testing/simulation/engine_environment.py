@@ -1,5 +1,5 @@
-"""What the parts of an engine harness share: virtual time, random streams, nodes, cut connections and the
-invariants.
+"""The state that a simulated cluster of Raft engines shares: virtual time, random number generators, nodes, cut
+connections and the invariant checks.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ from raftkit_core.testing.simulation.script import EngineActionKind
 from raftkit_core.types.ids import NodeId, RequestId
 
 MAX_STEPS = 100_000
-"""Limit for V10 (every run ends): about twenty times the steps of an ordinary run. Detects endless message loops."""
+"""The most events that one simulation may process (V10: every run ends).
+
+It is about twenty times the usual number, so exceeding it indicates an endless message loop.
+"""
 
 
 class HarnessEnvironment(ABC):
@@ -66,7 +69,9 @@ class HarnessEnvironment(ABC):
         """
 
     def stream(self, name: str) -> random.Random:
-        """The random stream for one purpose. Draws from it do not affect other streams."""
+        """Return the random number generator for the purpose ``name``. Using it does not affect the other
+        generators.
+        """
         found = self._streams.get(name)
         if found is None:
             found = self._streams[name] = random.Random(f"{self.scenario.seed} {name}")

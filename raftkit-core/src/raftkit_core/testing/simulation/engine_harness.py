@@ -1,8 +1,8 @@
-"""A simulated cluster of engines without an event loop, and the actions of a scenario on it.
+"""A simulated cluster of Raft engines without an event loop, and the faults and client operations performed on it.
 
 Messages are delayed, lost, repeated and reordered. Disks finish writes late. Nodes crash and lose unflushed writes,
-restart, are paused or partitioned, change the membership, build and install snapshots. Every step is checked by
-:class:`~.engine_invariants.HarnessInvariants`.
+restart, are paused or partitioned, change the membership, build and install snapshots. The effect of every event is
+checked by :class:`~.engine_invariants.HarnessInvariants`.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class EngineHarness(HarnessEnvironment):
         return self._trace.hexdigest()
 
     def _initialize(self, each: HarnessNode) -> None:
-        """Initialize the cluster. Do so again if a crash has lost the first attempt."""
+        """Initialize the cluster on n1 if that node is still empty: at the start, or after a crash lost the attempt."""
         if each.engine is not None and each.engine.state.is_pristine and each.id == "n1":
             each.engine.handle_initialize(self._members, self.clock(each))
             self.carry_out(each)
@@ -103,7 +103,7 @@ class EngineHarness(HarnessEnvironment):
         raise InvariantBroken(f"V1: no calm within {seconds} s: {self.describe()}")
 
     def leader(self) -> Engine | None:
-        """The leader with the greatest vote; None if there is none."""
+        """Return the newest of the nodes that believe they lead, by term and then node id. None if no node leads."""
         leaders = [each.engine for each in self.nodes.values() if each.engine is not None and each.engine.is_leader]
         return max(leaders, key=lambda engine: engine.vote.leader_id, default=None)
 
@@ -122,7 +122,7 @@ class EngineHarness(HarnessEnvironment):
     # --- starts and crashes -----------------------------------------------------------------------------------------
 
     def start(self, each: HarnessNode) -> None:
-        """Start a node on its disk, as the runtime does."""
+        """Start a node from the state on its disk, with the same recovery as a real node."""
         state = load_state(each)
         self.invariants.begun(each)
         each.engine = Engine(
@@ -163,7 +163,10 @@ class EngineHarness(HarnessEnvironment):
         self.invariants.ticked(each, self.now, self._step_down_limit_s)
 
     def spring(self, kind: EngineActionKind, each: HarnessNode) -> None:
-        """Trigger the ambush (a fault timed to an event) that waits for ``kind``. The fault happens after this step."""
+        """Report that the event ``kind`` happened to the node ``each``.
+
+        If a fault is waiting for such an event (an ambush), it hits the node right after the current event.
+        """
         for position, (action, until) in enumerate(self.armed):
             if action.kind == kind and until > self.now:
                 del self.armed[position]
@@ -173,7 +176,7 @@ class EngineHarness(HarnessEnvironment):
     # --- engine commands --------------------------------------------------------------------------------------------
 
     def carry_out(self, each: HarnessNode) -> None:
-        """Run the commands of the node's engine. Commands that wait for a log write are parked."""
+        """Run the commands of the node's engine. A command that needs a log write is held until that is durable."""
         engine = each.engine
         assert engine is not None
         if each.parked:
@@ -276,7 +279,7 @@ def _part(harness: EngineHarness, draw: random.Random, node_id: str, count: int,
 
 
 def ambush(harness: EngineHarness, action: EngineAction, node_id: str) -> None:
-    """Inject the fault of a triggered ambush at ``node_id``.
+    """Inject a fault at ``node_id``, which has just won an election or installed a snapshot as ``action`` awaited.
 
     If the action names another node, partition these two from the rest.
     """

@@ -1,7 +1,7 @@
-"""The rules of the engine harness that need whole messages or engines.
+"""The safety checks for simulated Raft engines that need to see messages or an engine's state.
 
-:class:`~.invariants.Invariants` checks the disks. This class also remembers what each node sent (acknowledged leases
-and entries, answered reads) and checks the engine against it.
+:class:`~.invariants.Invariants` checks the disks. :class:`HarnessInvariants` also remembers what each node sent
+(acknowledged leases and entries, answered reads) and checks that the engine keeps to it.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ class WatchedNode(Watched, Protocol):
 
 
 class HarnessInvariants(Invariants):
-    """Checks the rules of the engine harness. ``seen`` counts events for the coverage report."""
+    """Checks simulated Raft engines against the rules. ``seen`` counts how often each kind of event occurred."""
 
     def __init__(self, nodes: Mapping[NodeId, WatchedNode], *, single_term_leader: bool = False) -> None:
         super().__init__(nodes, single_term_leader=single_term_leader)
         self._single_term = single_term_leader
         self.seen: Counter[str] = Counter()
         self.holds: dict[NodeId, float] = {}
-        """Until when each node has promised not to vote, on its own clock."""
+        """For each node, the time on its own clock until which a leader's lease forbids it to vote."""
         self.acks: dict[tuple[NodeId, LeaderId], int] = {}
         """The greatest index that a node acknowledged to a leader."""
         self.told = -1
@@ -46,7 +46,7 @@ class HarnessInvariants(Invariants):
         self.followed_at: dict[tuple[NodeId, LeaderId], float] = {}
         """Arrival time of the last message from a leader that a node accepted."""
         self.transferred: set[LeaderId] = set()
-        """Leaders that started a leadership transfer. Their followers may vote at once."""
+        """Leaders that started a leadership transfer. Their followers may vote without waiting for the lease to end."""
         self.began: dict[LeaderId, int] = {}
         """The index of each leader's first entry."""
         self.durable_votes: dict[NodeId, Vote] = {}
@@ -62,8 +62,10 @@ class HarnessInvariants(Invariants):
         raise InvariantBroken(f"{name} at {node.id}: {detail}")
 
     def begun(self, node: Watched) -> None:
-        """Check a starting process. S17: entries that it acknowledged are still there, unless a greater leader removed
-        them. S3, S8, S9: its vote and log are as they were written.
+        """Check the disk of a node that starts.
+
+        S17: entries that the node acknowledged are still there, unless it has seen a newer leader or candidate since.
+        S3, S8, S9: its vote and its log are as they were written.
         """
         disk = node.disk
         for (node_id, leader_id), index in self.acks.items():
@@ -83,7 +85,7 @@ class HarnessInvariants(Invariants):
             before = at
 
     def members_of(self, node: Watched) -> Membership:
-        """The last membership in the log in memory, or that of the snapshot."""
+        """Return the last membership in the node's in-memory log, or the snapshot's membership if that is newer."""
         return self._last_membership(node).membership
 
     def _last_membership(self, node: Watched) -> StoredMembership:
@@ -97,20 +99,22 @@ class HarnessInvariants(Invariants):
     # --- votes ------------------------------------------------------------------------------------------------------
 
     def saving_vote(self, node: Watched, vote: Vote) -> None:
-        """S3: the durable vote never decreases."""
+        """Check a vote (term and candidate) that ``node`` saves. S3: it is not older than the vote on disk."""
         if not vote_ge(vote, node.disk.vote, self._single_term):
             self.broken("S3", node, f"writes the vote {vote} over {node.disk.vote}")
         self.durable_votes[node.id] = vote
 
     def refusing(self, node: Watched, request: VoteRequest, asked: Asked) -> None:
-        """Check a node that refuses a vote. S3: it must not adopt the candidate's vote."""
+        """Check a node that refuses a vote request. S3: it must not record a vote for that candidate and term."""
         assert node.engine is not None
         if node.engine.vote == request.vote != asked.vote:
             self.broken("S3", node, f"refuses {request.vote} and takes it over from {asked.vote}")
 
     def granting(self, node: Watched, request: VoteRequest, asked: Asked) -> None:
-        """A node grants a vote. S3: the candidate's log is not shorter than the voter's was on arrival. S15: that log
-        is durable. S22: the voter is not bound by a leader's lease, unless that leader is transferring leadership to
+        """Check a node that grants a vote request.
+
+        S3: the candidate's log is not behind the log that the voter had when the request arrived. S15: the voter's log
+        is durable. S22: no leader's lease forbids the voter to vote, unless that leader is transferring leadership to
         the candidate.
         """
         assert node.engine is not None
@@ -149,14 +153,20 @@ class HarnessInvariants(Invariants):
             self.broken("S22", node, f"campaigns {self.holds[node.id] - local_now:.3f} s within a lease")
 
     def leading(self, node: Watched, vote: Vote) -> None:
-        """A node sends a message as the leader of ``vote``. S15: that vote is durable. S4: the node won it."""
+        """Check a node that sends a message as leader. ``vote`` identifies its election by term and node id.
+
+        S15: the node has saved that vote, or a newer one, on disk. S4: the node won that election.
+        """
         if not vote_ge(node.disk.vote, vote, self._single_term):
             self.broken("S15", node, f"leads with {vote}, its disk holds {node.disk.vote}")
         if self.leaders.get(vote.leader_id) != node.id:
             self.broken("S4", node, f"leads with {vote}, which it never won")
 
     def answering(self, node: Watched, vote: Vote) -> None:
-        """A node reports ``vote`` in a refusal or conflict. S15: it is durable."""
+        """Check a node that rejects a request and reports its ``vote`` (term and candidate).
+
+        S15: that vote, or a newer one, is on the node's disk.
+        """
         if not vote_ge(node.disk.vote, vote, self._single_term):
             self.broken("S15", node, f"reports {vote}, its disk holds {node.disk.vote}")
 
@@ -168,8 +178,9 @@ class HarnessInvariants(Invariants):
         self.acks[key] = max(self.acks.get(key, -1), index_of(matching))
 
     def followed(self, node: Watched, leader_id: LeaderId, hold_until: float, at: float) -> None:
-        """Record that a node accepted a leader's message that arrived ``at``. It must not vote before
-        ``hold_until``.
+        """Record that a node accepted a leader's message that arrived at the time ``at``.
+
+        The message renews the leader's lease, so the node must not vote before ``hold_until``.
         """
         self.holds[node.id] = max(self.holds.get(node.id, 0.0), hold_until)
         key = (node.id, leader_id)
@@ -183,8 +194,8 @@ class HarnessInvariants(Invariants):
     def truncating(self, node: Watched, since: int) -> None:
         """Check a truncation of the log.
 
-        S11: no committed entry is removed. S17: entries that the node acknowledged to a leader are removed only for a
-        greater leader.
+        S11: no committed entry is removed. S17: entries that the node acknowledged to a leader are removed only after
+        the node has seen a newer leader or candidate.
         """
         super().truncating(node, since)
         disk = node.disk
@@ -247,7 +258,9 @@ class HarnessInvariants(Invariants):
                 self.members[index] = decode_membership(entry.payload)
 
     def publishing(self, node: Watched, meta: SnapshotMeta) -> None:
-        """S24, S18: a snapshot ends at a committed entry and has the membership in effect there."""
+        """Check a snapshot that ``node`` saves. S24: it ends at a committed entry. S18: it contains the membership that
+        was in effect at that entry.
+        """
         last = meta.last_log_id
         assert last is not None
         known = self.committed.get(last.index)

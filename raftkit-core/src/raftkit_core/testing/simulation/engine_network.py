@@ -1,4 +1,4 @@
-"""Requests between the engines of a harness: calls over connections that delay, lose, repeat and reorder messages."""
+"""The network between simulated Raft engines. Its connections delay, lose, repeat and reorder messages."""
 
 from __future__ import annotations
 
@@ -118,11 +118,11 @@ class HarnessWires:
 
 
 MAX_ENTRIES = 6
-"""Entries per request. Longer commands are split."""
+"""The most log entries in one request. If the engine replicates more at once, several requests are sent."""
 
 
 class HarnessRequests:
-    """Turns commands into requests, and passes the responses to the engine."""
+    """Sends the requests that an engine's commands ask for, and passes the responses back to the engine."""
 
     def __init__(self, harness: HarnessEnvironment) -> None:
         self.harness = harness

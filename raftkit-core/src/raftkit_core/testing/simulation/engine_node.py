@@ -1,4 +1,4 @@
-"""A node of the engine harness: its durable disk, and the state that a crash removes."""
+"""A simulated node around one Raft engine: its durable disk, and the in-memory state that a crash removes."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ class Asked(NamedTuple):
     at: float
     """Arrival in virtual time."""
     held: LogId | None
-    """The end of the node's log or snapshot on arrival."""
+    """The last log id that the node had, in its log or snapshot, when the request arrived."""
     vote: Vote
-    """The node's vote on arrival."""
+    """The node's current term and chosen candidate when the request arrived."""
     is_pre_vote: bool = False
 
 
@@ -80,7 +80,10 @@ class HarnessNode:
 
 
 def load_state(each: HarnessNode) -> RaftState:
-    """Recover from the disk as the runtime does, and set the node's log, state machine and positions."""
+    """Rebuild the node's in-memory log and state machine from its disk, as a real node does at startup.
+
+    Returns the state that the node's engine starts with.
+    """
     disk = each.disk
     snapshot = disk.snapshot
     if snapshot is not None and snapshot.last_log_id is not None and not _log_holds(disk, snapshot.last_log_id):

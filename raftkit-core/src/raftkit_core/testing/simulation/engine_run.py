@@ -1,4 +1,4 @@
-"""Runs a scenario on the engine harness, with the recovery after its faults."""
+"""Plays a scenario (timed faults and client operations) on simulated Raft engines, and checks that they recover."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ SUCCESSOR_SECONDS = 10.0
 
 
 def run_seed(seed: int, profile: str = "mixed", *, seconds: float = 15.0) -> SeedReport:
-    """Run the scenario of ``seed``."""
+    """Generate the faults and client operations for ``seed``, play them, and return the result."""
     return run(plan(seed, profile, seconds=seconds))
 
 
 def run(scenario: EngineScenario) -> SeedReport:
-    """Run ``scenario``. A violation is part of the report."""
+    """Play ``scenario`` and return the result. A violated rule is returned in the report, not raised."""
     violation = None
     harness = None
     try:
@@ -45,10 +45,10 @@ def run(scenario: EngineScenario) -> SeedReport:
 
 
 def play(harness: EngineHarness) -> None:
-    """Play the actions, then check the recovery.
+    """Play the faults and client operations of the scenario, then check that the cluster recovers.
 
-    The nodes converge without new writes (V1, V4), no further election happens (V11), and writes and reads succeed
-    (V2). Unless the ending is "all", only a quorum takes part (V3).
+    The nodes must converge without new writes (V1, V4), no further election may happen (V11), and writes and reads must
+    succeed (V2). Unless the scenario's ``ending`` is "all", a quorum must achieve this without the other nodes (V3).
 
     Raises: InvariantBroken.
     """
@@ -60,7 +60,8 @@ def play(harness: EngineHarness) -> None:
         _purge_everything(harness)
     dead = _end(harness)
     harness.settle(dead=dead)
-    harness.run(1.0)  # a leadership transfer may still be running
+    # A leadership transfer may still be running. Let it finish, so that its election does not count against V11.
+    harness.run(1.0)
     leader = harness.settle(dead=dead)
     if not leader.effective.is_voter(leader.config.id):
         raise InvariantBroken(f"S20: {leader.config.id} leads a cluster in which it has no vote: {harness.describe()}")
@@ -99,7 +100,7 @@ def _transfer_to_a_deaf_node(harness: EngineHarness) -> None:
 
 
 def _lose_the_leader(harness: EngineHarness) -> None:
-    """V5: after a leader crash there is a new leader in time."""
+    """Crash the leader, and check that another node takes over in time (V5)."""
     leader = harness.leader()
     assert leader is not None
     if len(leader.effective.voter_ids) < 3 or leader.effective.is_joint:
@@ -146,14 +147,18 @@ def _let_everybody_vote(harness: EngineHarness) -> None:
 
 
 def _end(harness: EngineHarness) -> frozenset[NodeId]:
-    """End the temporary faults and begin the permanent ones. Returns the nodes that do not take part in the
-    recovery."""
+    """End the temporary faults, and disable the nodes outside one quorum for good if the scenario's ``ending`` says so.
+
+    Returns the disabled nodes, which do not take part in the recovery.
+    """
     harness.mute.clear()
     harness.deaf.clear()
     harness.heal()
     ending = harness.scenario.ending
     if ending == "all" or not harness.invariants.committed:
-        return frozenset()  # if nothing is committed, perhaps only one node knows the membership
+        # All nodes take part. If nothing is committed, perhaps only one node knows the membership, so no node can be
+        # spared.
+        return frozenset()
     outside = frozenset(harness.nodes) - _core(harness)
     for node_id in sorted(outside):
         if ending == "core_dead":

@@ -1,4 +1,4 @@
-"""Scenarios of the engine harness, drawn from a seed."""
+"""Generates scenarios (timed faults and client operations) for simulated Raft engines from a random seed."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from raftkit_core.testing.simulation.script import (
 
 
 class EngineScenario(Scenario, frozen=True, kw_only=True):
-    """A run of the engine harness."""
+    """The plan for one simulation of Raft engines: its timed actions, fault rates and node settings."""
 
     actions: list[EngineAction]
     seconds: float = 15.0
@@ -76,10 +76,12 @@ _FAULTS = {
 }
 _OF_THE_LEADER = {"write", "read", "lease_read", "change", "transfer"}
 PROFILES = ("mild", "harsh", "swarm", "storm", "lag", "members", "quiet", "staged", "mixed")
-"""``staged`` plays difficult scenes (engine_scenes.py). The other profiles draw faults at random: ``lag`` has nodes
-that fall behind and slow state machines, ``quiet`` has leases and few writes, ``storm`` has many campaigns. ``swarm``
-omits half of the kinds of faults and draws the rates of the rest. ``mixed`` picks one of the other profiles by the
-seed.
+"""The names of the fault mixes from which a scenario can be generated.
+
+``staged`` plays hand-picked fault sequences (engine_scenes.py). The other profiles draw faults at random: ``lag`` has
+nodes that fall behind and slow state machines, ``quiet`` has many lease reads and few writes, ``storm`` has many
+elections. ``swarm`` omits half of the kinds of faults and draws the rates of the rest. ``mixed`` picks one of the other
+profiles by the seed.
 """
 _ROTATION = (
     "staged", "harsh", "staged", "lag", "staged", "storm", "staged", "members",
@@ -88,7 +90,11 @@ _ROTATION = (
 
 
 def plan(seed: int, profile: str = "mixed", *, seconds: float = 15.0) -> EngineScenario:
-    """The scenario of ``seed``: one to five voters, sometimes a spare node, sometimes single-term mode."""
+    """Generate the timed actions and the settings for ``seed``.
+
+    The cluster has one to five voters. Sometimes it has a spare node that is no member yet, and sometimes it allows
+    only one leader per term.
+    """
     draw = random.Random(f"plan {profile} {seed}")
     kind = _ROTATION[seed % len(_ROTATION)] if profile == "mixed" else profile
     rates: dict[str, float] = {}
@@ -116,8 +122,8 @@ def plan(seed: int, profile: str = "mixed", *, seconds: float = 15.0) -> EngineS
     in_step = draw.random() < (0.25 if kind == "staged" else 0.35)
     endings: list[Any] = ["all", "all", "core_dead", "core_mute"]
     if pre_vote:
-        # This ending needs pre-votes. Without them, a node that receives nothing but has the longest log could win
-        # every vote and never learn that it has won.
+        # In this ending, the nodes outside one quorum can send but receive nothing. It needs pre-votes. Without them,
+        # such a node with the longest log could win every vote and never learn that it has won.
         endings.append("core_deaf")
     return EngineScenario(
         seed=seed,

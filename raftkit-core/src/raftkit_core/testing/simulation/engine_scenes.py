@@ -1,7 +1,7 @@
-"""Hand-picked fault sequences ("scenes") for the engine harness.
+"""Hand-picked fault sequences ("scenes") for simulated Raft engines.
 
-Random faults rarely coincide: a bug that needs an unreplicated tail, a lost leader and a purge takes hundreds of seeds.
-A scene combines them, and draws nodes, times and amounts.
+Random faults rarely coincide: a bug that needs unreplicated entries, a lost leader and a log purge together takes
+hundreds of seeds to find. A scene combines such faults on purpose. Only nodes, times and amounts are random.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from raftkit_core.testing.simulation.script import FOLLOWER, LEADER, EngineActio
 
 
 class EngineStage(Stage[EngineAction]):
-    """A stage with helpers for repeated actions, and for reads around the end of a lease."""
+    """Collects the actions of fault sequences. Has helpers for repeated actions and for reads at the end of a lease."""
 
     def do(self, at: float, kind: EngineActionKind, node: str = "", *, count: int = 0, for_s: float = 0.0) -> None:
         pick = self.draw.randrange(1 << 30)
@@ -40,7 +40,7 @@ class EngineStage(Stage[EngineAction]):
 
 
 def staged(draw: Random, ids: list[str], seconds: float) -> list[EngineAction]:
-    """Return ``seconds`` of actions: scenes of two to four kinds, with a few writes and reads in between."""
+    """Return actions for ``seconds``: fault sequences of two to four kinds, with a few writes and reads in between."""
     stage = EngineStage(draw, ids)
     kinds = draw.sample(SCENES, draw.choice((2, 3, 3, 4)))
     stage.some(int(2 * seconds), 0.3, seconds, "write", most=5)
@@ -50,7 +50,10 @@ def staged(draw: Random, ids: list[str], seconds: float) -> list[EngineAction]:
 
 
 def faults_of(draw: Random) -> Faults:
-    """Draw the background faults of network and disks. They are often mild, so that the scenes play as intended."""
+    """Draw the background faults of network and disks.
+
+    They are often mild, so that they do not disturb the hand-picked fault sequences.
+    """
     return Faults(
         loss=draw.choice((0.0, 0.0, 0.05, 0.15)),
         repeat=draw.choice((0.0, 0.05, 0.2)),

@@ -1,4 +1,4 @@
-"""Disks and state machines of an engine harness: log writes, applied entries, snapshots."""
+"""Disks and state machines of simulated Raft engines: log writes, applied entries, snapshots."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ class HarnessMachines:
 
     def apply(self, each: HarnessNode, command: Commit) -> None:
         assert each.engine is not None
-        # A snapshot may have been restored since the command was emitted.
+        # Skip entries that are applied already: a snapshot may have been restored since the command was emitted.
         since = max(command.since, index_of(each.applied) + 1)
         if since != index_of(each.applied) + 1:
             raise InvariantBroken(f"S12 at {each.id}: applies {since} after {each.applied}")

@@ -1,4 +1,4 @@
-"""Plays the faults of a scenario on a simulated cluster, and undoes them."""
+"""Injects planned faults into a simulated cluster, and undoes each when its time is over."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ CALM_SECONDS = 3.0
 
 
 class FaultPlayer(SimOperator):
-    """Performs the actions of a scenario one by one."""
+    """Injects planned faults, such as crashes and partitions, into a simulated cluster one by one."""
 
     def __init__(self, sim: SimCluster, weather: Weather, disks: Disks) -> None:
         super().__init__(sim, weather, disks)
@@ -63,7 +63,7 @@ class FaultPlayer(SimOperator):
             await asyncio.wait(list(self.tasks))
 
     async def repair(self) -> None:
-        """End all faults, restart the nodes, and let nodes without a store rejoin."""
+        """End all faults and restart the nodes. Nodes that lost their stored data rejoin the cluster as new members."""
         await self.copies.finish()
         await self.missed_rejoin.finish()
         await self.stop()
@@ -181,7 +181,10 @@ class FaultPlayer(SimOperator):
                 raise AssertionError(f"{action.kind} is no fault")
 
     def _depose(self, action: RuntimeAction, node: NodeId, random: Random) -> None:
-        """Partition ``node`` with some others into a minority. One of their disks may hang a little longer."""
+        """Partition ``node`` and perhaps some other nodes into a minority.
+
+        Sometimes the disk of one of those other nodes also hangs, until shortly after the partition has healed.
+        """
         sim = self.sim
         companions = random.sample([each for each in sim.ids if each != node], self._companions(random))
         sim.partition([node, *companions], [each for each in sim.ids if each != node and each not in companions])
@@ -195,7 +198,10 @@ class FaultPlayer(SimOperator):
         return random.randint(0, max(0, (len(self.sim.ids) - 1) // 2 - 1))
 
     def _spring(self, moment: str, node: NodeId) -> None:
-        """Trigger the ambush (a fault timed to an event) that waits for ``moment``, which is happening to ``node``."""
+        """Inject the fault, if any, that was waiting for ``node`` to reach ``moment``.
+
+        ``moment`` is "winner" if the node has just won an election, and "install" if it is installing a snapshot.
+        """
         sim = self.sim
         for position, (action, until) in enumerate(self._armed):
             if action.kind != f"ambush_{moment}" or until < sim.now:
@@ -219,7 +225,7 @@ class FaultPlayer(SimOperator):
         self._later(action, lambda: self.start(node))
 
     async def _start_damaged(self, node: NodeId) -> None:
-        """Start a node whose disk is damaged. If it stops or damage remains, wipe its store and let it rejoin."""
+        """Start a node whose disk is damaged. If it stops or damage remains, erase the disk and let the node rejoin."""
         if node in self.sim.processes:
             self.sim.crash(node)
         await self.start(node)
@@ -230,10 +236,13 @@ class FaultPlayer(SimOperator):
             await self.rejoin(node)
 
     def _may_lose(self, node: NodeId) -> bool:
-        """Whether ``node`` may lose its store while a quorum of intact stores remains. If so, record it as lost."""
+        """Whether ``node`` may lose its stored data, because a quorum would still have theirs.
+
+        If so, the node is added to ``lost``.
+        """
         if node in self.lost or len(self.lost) >= (len(self.sim.voters) - 1) // 2:
             return False
-        # The membership may have changed since the start.
+        # The membership may have changed since the start, so also check the one that each running node has now.
         left = [each for each in self.sim.ids if each != node and each not in self.lost]
         memberships = [self.sim.inside(each).engine.effective for each in self.sim.running]
         if any(members.configs and not members.is_quorum(left) for members in memberships):
@@ -274,10 +283,10 @@ class FaultPlayer(SimOperator):
 class CopyScenes:
     """Plays the fault *copy*: a second process runs on a copy of a node's disk until one of the two has stopped.
 
-    Voters tell the two apart by calling the member's address. That cannot work if a voter cannot reach the original
-    while others can, or if the original is away and the copy lacks its last writes. The scenes avoid both cases: all
-    voters can reach the original once it is back, and a copy that starts while the original is away has all of the
-    original's writes. Disks have no faults during a scene.
+    Voters tell the two processes apart by calling the member's address. That cannot work if a voter cannot reach the
+    original while others can, or if the original is unreachable and the copy lacks its last writes. This class avoids
+    both cases: all voters can reach the original once it is back, and a copy that starts while the original is
+    unreachable has all of the original's writes. Disks have no faults meanwhile.
     """
 
     def __init__(self, player: FaultPlayer) -> None:
@@ -318,10 +327,10 @@ class CopyScenes:
             player.calm_disks()
 
     async def _two(self, node: NodeId, leader: NodeId, lasts: float, random: Random) -> None:
-        """Run the node and its copy side by side.
+        """Run the node side by side with a second process on a copy of its disk.
 
-        Some voters are cut off from the leader's messages. Together with the copy they would be a majority that lacks
-        acknowledged writes. Then the leader usually crashes, so that another node must be elected.
+        Some voters are cut off from the leader's messages. Together with the second process they would be a majority
+        that lacks acknowledged writes. Then the leader usually crashes, so that another node must be elected.
         """
         sim = self._sim
         others = [voter for voter in sim.inside(leader).engine.effective.voter_ids if voter not in (node, leader)]

@@ -1,4 +1,7 @@
-"""A common interface for the two harnesses, and the events that their runs must cover."""
+"""A common interface for the two simulators ("harnesses"): one of bare Raft engines, and one of whole nodes.
+
+The module also lists the events that must occur in a series of simulations for it to count as thorough.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +19,10 @@ class Plan(Protocol):
 
 
 class Harness:
-    """One simulation harness. ``seconds`` is the default length of a scenario.
+    """One simulator. ``plan`` generates a scenario (timed faults and operations) from a seed, and ``run`` plays it.
 
-    If at least ``judged_from`` seeds are run, each of the ``important`` events must occur at least once.
+    ``seconds`` is the default length of a scenario. If at least ``judged_from`` seeds are run, each of the
+    ``important`` events must occur at least once.
     """
 
     def __init__(
@@ -42,7 +46,7 @@ class Harness:
         self.important = important
 
     def missing(self, coverage: dict[str, int], profiles: Set[str] = frozenset()) -> list[str]:
-        """Return the important events for ``profiles`` that never occurred according to ``coverage``."""
+        """Return the events that must occur with the fault mixes ``profiles`` but have no count in ``coverage``."""
         important = _IMPORTANT_IN_PROFILE.get(frozenset(profiles), self.important)
         return [name for name in important if not coverage.get(name)]
 
@@ -140,7 +144,10 @@ _IMPORTANT_IN_THE_RUNTIME_HARNESS = (
     "action.hang_disk",
     "action.set_wall",
 )
-"""In 60 seeds of a simulated minute, each of these occurs more than fifty times."""
+"""Events that a series of whole-node simulations must cover.
+
+In 60 seeds of one simulated minute each, every one of them occurs more than fifty times.
+"""
 _IMPORTANT_WITH_LOCKS = (
     "place.granted_at_once",
     "place.waits",
@@ -156,7 +163,10 @@ _IMPORTANT_WITH_LOCKS = (
     "action.partition",
     "healed",
 )
-"""The profile ``locks`` needs its own list, because it has no disk faults and no membership changes."""
+"""Events that simulations with the fault mix ``locks`` must cover.
+
+The general list does not fit, because this mix has no disk faults and no membership changes.
+"""
 _IMPORTANT_WITH_REJOINS = (
     "members.rejoined",
     "missed_rejoin.none",

@@ -1,4 +1,4 @@
-"""The rules that are checked on the disks after every step of the engine harness.
+"""The safety rules that are checked on the disks of simulated Raft engines after every event.
 
 Their numbers (S1, S2, …) are explained in :mod:`.rules`. Most are the properties of the Raft paper, figure 3.
 """
@@ -44,7 +44,7 @@ class Disk:
         return self.entries[max(self.entries)].log_id if self.entries else self.purged
 
     def holds(self, log_id: LogId) -> bool:
-        """Whether the entry is here, or covered by a published snapshot or a purge."""
+        """Whether the entry ``log_id`` is in the log on this disk, or is covered by its snapshot or was purged."""
         snapshot = None if self.snapshot is None else self.snapshot.last_log_id
         if snapshot == log_id:
             return True  # a restarted node uses the snapshot even if its log disagrees
@@ -64,7 +64,7 @@ class Watched(Protocol):
 
 
 class Invariants:
-    """Checks each step of the engine harness against everything recorded earlier in the run."""
+    """Checks each event on simulated Raft engines against everything recorded earlier in the simulation."""
 
     def __init__(self, nodes: Mapping[NodeId, Watched], *, single_term_leader: bool = False) -> None:
         self._nodes = nodes
@@ -74,7 +74,7 @@ class Invariants:
         self.chain: dict[LogId, tuple[LogId | None, bytes]] = {}
         self.committed: dict[int, tuple[LogId, bytes]] = {}
         self.committed_under: dict[int, LeaderId] = {}
-        """The leader under which an index was first committed."""
+        """For each index, the leader that was current on the node that first committed it."""
         self.digests: dict[int, int] = {}
 
     def _require(self, condition: bool, name: str, node: Watched, detail: str) -> None:
@@ -84,20 +84,22 @@ class Invariants:
     # --- elections --------------------------------------------------------------------------------------------------
 
     def granted(self, node: Watched, vote: Vote) -> None:
-        """``node`` grants a vote. S15: the vote is durable."""
+        """Check and record that ``node`` votes for a candidate. S15: the node has saved the vote on disk."""
         durable = node.disk.vote
         is_durable = vote_ge(durable, vote, self._single_term_leader)
         self._require(is_durable, "S15", node, f"grants {vote}, its disk holds {durable}")
         self.grants.setdefault(vote.leader_id, set()).add(node.id)
 
     def members_of(self, node: Watched) -> Membership:
-        """The membership that ``node`` must follow."""
+        """Return the membership from which the quorums of ``node`` are computed."""
         assert node.engine is not None
         return node.engine.effective
 
     def established(self, node: Watched, vote: Vote) -> None:
-        """``node`` becomes the leader of ``vote``. S1: no other node leads with it. S2: a quorum granted it, and it is
-        durable. S7: the node has all committed entries.
+        """Check ``node``, which has just won the election that ``vote`` identifies by term and node id.
+
+        S1: no other node has won that election. S2: a quorum voted for the node, and its own vote is on its disk. S7:
+        the node has all entries that earlier leaders committed.
         """
         members = self.members_of(node)
         leader_id = vote.leader_id
@@ -114,7 +116,8 @@ class Invariants:
         covered = max(index_of(node.disk.purged), -1 if snapshot is None else index_of(snapshot.last_log_id))
         for index, (log_id, _) in self.committed.items():
             if self.committed_under[index] > leader_id:
-                continue  # a greater leader exists, so this one cannot commit anything
+                # A newer leader committed this entry. The node may lack it, because it can no longer commit anything.
+                continue
             entry = node.log.get(index)
             held = None if entry is None else entry.log_id
             is_held = held == log_id or (held is None and index <= covered)
@@ -136,7 +139,9 @@ class Invariants:
             self._require(at.leader_id <= disk.vote.leader_id, "S9", node, f"{at} under the vote {disk.vote}")
             if prev is None and at.index > 0:
                 disk.entries[at.index] = entry
-                continue  # entries covered by a purge or snapshot are compared by their digest
+                # The previous entry was purged, so S8 is not checked here. The digests of the state machines cover that
+                # case.
+                continue
             known = self.chain.setdefault(at, (prev_id, entry.payload))
             self._require(known == (prev_id, entry.payload), "S8", node, f"{at} after {prev_id}, elsewhere {known[0]}")
             disk.entries[at.index] = entry
@@ -152,7 +157,7 @@ class Invariants:
             self._require(not lost, "S11", node, f"truncates the committed {entry.log_id}")
 
     def purged(self, node: Watched) -> None:
-        """The log was purged. S9: the next entry follows the purged ones."""
+        """Check the log after a purge. S9: the first remaining entry directly follows the last purged entry."""
         disk = node.disk
         upto = disk.purged
         if upto is None or not disk.entries:
@@ -162,7 +167,10 @@ class Invariants:
         self._require(follows, "S9", node, f"keeps {first} behind {upto}, up to which it purged")
 
     def acknowledged(self, node: Watched, vote: Vote, matching: LogId | None) -> None:
-        """``node`` acknowledges all entries up to ``matching`` under ``vote``. S15: entries and vote are durable."""
+        """Check ``node`` when it acknowledges all entries up to ``matching`` to a leader.
+
+        S15: the entries are on the node's disk, and so is ``vote`` (the leader's term and id) or a newer vote.
+        """
         disk = node.disk
         self._require(vote_ge(disk.vote, vote, False), "S15", node, f"answers under {vote}, its disk holds {disk.vote}")
         if matching is not None:
@@ -171,8 +179,10 @@ class Invariants:
     # --- commit and apply -------------------------------------------------------------------------------------------
 
     def committing(self, node: Watched, before: LogId | None, upto: LogId) -> None:
-        """``node`` raises its commit index. S5: a leader commits what a quorum holds, other nodes what a leader has
-        committed. S6: the committed entry at an index never changes.
+        """Check ``node`` when it raises its commit index from ``before`` to ``upto``.
+
+        S5: a leader commits only entries that are durable on a quorum, and other nodes commit only entries that a
+        leader has committed. S6: the committed entry at an index never changes.
         """
         engine = node.engine
         assert engine is not None
@@ -198,7 +208,10 @@ class Invariants:
         return [other.id for other in self._nodes.values() if other.disk.holds(log_id)]
 
     def _was_committed(self, node: Watched, upto: LogId) -> bool:
-        """Whether ``node`` committed ``upto`` as the leader, although it stepped down within the same step."""
+        """Whether ``node``, which no longer leads, proposed ``upto`` as the leader, and a quorum has it on disk.
+
+        A leader can commit an entry and step down while it handles a single event.
+        """
         if self.leaders.get(upto.leader_id) != node.id:
             return False
         return self.members_of(node).is_quorum(self._holders(upto))
@@ -209,8 +222,9 @@ class Invariants:
         self._require(first == digest, "S12", node, f"its state at {index} differs from that of another node")
 
     def check_pointers(self, node: Watched) -> None:
-        """Check S13 (log positions are in order): purged ≤ snapshot ≤ committed in memory, purged ≤
-        snapshot on disk.
+        """Check that the log positions of ``node`` are in order (S13).
+
+        In memory, last purged index ≤ snapshot index ≤ commit index. On disk, last purged index ≤ snapshot index.
         """
         engine, disk = node.engine, node.disk
         if engine is not None:

@@ -29,7 +29,10 @@ class _Request(msgspec.Struct):
 
 
 class LockRules:
-    """The model's lock requests after the log entry ``index``, in the order of their log entries."""
+    """Computes which lock requests must be granted or waiting once the log is applied up to ``index``.
+
+    The requests are kept in the order of their log entries.
+    """
 
     def __init__(self, trace: Trace, breach: Callable[[str, NodeId, str], None]) -> None:
         self._trace = trace
@@ -74,7 +77,10 @@ class LockRules:
                 request.slot = min(set(range(len(held))) - {each.slot for each in held if each is not request})
 
     def check_table(self, node: NodeId, applied_index: int, table: LockTable) -> None:
-        """S34: the lock requests of ``node``, with their tokens and slots, are those that follow from the log."""
+        """Check that the lock table of ``node`` matches the model, if both are at the same log index (S34).
+
+        Each request must have the same fencing token and the same slot (its number among the holders of a semaphore).
+        """
         if applied_index != self.index:
             return
         due = {request.id: (request.token, request.slot) for request in self._requests}

@@ -1,4 +1,4 @@
-"""The scene *miss_rejoin*: a voter is down while other voters get new stores, and later they need its vote."""
+"""The fault *miss_rejoin*: a voter is down while other voters lose their data and rejoin. Later they need its vote."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import index_of
 
 VOTERS = 5
-"""With fewer voters, no store can be replaced while another voter is down."""
+"""The cluster size for this fault. With fewer voters, no node can rejoin with an empty disk while another is down."""
 ELECTS_WITHIN = 20
 """Limit for V17: the majority must commit within this multiple of (lease + largest election timeout)."""
 
 
 class MissedRejoin:
-    """Plays the scene on five voters.
+    """Plays the fault *miss_rejoin* on five voters.
 
-    One voter, called *late*, is down while two others, called *renewed*, get new stores one after the other. Then the
-    remaining two voters fail and the late voter returns, so the late and the renewed voters must elect a leader. Before
-    that election, a process may run on an old store of a renewed voter, or on a copy of its new store.
+    One voter, called *late*, is down while two others, called *renewed*, lose their disks and rejoin one after the
+    other. Then the remaining two voters fail and the late voter returns, so the late and the renewed voters must elect
+    a leader. Before that election, a process may run on the old disk of a renewed voter, or on a copy of its new disk.
     """
 
     def __init__(self, operator: SimOperator) -> None:
@@ -37,7 +37,7 @@ class MissedRejoin:
             self._task = self._operator.spawn(self._play(random), "missed rejoin")
 
     async def finish(self) -> None:
-        """Wait until the scene has ended."""
+        """Wait until the *miss_rejoin* fault has been played to its end."""
         if self._task is not None and not self._task.done():
             await asyncio.wait([self._task])
 
@@ -55,14 +55,15 @@ class MissedRejoin:
             await operator.replace_store(node)
             if operator.lost:
                 return
-        # Sometimes the last entry of the rejoin is not known to be committed yet.
+        # Vary the pause, so that sometimes the nodes do not know yet that the rejoin's last entry is committed.
         await asyncio.sleep(random.choice((0.0, 0.05, 0.5)))
         for node in failing:
             sim.crash(node, reset=random.random() < 0.5)
         if random.random() < 0.5:
             for node in renewed:
                 sim.crash(node)
-                sim.disk(node).committed = None  # a storage need not save the commit index
+                # Drop the saved commit index: a storage need not save it, so the election must work without it.
+                sim.disk(node).committed = None
                 await operator.start(node)
         await operator.start(late)
         intruders = random.choice(("none", "old", "old", "copy"))
@@ -76,9 +77,10 @@ class MissedRejoin:
             await operator.start(node)
 
     async def _run_old_stores(self, images: dict[NodeId, dict[str, Any]], random: Random) -> None:
-        """Run processes on the old stores of the renewed nodes, beside the new stores or in their place.
+        """Run processes on the disks that the rejoined nodes had before, beside those nodes or in their place.
 
-        The late voter missed the rejoins, so its membership still names the old stores.
+        A membership records the id of each member's storage. The voter that was down missed the rejoins, so its
+        membership still has the ids of the old disks.
         """
         sim = self._sim
         nodes = random.sample(sorted(images), random.randint(1, len(images)))
@@ -92,8 +94,11 @@ class MissedRejoin:
             await sim.copies.keep(node)
 
     async def _run_copy(self, node: NodeId, failing: list[NodeId]) -> bool:
-        """Run a copy of the new store until one of the two processes stops. Returns False if the store was retired;
-        then all nodes are started, so that it can rejoin."""
+        """Run a second process on a copy of the new disk of ``node``, until one of the two processes stops.
+
+        Returns False if the cluster then rejected the node's data for good, because acknowledged entries were missing.
+        In that case the ``failing`` nodes are started, and ``node`` rejoins with an empty disk.
+        """
         sim, operator = self._sim, self._operator
         operator.copied = node
         operator.calm_disks()

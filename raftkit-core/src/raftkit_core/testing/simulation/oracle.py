@@ -1,8 +1,8 @@
 """Checks a simulated cluster from outside: what is durable, what a node sends, what it applies. The checks do not rely
-on the internal state of engines.
+on the internal state of the nodes.
 
-Each check names its rule (see :mod:`.rules`) and looks only at what one step changed. Votes and acknowledgements are
-remembered for the whole run, across crashes.
+Each check names its rule (see :mod:`.rules`) and looks only at what one event changed. Votes and acknowledgements are
+remembered for the whole simulation, across crashes.
 """
 
 from __future__ import annotations
@@ -30,10 +30,14 @@ from raftkit_core.types.vote import Vote, vote_ge
 
 
 class DiskRules(CommitRules, DiskObserver):
-    """Called by :class:`~.sim_disk.SimDisk` with every durable change."""
+    """The safety checks for disks. :class:`~.sim_disk.SimDisk` calls them with every durable change."""
 
     def disk_vote(self, disk: SimDisk, vote: Vote) -> None:
-        """S3: a durable vote never decreases. S4: it is stored as granted only if its candidate won."""
+        """Check a vote (term and candidate) that is saved on ``disk``.
+
+        S3: it is not older than the vote that it replaces. S4: it is marked as granted by a quorum only if its
+        candidate won the election.
+        """
         if not vote_ge(vote, disk.held_vote, self._single_term_leader):
             self.breach("S3", disk.node_id, f"its vote falls from {disk.vote} to {vote}")
         if vote.committed and vote.node_id != member_of(disk.node_id) and vote.leader_id not in self.leaders:
@@ -41,8 +45,11 @@ class DiskRules(CommitRules, DiskObserver):
         self._trace.event("disk", disk.node_id, ("vote", str(vote)))
 
     def disk_truncate(self, disk: SimDisk, since: int) -> None:
-        """S10: a leader truncates nothing. S11: committed entries stay. S17: acknowledged entries are removed only
-        under a greater leader."""
+        """Check a truncation of the log from the index ``since`` on.
+
+        S10: a leader truncates nothing. S11: committed entries stay. S17: entries that the node acknowledged to a
+        leader are removed only after the node has seen a newer leader or candidate.
+        """
         node = disk.node_id
         self._trace.event("disk", node, ("truncate", since))
         last = index_of(disk.last_log_id)
@@ -82,7 +89,11 @@ class DiskRules(CommitRules, DiskObserver):
             self.breach("S25", disk.node_id, f"purges up to {upto}, its snapshot ends at {disk.snapshot_last}")
 
     def disk_append(self, disk: SimDisk, entry: Entry) -> None:
-        """S8: a log id identifies one entry with one predecessor. S9: no gap, and leader ids never decrease."""
+        """Check an entry that is appended on ``disk``.
+
+        S8: on all nodes, a log id identifies one entry with one predecessor. S9: the log has no gap, and the leader ids
+        (term and node id) of its entries never decrease.
+        """
         at, prev = entry.log_id, disk.last_log_id
         if at.index != index_of(prev) + 1:
             self.breach("S9", disk.node_id, f"{at} follows {prev}")
@@ -187,7 +198,7 @@ class DiskRules(CommitRules, DiskObserver):
 
 
 class WireRules(CommitRules):
-    """Called by the network with every request and response before it is delivered."""
+    """The safety checks for messages. The network calls them with every request and response before delivery."""
 
     def asks(self, src: NodeId, dst: NodeId, kind: Kind, message: Any) -> None:
         disk = self._disks[src]
@@ -208,7 +219,11 @@ class WireRules(CommitRules):
             self._trace.seen("snapshot.sent")
 
     def _leader_speaks(self, src: NodeId, disk: SimDisk, vote: Vote) -> None:
-        """S15: the vote of a leader is durable before it sends anything. S28: it sends nothing after a failed write."""
+        """Check a message that ``src`` sends as leader. ``vote`` identifies its election by term and node id.
+
+        S1: no other node has won that election. S15: the node saved its vote before it sent anything. S28: it sends
+        nothing after a failed disk write.
+        """
         if vote.leader_id not in self.leaders:
             self._established(src, vote)
             self.on_moment("winner", src)
@@ -257,14 +272,18 @@ class WireRules(CommitRules):
             self._reports(src, disk, response.vote)
 
     def _reports(self, src: NodeId, disk: SimDisk, vote: Vote) -> None:
-        """``src`` reports ``vote`` in a refusal or conflict. S15: that vote is durable."""
+        """Check ``src`` when it rejects a request. S15: ``vote``, the term and leader or candidate that the response
+        refers to, is on the node's disk, or a newer vote is.
+        """
         if not vote_ge(disk.held_vote, vote, self._single_term_leader):
             self.breach("S15", src, f"reports {vote}, its disk holds {disk.vote}")
         self._check_alive(src, disk, "answers")
 
     def _voted(self, src: NodeId, disk: SimDisk, request: VoteRequest, response: VoteResponse) -> None:
-        """``src`` responds to a vote request. If it grants it, the candidate's log is not shorter (S3), and the vote is
-        durable (S15).
+        """Check the response of ``src`` to a vote request.
+
+        If the vote is granted, the candidate's log must not be behind the voter's (S3), and the vote must be on the
+        voter's disk (S15).
         """
         if not response.granted:
             greater = response.vote != request.vote and vote_ge(response.vote, request.vote, self._single_term_leader)
@@ -287,7 +306,10 @@ class WireRules(CommitRules):
         self.grants.setdefault(vote.leader_id, {})[member_of(src)] = None
 
     def _acknowledged(self, src: NodeId, disk: SimDisk, vote: Vote, matching: LogId | None) -> None:
-        """``src`` acknowledges all entries up to ``matching``. S15: they and the vote are durable."""
+        """Check ``src`` when it acknowledges all entries up to ``matching`` to a leader.
+
+        S15: the entries are on the node's disk, and so is ``vote`` (the leader's term and id) or a newer vote.
+        """
         durable = disk.held_vote
         if not vote_ge(durable, vote, self._single_term_leader):
             self.breach("S15", src, f"answers under {vote}, its disk holds {durable}")
@@ -303,8 +325,10 @@ class WireRules(CommitRules):
         self.said[said] = max(matching.index, self.said.get(said, -1))
 
     def _established(self, node: NodeId, vote: Vote) -> None:
-        """``node`` sends its first message as leader. S1: no other node leads with ``vote``. S2: a quorum granted it,
-        and it is durable. S7: the node has all committed entries.
+        """Check ``node`` when it sends its first message as leader. ``vote`` is its election's term and node id.
+
+        S1: no other node has won that election. S2: a quorum voted for the node, and its own vote is on its disk. S7:
+        the node has all entries that earlier leaders committed.
         """
         leader_id = vote.leader_id
         self.leaders[leader_id] = node
@@ -338,7 +362,7 @@ class WireRules(CommitRules):
 
 
 class Oracle(DiskRules, WireRules):
-    """All checks of the runtime harness."""
+    """All safety checks on the disks, messages and state machines of a simulated cluster of whole nodes."""
 
     def leases(self, holders: Sequence[NodeId]) -> None:
         """S22: at most one node holds a read lease. ``holders`` are the nodes that would now serve reads by lease."""
@@ -346,8 +370,11 @@ class Oracle(DiskRules, WireRules):
             self.breach("S22", holders[0], f"{holders} hold a read lease at one moment")
 
     def failed_for_certain(self, node: NodeId, key: str, value: bytes) -> None:
-        """A client is told that its write failed for certain. ``value`` is written only once. S23: no disk holds the
-        entry, unless another entry is committed at its index."""
+        """Check a write that ``node`` reported to its client as certainly not applied.
+
+        S23: no disk has the write's entry, unless another entry is committed at its index. The entry is recognized by
+        ``value``, because clients never write the same value twice.
+        """
         for disk in self._disks.values():
             for entry in disk.entries:
                 if entry.kind != NORMAL or value not in entry.payload or not _writes(entry, key, value):
@@ -360,7 +387,7 @@ class Oracle(DiskRules, WireRules):
                     return
 
     def succeeded(self, node: NodeId, key: str, value: bytes, revision: int | None) -> None:
-        """A client is told that its write succeeded. S23: it is committed at the reported index."""
+        """Check a write that ``node`` reported as successful. S23: it is committed at the log index ``revision``."""
         known = None if revision is None else self.committed.get(revision)
         if known is None or not _writes(known, key, value):
             at = None if known is None else known.log_id

@@ -1,4 +1,4 @@
-"""What the oracle records of a run, and its checks of committed and applied entries.
+"""What the safety checker ("oracle") records during a simulation, and its checks of committed and applied entries.
 
 Disks, connections and state machines are identified by process. A copy of a node is a second process of the same
 member: acknowledgements are tracked for each process, but votes and entries of both processes count only once.
@@ -38,7 +38,7 @@ class Breach:
 
 
 class OracleRecords:
-    """The state of the checks, kept for the whole run. ``breaches`` is empty while every rule holds."""
+    """What the safety checks remember during a simulation. ``breaches`` lists the rule violations so far."""
 
     def __init__(
         self,
@@ -53,14 +53,15 @@ class OracleRecords:
         self._single_term_leader = single_term_leader
         self._told_of = effective
         self.diverged: NodeId | None = None
-        """The node whose state was changed on purpose; from then on states may differ."""
+        """The node whose state machine was corrupted on purpose. Once this is set, unequal states violate no rule."""
         self.breaches: list[Breach] = []
         self.on_breach: Callable[[], None] = lambda: None
-        """Called after every breach."""
+        """Called after every rule violation."""
         self.leaders: dict[LeaderId, NodeId] = {}
         self._led_in: dict[LeaderId, int] = {}
-        """The ``life`` (crash count) of the leader's disk when it was elected. After a restart the node no longer
-        leads.
+        """For each leader, how often its node had crashed when it was elected.
+
+        If the disk's crash count (``life``) is higher now, the node has restarted and is no longer that leader.
         """
         self.grants: dict[LeaderId, dict[NodeId, None]] = {}
         self.chain: dict[LogId, tuple[LogId | None, int]] = {}
@@ -75,7 +76,7 @@ class OracleRecords:
         self.states: dict[int, str] = {}
         self.system_states: dict[int, int] = {}
         self.acks: dict[NodeId, dict[LeaderId, int]] = {}
-        """The index up to which each process still holds what it acknowledged to a leader."""
+        """For each process and leader, the last index that the process acknowledged and has not truncated since."""
         self.said: dict[tuple[NodeId, LeaderId], int] = {}
         """The greatest index that a member ever acknowledged to a leader."""
         self._commit_told_last: tuple[NodeId, LogId] | None = None
@@ -110,7 +111,7 @@ class OracleRecords:
                 self._led_in[leader_id] = -1
 
     def _members_that(self, holds: Callable[[str, SimDisk], bool]) -> list[NodeId]:
-        """The members with a process for which ``holds`` is true."""
+        """Return the node id of each process for which the predicate ``holds(process, disk)`` is true."""
         return [member_of(process) for process, disk in self._disks.items() if holds(process, disk)]
 
     def _effective(self, node: NodeId) -> Membership:
@@ -126,7 +127,7 @@ class OracleRecords:
 
     @staticmethod
     def _last_membership(disk: SimDisk) -> tuple[LogId | None, Membership]:
-        """The last durable membership in the log, or that of the snapshot."""
+        """Return the last membership on ``disk``, from its log or its snapshot, together with its log id."""
         at, members = None, Membership()
         if disk.snapshot is not None:
             stored = disk.snapshot[0].membership
@@ -140,7 +141,10 @@ class CommitRules(OracleRecords):
     """Tracks which entries are committed, from the commit indexes that leaders send and that nodes save or apply."""
 
     def _commit_told(self, leader: NodeId, vote: Vote, commit: LogId) -> None:
-        """A leader sends its commit index. S5: a quorum holds the entry. S6: no other entry was committed there."""
+        """Check a commit index that a leader sends.
+
+        S5: the entry is durable on a quorum. S6: no other entry was committed at that index.
+        """
         if self._commit_told_last == (leader, commit):
             return
         self._commit_told_last = (leader, commit)
@@ -157,8 +161,8 @@ class CommitRules(OracleRecords):
         if commit.leader_id != leader_id:
             if not self._committed_by_its_own(commit, leader):
                 self.breach("S5", leader, f"{leader_id} commits {commit} of another leader")
-            # A leader may commit its own entry only if a quorum holds it. A store that acknowledged the entry counts
-            # even if the store was lost afterwards.
+            # A leader may commit its own entry only if it is durable on a quorum. A node that acknowledged the entry
+            # counts even if it lost its disk afterwards.
         elif not self._is_held(leader, commit, self._holders(leader, commit)):
             holders = self._holders(leader, commit)
             members = self._effective(leader)
@@ -173,7 +177,7 @@ class CommitRules(OracleRecords):
                 return
 
     def _holders(self, leader: NodeId, commit: LogId) -> list[NodeId]:
-        """Members that hold an entry of ``leader`` durably, or have acknowledged it."""
+        """Return the members that have the entry ``commit`` on disk, or that have acknowledged it to ``leader``."""
         return self._members_that(
             lambda node, disk: (
                 disk.holds(commit)
@@ -200,7 +204,8 @@ class CommitRules(OracleRecords):
         """
         if upto.index <= self._told_index:
             return
-        me = member_of(node)  # a copy of the node may hold what the original committed
+        # A process on a copy of the node's disk may have what the original committed, so count both as one member.
+        me = member_of(node)
         led = [leader_id for leader_id, leader in self.leaders.items() if member_of(leader) == me]
         if upto.leader_id.node_id == me and upto.leader_id not in self.leaders:
             led.append(upto.leader_id)  # a single voter sends no messages, so it was never recorded as leader
@@ -256,10 +261,11 @@ class CommitRules(OracleRecords):
             self.breach("S6", node, f"commits {entry.log_id}, elsewhere {known.log_id} is committed")
 
     def applying(self, node: NodeId, before: int, log: Sequence[Entry], results: Mapping[int, Any]) -> None:
-        """The state machine of ``node`` applied ``log`` after the index ``before``. The entries are the committed ones
-        (S6), durable on this node (S15), and applied in order with the same results on every node (S12).
+        """Check that the state machine of ``node`` was right to apply the entries ``log`` after the index ``before``.
 
-        Only blank and membership entries may be missing in between.
+        The entries must be the committed ones (S6), durable on this node (S15), and applied in order with the same
+        results on every node (S12). Between ``before`` and ``log``, only entries that the state machine need not see
+        may be missing (see ``_may_skip``).
         """
         disk = self._disks[node]
         if any(entry.log_id.index not in self.committed for entry in log):
@@ -297,8 +303,10 @@ class CommitRules(OracleRecords):
         self._trace.event("apply", node, log[-1].log_id, f"{log[-1].log_id} {digest}")
 
     def _digest_at(self, index: int) -> int | None:
-        """The digest of everything applied up to ``index``. None if that was not observed, for example because of a
-        crash."""
+        """Return the checksum of all commands and results applied up to ``index``.
+
+        Returns None if some of them were not observed, for example because of a crash.
+        """
         while index >= 0 and index not in self.digests:
             entry = self.committed.get(index)
             if entry is None or not _may_skip(entry) or self.sessions.may_reach(index):
@@ -315,14 +323,20 @@ class CommitRules(OracleRecords):
             self.breach("S12", node, f"its state at {at} differs from that of another node")
 
     def system_applied(self, node: NodeId, at: LogId, state: int) -> None:
-        """The system state machine (sessions, cluster time) of ``node`` has applied ``at``. S12: all nodes agree."""
+        """Check raftkit's built-in state machine (sessions, cluster time) on ``node`` after it has applied ``at``.
+
+        S12: its checksum ``state`` equals that of the other nodes.
+        """
         if self.system_states.setdefault(at.index, state) != state:
             self.breach("S12", node, f"its sessions or its cluster time at {at} differ from those of another node")
 
 
 def _may_skip(entry: Entry) -> bool:
-    """Whether the user's state machine may skip ``entry``: it is no command, belongs to the system or to a session (so
-    it may be a duplicate), or is unreadable."""
+    """Whether ``entry`` may be applied without ever reaching the user's state machine.
+
+    That is so if it is no command, is a command for raftkit's built-in state machine, was sent in a client session (so
+    it may be a duplicate), or cannot be decoded.
+    """
     if entry.kind != NORMAL:
         return True
     try:

@@ -1,6 +1,6 @@
-"""Seeds that once failed. Every change is tested with them.
+"""Random seeds whose simulations failed in the past. The test suite runs them again to catch regressions.
 
-If the code that plans scenarios changes, a seed gives a different scenario and may no longer reproduce its bug. Bugs
+If the code that generates faults and operations from a seed changes, a seed may no longer reproduce its bug. So bugs
 that must stay covered have a test or a planted bug as well.
 """
 

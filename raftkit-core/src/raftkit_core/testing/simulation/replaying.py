@@ -1,4 +1,4 @@
-"""Scenarios as text, replayed by generated test files."""
+"""Saves a scenario (the timed faults and operations of a simulation) as JSON in a pytest file, and replays it."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from raftkit_core.testing.simulation.report import SeedReport, Violation
 
 
 def run_one(ring: str, scenario: Any, mutant: str | None = None) -> SeedReport:
-    """Run ``scenario``, with a planted bug if ``mutant`` is given."""
+    """Play ``scenario`` on the simulator named ``ring``, with the planted bug ``mutant`` if one is given."""
     with applied(mutant) if mutant else nullcontext():
         return HARNESSES[ring].run(scenario)
 
 
 def replay(ring: str, scenario: str | bytes, *, mutant: str | None = None) -> SeedReport:
-    """Run a saved scenario.
+    """Play a scenario that was saved as JSON, on the simulator named ``ring`` ("engine" or "runtime").
 
-    Raises: msgspec.ValidationError for invalid text; KeyError for an unknown harness or mutant.
+    Raises: msgspec.ValidationError for invalid text; KeyError for an unknown ``ring`` or planted bug ``mutant``.
     """
     return run_one(ring, msgspec.json.decode(scenario, type=HARNESSES[ring].scenario), mutant)
 
 
 def to_text(scenario: Any) -> str:
-    """JSON with one action per line."""
+    """Return ``scenario`` as JSON with one action per line."""
     fields = msgspec.to_builtins(scenario)
     actions = fields.pop("actions")
     lines = [f'  "{name}": {msgspec.json.encode(value).decode()},' for name, value in fields.items()]
@@ -37,7 +37,7 @@ def to_text(scenario: Any) -> str:
 
 
 def pytest_file(ring: str, scenario: Any, violation: Violation, command: str, mutant: str | None = None) -> str:
-    """A pytest file that fails while the scenario violates any rule."""
+    """Return the source of a pytest file that replays ``scenario`` and fails if any rule is violated."""
     planted = f"\nThe planted bug {mutant} is switched on.\n" if mutant else ""
     message = violation.message.splitlines()[0].replace("\\", "/").replace('"""', "'''")[:300]
     named = f', mutant="{mutant}"' if mutant else ""

@@ -1,4 +1,4 @@
-"""The result of one run, in the same form for both harnesses."""
+"""The result of simulating one seed, in the same form for bare Raft engines and for whole nodes."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ _CHECK = re.compile(r"([SV]\d+)\b")
 
 
 class Violation(msgspec.Struct, frozen=True):
-    """Why a run failed.
+    """Why a simulation failed.
 
-    ``check`` is the code of the violated rule (such as S8 or V1), ``assert`` (a node stopped itself), ``crash`` (any
-    other exception) or ``linearizable`` (the client history is not linearizable).
+    ``check`` is the code of the violated rule (such as S8 or V1, see :mod:`.rules`), ``assert`` (an assertion failed or
+    a node stopped itself) or ``crash`` (any other exception).
     """
 
     check: str
@@ -27,7 +27,7 @@ class Violation(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, error: BaseException, at_s: float) -> Violation:
-        """Make a violation from an error. The rule is at the beginning of its message."""
+        """Make a violation from an exception. If its message begins with a rule code, that code becomes ``check``."""
         text = str(error) or type(error).__name__
         found = _CHECK.match(text)
         if found is not None:

@@ -6,8 +6,10 @@ import msgspec
 
 
 class Rule(msgspec.Struct, frozen=True):
-    """One rule. ``by`` names where it is checked: ``oracle`` (runtime harness), ``ring`` (engine harness), ``history``
-    (client histories), ``ending`` (recovery after the faults), or a test file.
+    """One safety or liveness rule. ``by`` lists where it is checked.
+
+    The places are ``oracle`` (simulation of whole nodes), ``ring`` (simulation of bare Raft engines), ``history`` (the
+    recorded client operations), ``ending`` (the recovery after the faults), or a test file.
     """
 
     id: str
@@ -125,10 +127,10 @@ NOT_RULES = {
     "assert": "a node stopped because of a failed assertion or an unexpected error",
     "crash": "an error was not handled",
 }
-"""Other reasons for which a run fails."""
+"""The reasons for which a simulation can fail without violating a numbered rule, with their descriptions."""
 
 
 def explained(check: str) -> str:
-    """``check`` and what it means, as in "S19 (only voters campaign)"."""
+    """Return the rule code ``check`` together with its meaning, as in "S19 (only voters campaign)"."""
     words = RULES[check].title if check in RULES else NOT_RULES.get(check)
     return check if words is None else f"{check} ({words})"

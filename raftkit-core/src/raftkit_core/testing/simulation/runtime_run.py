@@ -1,4 +1,6 @@
-"""Runs a scenario on the runtime harness, with the recovery after its faults."""
+"""Plays a scenario (timed faults and client operations) on a simulated cluster of whole nodes, and checks that the
+cluster recovers.
+"""
 
 from __future__ import annotations
 
@@ -29,14 +31,14 @@ from raftkit_core.types.kv import Delete
 
 RING = "runtime"
 GRACE_TURNS = 50
-"""Iterations of the event loop in which a cancelled task must end."""
+"""How often the final check for leftover tasks yields to the asyncio event loop, so that cancelled tasks can end."""
 OPERATIONS = frozenset(
     {"put", "put_once", "get", "lease_get", "cas", "delete", "abandon", "put_counted", "count", "lock", "evict"}
 )
 CALM_SECONDS = 2.5
-"""Seconds that a scenario without a recovery phase keeps running after its faults have ended."""
+"""Seconds that the cluster keeps running after the faults have ended, if its recovery is not checked."""
 RAISE_SECONDS = 10.0
-"""Seconds within which the level (feature version) must rise after the last upgrade (rule V15)."""
+"""Seconds within which the cluster must switch to the newest feature version after the last upgrade (rule V15)."""
 NOTICE_SECONDS = 5.0
 """Seconds within which a diverged state must raise an alarm (rule V20)."""
 TAIL_SECONDS = 300.0
@@ -48,7 +50,7 @@ HEAL_TIMEOUTS = 30
 
 
 class RuntimeRun:
-    """One run of ``scenario`` on the cluster ``sim``."""
+    """Plays the faults and client operations of ``scenario`` once, on a simulated cluster of its own (``sim``)."""
 
     def __init__(self, scenario: RuntimeScenario) -> None:
         self.scenario = scenario
@@ -90,8 +92,8 @@ class RuntimeRun:
         await sim.leader()
         await sim.eventually(lambda: sim.agreed(), "the first calm")
         if any(action.kind == "lock" for action in self.scenario.actions):
-            # Take one lock before any fault. The first lock raises the level (feature version) of the system state
-            # machine, which is possible only while every member responds.
+            # Take one lock before any fault. The first lock makes raftkit's built-in state machine switch to a newer
+            # feature version, which is possible only while every member responds.
             await sim.clients.locks.count(sim.client("first"), "k0", 0.0)
         self.player.weather = self.scenario.weather
         self.player.set_weather()
@@ -237,7 +239,7 @@ class RuntimeRun:
             await sim.eventually(sim.agreed, "V1 everybody holds the same", limit)
 
     async def _upgrade_everybody(self) -> None:
-        """Upgrade every node, one by one. V15: then the level rises to the newest."""
+        """Upgrade every node, one by one. V15: the cluster must then switch to the newest level (feature version)."""
         sim, operator = self.sim, self.player
         for node in sim.ids:
             if operator.releases._of.get(node, 0) < len(operator.releases.all) - 1:
@@ -257,7 +259,8 @@ class RuntimeRun:
     async def _divergence_is_noticed(self) -> None:
         """V20: corrupt one member's state with an extra key, and check that every member raises an alarm.
 
-        If a command deletes the key, the results differ; otherwise the digests do.
+        Sometimes a command then deletes the key, so that the members return different results. Otherwise they can
+        notice only that the digests of their states differ.
         """
         sim, random = self.sim, Random(f"{self.scenario.seed}/divergence")
         leader = await sim.leader()
@@ -306,7 +309,10 @@ class RuntimeRun:
             raise AssertionError(f"V13 {error}") from None
 
     async def _core(self) -> list[NodeId]:
-        """Return the nodes that take part in the recovery. The others stay down, cannot send, or cannot receive."""
+        """Disable the nodes outside one random quorum, if the scenario's ``ending`` says so, and return the rest.
+
+        The disabled nodes stay down, cannot send, or cannot receive. The returned nodes must recover without them.
+        """
         sim = self.sim
         ending = self.scenario.ending
         if ending == "all" or self.player.lost:
@@ -377,7 +383,7 @@ def _later(do: Callable[[], object]) -> None:
 
 
 def run(scenario: RuntimeScenario) -> SeedReport:
-    """Run ``scenario`` on an event loop of its own. A violation is part of the report."""
+    """Play ``scenario`` on an event loop of its own. A violated rule is returned in the report, not raised."""
     return run_with_history(scenario)[0]
 
 
@@ -386,7 +392,7 @@ def run_seed(seed: int, profile: str = "mixed", *, seconds: float = 10.0) -> See
 
 
 def run_with_history(scenario: RuntimeScenario) -> tuple[SeedReport, History]:
-    """The report and the history of the clients."""
+    """Like :func:`run`, but also return the recorded requests and responses of all clients."""
     made = RuntimeRun(scenario)
     sim = made.sim
     violation: Violation | None = None
@@ -400,7 +406,9 @@ def run_with_history(scenario: RuntimeScenario) -> tuple[SeedReport, History]:
                 runner.run(made.run())
         except VirtualDeadlock as error:
             violation = Violation("V10", str(error), sim.trace.now())
-            sim.oracle.breaches.clear()  # later breaches are only consequences of the cancellation
+            # The timeout cancelled all tasks, which can violate further rules. Drop the recorded violations to report
+            # V10.
+            sim.oracle.breaches.clear()
         except Exception as error:
             violation = Violation.of(error, sim.trace.now())
     if sim.oracle.breaches:

@@ -1,4 +1,4 @@
-"""Scenarios of the runtime harness, drawn from a seed."""
+"""Generates scenarios (timed faults and client operations) for a simulated cluster of whole nodes from a seed."""
 
 from __future__ import annotations
 
@@ -23,18 +23,20 @@ from raftkit_core.types.session import DEFAULT_TTL_MS
 
 
 class RuntimeScenario(Scenario, frozen=True, kw_only=True, omit_defaults=True):
-    """A run of the runtime harness."""
+    """The plan for one simulation of whole nodes: its timed actions, network and disk conditions, and settings."""
 
     actions: list[RuntimeAction]
     seconds: float = 10.0
     weather: Weather = Weather()
     disks: Disks = Disks()
     machine: Literal["kv", "durable-kv", "releases", "durable-releases"] = "kv"
-    """The state machine to run. With ``releases``, the actions *upgrade* and *rollback* change a node's release."""
+    """The state machine to run. ``releases`` is a key-value machine in three versions, between which the actions
+    *upgrade* and *rollback* switch a node.
+    """
     config: dict[str, Any] = msgspec.field(default_factory=dict)
-    """Settings that differ from the defaults."""
+    """The node settings (fields of ``Config``) that differ from the simulation's defaults."""
     patience_s: float = 1.5
-    """Per-attempt timeout of clients, in seconds. After it the outcome is unknown."""
+    """Per-attempt timeout of clients, in seconds. After a timeout, the client cannot tell if its write took effect."""
     session_ttl_ms: int = DEFAULT_TTL_MS
     """Time to live of client sessions. Four clients share a session."""
     quiet: bool = False
@@ -63,18 +65,20 @@ PROFILES = (
     "locks",
     "rejoins",
 )
-"""``swarm`` omits half of the kinds of faults and draws the rates of the rest. ``staged`` plays difficult scenes
-(runtime_scenes.py). ``mixed`` rotates through other profiles by the seed. ``bursts`` does too, and also delivers
-several frames at a time. In ``stores`` disks are copied and damaged. In ``upgrades`` nodes change the release of the
-state machine. In ``locks`` clients increment counters under locks, while holders are evicted and leadership is
-transferred. In ``rejoins`` a voter misses that two others get new stores, and then has to elect one of them
-(missed_rejoin.py).
+"""The names of the fault mixes from which a scenario can be generated.
+
+``swarm`` omits half of the kinds of faults and draws the rates of the rest. ``staged`` plays hand-picked fault
+sequences (runtime_scenes.py). ``mixed`` rotates through other profiles by the seed. ``bursts`` does too, and also
+delivers several messages at a time. In ``stores`` disks are copied and damaged. In ``upgrades`` nodes change the
+release of the state machine. In ``locks`` clients increment counters under locks, while holders are evicted and
+leadership is transferred. In ``rejoins`` a voter is down while two others rejoin with empty disks, and then the three
+must elect a leader (missed_rejoin.py).
 """
 
 _ROTATION = ("swarm", "staged", "network", "staged", "disk", "staged", "swarm", "staged", "members")
 _BURST_ROTATION = ("swarm", "network", "staged", "swarm", "members", "disk")
 _OPERATIONS: dict[str, float] = {"put": 8.0, "put_once": 3.0, "get": 8.0, "lease_get": 2.0, "cas": 4.0, "delete": 1.0}
-"""Rates per second, for all clients together."""
+"""How often each kind of client operation is sent per second, by all clients together."""
 ABANDONED = 0.1
 """Rate per second at which a client abandons its session and opens a new one."""
 _NETWORK = {"partition": 0.15, "isolate": 0.1, "cut": 0.2, "hold": 0.15, "flap": 0.05, "storm": 0.1}
@@ -97,11 +101,11 @@ _RATES: dict[str, dict[str, float]] = {
 _NEWER = {"put_counted": 2.0, "count": 1.0}
 """Rates per second of the commands that only newer releases understand, in the profile ``upgrades``."""
 _LOCKS = {"put": 1.0, "lock": 6.0, "evict": 0.3}
-"""Rates per second of client operations in the profile ``locks``."""
+"""How often each kind of client operation is sent per second in simulations that test locks."""
 
 
 def plan(seed: int, profile: str = "mixed", *, seconds: float = 10.0) -> RuntimeScenario:
-    """The scenario of ``seed``."""
+    """Generate the timed actions and the settings for ``seed``, with the fault mix ``profile``."""
     draw = Random(f"runtime plan {profile} {seed}")
     rotation = _BURST_ROTATION if profile == "bursts" else _ROTATION
     kind = rotation[seed % len(rotation)] if profile in ("mixed", "bursts") else profile
@@ -137,7 +141,8 @@ def plan(seed: int, profile: str = "mixed", *, seconds: float = 10.0) -> Runtime
         "max_payload_entries": draw.choice((1, 7, 4096)),
         "max_inflight": draw.choice((1, 4, 16)),
     }
-    if kind == "rejoins" and seed % 3 == 0:  # without snapshots, a restarted node may not know any commit index
+    # Run without snapshots, so that a restarted node may not know any commit index.
+    if kind == "rejoins" and seed % 3 == 0:
         config["snapshot_every"] = 10_000
         actions = [action for action in actions if action.kind != "snapshot"]
     if kind == "upgrades":
@@ -170,7 +175,7 @@ def _machine(draw: Random, kind: str) -> Any:
 
 
 def plan_faults(draw: Random, kind: str, ids: list[str], seconds: float) -> tuple[list[RuntimeAction], Weather, Disks]:
-    """The faults of a profile in order, and the normal conditions of network and disks."""
+    """Draw faults of the mix ``kind``, sorted by time, and the conditions of network and disks between faults."""
     if kind == "swarm":
         rates = {name: rate * draw.choice((0.3, 0.6, 1.2)) for name, rate in _ALL.items() if draw.random() < 0.5}
     else:
@@ -207,7 +212,7 @@ def _some_disks(draw: Random) -> Disks:
 
 
 def _bad_times(draw: Random, seconds: float) -> list[tuple[float, float]]:
-    """Periods with faults. The quiet times in between let operations succeed."""
+    """Draw the periods (begin, end) in which faults may start. The pauses between them let operations succeed."""
     found = []
     at = draw.uniform(0.1, 0.5)
     while at < seconds:
@@ -228,13 +233,14 @@ def _moment(draw: Random, bad: list[tuple[float, float]]) -> float:
 
 def _fault(draw: Random, kind: Any, ids: list[str], bad: list[tuple[float, float]]) -> RuntimeAction:
     node = LEADER if draw.random() < 0.35 else draw.choice(ids)
-    scale = draw.choice((0.15, 0.6, 1.5, 4.0))  # from a tenth of an election timeout to several
+    # Faults last from a fraction of an election timeout to several election timeouts.
+    scale = draw.choice((0.15, 0.6, 1.5, 4.0))
     for_s = round(draw.uniform(0.3, 1.5) * scale, 3)
     return RuntimeAction(round(_moment(draw, bad), 3), kind, node, for_s, draw.randrange(1 << 30))
 
 
 def _operations(draw: Random, seconds: float, rates: dict[str, float], busy: float) -> list[RuntimeAction]:
-    """Client operations. Each value is written only once, so that a read identifies its write."""
+    """Draw client operations. No two writes have the same value, so the result of a read identifies its write."""
     clients = [f"c{number}" for number in range(1, draw.randint(6, 14) + 1)]
     keys = [f"k{number}" for number in range(1, draw.randint(4, 10) + 1)]
     found = []

@@ -1,4 +1,7 @@
-"""Hand-picked fault sequences ("scenes") for the runtime harness; see ``engine_scenes``."""
+"""Hand-picked fault sequences ("scenes") for a simulated cluster of whole nodes.
+
+They combine faults that would rarely coincide by chance.
+"""
 
 from __future__ import annotations
 
@@ -8,11 +11,11 @@ from random import Random
 from raftkit_core.testing.simulation.script import LEADER, RuntimeAction, RuntimeActionKind, Stage
 
 CLIENTS = 8
-"""Number of additional clients in scenes. They write to the leader."""
+"""Number of additional clients that write to the leader during the hand-picked fault sequences."""
 
 
 class RuntimeStage(Stage[RuntimeAction]):
-    """A stage with a helper for client writes, each with a unique value."""
+    """Collects the actions of fault sequences. Has a helper that adds client writes, each with a unique value."""
 
     def __init__(self, draw: Random, ids: list[str]) -> None:
         super().__init__(draw, ids)
@@ -40,7 +43,7 @@ class RuntimeStage(Stage[RuntimeAction]):
 
 
 def staged(draw: Random, ids: list[str], seconds: float) -> list[RuntimeAction]:
-    """Return ``seconds`` of actions, made of scenes of one to three kinds."""
+    """Return actions for ``seconds``, made of hand-picked fault sequences of one to three kinds."""
     stage = RuntimeStage(draw, ids)
     kinds = draw.sample(SCENES, draw.choice((1, 2, 2, 3)))
     stage.begin = draw.uniform(0.3, 0.8)
@@ -77,7 +80,7 @@ def _deposed(stage: RuntimeStage) -> float:
 
 
 def _left_behind(stage: RuntimeStage) -> float:
-    """A voter returns after a purge and crashes while it installs a snapshot."""
+    """A voter is away while the leader purges its log. It returns, and may crash while it installs a snapshot."""
     draw = stage.draw
     behind = draw.choice(stage.ids)
     lasts = draw.uniform(0.8, 2.0)

@@ -1,6 +1,8 @@
-"""What a scenario is made of, in both harnesses: timed actions, and the conditions between them.
+"""The data types that describe a simulation before it runs.
 
-Scenes are short hostile schedules. They are written to a :class:`Stage`, one after the other.
+A :class:`Scenario` is the plan of one simulation: timed actions (faults and client operations), and the background
+conditions of network and disks. Actions are drawn at random or come from scenes. A scene is a function that adds a
+short, hand-picked sequence of faults to a :class:`Stage`, which collects the actions.
 """
 
 from __future__ import annotations
@@ -17,15 +19,17 @@ LEADER = "@leader"
 FOLLOWER = "@follower"
 """Stands for a node that is not the leader at the time of the action."""
 Ending = Literal["all", "core_dead", "core_mute", "core_deaf"]
-"""Who takes part in the recovery: all nodes, or only a quorum. The other nodes are down for ever, or their messages are
-lost, or they receive nothing."""
+"""Which nodes must recover after the faults: all nodes, or only a quorum (the "core").
+
+The nodes outside the core stay down (``core_dead``), cannot send (``core_mute``) or cannot receive (``core_deaf``).
+"""
 
 
 class Scenario(msgspec.Struct, frozen=True, kw_only=True):
-    """A run that is planned before it starts: actions for some seconds, then no faults, and the cluster must recover.
+    """The plan of one simulation: faults and client operations for some seconds, after which the cluster must recover.
 
-    Everything random in the run has its own stream. So removing an action changes nothing else, and a failing scenario
-    can be shortened, saved and replayed.
+    Each source of randomness has its own generator. So removing an action does not change the other random choices, and
+    a failing scenario can be shortened, saved and replayed.
     """
 
     seed: int
@@ -35,7 +39,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
     profile: str = ""
     ending: Ending = "all"
     ends_early: bool = False
-    """If true, the run ends after the last action, without a recovery."""
+    """If true, the simulation ends after the actions, without checking that the cluster recovers."""
 
     @property
     def node_ids(self) -> list[str]:
@@ -51,10 +55,10 @@ EngineActionKind = Literal[
 
 
 class EngineAction(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One action on the engine harness. ``pick`` is the seed for its random choices, such as the node.
+    """One fault or client operation for simulated Raft engines. ``pick`` seeds its random choices, such as the node.
 
-    An ambush waits up to ``for_s`` for an election or a snapshot installation, and then causes a fault at that moment.
-    A ``part`` action with a ``node`` cuts off a group of ``count`` nodes that includes this node.
+    An ``ambush_*`` action waits up to ``for_s`` for an election or a snapshot installation, and then causes a fault at
+    that moment. A ``part`` (partition) action with a ``node`` cuts off ``count`` nodes that include this node.
     """
 
     at_s: float
@@ -66,14 +70,17 @@ class EngineAction(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Faults(msgspec.Struct, frozen=True):
-    """Faults of connections and disks in the engine harness: probabilities per message, maximum delays in seconds."""
+    """Background faults of the connections and disks of simulated Raft engines.
+
+    ``loss`` and ``repeat`` are probabilities per message. The delays are maximums in seconds.
+    """
 
     loss: float = 0.06
     repeat: float = 0.04
     delay: float = 0.04
     disk_delay: float = 0.05
     late_flush: float = 0.02
-    """Probability that an older flush is reported again after a newer one."""
+    """Probability that a disk reports an older write as finished again, after it has reported a newer one."""
     late_answer: float = 0.01
     """Probability that a response arrives, perhaps again, long after its caller timed out."""
     machine_delay: float = 0.04
@@ -95,9 +102,10 @@ RuntimeActionKind = Literal[
 
 
 class RuntimeAction(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One action on the runtime harness, undone after ``for_s``. ``pick`` is the seed for its random choices.
+    """One fault or client operation for simulated whole nodes. A fault is undone after ``for_s`` seconds.
 
-    An ambush waits up to ``for_s`` for an election or a snapshot installation, and then causes a fault at that moment.
+    ``pick`` seeds the action's random choices. An ``ambush_*`` action waits up to ``for_s`` for an election or a
+    snapshot installation, and then causes a fault at that moment.
     """
 
     at_s: float
@@ -111,7 +119,10 @@ class RuntimeAction(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Weather(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Normal conditions of the network in the runtime harness. Values are probabilities per frame, or seconds."""
+    """Background conditions of the network between simulated whole nodes, apart from injected faults.
+
+    ``latency`` is a range in seconds. The other values are probabilities per message.
+    """
 
     latency: tuple[float, float] = (0.0005, 0.003)
     tail: float = 0.0
@@ -125,7 +136,7 @@ class Weather(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Disks(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Normal conditions of disks in the runtime harness.
+    """Background conditions of the disks of simulated whole nodes, apart from injected faults.
 
     ``at_once`` is the fraction of writes that are already durable when ``write`` returns.
     """
@@ -139,7 +150,7 @@ class Disks(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Timed(Protocol):
-    """An action of either harness."""
+    """Any action with a start time: an :class:`EngineAction` or a :class:`RuntimeAction`."""
 
     @property
     def at_s(self) -> float: ...
@@ -149,7 +160,10 @@ A = TypeVar("A", bound=Timed)
 
 
 class Stage(ABC, Generic[A]):
-    """Collects the actions of scenes. Times in a scene count from its beginning; a scene returns its duration."""
+    """Collects the actions of scenes. A scene is a function that adds a hand-picked fault sequence to this object.
+
+    Times in a scene count from the scene's beginning, and a scene returns its duration.
+    """
 
     def __init__(self, draw: Random, ids: list[str]) -> None:
         self.draw = draw
@@ -171,7 +185,10 @@ class Stage(ABC, Generic[A]):
         self.do(at + self.draw.uniform(0.1, 0.4), "purge", LEADER)
 
     def play(self, scenes: Sequence[Callable[[Self], float]], seconds: float, pauses: Sequence[float]) -> list[A]:
-        """Play randomly chosen ``scenes`` for ``seconds``, each followed by one of ``pauses``. Return the actions."""
+        """Call randomly chosen ``scenes``, each of which adds a fault sequence, until ``seconds`` are filled.
+
+        Each sequence is followed by one of the ``pauses``, in seconds. Returns the collected actions.
+        """
         while self.begin < seconds:
             lasts = self.draw.choice(scenes)(self)
             self.begin += lasts + self.draw.choice(pauses)
@@ -187,5 +204,5 @@ def number_of(draw: Random, expected: float) -> int:
 
 
 def zero_or(draw: Random, *values: float) -> float:
-    """0 or one of ``values``, equally often."""
+    """Return 0 in half of the calls, and otherwise a random one of ``values``."""
     return 0.0 if draw.random() < 0.5 else draw.choice(values)

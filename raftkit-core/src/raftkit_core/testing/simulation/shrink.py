@@ -1,7 +1,8 @@
-"""Shortens a failing scenario.
+"""Shortens a failing scenario (the timed faults and operations of a simulation), so that its bug is easier to see.
 
-The largest savings are tried first: the recovery, the time after the violation, all keys but one, whole kinds of
-actions, clients and nodes. Then come ever smaller windows of time (delta debugging), single actions, and settings.
+The removals that save most are tried first: the recovery phase, the time after the violation, all keys but one, whole
+kinds of actions, clients and nodes. Then come ever shorter stretches of actions (delta debugging), single actions, and
+settings.
 
 A shorter scenario is kept if ``fails`` returns true for it. Results are cached, and ``width`` candidates run at a time.
 """
@@ -28,13 +29,15 @@ SIMPLER: tuple[tuple[str, Any], ...] = (
     ("single_term", False),
     ("config", {}),
 )
-"""Fields of both kinds of scenarios with their simplest values."""
+"""Settings that shrinking tries to reset, each with its simplest value. Fields that a scenario lacks are skipped."""
 TAIL_SECONDS = 0.5
 """The least time that a scenario continues after its last action."""
 
 
 class Shrunk(msgspec.Struct):
-    """The shortest scenario, the number of runs, and whether all candidates were tried in time."""
+    """The result of :func:`shrink`: the shortest failing scenario found, the number of simulations that it took, and
+    whether all candidates were tried within the limits.
+    """
 
     scenario: Any
     runs: int
@@ -49,7 +52,10 @@ def shrink(
     runs: int | None = None,
     width: int = 1,
 ) -> Shrunk:
-    """Shorten ``scenario`` while it ``fails``, in at most ``seconds`` of real time and ``runs`` runs."""
+    """Remove actions from ``scenario`` and simplify its settings, as long as ``fails`` still returns true for it.
+
+    Gives up after ``seconds`` of real time or ``runs`` simulations. ``width`` simulations run in parallel.
+    """
     return _Shrinking(fails, time.monotonic() + seconds, runs, width).shrink(scenario)
 
 
@@ -116,7 +122,7 @@ class _Shrinking:
     # --- what is tried ----------------------------------------------------------------------------------------------
 
     def _cut_time(self) -> None:
-        """Find the earliest end by bisection."""
+        """Find, by bisection, the shortest duration with which the scenario still fails."""
         actions = self._best.actions
         low, high = 0.0, min(self._best.seconds, max((action.at_s for action in actions), default=0.0) + TAIL_SECONDS)
         if high < self._best.seconds and not self._try(seconds=round(high, 3)):
@@ -161,7 +167,7 @@ class _Shrinking:
         return [action for action in self._best.actions if action.node in ids or action.node not in self._best.node_ids]
 
     def _keep_one_key(self) -> None:
-        """Keep the actions of a single key. A violation in a history usually involves only one key."""
+        """Try to keep the client operations on a single key only. A linearizability violation usually needs one key."""
         keys = sorted({key for action in self._best.actions if (key := getattr(action, "key", ""))})
         if len(keys) > 1:
             self._first(
@@ -182,7 +188,7 @@ class _Shrinking:
                 self._try(actions=kept)
 
     def _drop_windows(self) -> None:
-        """Remove runs of consecutive actions, halving their length down to single actions."""
+        """Try to remove blocks of consecutive actions, halving the block length down to single actions."""
         size = max(1, len(self._best.actions) // 2)
         while self._best.actions:
             dropped, start = False, 0

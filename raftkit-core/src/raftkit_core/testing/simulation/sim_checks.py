@@ -1,4 +1,6 @@
-"""Checks of a simulated cluster: samples of running nodes, states of machines, and the histories of clients."""
+"""Checks of a simulated cluster: periodic checks of running nodes, comparison of their state machines, and the
+linearizability of the recorded client operations.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,10 @@ SEARCH_BUDGET = 400_000
 
 
 def check(sim: SimCluster, history: History) -> None:
-    """Check rules, states and client histories. An undecided history counts as a failure. Raises: InvariantBroken."""
+    """Run :func:`check_states`, and check that the client operations in ``history`` are linearizable.
+
+    Raises: InvariantBroken, also if the history is too long for the linearizability search to finish.
+    """
     check_states(sim)
     report = judged(sim, history)
     if report.findings:
@@ -37,7 +42,10 @@ def check(sim: SimCluster, history: History) -> None:
 
 
 def check_states(sim: SimCluster) -> None:
-    """Check the rules so far, and the current state of disks and state machines. Raises: InvariantBroken."""
+    """Check the current state of disks and state machines.
+
+    Raises: InvariantBroken if this check, or any earlier one in the simulation, found a violated rule.
+    """
     for node_id in sim.ids:
         sim.oracle.check_pointers(node_id)
     for node_id in sim.running:
@@ -50,14 +58,17 @@ def check_states(sim: SimCluster) -> None:
 
 
 def judged(sim: SimCluster, history: History, *, first_only: bool = False) -> Report:
-    """Check the client histories so far. With ``first_only`` the check stops at the first finding."""
+    """Check the recorded client operations for linearizability and against the committed log.
+
+    Violations are returned in the report. With ``first_only`` the check stops at the first one.
+    """
     return judge(history, durable=final_log(sim), budget=SEARCH_BUDGET, first_only=first_only)
 
 
 def final_log(sim: SimCluster) -> list[DurableWrite]:
     """Return the committed key-value commands that had an effect.
 
-    Retries under a session, and writes under a session that had ended, are left out.
+    Duplicates that a client session filtered out, and writes in a session that had ended, are left out.
     """
     found = []
     reaches = sim.oracle.sessions.reaches
@@ -71,7 +82,10 @@ def final_log(sim: SimCluster) -> list[DurableWrite]:
 
 
 def rule_of(finding: Finding) -> str:
-    """The rule that a finding violates."""
+    """Return the code of the rule that a finding of the history check violates.
+
+    It is S23 (a write takes effect as reported, and only once) or S21 (linearizability).
+    """
     return "S23" if finding.check in ("durability", "sessions") else "S21"
 
 
@@ -96,9 +110,12 @@ _CODEC = KvCodec()
 
 SAMPLE_SECONDS = 0.05
 OVERDUE_SECONDS = 1.0
-"""V10: how long a call may wait after its deadline."""
+"""Seconds that a call may still be pending after its deadline before it violates V10 (every call ends in time)."""
 JOBS_BESIDES = 16
-"""How many state machine jobs, such as snapshots, may be queued beyond the limit for waiting callers."""
+"""How far a node's queue of state machine jobs may exceed ``JOBS_KEPT`` before it counts as unbounded (S29).
+
+The margin is for the node's own jobs, such as snapshots.
+"""
 
 
 class PeriodicChecks:

@@ -69,7 +69,7 @@ class SimSession(ClientSession):
         self.attempt_timeout_s = 1.5
         """Per-attempt timeout in seconds: how long to wait for one node before asking another."""
         self.on_late_response: Callable[[], None] | None = None
-        """If set, the response to the next keep-alive is delayed, and this function is called."""
+        """If set, the response to the next keep-alive is delayed, and this function is called when it arrives."""
         self._is_given_back = False
         self._chance = sim.stream(f"late/{self.id}")
         sim.oracle.sessions.promised(self.id, lambda: self.is_counted_on)
@@ -82,7 +82,7 @@ class SimSession(ClientSession):
 
     @property
     def next_serial(self) -> int:
-        """The serial of the next write."""
+        """The sequence number that the session gives its next write. The cluster detects duplicates by this number."""
         return self._serials._last + 1
 
     async def close(self, *, timeout: float = CLOSE_SECONDS) -> None:
@@ -165,7 +165,10 @@ class SimSession(ClientSession):
         )
 
     def _forge_later(self, command: Any, serial: SessionSerial) -> None:
-        """Send another command with a serial that was already answered. S23: it must be refused."""
+        """Sometimes send a different command with the sequence number of an answered write.
+
+        The cluster must refuse it (S23: a write takes effect only once).
+        """
         if not isinstance(command, Put) or not self._is_bad_weather():
             return
         forged = Put(command.key, bytes(command.value) + b"!")
@@ -192,7 +195,10 @@ NEVER_TOLD = (ResultForgotten, SerialReused, BadCommand)
 
 
 class SimClient:
-    """Sends each request once, to ``node`` or a random node. After a lost response the outcome is unknown."""
+    """A simulated client that sends each request to ``node`` or to a random node.
+
+    Only :meth:`put_once` retries. If a response is lost, the client cannot tell whether its write took effect.
+    """
 
     def __init__(self, clients: SimClients, name: str, random: Random) -> None:
         self._clients = clients
@@ -200,14 +206,16 @@ class SimClient:
         self.name = name
         self._random = random
         self.session_name = name
-        """Clients with the same name share a session."""
+        """Clients with the same ``session_name`` share a session."""
 
     async def put(self, key: str, value: bytes | str, *, node: NodeId | None = None, timeout: float = TIMEOUT) -> Any:
         """Set ``key`` to ``value``. Raises: RaftError."""
         return await self._call("put", key, Put(key, _bytes(value)), node, timeout, value=_bytes(value))
 
     async def put_once(self, key: str, value: bytes | str, *, timeout: float = TIMEOUT, attempts: int = 4) -> Any:
-        """A put under a session. It is retried while its outcome is unknown, for up to ``attempts * timeout`` seconds.
+        """Set ``key`` to ``value`` in a client session, so that a retry cannot apply the write twice.
+
+        The write is retried while it is unknown whether it took effect, for up to ``attempts * timeout`` seconds.
 
         Raises: RaftError.
         """
@@ -236,12 +244,18 @@ class SimClient:
         return done.data
 
     async def put_counted(self, key: str, value: str, *, node: NodeId | None = None, timeout: float = TIMEOUT) -> Any:
-        """Send a put with a field that only the newest release knows. Raises: LevelTooLow, RaftError."""
+        """Send a put with a ``count`` field, which the first release of the simulated state machine lacks.
+
+        Raises: LevelTooLow, RaftError.
+        """
         write = _write_of(CountedPut(key, _bytes(value), count=1))
         return await self._call("put", key, write, node, timeout, value=_bytes(value))
 
     async def count(self, *, node: NodeId, timeout: float = TIMEOUT) -> None:
-        """Write a command of the newest release. Raises: BadCommand, LevelTooLow, RaftError."""
+        """Send a ``Count`` command, which the first release of the simulated state machine lacks.
+
+        Raises: BadCommand, LevelTooLow, RaftError.
+        """
         if self._sim.is_up(node):
             await self._sim.raft(node).call(_write_of(Count()), timeout=timeout)
 
@@ -351,7 +365,8 @@ class SimClient:
         sim.trace.event("call", self.name, (kind, key, asked), f"{kind} {key} {asked}")
         if asked is None or not sim.is_up(asked):
             sim.trace.event("told", self.name, f"{kind} {key} is down")
-            sim.trace.seen("client.found_nobody")  # no node was asked
+            # The chosen node is down, or all nodes are, so the request is not sent.
+            sim.trace.seen("client.found_nobody")
             gone = Stopped(f"{asked} is down", outcome="not_applied")
             call.raised(sim.now, gone)
             raise gone
@@ -370,7 +385,7 @@ class SimClient:
                 call.raised(sim.now, error)
             sim.trace.event("told", self.name, f"{kind} {key} {type(error).__name__}")
             sim.trace.seen(f"client.{error.outcome}")
-            # a rejected command is in the log; the rejection is its result
+            # A command that the state machine rejected is in the log, so skip the check that no disk has it.
             is_in_log = isinstance(error, CommandRejected)
             if error.outcome == "not_applied" and not is_in_log and isinstance(told.get("value"), bytes):
                 sim.oracle.failed_for_certain(asked or "", key, told["value"])
@@ -394,7 +409,7 @@ class SimClients:
         self.sim = sim
         self.history = History(header=Header(seed=sim.seed))
         self.sessions: dict[str, SimSession] = {}
-        """The sessions that clients write under, by name."""
+        """The session that clients currently use for their writes, by session name."""
         self.opened: list[SimSession] = []
         """Every session that was opened."""
         self.late_requests: list[asyncio.Task[None]] = []

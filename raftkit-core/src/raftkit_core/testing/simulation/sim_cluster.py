@@ -29,13 +29,16 @@ from raftkit_core.types.session import DEFAULT_TTL_MS
 POLL_SECONDS = 0.02
 """Interval in virtual seconds at which :meth:`SimCluster.eventually` checks its condition."""
 STOPS_WITHIN = 10
-"""Limit for S32: if two processes run on copies of one store, one of them must stop within this multiple of (lease +
+"""If two processes run on copies of one node's disk, one of them must stop (S32) within this multiple of (lease +
 largest election timeout).
 """
 
 
 class SimCluster(SimEnvironment):
-    """Nodes with their faults. ``storage`` and ``machine`` make a node's adapters on its disk."""
+    """Simulated nodes, with methods that inject faults.
+
+    ``storage`` and ``machine`` make the log storage and the state machine of a node from its disk.
+    """
 
     def __init__(
         self,
@@ -70,7 +73,7 @@ class SimCluster(SimEnvironment):
         return raft
 
     def inside(self, node_id: NodeId) -> Inside:
-        """A read-only view into a running node. Raises: KeyError if it is down."""
+        """Return read-only access to the internal state of a running node. Raises: KeyError if it is down."""
         return Inside(self.raft(node_id))
 
     def machine(self, node_id: NodeId) -> RaftStateMachine:
@@ -82,7 +85,7 @@ class SimCluster(SimEnvironment):
         return [node_id for node_id in self.ids if self.is_up(node_id)]
 
     def is_up(self, process: str) -> bool:
-        """Whether ``process`` is running. It is a node id, or the process name of a node's copy."""
+        """Whether ``process`` is running. It is a node id, or the name of a second process on a copy of a disk."""
         life = self.processes.get(process)
         return life is not None and life.is_up
 
@@ -98,7 +101,7 @@ class SimCluster(SimEnvironment):
     # --- faults -------------------------------------------------------------------------------------------------------
 
     def partition(self, *sides: Iterable[NodeId], silent: bool = True) -> None:
-        """Lose all messages between the sides. Unless ``silent``, calls fail at once."""
+        """Lose all messages between the groups of nodes. If ``silent``, calls time out; otherwise they fail at once."""
         groups = [set(side) for side in sides]
         self.trace.event("fault", "", ("partition", [sorted(side) for side in groups]))
         self.hub.partition(*groups, silent=silent)
@@ -113,7 +116,7 @@ class SimCluster(SimEnvironment):
         self.hub.cut(src, dst, silent=silent)
 
     def hold(self, src: NodeId, dst: NodeId) -> None:
-        """Hold messages and responses from ``src`` to ``dst``. :meth:`heal` delivers them."""
+        """Delay all requests and responses from ``src`` to ``dst`` until :meth:`heal` delivers them."""
         self.trace.event("fault", src, ("hold", dst))
         self.hub.hold(src, dst)
 
@@ -162,7 +165,7 @@ class SimCluster(SimEnvironment):
         disk.at_once, disk.latency, disk.atomic = before.at_once, before.latency, before.atomic
 
     def damage(self, node_id: NodeId, random: Random | None = None) -> str:
-        """Change one bit on the disk of ``node_id``. Returns the kind of the damaged record."""
+        """Change one bit on the disk of ``node_id``. Returns what was damaged, such as "vote" or "entry"."""
         kind = _damage(self.disk(node_id), self.stream(f"damage/{node_id}") if random is None else random)
         self.trace.event("fault", node_id, ("damage", kind))
         self.trace.seen(f"damaged.{kind}")
@@ -260,16 +263,19 @@ class SimCopies:
 
     @property
     def existing(self) -> list[NodeId]:
-        """Nodes with a copy, running or not."""
+        """The nodes whose disk has been copied for a second process, whether that process is running or not."""
         return [node_id for node_id in self._sim.ids if copy_of(node_id) in self._sim.disks]
 
     @property
     def up(self) -> list[str]:
-        """Names of the running copies."""
+        """The names of the second processes that are running on copied disks."""
         return [copy_of(node_id) for node_id in self._sim.ids if self._sim.is_up(copy_of(node_id))]
 
     async def start(self, node_id: NodeId, image: dict[str, Any] | None, *, takes_address: bool) -> Raft:
-        """Start a copy of ``node_id``. Raises: the errors of :meth:`Raft.start`, after removing the copy again."""
+        """Start a second process of ``node_id`` on a copy of its disk, or on the earlier disk contents ``image``.
+
+        Raises: the errors of :meth:`Raft.start`, after removing the copy again.
+        """
         sim, process = self._sim, copy_of(node_id)
         assert process not in sim.disks, f"{node_id} has a copy already"
         sim.trace.event("fault", node_id, ("copy", takes_address))
@@ -288,10 +294,10 @@ class SimCopies:
             raise
 
     async def settle(self, node_id: NodeId) -> bool:
-        """Wait until the copy or the original has stopped, and continue with the other one. S32: one of them must stop.
+        """Wait until the node or the second process on a copy of its disk has stopped, and keep the other one.
 
-        Returns False if the survivor lacks acknowledged entries, so that the cluster has retired its store. The node
-        has an empty disk then and must rejoin.
+        S32: one of them must stop. Returns False if the survivor lacks acknowledged entries, so that the cluster has
+        rejected its data for good. The node has an empty disk then and must rejoin.
         """
         sim, copy = self._sim, copy_of(node_id)
         config = sim.config
@@ -319,7 +325,7 @@ class SimCopies:
         return True
 
     def _is_about_to_be_retired(self, node_id: NodeId) -> bool:
-        """Whether the cluster will retire the store, given that only one of the node and its copy still runs.
+        """Whether the cluster will reject the node's data for good, now that only the node or its copy still runs.
 
         It will if the surviving process lacks entries that the stopped process acknowledged, or if a leader has already
         noticed that this member's log went backwards.
@@ -332,9 +338,9 @@ class SimCopies:
         return sim.is_up(left) and (is_reverted or index_of(sim.disk(left).last_log_id) < acknowledged)
 
     async def keep(self, process: str) -> None:
-        """Keep ``process`` and remove the other process of the same member.
+        """Of a node and the second process on a copy of its disk, keep ``process`` and remove the other one.
 
-        If ``process`` is the copy, the node is restarted on the copy's disk.
+        If ``process`` is the second process, the node is restarted with the contents of the copied disk.
         """
         sim, node_id = self._sim, member_of(process)
         had_address, copy = node_id in self._sim.redirected, copy_of(node_id)
@@ -357,10 +363,10 @@ class SimCopies:
 
 
 def _damage(disk: SimDisk, random: Random) -> str:
-    """Change one bit of ``disk``. Returns the kind of record. All kinds are equally likely.
+    """Change one bit of a random kind of record on ``disk``, and return that kind, such as "vote" or "entry".
 
-    Records of the log and of durable state machines have checksums, so they cannot be read any more. Bytes of snapshots
-    are really changed, and their readers must notice.
+    Records of the log and of durable state machines have checksums, so they are only marked as unreadable. Bytes of
+    snapshots are really changed, and their readers must notice.
     """
     records = {
         "identity": disk.identity,

@@ -1,8 +1,8 @@
 """A disk with faults: unsynced writes are lost in a crash; writes are late, partial, fail, or are damaged.
 
-A log write is a list of parts in the order of :class:`~raftkit_core.storage.interface.LogBatch`. After a crash any
-prefix of an unfinished write may be durable; if the disk is ``atomic``, all or nothing. An observer checks every
-durable change.
+A log write is a list of parts: the vote, a truncation, a purge, each entry, and the commit index, in the order of
+:class:`~raftkit_core.storage.interface.LogBatch`. After a crash any prefix of an unfinished write may be durable; if
+the disk is ``atomic``, all or nothing is. An observer checks every durable change.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ def copy_of(node_id: NodeId) -> str:
 
 
 def member_of(process: str) -> NodeId:
-    """The member that ``process`` claims to be."""
+    """Return the node id that ``process`` runs as. A process on a copy of a node's disk has that node's id."""
     return process.removesuffix(_SUFFIX)
 
 
 class DiskObserver:
-    """Called with every durable change, just before it is made. This class ignores them."""
+    """A disk calls these methods just before each durable change. In this base class they do nothing."""
 
     def disk_vote(self, disk: SimDisk, vote: Vote) -> None: ...
     def disk_truncate(self, disk: SimDisk, since: int) -> None: ...
@@ -79,7 +79,8 @@ class SimDisk(MemoryDisk):
         self, node_id: NodeId = "", random: Random | None = None, observer: DiskObserver | None = None
     ) -> None:
         super().__init__(node_id)
-        self.entries = []  # a plain list, because the oracle reads single entries
+        # Use a plain list, because the safety checks read single entries by position.
+        self.entries = []
         self.node_id = node_id
         self.random = Random(0) if random is None else random
         self.observer: DiskObserver = DiskObserver() if observer is None else observer
@@ -88,7 +89,7 @@ class SimDisk(MemoryDisk):
         self.latency = (0.0, 0.0)
         """Minimum and maximum duration, in seconds, of the writes that do not finish at once."""
         self.atomic = False
-        """If true, a crash keeps all or nothing of a write, like a store with transactions."""
+        """If true, a crash keeps all or nothing of a write, as a database with transactions does."""
         self.hung = False
         """No write finishes while this is true."""
         self.full = False
@@ -109,9 +110,9 @@ class SimDisk(MemoryDisk):
         self.in_flight: list[Pending] = []
         self.sinks: list[SimSink] = []
         self.life = 0
-        """Number of crashes. Handles from an earlier life cannot write any more."""
+        """Number of crashes so far. Storage objects that were opened before the latest crash cannot write any more."""
         self.lost_parts = 0
-        """Number of write parts that crashes have removed."""
+        """Number of single changes (an entry, a vote, and so on) that were lost in crashes or failed writes."""
 
     @property
     def rotten_vote(self) -> bool:
@@ -131,7 +132,7 @@ class SimDisk(MemoryDisk):
 
     @property
     def is_retired(self) -> bool:
-        """Whether the cluster has retired this store, so that no node may start on it."""
+        """Whether this disk's data is marked as rejected by the cluster for good, so that no node may start on it."""
         return self.identity is not None and bool(self.identity.retired)
 
     @property
@@ -143,7 +144,7 @@ class SimDisk(MemoryDisk):
         return self.entries[position] if 0 <= position < len(self.entries) else None
 
     def holds(self, log_id: LogId) -> bool:
-        """Whether the entry is durable here, or covered by a published snapshot or a purge."""
+        """Whether the entry ``log_id`` is in the log on this disk, or is covered by its snapshot or was purged."""
         if self.snapshot_last == log_id:
             return True  # a restarted node uses the snapshot even if its log disagrees
         entry = self.entry_at(log_id.index)
@@ -202,7 +203,7 @@ class SimDisk(MemoryDisk):
             pending.future.set_result(None)
 
     def _tear(self, pending: Pending, error: StorageError | None) -> None:
-        """End a write with only a prefix of its parts durable."""
+        """End a write early: only a random prefix of its changes becomes durable, or all or none if it is atomic."""
         if error is not None:
             self._fails(error)
         count = len(pending.parts)
@@ -216,7 +217,7 @@ class SimDisk(MemoryDisk):
             self.failed_at = asyncio.get_running_loop().time()
 
     def _apply(self, parts: Sequence[Part]) -> None:
-        """Make ``parts`` durable, one by one."""
+        """Make the changes of a write (vote, entries, and so on) durable, one by one."""
         for kind, value in parts:
             if kind != "snapshot":
                 self.rotten.pop(kind, None)  # rewriting a record repairs its checksum
@@ -226,7 +227,8 @@ class SimDisk(MemoryDisk):
                     self.entries.append(value)
                     self.log_bytes += len(value.payload)
                     if value.kind == MEMBERSHIP:
-                        with suppress(msgspec.DecodeError):  # the conformance kit writes arbitrary bytes
+                        # Ignore invalid memberships: the conformance tests for storages write arbitrary bytes.
+                        with suppress(msgspec.DecodeError):
                             self.memberships.append((value.log_id, decode_membership(value.payload)))
                 case "vote":
                     self.observer.disk_vote(self, value)
@@ -273,7 +275,7 @@ class SimDisk(MemoryDisk):
         self.last_purged = upto
 
     def _mend_entries(self, is_left: Callable[[int], bool]) -> None:
-        """Remove damage marks of entries that no longer exist."""
+        """Remove the entries that were truncated or purged from ``rotten``, the records with a wrong checksum."""
         self.rotten = {each: None for each in self.rotten if isinstance(each, str) or is_left(each)}
 
     # --- power loss -------------------------------------------------------------------------------------------------
@@ -296,16 +298,16 @@ class SimDisk(MemoryDisk):
                 write.future.exception()
 
     def cut(self) -> None:
-        """For the conformance kit: writes after this call are lost."""
+        """Remember the durable data, so that :meth:`restore` loses all later writes. For storage conformance tests."""
         self._image = self.image()
 
     def restore(self) -> None:
-        """For the conformance kit: restore what was durable at :meth:`cut`, with nothing open."""
+        """Simulate a crash that leaves what was durable at :meth:`cut`. For storage conformance tests."""
         self.crash()
         self.put_back(self._image)
 
     def image(self) -> dict[str, Any]:
-        """A copy of the durable data."""
+        """Return a copy of everything that is durable on this disk, as a backup for :meth:`put_back`."""
         return {
             "identity": self.identity,
             "vote": self.vote,

@@ -1,4 +1,4 @@
-"""What surrounds the nodes of a simulated cluster: virtual time, clocks, random streams, disks, network, oracle."""
+"""What the nodes of a simulated cluster share: virtual time, clocks, randomness, disks, network, safety checks."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class SimClock:
 
 
 class SimEnvironment(ABC):
-    """The surroundings of the simulated nodes. Each part is created on first use, with its own random stream."""
+    """The clocks, disks and network of the simulated nodes. Each of them has its own random number generator."""
 
     def __init__(self, seed: int, ids: Iterable[NodeId], config: Config) -> None:
         self.seed = seed
@@ -47,7 +47,7 @@ class SimEnvironment(ABC):
         self.config = config
         self.trace = Trace(lambda: 0.0 if self._loop is None else self._loop.time())
         self.disks: dict[str, SimDisk] = {}
-        """The disks by process."""
+        """The disk of each simulated process, by process name."""
         self.oracle = Oracle(
             self.disks,
             self.trace,
@@ -55,7 +55,7 @@ class SimEnvironment(ABC):
             effective=lambda node_id: self.effective(node_id),
         )
         self.wiped: dict[NodeId, None] = {}
-        """Nodes that have ever lost their store. Only these may stop with ``NeedsRejoin``."""
+        """Nodes whose disk was ever erased. Only these may stop with ``NeedsRejoin``."""
         self.redirected: dict[NodeId, None] = {}
         """Nodes whose address now leads to their copy (a second process on a copy of the node's disk)."""
         self.on_end: Callable[[NodeId], None] = lambda node_id: None
@@ -72,7 +72,7 @@ class SimEnvironment(ABC):
         """The effective membership that a running node reports; empty if it is down."""
 
     def stream(self, name: str) -> Random:
-        """A new random stream. Draws from it do not affect other streams."""
+        """Return a new random number generator, seeded with the simulation's seed and ``name``."""
         return Random(f"{self.seed}/{name}")
 
     @property
@@ -101,11 +101,11 @@ class SimEnvironment(ABC):
         return Node(f"memory:{self.hub.name}/{node_id}")
 
     def has_address(self, process: str) -> bool:
-        """Whether ``process`` is a copy of a node and has taken over that node's address."""
+        """Whether ``process`` runs on a copy of a node's disk and has taken over that node's address."""
         return member_of(process) != process and member_of(process) in self.redirected
 
     def disk(self, node_id: NodeId) -> SimDisk:
-        """Return the disk of a process. ``node_id`` is a node id, or the process name of a node's copy."""
+        """Return the disk of a process. ``node_id`` is a node id, or the name of a process on a copied disk."""
         found = self.disks.get(node_id)
         if found is None:
             found = self.disks[node_id] = SimDisk(node_id, self.stream(f"disk/{node_id}"), self.oracle)
@@ -123,7 +123,10 @@ class SimEnvironment(ABC):
         return clock
 
     def context(self, process: str) -> Context:
-        """The context in which the callbacks of ``process`` run. It lets the event loop pause them."""
+        """Return the ``contextvars`` context for the callbacks of ``process``.
+
+        The event loop recognizes the callbacks by it, so that it can pause the process.
+        """
         context = self._contexts.get(process)
         if context is None:
             context = self._contexts[process] = copy_context()

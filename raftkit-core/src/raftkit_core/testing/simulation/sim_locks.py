@@ -20,7 +20,10 @@ ATTEMPT_SECONDS = 1.0
 LOCK_SECONDS = 5.0
 """How long a client waits for a lock."""
 CAPACITIES = {"k1": 2}
-"""The locks that are semaphores, with their number of slots. Each slot protects a counter of its own."""
+"""The locks that are semaphores, with the number of holders that each allows at a time.
+
+Each holder occupies one numbered slot of the semaphore, and each slot protects a counter of its own.
+"""
 
 
 class Client(Protocol):
@@ -65,8 +68,9 @@ class Counter:
         self._fence = 0
 
     def read(self, token: int) -> int:
-        """Return the value. Record ``token`` first, so that no earlier holder can write afterwards. Raises:
-        LockLost.
+        """Return the value, and record the caller's fencing ``token`` so that no earlier lock holder can write.
+
+        Raises: LockLost if a greater token was seen.
         """
         if token < self._fence:
             raise LockLost("the resource has seen a greater token")
@@ -74,7 +78,7 @@ class Counter:
         return self.value
 
     def write(self, token: int, value: int) -> None:
-        """Set the value. Raises: LockLost if a greater token was seen."""
+        """Set the value. Raises: LockLost if a later lock holder, with a greater fencing token, used the counter."""
         self.read(token)
         self.value = value
 
@@ -87,19 +91,21 @@ class SimLocks:
         self._keepers: dict[str, LockKeeper] = {}
         self._names: dict[str, None] = {}
         self._tokens: dict[str, int] = {}
-        """The last token of each slot."""
+        """The last fencing token granted for each slot. A lock has one slot for each holder that it allows at a
+        time.
+        """
         self._inside: dict[str, str] = {}
-        """The client that is now in the critical section of each slot."""
+        """The client that is now in the critical section, for each lock or each slot (permit) of a semaphore."""
         self._sessions: dict[str, int] = {}
-        """The session that held each slot last."""
+        """The session of the latest holder, for each lock or each slot (permit) of a semaphore."""
         self._counters: dict[str, Counter] = {}
         self._counted: dict[str, int] = {}
 
     async def count(self, client: Client, name: str, seconds: float, *, wait: float = LOCK_SECONDS) -> None:
-        """Add one to the counter ``name`` under its lock. Raises: RaftError.
+        """Take the lock ``name``, and add one to the counter that it protects. Raises: RaftError.
 
-        S35: no other client believes that it holds the same slot, the slot's fencing tokens increase, and no update is
-        lost.
+        A semaphore has one counter for each slot (permit). S35: no other client believes that it holds the same slot,
+        each grant of the slot has a greater fencing token than the one before, and no update is lost.
         """
         sim = self._sim
         keeper = self._keepers.get(client.name)

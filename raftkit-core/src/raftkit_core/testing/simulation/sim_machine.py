@@ -71,7 +71,7 @@ class WatchedMachine:
         return done
 
     def is_at(self, index: int) -> bool:
-        """Whether the state is exactly that of ``index``, with no operation in progress."""
+        """Whether the state machine has applied exactly the entries up to ``index``, with no operation in progress."""
         return self.index == index and not self._under_way
 
     def _done(self, batch: ApplyBatch, results: Sequence[Any]) -> None:
@@ -101,7 +101,9 @@ class WatchedMachine:
         if meta.last_log_id is not None:
             system, level = SystemMachine(), self.machine.cluster_level
             system.restore_records(records)
-            self.machine.cluster_level = system.level(self.machine.name)  # the node will set this level next
+            # The digest may depend on the feature version (level), so set the snapshot's level early, as the node will
+            # next.
+            self.machine.cluster_level = system.level(self.machine.name)
             self._observer.applied(self.node, meta.last_log_id, self.digest())
             self.machine.cluster_level = level
 
@@ -128,7 +130,7 @@ class DurableState:
 
     def __init__(self, owner: tuple[NodeId, str], data: Any = None, state: AppliedState | None = None) -> None:
         self.owner = owner
-        """Node id and group."""
+        """The node id and the Raft group that this data belongs to."""
         self.data = data
         self.state = AppliedState() if state is None else state
 
@@ -138,8 +140,11 @@ class DurableState:
 
 
 class OnDisk(RaftStateMachine):
-    """Mixin that makes a state machine durable on a :class:`SimDisk`: data, applied position, membership and records
-    are written in one transaction."""
+    """Mixin that makes a state machine durable on a :class:`SimDisk`.
+
+    One transaction writes its data, the last applied log id, the membership, and raftkit's own records, such as client
+    sessions.
+    """
 
     durable = True
 
@@ -226,7 +231,7 @@ class OnDisk(RaftStateMachine):
 
 
 class DurableKv(OnDisk, KvStateMachine):  # type: ignore[misc]
-    """``kv/1`` on a :class:`SimDisk`."""
+    """The built-in key-value state machine, made durable on a :class:`SimDisk`."""
 
     def data(self) -> Any:
         return dict(self._cells)
@@ -286,7 +291,7 @@ class CountedPut(Put, frozen=True, tag="put", array_like=True):
 
 
 class CountedResult(WriteResult, frozen=True):
-    """``count`` is the counter after the change."""
+    """The result of a write from the second release on. ``count`` is the value of the counter after the write."""
 
     count: int = 0
 
@@ -320,7 +325,7 @@ class Release3(Release2):
 
 
 class ReleaseOnDisk(OnDisk):
-    """Mixin that makes a release durable."""
+    """Mixin that makes one of the state machines ``Release1`` to ``Release3`` durable on a simulated disk."""
 
     def data(self) -> Any:
         return msgspec.msgpack.encode(self.get_state())  # type: ignore[attr-defined]
@@ -349,4 +354,4 @@ RELEASES: dict[str, tuple[MakeOn, ...]] = {
     "releases": tuple(lambda disk, make=make: make() for make in (Release1, Release2, Release3)),  # type: ignore[misc]
     "durable-releases": (DurableRelease1, DurableRelease2, DurableRelease3),
 }
-"""All releases, oldest first, as in-memory and as durable state machines."""
+"""The three versions of the state machine for upgrade tests, oldest first, in an in-memory and a durable variant."""

@@ -37,8 +37,9 @@ from raftkit_core.types.snapshot import SnapshotSource
 
 BURST_SECONDS = 0.002
 NEVER_TWICE = frozenset({Kind.HELLO})
-"""The handshake is never duplicated, because a connection has only one. Any other frame may be duplicated, including a
-forwarded write.
+"""The kinds of frames that are never duplicated: only the handshake, because a connection has exactly one.
+
+Any other request may be duplicated, including a write that a follower forwards to the leader.
 """
 
 
@@ -72,7 +73,7 @@ class Weather:
 
 
 class SimHub(MemoryHub):
-    """The network of one simulation. ``contexts`` returns the context for the callbacks of a node."""
+    """The network of one simulation. ``contexts`` returns the ``contextvars`` context for a node's callbacks."""
 
     def __init__(
         self, name: str, random: Random, trace: Trace, observer: WireObserver, contexts: Callable[[NodeId], Context]
@@ -86,7 +87,7 @@ class SimHub(MemoryHub):
         self._held: dict[tuple[NodeId, NodeId], list[Callable[[], None]]] = {}
 
     def hold(self, src: NodeId, dst: NodeId) -> None:
-        """Hold everything from ``src`` to ``dst`` until :meth:`release`."""
+        """Delay all frames from ``src`` to ``dst`` until :meth:`release` is called."""
         self._held.setdefault((src, dst), [])
 
     def release(self) -> None:
@@ -132,7 +133,7 @@ class _Direction:
         self._answer = answer
         self._last = 0.0
         self._together: list[bytes] = []
-        """Frames that are delivered together with the next ones."""
+        """Frames that have arrived but are held back briefly, so that they are delivered in one burst."""
         self.closed = False
 
     def push(self, frame: bytes, *, twice: bool) -> None:
@@ -219,7 +220,7 @@ class SimLink(_MemoryLink):
         super().abort()
 
     def _damaged(self, frame: bytes) -> bytes:
-        """Return ``frame``, or sometimes a damaged copy of it. A simulated reset breaks the connection instead."""
+        """Return ``frame``, or sometimes a copy with one flipped bit. Sometimes also reset the connection."""
         hub = self._hub
         weather = hub.weather
         if weather.corrupt and hub.random.random() < weather.corrupt:
@@ -296,7 +297,7 @@ def _up_to_garbage(frames: list[bytes]) -> tuple[list[bytes], bytes | None]:
 
 
 class SimNetwork(MemoryNetwork):
-    """A peer on the simulated network."""
+    """The connection of one node to one peer over the simulated network."""
 
     _factory: SimNetworkFactory
 
@@ -324,7 +325,7 @@ class SimNetwork(MemoryNetwork):
         return response
 
     async def _passage(self) -> None:
-        """Wait until the next chunk may pass. Raises: NetworkError if the connection breaks."""
+        """Delay the next chunk of a snapshot as the network would. Raises: NetworkError if the connection breaks."""
         hub, src, dst = self._factory.hub, self._factory.node_id, self._address
         weather = hub.weather
         if hub.holding(src, dst) is not None or hub.holding(dst, src) is not None:

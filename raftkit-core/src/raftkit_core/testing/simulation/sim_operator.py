@@ -1,4 +1,6 @@
-"""The operator of a simulated cluster: restarts nodes, upgrades them, replaces lost stores, changes the membership."""
+"""The operator of a simulated cluster: restarts and upgrades nodes, changes the membership, and lets nodes rejoin that
+lost their data.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +62,10 @@ class Releases:
 
 
 class SimOperator:
-    """Keeps a cluster running while faults happen. ``weather`` and ``disks`` are its normal conditions."""
+    """Keeps a cluster running while faults happen, as a human operator would.
+
+    ``weather`` and ``disks`` are the conditions of the network and of the disks between faults.
+    """
 
     def __init__(self, sim: SimCluster, weather: Weather, disks: Disks) -> None:
         self.sim = sim
@@ -69,7 +74,7 @@ class SimOperator:
         self.releases = Releases(sim)
         self.tasks: dict[asyncio.Task[None], None] = {}
         self.lost: dict[NodeId, None] = {}
-        """Nodes whose store was wiped or damaged, until they have rejoined."""
+        """Nodes whose disk was erased or damaged, until they have rejoined."""
         self.copied: NodeId | None = None
         """The node for which a second process runs, or is about to run, on a copy of its disk.
 
@@ -85,7 +90,7 @@ class SimOperator:
     def calm_disks(self) -> None:
         """End all disk faults and restore the scenario's normal write latency.
 
-        While a second process runs on a copy of a node's disk, use disks without any latency instead.
+        While a second process runs on a copy of a node's disk, use the short default latency of ``Disks`` instead.
         """
         usual = self.disks if self.copied is None else Disks(atomic=self.disks.atomic)
         for disk in self.sim.disks.values():
@@ -133,18 +138,23 @@ class SimOperator:
                 if node not in self.sim.processes:
                     self._restart_soon(node)
 
-        if member_of(node) != self.copied:  # a node or its copy is meant to stop, so do not restart it
+        # If a node also runs on a copy of its disk, one of the two processes is meant to stop, so restart neither.
+        if member_of(node) != self.copied:
             self.spawn(restart(), f"restart {node}")
 
     async def replace_store(self, node: NodeId) -> None:
-        """Let ``node`` rejoin after it has lost its store."""
+        """Record that ``node`` has lost its data, and let it rejoin with an empty disk."""
         self.lost[node] = None
         await self.rejoin(node)
 
     async def rejoin(self, node: NodeId) -> None:
-        """Follow the documented steps after a lost store: remove the node, start it empty, add it, promote it."""
+        """Bring back a node that lost its data, as the manual tells operators to.
+
+        Start the node on an empty disk, remove it from the membership, add it as a learner, and promote it.
+        """
         sim = self.sim
-        await self.start(node)  # the node may not have noticed the damage yet
+        # First let the node run on its disk as it is, so that the simulation also tests how it reacts to the damage.
+        await self.start(node)
         await asyncio.sleep(0.5)
         sim.wipe(node)
         await self.start(node)
@@ -164,8 +174,9 @@ class SimOperator:
                     if node not in Inside(raft).engine.effective.nodes:
                         await raft.add_learner(node, sim.address(node), timeout=3)
                     if not self._has_joined(raft, node):
-                        # A node cannot vote until it has the membership entry with its new store id, so wait for that
-                        # entry before promoting the node.
+                        # The membership records the id of each member's storage, and the erased node has a new id. The
+                        # node cannot vote until it has the membership entry with that id, so wait for that before
+                        # promoting it.
                         sim.trace.seen("rejoin.waits")
                         await asyncio.sleep(0.3)
                         continue
@@ -182,7 +193,7 @@ class SimOperator:
             await asyncio.sleep(0.3)
 
     def _has_joined(self, raft: Raft, node: NodeId) -> bool:
-        """Whether ``node`` has the entry with its new store id."""
+        """Whether the leader ``raft`` has replicated its latest membership entry to ``node``."""
         peer = (raft.metrics().value.replication or {}).get(node)
         return peer is not None and index_of(peer.matching) >= index_of(raft.metrics().value.membership.log_id)
 

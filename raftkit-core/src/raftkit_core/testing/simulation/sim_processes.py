@@ -1,6 +1,6 @@
 """The processes of a simulated cluster: starts each on its disk, kills it, and checks why it ended.
 
-A process is named after its node, or ``copy_of`` the node if it runs on a copy of the disk.
+A process has its node's id as its name. If it runs on a copy of the node's disk, its name is ``copy_of(node_id)``.
 """
 
 from __future__ import annotations
@@ -39,7 +39,10 @@ SCHEME = "sim"
 
 
 class SimPlugin:
-    """Provides the adapters of each process by the URL ``sim:NAME``. Each call is for a new start of the process."""
+    """A plugin that provides the simulated storage, network and state machine of a process by the URL ``sim:NAME``.
+
+    Each factory is called again whenever the process starts.
+    """
 
     def __init__(
         self,
@@ -84,7 +87,7 @@ def plugins_of(plugin: SimPlugin) -> LoadedPlugins:
 
 
 class Process(Instrument):
-    """One process, from its start to its end."""
+    """One simulated process of a node, from its start until it stops or crashes."""
 
     def __init__(self, processes: SimProcesses, node: str, network: SimNetworkFactory, machine: WatchedMachine) -> None:
         self._processes = processes
@@ -204,8 +207,10 @@ class SimProcesses:
             self.sim.on_end(life.node)
 
     def _judge_fatal(self, life: Process, error: BaseException) -> None:
-        """Check why a process has ended. The allowed reasons are a disk fault, a lost store, a second process on a copy
-        of its disk, and a release that is too old. If the disk is damaged, the error must say so.
+        """Check that a process had a valid reason to stop by itself, and report a violation if not.
+
+        The valid reasons are a disk fault, an erased disk, a second process on a copy of its disk, and a release that
+        is too old. If the disk is damaged, the error must say so.
         """
         disk = self.sim.disk(life.node)
         while isinstance(error.__cause__, StorageError):

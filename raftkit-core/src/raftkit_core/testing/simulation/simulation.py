@@ -29,7 +29,10 @@ from raftkit_core.types.ids import NodeId
 
 
 class Simulation(SimCluster):
-    """``nodes`` is a number (n1, n2, …) or a list of ids. All are voters, unless ``initialize`` is False.
+    """A cluster of real nodes on simulated time, network and disks, for deterministic tests.
+
+    ``nodes`` is a number (n1, n2, …) or a list of ids. The first ``voters`` of them, by default all, are the initial
+    voters. If ``initialize`` is False, the cluster is left uninitialized.
 
     ``storage`` makes the log storage on a :class:`SimDisk`. ``machine`` makes a state machine, ``machine_on`` a durable
     one on a :class:`SimDisk`. ``faults`` is called with the simulation before the nodes start, to set conditions of
@@ -129,8 +132,8 @@ class Simulation(SimCluster):
     async def settle(self, timeout: float = 30.0) -> NodeId:
         """End every fault, start all nodes, and wait until all members have converged. Returns the leader.
 
-        Raises: WaitTimeout; LogReversion if a node's disk was copied and the cluster has retired that store; the errors
-        of :meth:`Raft.start`.
+        Raises: WaitTimeout; LogReversion if a node's disk was copied and the cluster has rejected that node's data for
+        good; the errors of :meth:`Raft.start`.
         """
         await self.start()
         self.heal()
@@ -173,8 +176,9 @@ class Simulation(SimCluster):
         return await self.raft(asked).read(fn_or_query, chosen_policy(consistency, policy), timeout=timeout)
 
     async def disturb(self, seconds: float, *, profile: str = "swarm") -> None:
-        """Random faults for ``seconds``, as in ``raftkit sim``. Afterwards everything is repaired, and nodes that lost
-        their store rejoin.
+        """Inject random faults for ``seconds``, as ``raftkit sim`` does.
+
+        Afterwards everything is repaired, and nodes that lost their data rejoin.
 
         Raises: InvariantBroken.
         """
@@ -200,16 +204,24 @@ class Simulation(SimCluster):
         return self.clients.get(name)
 
     def check_states(self) -> None:
-        """Check the rules so far, and the current state of disks and state machines. Raises: InvariantBroken."""
+        """Check the current state of disks and state machines.
+
+        Raises: InvariantBroken if this check, or any earlier one in the simulation, found a violated rule.
+        """
         sim_checks.check_states(self)
 
     def check(self) -> None:
-        """Check rules, states and client histories. An undecided history counts as a failure. Raises:
-        InvariantBroken."""
+        """Run :meth:`check_states`, and check that the recorded client operations are linearizable.
+
+        Raises: InvariantBroken, also if the history is too long for the linearizability search to finish.
+        """
         sim_checks.check(self, self.history)
 
     def judged(self, *, first_only: bool = False) -> Report:
-        """Check the client histories so far. With ``first_only`` the check stops at the first finding."""
+        """Check the recorded client operations for linearizability and against the committed log.
+
+        Violations are returned in the report. With ``first_only`` the check stops at the first one.
+        """
         return sim_checks.judged(self, self.history, first_only=first_only)
 
     def final_log(self) -> list[DurableWrite]:

@@ -48,8 +48,11 @@ class _Open:
 
 
 class SessionRules:
-    """Follows the committed log from its beginning. ``reaches`` tells for each entry of a session whether the state
-    machine must apply it."""
+    """A model of client sessions, built by reading the committed log from its beginning.
+
+    ``reaches`` maps the index of each entry that was sent in a session to whether the user's state machine must apply
+    it. It must not apply a duplicate, or a write in a session that has ended.
+    """
 
     def __init__(self, trace: Trace, breach: Breach) -> None:
         self._trace = trace
@@ -58,7 +61,9 @@ class SessionRules:
         self._open: dict[int, _Open] = {}
         self.reaches: dict[int, bool] = {}
         self._early: dict[int, list[tuple[NodeId, bool]]] = {}
-        """Observations of entries that are not known to be committed yet."""
+        """By log index, the nodes that processed an entry before the model read it, and whether their state machines
+        applied it. They are checked when the model reads the entry.
+        """
         self._counted_on: dict[int, Callable[[], bool]] = {}
         self._ended: dict[int, str] = {}
         self.evicted: set[int] = set()
@@ -92,7 +97,9 @@ class SessionRules:
             self._compare(node, index, reached)
 
     def may_reach(self, index: int) -> bool:
-        """Whether state machines may have applied the entry at ``index`` as a write of a session."""
+        """Whether the entry at ``index`` is a session's write that takes effect, or has not been read yet and may
+        be.
+        """
         return self.reaches.get(index, index >= self._next)
 
     def _is_new(self, envelope: Envelope) -> bool:
@@ -159,7 +166,10 @@ class SessionRules:
     # --- what machines did ------------------------------------------------------------------------------------------
 
     def applied(self, node: NodeId, entry: Entry, reached: bool) -> None:
-        """The state machine of ``node`` applied or skipped ``entry``. S23: a session's write takes effect once."""
+        """Check that the state machine of ``node`` was right to apply ``entry``, or to skip it if not ``reached``.
+
+        S23: a write in a session takes effect exactly once, however often it is in the log.
+        """
         index = entry.log_id.index
         if index < self._next:
             if index in self.reaches:
@@ -189,7 +199,7 @@ class SessionRules:
         self.check_promises()
 
     def check_deadlines(self, node: NodeId, overdue: Iterable[int]) -> None:
-        """S37: no client relies on a session whose time is over at the leader ``node``."""
+        """S37: no client still relies on one of the sessions ``overdue``, which the leader ``node`` finds expired."""
         for session_id in overdue:
             if session_id in self._counted_on and self._counted_on[session_id]():
                 self._breach("S37", node, f"finds the time of session {session_id} over, its client counts on it")
@@ -210,7 +220,7 @@ class LevelRules:
         self._breach = breach
         self._committed = committed
         self._runs: dict[NodeId, int] = {}
-        """The newest level that each node's current release supports."""
+        """The newest level (feature version) that the state machine release on each node supports."""
         self._ever_ran: dict[NodeId, int] = {}
         self._holds: dict[NodeId, bool] = {}
         self._raises: dict[LogId, int] = {}
@@ -222,7 +232,7 @@ class LevelRules:
 
     @property
     def reached(self) -> int:
-        """The current level of the cluster."""
+        """The level (feature version) that the cluster uses: the highest one committed so far, or 1."""
         return max(
             (
                 level
@@ -233,8 +243,9 @@ class LevelRules:
         )
 
     def is_behind(self, node: NodeId) -> bool:
-        """Whether the release of ``node`` is too old for the cluster, or for a level increase that it may have
-        committed as the leader without telling anybody yet.
+        """Whether the release on ``node`` lacks a level (feature version) that the cluster uses.
+
+        That includes a level that the node proposed as the leader and may have committed without telling anybody yet.
         """
         untold = [
             level
@@ -253,7 +264,8 @@ class LevelRules:
         command = decode_system_command(decode_envelope(entry.payload).body)
         assert isinstance(command, RaiseLevel)
         if command.machine == SYSTEM_MACHINE:
-            return  # all simulated nodes run the same raftkit version, so all support its level
+            # This is raftkit's built-in state machine. All simulated nodes run the same raftkit, so all support it.
+            return
         self._raises[entry.log_id] = command.level
         self._trace.seen(f"level.raised_to_{command.level}")
         for member in members.nodes:

@@ -1,4 +1,6 @@
-"""The trace of a run: a hash of all events, the latest events as text, and coverage counts."""
+"""The trace of a simulation: a hash of all events (to prove that a seed repeats exactly), the latest events as text,
+and counts of the kinds of events that occurred.
+"""
 
 from __future__ import annotations
 
@@ -21,15 +23,18 @@ class Trace:
         self._hash = hashlib.sha256()
 
     def event(self, kind: str, node: str, detail: object = "", stamp: object = None) -> None:
-        """Add an event. ``stamp``, or else ``detail``, is hashed: its text must be the same in every process.
-        ``detail`` is formatted only when it is shown."""
+        """Record an event, and add it to the hash of the simulation.
+
+        ``stamp`` is hashed if it is given, and otherwise ``detail``. The text of the hashed value must be the same in
+        every Python process. If there is a ``stamp``, ``detail`` is formatted only when the event is shown.
+        """
         now = self.now()
         self.steps += 1
         self.recent.append((now, kind, node, detail))
         self._hash.update(f"{now:.9f} {kind} {node} {detail if stamp is None else stamp}\n".encode())
 
     def seen(self, what: str, count: int = 1) -> None:
-        """Count an event for the coverage of the run."""
+        """Count an occurrence of ``what``. The counts show which situations the simulation has covered."""
         self.coverage[what] += count
 
     @property

@@ -1,8 +1,7 @@
-"""A process that runs seeds: it reads one JSON job per line and writes one JSON response per line.
+"""A worker process for simulations: it reads one JSON job per line and writes one JSON response per line.
 
-    python -m raftkit_core.testing.simulation.worker
-
-It ends at the end of its input. ``raftkit sim`` runs its jobs in such processes, each with its own hash seed.
+Start it with ``python -m raftkit_core.testing.simulation.worker``. It ends at the end of its input. ``raftkit sim``
+runs its jobs in such processes, each with its own seed for Python's ``hash``.
 """
 
 from __future__ import annotations
@@ -20,23 +19,26 @@ from raftkit_core.testing.simulation.shrink import shrink
 
 
 class Job(msgspec.Struct):
-    """One seed to run. With ``shrink_s`` a failing scenario is shortened for that many seconds and returned as a test
-    file."""
+    """A request to simulate one seed.
+
+    If ``shrink_s`` is set and the simulation fails, up to that many seconds are spent on removing faults and operations
+    that the failure does not need. What remains is returned as a test file.
+    """
 
     id: int
     ring: str
     seed: int
     profile: str = "mixed"
     seconds: float = 0.0
-    """Length of the scenario in seconds; 0 means the default of the harness."""
+    """Virtual seconds of faults and client operations; 0 means the default of the simulator that ``ring`` selects."""
     mutant: str | None = None
     shrink_s: float = 0.0
     shrink_width: int = 1
-    """Number of shorter scenarios to try at a time."""
+    """Number of simulations that run in parallel while a failing one is being shortened."""
     command: str = ""
     """The shell command that runs this seed again. It is written into the generated test file."""
     scenario: Any = None
-    """A scenario to run instead of the seed."""
+    """A saved plan of faults and client operations, to play instead of generating one from the seed."""
 
 
 class Done(msgspec.Struct):

@@ -1,4 +1,4 @@
-"""Planted bugs around the engine: in disks, connections and state machines of the engine harness."""
+"""Planted bugs in the simulated disks, connections and state machines that surround the Raft engine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Planted bugs in the handling of lock requests. Locks, elections and registries are all built on these requests."""
+"""Planted bugs in the handling of lock requests.
+
+The locks, elections and registries that raftkit offers to applications are all built on these requests.
+"""
 
 from __future__ import annotations
 

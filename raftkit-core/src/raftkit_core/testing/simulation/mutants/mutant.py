@@ -1,7 +1,7 @@
-"""Registers planted bugs, and switches them on and off.
+"""Registers planted bugs ("mutants"), and switches them on and off. They test that the simulator finds bugs.
 
-A mutant replaces functions of the product or of the simulator inside ``with applied("its-id"):``. The product contains
-no code for it.
+A mutant replaces functions of raftkit or of the simulator inside ``with applied("its-id"):``. The production code
+contains no hooks for mutants.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ class Patch:
 class Mutant:
     """A planted bug, which ``what`` describes.
 
-    If the change has no observable effect, ``equivalent`` says why, and the mutant is left out of the score.
-    ``profile`` names the scenario profile that finds the bug.
+    If the change has no observable effect, ``equivalent`` says why, and the mutant is not counted among the bugs to
+    find. ``profile`` is the name of the fault mix with which the simulator finds the bug.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ MUTANTS: dict[str, Mutant] = {}
 def mutant(
     id: str, harm: Harm, ring: Harness, what: str, *, equivalent: str = "", profile: str = "mixed"
 ) -> Callable[[Callable[[Patch], None]], Callable[[Patch], None]]:
-    """Register the decorated function as a mutant."""
+    """Register the decorated function, which patches a bug into the code, in ``MUTANTS``."""
 
     def register(apply: Callable[[Patch], None]) -> Callable[[Patch], None]:
         assert id not in MUTANTS, f"two mutants are called {id}"

@@ -1,4 +1,4 @@
-"""The recorded seeds that find each mutant, and a summary of how many mutants are found."""
+"""The recorded seeds with which the simulator finds each planted bug ("mutant"), and a summary of how many it finds."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftkit_core.testing.simulation.mutants.mutant import MUTANTS, Mutant
 
 RECORD = Path(__file__).with_name("recorded.json")
 SEEDS = 50
-"""Number of seeds that a mutant is tried on, beginning with 0."""
+"""Number of random seeds, counted from 0, with which the simulator tries to find a planted bug."""
 
 
 class Kill(msgspec.Struct, frozen=True):
@@ -19,10 +19,10 @@ class Kill(msgspec.Struct, frozen=True):
 
 
 class Record(msgspec.Struct):
-    """How one mutant is found.
+    """How one planted bug is found.
 
-    ``tried`` seeds were run, and ``kills`` lists the first ones that found the mutant. If no seed found it, ``test``
-    names a test that finds it.
+    ``tried`` seeds were run, and ``kills`` lists the first ones that found the bug. If no seed found it, ``test`` is
+    the name of an ordinary test that finds it.
     """
 
     tried: int
@@ -43,12 +43,12 @@ def save(records: dict[str, Record]) -> None:
 
 
 def countable() -> list[Mutant]:
-    """The mutants that can be found."""
+    """Return the planted bugs that have an observable effect, and so can be found."""
     return [each for each in MUTANTS.values() if not each.equivalent]
 
 
 def soon_killed(records: dict[str, Record]) -> set[str]:
-    """The mutants that one of the first ``SEEDS`` seeds finds."""
+    """Return the ids of the planted bugs that one of the first ``SEEDS`` seeds finds."""
     return {
         each.id
         for each in countable()
@@ -57,7 +57,7 @@ def soon_killed(records: dict[str, Record]) -> set[str]:
 
 
 def summary(records: dict[str, Record]) -> str:
-    """How many of the mutants are found, in one sentence."""
+    """Return one sentence that says how many planted bugs the simulator finds, and how many ordinary tests find."""
     mutants = countable()
     by_seeds = [each.id for each in mutants if each.id in records and records[each.id].kills]
     by_tests = [each.id for each in mutants if each.id in records and not records[each.id].kills]
