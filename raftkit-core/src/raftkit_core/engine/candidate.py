@@ -13,7 +13,8 @@ from raftkit_core.types.vote import Vote
 
 
 class Candidate:
-    """Counts the votes granted for ``vote``. In a pre-vote (``is_pre_vote``), no node saves its vote."""
+    """Counts the nodes that voted for this node in one campaign. ``vote`` contains the campaign's term and this node's
+    id. In a pre-vote (``is_pre_vote``), no node saves its vote."""
 
     __slots__ = ("granted", "is_pre_vote", "last_log_id", "membership", "started_at", "transfer_of", "vote", "vote_io")
 
@@ -33,12 +34,14 @@ class Candidate:
         self.membership = membership
         self.started_at = started_at
         self.vote_io = vote_io
-        """The node's own vote counts only after this write is flushed."""
+        """The number of the log write that saves this node's vote for itself. That vote counts only once the write is
+        flushed."""
         self.is_pre_vote = is_pre_vote
         self.transfer_of = transfer_of
         self.granted: set[NodeId] = set()
 
     def grant(self, node_id: NodeId) -> bool:
-        """Record a vote; return whether a quorum of every configuration has granted."""
+        """Record that ``node_id`` voted for this node. Return whether a majority of every voter configuration has now
+        done so."""
         self.granted.add(node_id)
         return self.membership.is_quorum(self.granted)

@@ -21,7 +21,7 @@ from raftkit_core.types.vote import Vote
 
 
 class SaveVote(msgspec.Struct, frozen=True, gc=False):
-    """Log: make the vote durable (``LogBatch.vote``)."""
+    """Write this node's vote (its term, and the node that it voted for or follows) durably (``LogBatch.vote``)."""
 
     when: ClassVar[IoId] = 0
     io_id: IoId
@@ -29,7 +29,8 @@ class SaveVote(msgspec.Struct, frozen=True, gc=False):
 
 
 class SaveLease(msgspec.Struct, frozen=True, gc=False):
-    """Log: save the longest leader lease that this node has accepted (``save_identity``), before acknowledging it."""
+    """Save the duration of the longest leader lease that this node has accepted (``save_identity``). After a restart
+    the node grants no vote for that long, so that a leader's lease stays valid."""
 
     when: ClassVar[IoId] = 0
     io_id: IoId
@@ -37,7 +38,7 @@ class SaveLease(msgspec.Struct, frozen=True, gc=False):
 
 
 class AppendInputEntries(msgspec.Struct, frozen=True, gc=False):
-    """Log: append entries (``LogBatch.entries``)."""
+    """Append entries to the stored log (``LogBatch.entries``)."""
 
     when: ClassVar[IoId] = 0
     io_id: IoId
@@ -45,8 +46,8 @@ class AppendInputEntries(msgspec.Struct, frozen=True, gc=False):
 
 
 class DeleteConflictLog(msgspec.Struct, frozen=True, gc=False):
-    """Log: remove ``since`` and everything after it (``LogBatch.truncate_since``). Clients that wait for the removed
-    entries keep waiting."""
+    """Remove the entry at index ``since`` and all later ones from the stored log (``LogBatch.truncate_since``). Clients
+    that wait for the removed entries keep waiting, because another leader may still commit those entries."""
 
     when: ClassVar[IoId] = 0
     io_id: IoId
@@ -54,7 +55,8 @@ class DeleteConflictLog(msgspec.Struct, frozen=True, gc=False):
 
 
 class PurgeLog(msgspec.Struct, frozen=True, gc=False):
-    """Log: remove everything up to ``upto`` (``LogBatch.purge_upto``), which may lie beyond the last entry."""
+    """Remove the entries up to ``upto`` from the stored log (``LogBatch.purge_upto``). After a snapshot was installed,
+    ``upto`` may lie beyond the last entry."""
 
     when: ClassVar[IoId] = 0
     io_id: IoId
@@ -80,9 +82,10 @@ class SendPreVote(msgspec.Struct, frozen=True):
 class Replicate(msgspec.Struct, frozen=True, gc=False):
     """Send entries ``(prev_log_id, last_index]`` to ``target`` (``RaftNetwork.append_entries``).
 
-    The entries are sent in order, in as many requests as their size needs. A probe (``single``) is sent as one request,
-    with as many entries as fit. With ``last_index == prev_log_id.index`` the request is empty. ``seq`` and ``sent_at``
-    come back with the response, and determine which reads it confirms and how far it extends the lease.
+    The entries are sent in order, in as many requests as their size needs. A probe (``single``), which tests where the
+    peer's log matches the leader's, is sent as one request, with as many entries as fit. With
+    ``last_index == prev_log_id.index`` the request is empty. ``seq`` and ``sent_at`` come back with the response, and
+    determine which reads it confirms and how far it extends the lease.
     """
 
     when: IoId
@@ -122,7 +125,8 @@ class SendHeartbeat(msgspec.Struct, frozen=True):
     vote: Vote
     leader_commit: LogId | None
     reverted: tuple[tuple[NodeId, str], ...] = ()
-    """Peers that lost acknowledged entries, with their store ids. The heartbeat informs these peers of the loss."""
+    """Peers that lost entries that they had acknowledged, each with the id of its store (its stored data). The
+    heartbeat tells such a peer to stop using that store."""
 
 
 class ReplicateCommitted(msgspec.Struct, frozen=True, gc=False):
@@ -158,7 +162,8 @@ class RebuildReplicationStreams(msgspec.Struct, frozen=True):
 
 
 class BecomeLeader(msgspec.Struct, frozen=True, gc=False):
-    """This node has become leader under ``vote``."""
+    """This node has won an election. ``vote`` contains its term and node id. ``session`` numbers this leadership, so
+    that late responses to an earlier one can be dropped."""
 
     when: ClassVar[IoId] = 0
     session: int
@@ -191,14 +196,16 @@ class BuildSnapshot(msgspec.Struct, frozen=True, gc=False):
 
 
 class RetireStore(msgspec.Struct, frozen=True, gc=False):
-    """Mark this store as retired, durably, and stop: it has lost acknowledged entries."""
+    """Stop this node, because it has lost entries that it had acknowledged. First mark its store (its stored data) as
+    retired, so that no node starts from that data again."""
 
     when: ClassVar[IoId] = 0
     reason: str
 
 
 class InstallSnapshot(msgspec.Struct, frozen=True):
-    """Publish and restore the received snapshot, then call ``on_snapshot_installed``."""
+    """Make the received snapshot this node's current one and restore the state machine from it, then call
+    ``on_snapshot_installed``."""
 
     when: ClassVar[IoId] = 0
     request_id: RequestId
@@ -206,8 +213,8 @@ class InstallSnapshot(msgspec.Struct, frozen=True):
 
 
 class Respond(msgspec.Struct, frozen=True):
-    """Send the response to ``request_id``. If ``under`` is set, the response is valid only for that vote: it is dropped
-    if this node's vote changes before the response can be sent."""
+    """Send the response to ``request_id``. If ``under`` is set, the response is dropped unless this node's vote (its
+    term and chosen leader) still equals ``under`` at the time of sending."""
 
     when: IoId
     request_id: RequestId

@@ -96,7 +96,8 @@ class Engine:
 
     @property
     def session(self) -> int:
-        """Number of the current leadership in this process; 0 if this node does not lead."""
+        """A counter that distinguishes this node's current period as leader from earlier ones in the same process; 0 if
+        this node does not lead. It is unrelated to client sessions."""
         return 0 if self._parts.leader is None else self._parts.leader.session
 
     @property
@@ -141,12 +142,13 @@ class Engine:
         return None if self._parts.leader is None else self._parts.leader.noop_log_id
 
     def hears_leader(self, now: float) -> bool:
-        """Whether a leader is active: this node with a quorum, or another whose lease this node has acknowledged."""
+        """Whether a leader is active. That is so if this node leads and a quorum has responded recently, or if the
+        lease that this node granted to another leader has not expired."""
         return now < self._parts.state.hold_until or self._vote.leads_with_quorum(now)
 
     def read_lease_until(self, now: float) -> float:
-        """When reads by lease stop being safe. The lease runs from the *send* time of the messages a quorum answered,
-        shortened by clock drift."""
+        """The time until which this leader may answer reads without asking a quorum. The lease starts at the *send*
+        time of the last messages that a quorum answered, and is shortened to allow for clock drift."""
         leader = self._parts.leader
         if leader is None or not leader.reads_by_lease:
             return float("-inf")
@@ -159,13 +161,14 @@ class Engine:
         return float("-inf") if self._parts.leader is None else self._vote.quorum_lease_until(now)
 
     def is_foreign_store(self, node_id: NodeId, store_id: str) -> bool:
-        """Whether the membership binds ``node_id`` to a store other than ``store_id``."""
+        """Whether the membership records a store id other than ``store_id`` for ``node_id``. A store id identifies a
+        node's stored data, so a different id means that the data was lost or replaced."""
         return self._parts.is_foreign_store(node_id, store_id)
 
     def refuses_store(self, node_id: NodeId, store_id: str, its_log_id: LogId | None) -> bool:
-        """Whether to refuse the candidate ``node_id`` because the membership binds it to a store other than
-        ``store_id``. A candidate with a newer log is not refused: it may have rejoined through an entry that this node
-        lacks."""
+        """Whether to refuse the candidate ``node_id`` because its data was replaced: the membership records a store id
+        (the id of a node's stored data) other than ``store_id`` for it. A candidate with a newer log is not refused: it
+        may have rejoined through an entry that this node lacks."""
         return self._parts.refuses_store(node_id, store_id, its_log_id)
 
     def log_id_at(self, index: int) -> LogId | None:
@@ -174,14 +177,15 @@ class Engine:
     # --- startup and timers -------------------------------------------------------------------------------------------
 
     def startup(self, now: float) -> None:
-        """Start as follower or learner, never as leader, even if the saved vote names this node. The previous process
-        may have sent entries that it had not flushed, and leading under the same vote would use their log ids again."""
+        """Start as follower or learner, even if this node was the leader when it stopped. The previous process may have
+        sent entries that it had not flushed, so leading in the same term again would give their log ids to different
+        entries."""
         parts = self._parts
         state = parts.state
         state.check()
         if not state.is_pristine:
-            # The node may have acknowledged a lease just before it stopped, so it grants no vote for the duration of
-            # the longest lease it has ever acknowledged.
+            # Just before it stopped, the node may have promised a leader not to vote during that leader's lease. To
+            # keep the promise, it grants no vote for as long as the longest lease that it has ever accepted.
             state.hold_until = now + state.largest_lease_ms / 1000
         parts.redraw_election_timeout(now)
         self._server_state.refresh()
@@ -191,7 +195,8 @@ class Engine:
             self._campaign_if_allowed(now)
 
     def handle_tick(self, now: float) -> None:
-        """Send heartbeats and check the quorum as leader, else campaign if the election timeout is over."""
+        """Run the timers. A leader sends heartbeats and checks that a quorum still responds. Any other node campaigns
+        if its election timeout is over."""
         if self._parts.leader is not None:
             self._tick_leader(now)
         elif self._parts.config.enable_elect and now >= self._election_due(now):
@@ -212,7 +217,8 @@ class Engine:
             self._establish.campaign(now)
 
     def handle_elect(self, now: float) -> None:
-        """Campaign on request. Has no effect on a leader, on a learner, or while votes are withheld."""
+        """Start an election without waiting for the election timeout. Has no effect on a leader or a learner, or while
+        this node must respect the lease of another leader."""
         self._campaign_if_allowed(now)
 
     def _tick_leader(self, now: float) -> None:
@@ -288,8 +294,9 @@ class Engine:
         payloads: Sequence[bytes] = (),
         levels: Mapping[str, int] | None = None,
     ) -> RaftError | None:
-        """Append the first membership, which carries the machines' initial feature versions (``levels``), and then
-        ``payloads``. Start a campaign. Returns the refusal, or None on success, without waiting for the election."""
+        """Initialize a new cluster: append the first membership and then ``payloads``, and start an election. The
+        membership entry also records the initial feature version of each state machine (``levels``). Returns an error
+        if the node cannot be initialized, otherwise None, without waiting for the election."""
         refusal = self._membership.refuse_first(membership)
         if refusal is not None:
             return refusal
@@ -320,12 +327,13 @@ class Engine:
         now: float,
         after: LogId | None = None,
     ) -> LogId | RaftError:
-        """Propose the next membership. If ``after`` is given, the change is refused unless the membership at that log
-        id is still the effective one."""
+        """Propose the membership that results from ``change``. If ``after`` is given, the change is refused unless the
+        latest membership entry in the log has that log id."""
         return self._membership.change(change, retain=retain, force=force, store_ids=store_ids, now=now, after=after)
 
     def handle_read(self, request_ids: Sequence[RequestId], by_lease: bool, now: float) -> None:
-        """Answer each read with the log id after which a local read is linearizable, once the leader is confirmed.
+        """Confirm that this node still leads, then answer each read with a log id. A read of the local state is
+        linearizable once that entry is applied.
 
         Only messages sent after a read arrived can confirm it.
         """
@@ -352,7 +360,8 @@ class Engine:
         self._replication.confirm_reads(now)
 
     def handle_transfer_leader(self, to: NodeId | None, request_id: RequestId, now: float) -> None:
-        """Transfer leadership, and respond when the transfer ends. This leader serves no more reads by lease."""
+        """Transfer leadership, and respond when the transfer ends. From now on this leader confirms every read with a
+        quorum, because the target may be elected before this leader's lease expires."""
         leader = self._parts.leader
         refusal = self._leader.refusal(now)
         if leader is None or refusal is not None:
@@ -363,7 +372,8 @@ class Engine:
     def on_transfer_response(
         self, session: int, target: NodeId, response: TransferLeaderResponse | None, now: float
     ) -> None:
-        """The target's response to a transfer request; None if it did not answer."""
+        """Handle the response of the node that was asked to take over leadership. ``response`` is None if it did not
+        answer."""
         leader = self._parts.leader
         if leader is not None and leader.session == session:
             self._transfer.on_response(leader, target, response, now)
@@ -373,7 +383,8 @@ class Engine:
         self._snapshot.trigger()
 
     def handle_trigger_purge(self, index: int, now: float) -> None:
-        """Purge up to ``index``, but not beyond the snapshot."""
+        """Delete the log entries up to ``index`` on request, but only those that a snapshot covers or that a state
+        machine with its own durable data has applied."""
         self._snapshot.request_purge(index)
         self._snapshot.try_purge(now)
 
@@ -383,7 +394,7 @@ class Engine:
             self._replication.heartbeat(now)
 
     def handle_step_down(self, reason: str, now: float) -> None:
-        """Give up leadership without IO; the vote stays the same."""
+        """Give up leadership. The term and the saved vote stay the same, so nothing is written."""
         self._server_state.step_down(reason, now)
 
     # --- from peers -------------------------------------------------------------------------------------------------
@@ -406,8 +417,8 @@ class Engine:
 
     def handle_transfer_request(self, request: TransferLeaderRequest, request_id: RequestId, now: float) -> None:
         """Campaign at once at the leader's request, if this node still follows that leader and has flushed the leader's
-        whole log. The vote requests carry the leader's vote as proof, so that its followers may vote despite their
-        lease."""
+        whole log. The vote requests name that leader and its term, so that its followers may vote although its lease
+        has not expired."""
         parts = self._parts
         state = parts.state
         accepted = (
@@ -461,7 +472,8 @@ class Engine:
                 self._snapshot.on_applied(now)
 
     def on_vote_response(self, sender: Vote, target: NodeId, response: VoteResponse, now: float) -> None:
-        """Handle a peer's response to a vote request. ``sender`` is the vote that this node campaigned with."""
+        """Handle a peer's response to a vote request. ``sender`` is the term and node id that the request carried,
+        which identify the campaign."""
         self._establish.handle_vote_response(sender, target, response, now)
 
     def on_pre_vote_response(self, sender: Vote, target: NodeId, response: VoteResponse, now: float) -> None:
@@ -499,7 +511,8 @@ class Engine:
         response: InstallSnapshotResponse,
         now: float,
     ) -> None:
-        """The response to a snapshot transfer; a greater vote in it ends this leadership."""
+        """Handle a peer's response to a snapshot transfer. If the peer has accepted a later term or leader, this node
+        steps down."""
         parts = self._parts
         if parts.leader is None or parts.leader.session != session:
             return
@@ -513,7 +526,7 @@ class Engine:
         self._replication.on_snapshot_sent(target, epoch, installed, now)
 
     def on_snapshot_built(self, meta: SnapshotMeta | None, now: float) -> None:
-        """A snapshot build has ended; ``meta`` is None if nothing was published."""
+        """Handle the end of a snapshot build. ``meta`` is None if the build produced no snapshot."""
         self._snapshot.on_built(meta, now)
         if self._parts.leader is not None:
             self._replication.initiate(now)
@@ -523,5 +536,5 @@ class Engine:
         self._following.on_snapshot_install_failed(request_id, error)
 
     def on_snapshot_installed(self, meta: SnapshotMeta, request_id: RequestId, now: float) -> None:
-        """The snapshot is published and the state machine restored from it."""
+        """Finish installing a received snapshot, now that it is stored and the state machine is restored from it."""
         self._following.on_snapshot_installed(meta, request_id, now)

@@ -19,7 +19,8 @@ size in bytes."""
 
 
 class IoState:
-    """Writes of the log. ``flushed_log_id`` is the end of the durable part of the *current* log."""
+    """Tracks the log writes that are not yet durable. ``flushed_log_id`` is the last durable entry that has not been
+    truncated since."""
 
     __slots__ = ("_pending", "finished_at", "flushed_io", "flushed_log_id", "last_io", "unflushed_bytes")
 
@@ -33,7 +34,7 @@ class IoState:
         self._pending: deque[_Write] = deque()
 
     def submit(self, now: float) -> int:
-        """Register a write without entries."""
+        """Register a log write that has no entries, such as a vote. Return the number (io_id) of the write."""
         self.last_io += 1
         self._pending.append((self.last_io, now, -1, None, 0))
         return self.last_io
@@ -65,7 +66,8 @@ class IoState:
         return self.submit(now)
 
     def io_of(self, index: int) -> int:
-        """The write that makes the current entry at ``index`` durable; 0 if it already is."""
+        """The number (io_id) of the write that makes the entry at ``index`` durable; 0 if the entry is durable
+        already."""
         flushed = self.flushed_log_id
         if flushed is not None and index <= flushed.index:
             return 0

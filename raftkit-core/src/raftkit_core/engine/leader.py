@@ -44,8 +44,8 @@ class Transfer:
 
 
 class Leader:
-    """One leadership. ``session`` is unique in this process, so that late responses to an earlier one can be
-    dropped."""
+    """The state of a node during one period as leader. ``session`` numbers these periods within the process, so that
+    late responses from an earlier period can be dropped."""
 
     __slots__ = (
         "acked_at",
@@ -81,7 +81,8 @@ class Leader:
         assert vote.committed, f"a leader needs a granted vote, not {vote}"
         self.vote = vote
         self.vote_io = vote_io
-        """No message is sent under this vote before this write is flushed."""
+        """The number of the log write that saves this node's election. Entries, heartbeats and snapshots are sent only
+        after it is flushed."""
         self.session = session
         self.noop_log_id = noop_log_id
         self.progress: dict[NodeId, ProgressEntry] = {}
@@ -91,7 +92,8 @@ class Leader:
         self.membership_since = now
         """When the effective membership was appended here."""
         self.quorum_known_until = now
-        """Until when the quorum lease is known to last; reset when the membership changes."""
+        """The cached time until which this leader may accept proposals without a new response from a quorum. It is
+        reset when the membership changes."""
         self.base_time_ms = base_time_ms
         self.next_heartbeat = now
         self.seq = 0
@@ -106,12 +108,13 @@ class Leader:
         self.read_round_seq = 0
         self.read_round_at = now
         self.reads_by_lease = True
-        """False once a transfer was started, until this leadership ends, even if the transfer failed."""
+        """Whether this leader may answer reads during its lease without asking a quorum. False from the start of a
+        leadership transfer on, even a failed one, because the target may be elected before the lease expires."""
         self.transfer: Transfer | None = None
         self.is_demoted = False
-        """Whether the transfer that follows this leader's demotion has begun."""
+        """Whether this leader, after a membership change made it a learner, has begun to transfer its leadership."""
         self.is_notice_scheduled = False
-        """Whether a notice of the commits up to ``noticed_commit`` is scheduled for idle peers."""
+        """Whether a message is scheduled that tells idle peers about the commits up to index ``noticed_commit``."""
         self.noticed_commit = -1
         self.uncommitted: deque[tuple[int, int]] = deque()
         self.uncommitted_bytes = 0
@@ -125,8 +128,8 @@ class Leader:
         return self.epoch
 
     def time_ms(self, now: float, last_time_ms: int) -> int:
-        """The current cluster time: the time of the last entry at the election, plus the monotonic time elapsed since.
-        It never decreases."""
+        """The cluster time for a new entry, in milliseconds: the timestamp of the last entry before this leader's
+        election, plus the monotonic time elapsed since the election. It never decreases."""
         return max(last_time_ms, self.base_time_ms + int((now - self.established_at) * 1000))
 
     def committed_to(self, index: int) -> None:

@@ -13,7 +13,8 @@ PRECISION = 128
 
 
 class LogSizes:
-    """Checkpoints, each an index and the bytes counted up to it. The first one is the start of the log."""
+    """Estimates sizes of the log from checkpoints. Each checkpoint is a log index and the total bytes appended up to
+    it. The first checkpoint is the start of the log."""
 
     __slots__ = ("_indexes", "_totals", "total")
 

@@ -11,7 +11,8 @@ from raftkit_core.types.membership import StoredMembership
 
 
 class MembershipState:
-    """The committed and the effective membership of a node. ``committed`` is never newer than ``effective``."""
+    """The last committed membership of a node, and the effective one: the latest in its log, which it uses even before
+    it is committed."""
 
     __slots__ = ("committed", "effective")
 
@@ -25,7 +26,8 @@ class MembershipState:
         return self.effective.log_id == self.committed.log_id
 
     def append(self, membership: StoredMembership) -> None:
-        """A membership entry was appended; the previous one must be committed."""
+        """Make a newly appended membership the effective one. The previous one becomes the committed one, because a
+        leader proposes a change only after the previous change is committed."""
         assert log_id_lt(self.effective.log_id, membership.log_id), (
             f"membership {membership.log_id} does not follow {self.effective.log_id}"
         )
@@ -33,7 +35,7 @@ class MembershipState:
         self.effective = membership
 
     def commit(self, committed: LogId | None) -> None:
-        """The log is committed up to ``committed``."""
+        """Mark the effective membership as committed if its entry is at or before ``committed``."""
         if log_id_le(self.effective.log_id, committed):
             self.committed = self.effective
 

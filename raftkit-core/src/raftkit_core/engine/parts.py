@@ -1,7 +1,7 @@
 """The state, settings and output queue that all handlers share, so that each fact is stored once.
 
-What the effective membership means for this node is cached in a :class:`View`. The view is recomputed on the first use
-after the membership changes, so handlers never see a stale one.
+Facts derived from the latest membership, such as whether this node is a voter, are cached in a :class:`View`. The view
+is recomputed on the first use after the membership changes, so handlers never see a stale one.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from raftkit_core.types.vote import Vote, vote_ge
 
 
 class View:
-    """What the effective membership means for this node; computed once per membership."""
+    """Facts derived from the latest membership, such as whether this node is a voter. They are computed once per
+    membership."""
 
     __slots__ = ("bound", "is_voter", "membership", "needs_rejoin", "stored")
 
@@ -31,7 +32,8 @@ class View:
         self.bound = {
             node_id: node.store_id for node_id, node in self.membership.nodes.items() if node.store_id is not None
         }
-        """Store ids of the members that are bound to one."""
+        """For each member, the store id (the id of its stored data) that the membership records. Members without one
+        are left out."""
         self.needs_rejoin = self.bound.get(config.id, config.store_id) != config.store_id
 
 
@@ -75,14 +77,15 @@ class EngineParts:
         self.term_hint = 0
         """The greatest term in a refused pre-vote; the next campaign starts above it."""
         self.installing: SnapshotMeta | None = None
-        """The snapshot being published and restored; meanwhile appends are answered ``Busy``."""
+        """The received snapshot that is being stored and restored, if any. Meanwhile this node answers append requests
+        with ``Busy``."""
         self.building_snapshot = False
         self.snapshot_wanted = False
         """Whether a snapshot was requested during a build or installation."""
 
     @property
     def view(self) -> View:
-        """What the effective membership means for this node."""
+        """The cached facts about the latest membership, recomputed here if the membership has changed."""
         view = self._view
         if view.stored is not self.state.membership.effective:
             view = self._view = View(self.state.membership.effective, self.config)
@@ -97,41 +100,47 @@ class EngineParts:
         return self.view.is_voter
 
     def accepts(self, vote: Vote) -> bool:
-        """Whether ``vote`` is at least this node's vote; every message from a leader or candidate must pass this."""
+        """Whether ``vote`` (a term and its candidate or leader) is at least as high as this node's. Every message from
+        a leader or candidate must pass this check."""
         return vote_ge(vote, self.state.vote, self.config.single_term_leader)
 
     def bound_store(self, node_id: NodeId) -> str | None:
-        """The store that the membership binds ``node_id`` to; None if there is none."""
+        """The store id (the id of a node's stored data) that the membership records for ``node_id``; None if it records
+        none."""
         return self.view.bound.get(node_id)
 
     def is_foreign_store(self, node_id: NodeId, store_id: str) -> bool:
-        """Whether the membership binds ``node_id`` to a store other than ``store_id``. If so, votes and
-        acknowledgements from ``store_id`` do not count."""
+        """Whether the membership records a store id (the id of a node's stored data) other than ``store_id`` for
+        ``node_id``. If so, the node's data was replaced, and its votes and acknowledgements do not count."""
         view = self._view
         if view.stored is not self.state.membership.effective:
             view = self.view
         return view.bound.get(node_id, store_id) != store_id
 
     def refuses_store(self, node_id: NodeId, store_id: str, its_log_id: LogId | None) -> bool:
-        """Whether to refuse a candidate because of its store. Its log ends at ``its_log_id``.
+        """Whether to refuse a candidate because its data was replaced, that is, its store id differs from the one in
+        the membership. The candidate's log ends at ``its_log_id``.
 
-        A node with a strictly newer log is accepted on any store, because this node may have missed its rejoin. That is
-        safe: a node campaigns only on the store that its own log names, and counts only the stores named there.
+        A node with a strictly newer log is accepted with any store id, because this node may have missed its rejoin.
+        That is safe: a node campaigns only if its own log records its current store id, and counts only votes with the
+        store ids recorded there.
         """
         return self.is_foreign_store(node_id, store_id) and not log_id_lt(self.state.log.last, its_log_id)
 
     @property
     def needs_rejoin(self) -> bool:
-        """Whether the membership binds this node to a store other than the one that it runs on."""
+        """Whether this node's data was replaced: the membership records another store id (the id of a node's stored
+        data) for it. The node must be removed and added again before it may vote."""
         return self.view.needs_rejoin
 
     def redraw_election_timeout(self, now: float) -> None:
-        """Draw a new random timeout at each campaign and contact, so that elections do not stay split."""
+        """Restart the election timer with a new random timeout. This is done at each campaign and each message from the
+        leader, so that split votes do not repeat."""
         self.state.election_deadline = now + (self._least_timeout + self._timeout_spread * self._random())
 
     def known_leader(self) -> NodeId | None:
-        """The leader as far as this node knows: itself if it leads, otherwise the other node that its committed vote
-        names. Returns None if there is no such node, or during a campaign."""
+        """The leader as far as this node knows: itself if it leads, otherwise the other node that its saved vote
+        records as elected. Returns None if there is no such node, or during a campaign."""
         if self.leader is not None:
             return self.config.id
         vote = self.state.vote

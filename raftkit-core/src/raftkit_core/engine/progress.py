@@ -36,8 +36,9 @@ REVERTED: Final = ProgressState.REVERTED
 
 
 class ProgressEntry:
-    """Replication progress of one peer. ``matching`` never falls unless the peer has lost data; ``matching.index <
-    next_index``; the ranges in flight are consecutive."""
+    """The leader's replication progress for one peer. ``matching`` is the last entry that the peer acknowledged; it
+    falls only if the peer has lost data, and its index is below ``next_index``. The requests in flight cover
+    consecutive ranges of entries."""
 
     __slots__ = (
         "epoch",
@@ -60,21 +61,25 @@ class ProgressEntry:
         self.state = ProgressState.PROBE
         self.matching = matching
         self.searching_end = max(searching_end, index_of(matching) + 1)
-        """One more than the greatest index that may match."""
+        """The upper bound of the search for the point where the logs match: one more than the greatest index at which
+        the peer's log may match the leader's."""
         self.next_index = self.searching_end
         self.inflight: deque[Inflight] = deque()
         self.epoch = epoch
         self.probed = False
-        """Whether the peer answered a probe with a conflict. If so, further probes carry no entries."""
+        """Whether the peer reported a conflict during the search for the point where the logs match. If so, further
+        requests of that search (probes) carry no entries."""
         self.sent_committed: LogId | None = None
         self.node = node
         """The peer's address; a removed node keeps its last one."""
         self.leaving_until: float | None = None
-        """When the stream of a removed node closes, even if the node has not learned of its removal."""
+        """For a removed node, the time at which the leader stops replicating to it, even if the node has not learned of
+        its removal. None for a member."""
         self.leaving_from = -1
         """Index of the entry that removed the node."""
         self.removal_commit_seq: int | None = None
-        """Messages with a greater ``seq`` carry the commit of the node's removal."""
+        """For a removed node, the sequence number of the leader's last message before the removal was committed. A
+        response to a later message shows that the node knows of that commit."""
 
     def has_left(self, acked_seq: float) -> bool:
         """Whether the peer has the entry that removed it, and knows that it is committed."""
@@ -118,7 +123,8 @@ class ProgressEntry:
         return has_advanced
 
     def conflict(self, index: int, last_log_index: int) -> None:
-        """The peer does not have the probe's log id at ``index``; its log ends at ``last_log_index``."""
+        """Narrow the search for the point where the logs match. The peer reported that its log does not match at
+        ``index`` and ends at ``last_log_index``."""
         self.inflight.clear()
         self.probed = True
         if index < self.searching_end:

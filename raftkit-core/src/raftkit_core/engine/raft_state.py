@@ -59,7 +59,8 @@ class RaftState:
     ) -> None:
         self.vote = vote
         self.vote_io = 0
-        """The write that makes ``vote`` durable."""
+        """The number of the log write that makes ``vote`` durable. Responses that depend on the vote wait for that
+        write."""
         self.log = LogIdList() if log is None else log
         self.committed = committed
         self.submitted = applied
@@ -71,9 +72,10 @@ class RaftState:
         self.io = IoState(self.log.last)
         self.server_state = ServerState.LEARNER
         self.revision = 0
-        """Grows whenever vote, role or effective membership may have changed."""
+        """A change counter. It grows whenever the vote, the role or the membership may have changed."""
         self.last_time_ms = last_time_ms
-        """Cluster time of the last entry seen; never falls."""
+        """The greatest timestamp of any entry seen, in cluster time (milliseconds for which the cluster has had a
+        leader). A new leader continues from it."""
         self.accepted: LogId | None = None
         """The last log id known to match the log of the leader ``accepted_under``; a follower commits no further."""
         self.accepted_under: LeaderId = ZERO_LEADER_ID
@@ -117,7 +119,8 @@ class RaftState:
             self.accepted = log_id
 
     def check(self) -> None:
-        """Assert that the purged and submitted positions are committed, and that the commit index is in the log."""
+        """Assert that only committed entries were purged or passed to the state machine, and that the commit index is
+        not beyond the end of the log."""
         committed = index_of(self.committed)
         assert index_of(self.log.purged) <= max(committed, -1), f"purged {self.log.purged} beyond {self.committed}"
         assert committed <= self.log.last_index, f"committed {self.committed} beyond the log {self.log.last}"

@@ -37,8 +37,8 @@ class EstablishHandler:
         self._replication = replication
 
     def may_campaign(self, now: float) -> bool:
-        """Whether this node may campaign. It must be a voter, run on the store that the membership names, be bound by
-        no leader's lease, and not be installing a snapshot.
+        """Whether this node may campaign. It must be a voter, still have the data (store id) with which it joined, have
+        no other leader's lease to respect, and not be installing a snapshot.
 
         A removed voter may campaign until its removal is committed: the remaining voters may need entries that only it
         holds (Raft dissertation, section 4.2.2).
@@ -49,13 +49,13 @@ class EstablishHandler:
             return False
         if now >= parts.state.hold_until:
             return True
-        # A single voter has no other leader's lease to respect, if the last vote is its own. Under another node's vote,
-        # it may have acknowledged the lease of the leader that made it the only voter, and that leader may still serve
-        # reads.
+        # The only voter need not wait for a lease to expire if it last voted for itself. If it last followed another
+        # node, it must wait: that leader may have made it the only voter and may still serve reads under its lease.
         return parts.effective.voter_ids == (parts.config.id,) and parts.state.vote.node_id == parts.config.id
 
     def _was_voter(self) -> bool:
-        """Whether the committed membership names this node, with this store, as a voter."""
+        """Whether this node is a voter in the committed membership, and that membership records no other store id (the
+        id of a node's stored data) for it."""
         config, committed = self._parts.config, self._parts.state.membership.committed.membership
         return committed.is_voter(config.id) and committed.nodes[config.id].store_id in (None, config.store_id)
 
@@ -83,7 +83,8 @@ class EstablishHandler:
         parts.redraw_election_timeout(now)
         self._server_state.refresh()
         parts.output.push(SendPreVote(self._others(), VoteRequest(vote, last)))
-        # This vote cannot be a quorum by itself: `campaign` skips the pre-vote for a single voter.
+        # The result is ignored: this node's own pre-vote is never a quorum, because `campaign` skips the pre-vote if
+        # there is only one voter.
         parts.candidate.grant(parts.config.id)
 
     def elect(self, now: float, transfer_of: Vote | None = None) -> None:
@@ -101,24 +102,24 @@ class EstablishHandler:
             parts.output.push(SendVote(vote_io, others, VoteRequest(vote, last, transfer_of)))
 
     def handle_vote_response(self, sender: Vote, target: NodeId, response: VoteResponse, now: float) -> None:
-        """Count a granted vote, or adopt a greater vote from a refusal. ``sender`` is the vote that the request was
-        sent with; the response is dropped if that is not the vote of the current campaign."""
+        """Count a granted vote. If the peer refused because it has accepted a later term or leader, adopt that.
+        ``sender`` is the term and node id that the request carried; a response to an earlier campaign is dropped."""
         parts = self._parts
         candidate = parts.candidate
         if candidate is None or candidate.is_pre_vote or candidate.vote != sender:
             return
         if parts.is_foreign_store(target, response.store_id):
             return
-        # An equal vote in the response does not prove a grant: the peer may have adopted the vote from another message,
-        # without checking this node's log.
+        # Check `granted` too. The peer may report this campaign's term and node id because it learned them from another
+        # message, without having checked this node's log.
         if response.granted and response.vote == candidate.vote:
             if candidate.grant(target):
                 self._establish(candidate, now)
             return
         if log_id_lt(candidate.last_log_id, response.last_log_id):
             parts.seen_greater_log = True
-        # Treat the peer's vote as uncommitted: a node that lost its log must not become leader again through its own
-        # old vote.
+        # Adopt the peer's term and node id without the flag that a quorum elected that node. They may be this node's
+        # own from before it lost its log, and must not make it leader again.
         refused_by = response.vote.as_uncommitted()
         if refused_by != parts.state.vote and parts.accepts(refused_by):
             self._vote.update_vote(refused_by, now)
@@ -149,7 +150,7 @@ class EstablishHandler:
             self._establish(candidate, now)
 
     def _establish(self, candidate: Candidate, now: float) -> None:
-        """Become leader: save the granted vote, then propose a blank entry."""
+        """Become leader: save that a quorum has elected this node, then propose an empty first entry."""
         parts = self._parts
         state = parts.state
         assert candidate.vote == state.vote, f"campaign for {candidate.vote} outlived {state.vote}"

@@ -64,7 +64,8 @@ class FollowingHandler:
         if vote != state.vote and not self._vote.update_vote(vote, now):
             return False
         if parts.leader is not None or parts.candidate is not None:
-            # The vote is unchanged if another node leads in the same term (single-term mode), or during a pre-vote.
+            # Step down here in the cases in which `update_vote` did not. For example, a pre-vote does not change this
+            # node's saved vote, so the leader's message may equal it.
             self._server_state.step_down(f"{vote} leads", now)
         state.last_contact = now
         if lease_ms < config.leader_lease_ms:
@@ -81,14 +82,16 @@ class FollowingHandler:
         return True
 
     def _refuse(self, request_id: RequestId) -> None:
-        """Reject the sender with ``HigherVote``, once this node's vote is durable."""
+        """Refuse the sender as leader with ``HigherVote``, which reports this node's own term and chosen leader. The
+        response is sent once these are durable."""
         parts = self._parts
         response = HigherVote(parts.config.store_id, parts.state.vote)
         parts.output.push(Respond(parts.state.vote_io, request_id, response, parts.state.vote))
 
     def _answer(self, request_id: RequestId, response: AppendEntriesResponse, entries_io: int = 0) -> None:
-        """Respond under the accepted vote, once that vote, the leader's lease and the write ``entries_io`` are
-        durable."""
+        """Respond to the leader once three writes are durable: the leader's term and id, the duration of its lease, and
+        the entries (write number ``entries_io``). The response is dropped if this node's term or leader changes before
+        then."""
         state = self._parts.state
         when = entries_io
         if state.vote_io > when:
@@ -224,7 +227,8 @@ class FollowingHandler:
         parts.output.push(InstallSnapshot(request_id, request.meta))
 
     def on_snapshot_installed(self, meta: SnapshotMeta, request_id: RequestId, now: float) -> None:
-        """The snapshot is published and restored: now update commit index, membership and log."""
+        """The received snapshot is stored and the state machine is restored from it. Now update the commit index, the
+        membership and the log."""
         parts = self._parts
         state = parts.state
         parts.installing = None
@@ -238,8 +242,9 @@ class FollowingHandler:
         if is_held:
             state.membership.install(last, meta.membership)
         else:
-            # Truncate without restoring the committed membership, because its entry may be truncated too. After a
-            # restart, a node reads memberships from its log before it learns the commit index.
+            # The log does not contain the snapshot's last entry, so remove all uncommitted entries. Use `cut`, because
+            # `truncate` would fall back to the committed membership, whose entry may be removed too: after a restart, a
+            # node reads memberships from its log before it learns the commit index.
             self._log.cut(index_of(state.committed) + 1, now)
             state.membership.replace(meta.membership)
         state.committed = last

@@ -34,7 +34,8 @@ class LeaderHandler:
         self._server_state = server_state
 
     def refusal(self, now: float, size_bytes: int = 0) -> RaftError | None:
-        """Why nothing can be proposed now, or None. A refusal is definite: nothing enters the log."""
+        """Return the error with which a proposal of ``size_bytes`` must be refused now, or None if it may be appended.
+        A refused proposal never enters the log."""
         parts = self._parts
         leader = parts.leader
         if leader is None:
@@ -48,8 +49,9 @@ class LeaderHandler:
                 hint=f"ask {target}, or try again in a moment",
             )
         if now >= leader.quorum_known_until:
-            # The end of the quorum lease never moves back while the membership is the same, so recompute it only when
-            # the cached end has passed.
+            # The leader accepts proposals only for one lease period after a quorum last responded. The end of that
+            # period never moves back while the membership is the same, so recompute it only when the cached end has
+            # passed.
             leader.quorum_known_until = self._vote.quorum_lease_until(now)
             if now >= leader.quorum_known_until:
                 return self.no_quorum(leader, now)
@@ -75,7 +77,7 @@ class LeaderHandler:
         )
 
     def append(self, kind: int, payloads: list[bytes], now: float) -> LogId:
-        """Append ``payloads`` under this leader's vote; return the first log id.
+        """Append ``payloads`` as entries of this leader's term; return the first log id.
 
         Log ids follow the last appended entry, flushed or not, so that none is used twice.
         """
@@ -111,7 +113,7 @@ class LeaderHandler:
         return first
 
     def _unmet(self, condition: WriteCondition) -> ConditionFailed | None:
-        """The first part of ``condition`` that does not hold, as an error."""
+        """Return an error for the first requirement of ``condition`` that is not met; None if all are met."""
         state = self._parts.state
         leader = self._parts.leader
         assert leader is not None, "a refusal comes first"

@@ -34,13 +34,15 @@ class LogHandler:
     def truncate(self, since: int, now: float) -> bool:
         """Remove ``since`` and everything after it; return whether that changed the effective membership.
 
-        Never at or below ``committed``: acknowledged entries would be lost, so the node stops instead.
+        If ``since`` is at or below the commit index, an assertion stops the node, because committed entries would be
+        lost.
         """
         self.cut(since, now)
         return self._parts.state.membership.truncate(since)
 
     def cut(self, since: int, now: float) -> None:
-        """As :meth:`truncate`, but the caller updates the memberships."""
+        """Remove the entry at index ``since`` and all later ones. Unlike :meth:`truncate`, leave it to the caller to
+        update the memberships."""
         state = self._parts.state
         assert since > index_of(state.committed), f"truncation at {since} below committed {state.committed}"
         if since > state.log.last_index:

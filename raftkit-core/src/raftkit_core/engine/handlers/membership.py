@@ -50,7 +50,7 @@ class MembershipHandler:
         self._leader = leader
 
     def refuse_first(self, membership: Membership) -> RaftError | None:
-        """Why ``membership`` cannot be this node's first one; None if it can."""
+        """Return the error that forbids initializing this node with ``membership``; None if it is allowed."""
         parts = self._parts
         if not parts.state.is_pristine:
             return NotAllowed(
@@ -80,7 +80,8 @@ class MembershipHandler:
         now: float,
         after: LogId | None = None,
     ) -> LogId | RaftError:
-        """Propose the next membership. Returns its log id, or the refusal."""
+        """Propose the membership that results from ``change``. Returns the log id of its entry, or the error that
+        refuses the change."""
         parts = self._parts
         refusal = self._leader.refusal(now)
         if refusal is not None:
@@ -110,8 +111,8 @@ class MembershipHandler:
             self.change(ReplaceAllVoters(members.configs[-1]), retain=True, force=False, store_ids={}, now=now)
 
     def _lost_quorum(self, leader: Leader, membership: Membership, now: float) -> QuorumWouldBeLost | None:
-        """Refuse a configuration whose majority does not answer: it would stop the cluster as soon as it is
-        appended."""
+        """Return an error if a majority of the voters in ``membership`` has not responded recently. Such a membership
+        would stop the cluster as soon as it is appended."""
         config = self._parts.config
         horizon = now - config.election_timeout_max
         answering = {config.id} | {node for node, at in leader.acked_at.items() if at >= horizon}
@@ -129,11 +130,11 @@ class MembershipHandler:
 def next_membership(
     state: MembershipState, change: ChangeMembers, *, retain: bool, store_ids: Mapping[NodeId, str]
 ) -> Membership | ChangeMembershipError:
-    """The next membership after ``change``, or why there is none.
+    """Return the membership that results from ``change``, or the error that refuses the change.
 
     The change applies to the *last* configuration of the membership. So the same change, repeated on the joint
-    membership, yields the final membership with one configuration. ``store_ids`` contains the store ids that nodes have
-    reported. Members that are new or not bound to a store yet are bound to these ids.
+    membership, yields the final membership with one configuration. ``store_ids`` contains the ids of their stored data
+    that nodes have reported. They are recorded for members that are new or have no store id yet.
     """
     if not state.is_settled:
         return InProgress(
@@ -145,8 +146,8 @@ def next_membership(
         return nodes
     for node_id, store_id in store_ids.items():
         node = nodes.get(node_id)
-        # The store id that a node reports overrides the one that the caller gave. A member that is already bound to a
-        # store stays bound to that store.
+        # Record the store id (the id of its stored data) that a new member reported, even if the caller gave another
+        # one. Never replace the store id of an existing member: that would hide a loss of its data.
         if node is not None and (node.store_id is None or node_id not in current.nodes):
             nodes[node_id] = _bind(node, store_id)
     configs: tuple[tuple[NodeId, ...], ...] = current.configs

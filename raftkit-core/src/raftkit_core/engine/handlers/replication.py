@@ -1,8 +1,8 @@
 """The leader's side of replication: what to send to each peer, and what the responses mean.
 
 This handler decides when an entry is committed and when a read is confirmed. The commit index only rises, and a leader
-moves it only to an entry of its own that a quorum holds durably. Responses to an earlier leadership, or from another
-store than the member's, never count.
+moves it only to an entry of its own that a quorum holds durably. Responses to an earlier leadership, or from a member
+whose stored data was replaced, never count.
 """
 
 from __future__ import annotations
@@ -52,8 +52,9 @@ class ReplicationHandler:
     # --- streams ----------------------------------------------------------------------------------------------------
 
     def rebuild(self, now: float) -> None:
-        """Update the peers to the effective membership. Known peers keep their progress; removed ones stay for two
-        election timeouts, so that they can learn of their removal."""
+        """Start or stop replicating to peers after an election or a membership change. Peers that remain members keep
+        their progress. Removed peers are served for up to two more election timeouts, so that they can learn of their
+        removal."""
         parts = self._parts
         leader = self._leader()
         leader.membership_since = now
@@ -64,7 +65,8 @@ class ReplicationHandler:
                 continue
             entry = leader.progress.get(node_id)
             if entry is None or entry.leaving_until is not None or not _same_store(entry.node, node):
-                # Track a node from scratch if it is new, was added again, or has a new store.
+                # Track a node from scratch if it is new, was added again, or has a new store id (its data was
+                # replaced).
                 self._forget(leader, node_id)
                 # Probe at the log's end first: after an election most peers match there.
                 end = parts.state.log.last_index + 1
@@ -115,8 +117,8 @@ class ReplicationHandler:
             self._send_next(leader, target, entry, now)
 
     def _send_next(self, leader: Leader, target: NodeId, entry: ProgressEntry, now: float) -> None:
-        """Send requests to a peer in state PIPELINE until its limit of requests in flight is reached. Send one probe to
-        a peer in state PROBE."""
+        """Send a peer whatever may be sent next. If its log is known to match (PIPELINE), send entries up to the limit
+        of requests in flight. If not (PROBE), send one request to find where the logs match."""
         if entry.state is PIPELINE:
             last_index = self._parts.state.log.last_index
             config = self._parts.config
@@ -182,7 +184,8 @@ class ReplicationHandler:
         snapshot = self._parts.state.snapshot
         purged = self._parts.state.log.purged
         if snapshot is None or index_of(snapshot.last_log_id) < index_of(purged):
-            # With a durable machine there may be no snapshot: build one first, then continue in `on_snapshot_built`.
+            # No snapshot covers the purged entries. This happens with a state machine that stores its own data. Build a
+            # snapshot first; `on_snapshot_built` then continues the replication.
             self._snapshot.build()
             return
         entry.state = ProgressState.SNAPSHOT
@@ -257,8 +260,8 @@ class ReplicationHandler:
 
     def _entry_of(self, session: int, target: NodeId, response: AppendEntriesResponse) -> ProgressEntry | None:
         """The progress entry of the peer that sent ``response``. Returns None if the response belongs to an earlier
-        leadership, or comes from a store other than the one that the membership names: acknowledgements of a node that
-        lost its data must not count."""
+        leadership, or carries a store id (the id of a node's stored data) other than the one in the membership:
+        acknowledgements of a node that lost its data must not count."""
         parts = self._parts
         leader = parts.leader
         if leader is None or leader.session != session:
@@ -292,7 +295,8 @@ class ReplicationHandler:
             return
         self._count_contact(leader, target, seq, sent_at)
         if entry.epoch == epoch:
-            # Busy changes no progress: the stream waits and then reports a failure, which leads to a new probe.
+            # A Busy response needs no handling here: the replication stream waits and then reports a failure, after
+            # which the leader probes the peer's log again.
             if type(response) is Success:
                 self._on_success(leader, target, entry, response.matching, now)
             elif type(response) is Conflict:
@@ -329,9 +333,9 @@ class ReplicationHandler:
                 entry.conflict(response.index, index_of(response.last_log_id))
 
     def _on_lost_data(self, leader: Leader, target: NodeId, entry: ProgressEntry) -> None:
-        """Handle a peer that has lost entries that it had acknowledged. A member that is bound to its store gets no
-        more entries, so that it cannot count towards a quorum again. An unbound member (``bind=False``) is replicated
-        to from scratch."""
+        """Handle a peer that has lost entries that it had acknowledged. If the membership records the peer's store id
+        (the id of its stored data), the peer gets no more entries, so that it cannot count towards a quorum again. A
+        peer added with ``bind=False`` has no recorded id and is sent the log again."""
         entry.reset(leader.next_epoch())
         if self._parts.bound_store(target) is not None:
             entry.state = ProgressState.REVERTED
@@ -343,8 +347,8 @@ class ReplicationHandler:
     def on_heartbeat_response(
         self, session: int, target: NodeId, seq: int, sent_at: float, response: AppendEntriesResponse, now: float
     ) -> None:
-        """Count the response to a heartbeat as contact. A conflict shows lost data, since the peer had acknowledged the
-        heartbeat's ``prev``."""
+        """Record that the peer responded to a heartbeat, which extends the lease and confirms reads. A conflict means
+        that the peer has lost data, because a heartbeat refers only to an entry that the peer has acknowledged."""
         entry = self._entry_of(session, target, response)
         if entry is None:
             return
@@ -373,7 +377,8 @@ class ReplicationHandler:
         self._after_response(leader, target, entry, now)
 
     def on_failure(self, session: int, target: NodeId, epoch: int, now: float) -> None:
-        """A request of ``epoch`` failed, and its back-off is over: forget what is in flight and probe."""
+        """Handle a failed request after its back-off time: forget the requests in flight and probe the peer's log
+        again. If ``epoch`` is outdated, that has happened already and the failure is ignored."""
         leader = self._parts.leader
         if leader is None or leader.session != session:
             return
@@ -384,8 +389,8 @@ class ReplicationHandler:
         self._after_response(leader, target, entry, now)
 
     def _on_higher_vote(self, response: HigherVote, now: float) -> None:
-        """A peer has a greater vote: give up leadership. The vote counts as uncommitted until its own leader confirms
-        it."""
+        """A peer has accepted a later term or leader: adopt it and step down. The node that it names counts as the
+        elected leader only once that node itself sends a message."""
         vote = response.vote.as_uncommitted()
         if self._parts.accepts(vote):
             self._vote.update_vote(vote, now)
@@ -407,7 +412,8 @@ class ReplicationHandler:
         if self._snapshot.purge_upto is not None:
             self._snapshot.try_purge(now)
         if not leader.is_notice_scheduled and not entry.inflight and entry.state is PIPELINE:
-            # The peer may have become idle after the commit; without a notice it would wait for the next heartbeat.
+            # The peer may have had a request in flight when the commit index rose. Schedule a message with the commit
+            # index, or the peer would learn it only from the next heartbeat.
             committed = self._parts.state.committed
             if entry.sent_committed is not committed and entry.sent_committed != committed:
                 self._replicate_committed(leader)
@@ -423,7 +429,7 @@ class ReplicationHandler:
         committed = -1 if state.committed is None else state.committed.index
         if leader.greatest_acked <= committed and len(membership.voter_ids) > 1:
             return  # no peer holds more than the committed entries, and this node alone is no quorum
-        # A reverted peer no longer holds what it acknowledged.
+        # Leave out peers that have lost acknowledged entries (REVERTED): their acknowledgements no longer count.
         matching = {target: entry.matching for target, entry in leader.progress.items() if entry.state is not REVERTED}
         if not parts.needs_rejoin:
             matching[parts.config.id] = state.io.flushed_log_id

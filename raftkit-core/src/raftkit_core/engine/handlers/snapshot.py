@@ -26,8 +26,9 @@ from raftkit_core.types.snapshot import SnapshotMeta
 
 PURGE_STEP_ENTRIES = 1024
 PURGE_STEP_BYTES = 64 * 1024
-"""The base size of one purge step, in entries and in bytes; the smaller limit applies. A store deletes this much in
-about the time of two small writes, so writes queued behind the step are barely delayed."""
+"""A long purge deletes entries in several writes (steps). These are the base limits of one step, in entries and in
+bytes; the smaller limit applies. The storage deletes this much in about the time of two small writes, so writes queued
+behind a step are barely delayed."""
 KEPT_SNAPSHOTS = 2
 KEPT_LEAST_BYTES = 128 * 1024 * 1024
 """A leader keeps at least this many bytes of log for a peer that is catching up: twice the log size at which the
@@ -40,13 +41,16 @@ class SnapshotHandler:
         self._log = log
         self._purge_upto: LogId | None = None
         self.step_io: IoId = 0
-        """The io_id of the latest step of an unfinished purge; 0 if no purge is in progress."""
+        """The number of the log write that deletes the latest batch of entries in an unfinished purge; 0 if no purge is
+        in progress."""
         self._step_at = 0.0
         self._last_at_step = 0
-        """The last index of the log when the previous purge step was taken."""
+        """The last log index at the time when a purge last deleted a batch of entries. It shows how much the log has
+        grown since."""
         self._due_when_applied = False
         self.needs_on_applied = parts.config.machine_is_durable
-        """Whether :meth:`on_applied` must be called."""
+        """Whether the engine must call :meth:`on_applied` after entries are applied. The call is skipped if it would do
+        nothing."""
         self._due_at_bytes = 0
         """The snapshot policy's limit in bytes cannot be reached while ``log_sizes.total`` is below this value, so the
         check is skipped until then."""
@@ -104,14 +108,15 @@ class SnapshotHandler:
 
     def on_applied(self, now: float) -> None:
         """Handle newly applied entries: start a snapshot build that was waiting for them, or purge the entries that a
-        durable machine has applied."""
+        state machine with its own durable data has applied."""
         if self._parts.config.machine_is_durable:
             self._purge_behind_machine(now)
         elif self._due_when_applied:
             self.check_policy(after_build=True)
 
     def _purge_behind_machine(self, now: float) -> None:
-        """Purge entries that a durable machine has applied, as often as the policy would build snapshots.
+        """Purge entries that a state machine with its own durable data has applied. Such a machine needs no snapshots,
+        so the snapshot policy determines how often to purge instead.
 
         Nothing is purged during a snapshot build, because the peer that gets the snapshot needs the entries after it.
         """
@@ -127,7 +132,8 @@ class SnapshotHandler:
             self.try_purge(now)
 
     def _exceeds_kept_bytes(self, planned: int) -> bool:
-        """Whether the log after index ``planned`` has reached the policy's limit in bytes plus the bytes to keep."""
+        """Whether the log after index ``planned`` is large enough to purge: at least the size at which the snapshot
+        policy triggers, plus the bytes that are kept for lagging peers."""
         config = self._parts.config
         policy, sizes = config.snapshot_policy, self._parts.state.log_sizes
         if not isinstance(policy, LogBytesSinceLast) or sizes.held < policy.minimum_bytes:
@@ -151,7 +157,8 @@ class SnapshotHandler:
         return True
 
     def on_built(self, meta: SnapshotMeta | None, now: float) -> None:
-        """A build has ended; ``meta`` is None if nothing was published, as when nothing was applied yet."""
+        """Handle the end of a snapshot build. ``meta`` is None if the build produced no snapshot, for example because
+        no entry was applied yet."""
         state = self._parts.state
         self._parts.building_snapshot = False
         if meta is None or index_of(meta.last_log_id) > index_of(state.committed):
@@ -201,7 +208,7 @@ class SnapshotHandler:
 
     def request_purge(self, index: int) -> None:
         """Plan a requested purge up to ``index``, without keeping extra entries for peers. The purge never goes beyond
-        the snapshot or, for a durable machine, beyond the last applied entry."""
+        the snapshot or, for a state machine that stores its own data, beyond the last applied entry."""
         state = self._parts.state
         covered = -1 if state.snapshot is None else index_of(state.snapshot.last_log_id)
         if self._parts.config.machine_is_durable:
@@ -214,10 +221,10 @@ class SnapshotHandler:
             self._purge_upto = upto
 
     def try_purge(self, now: float) -> None:
-        """Purge what is planned, except entries that peers need.
+        """Delete the entries that are planned for purging, except those that peers still need.
 
-        Purges in steps, each after the last one is durable. A store may need seconds to delete a million entries, and a
-        leader that cannot write for that long steps down.
+        The entries are deleted in small batches, each after the previous deletion is durable. The storage may need
+        seconds to delete a million entries, and a leader that cannot write for that long steps down.
         """
         upto, state = self._purge_upto, self._parts.state
         purged = index_of(state.log.purged)
@@ -240,9 +247,9 @@ class SnapshotHandler:
         self._last_at_step = state.log.last_index
 
     def _step_entries(self) -> int:
-        """The number of entries that the next purge step deletes. The fixed step size is increased by the number of
-        entries appended since the last step, at most ``max_payload_entries``, so that the purge keeps up with large
-        batches."""
+        """The number of entries that the next write of a purge deletes. A fixed base amount is increased by the number
+        of entries appended since the previous such write, at most ``max_payload_entries``, so that the purge keeps up
+        with the growth of the log."""
         state = self._parts.state
         held = state.log.last_index - index_of(state.log.purged)
         fitting = PURGE_STEP_BYTES * held // max(state.log_sizes.held, 1)
@@ -257,12 +264,14 @@ class SnapshotHandler:
             for entry in leader.progress.values():
                 prev = entry.lowest_prev_inflight
                 if prev is not None and prev < upto and self._is_kept_after(prev):
-                    # Purge nothing while a probe is in flight: if the probe fails, the peer needs even earlier entries.
+                    # Purge nothing while the leader still searches where this peer's log matches (PROBE): if the
+                    # request in flight conflicts, the peer needs even earlier entries.
                     end = -1 if entry.state is ProgressState.PROBE else min(end, prev)
         return end
 
     def _is_kept_after(self, index: int) -> bool:
-        """Whether the entries after ``index`` exist and are within the limit kept for a peer."""
+        """Whether the log still has the entries after ``index``, and they are small enough in total to be kept for a
+        peer that is catching up."""
         state = self._parts.state
         most = max(KEPT_LEAST_BYTES, KEPT_SNAPSHOTS * self._snapshot_bytes())
         return index >= index_of(state.log.purged) and state.log_sizes.after(index) <= most
@@ -279,6 +288,6 @@ class SnapshotHandler:
         return max(first, index_of(self._purge_upto) + 1)
 
     def continue_purge(self, now: float) -> None:
-        """Take the next step of a long purge, if it is due."""
+        """If a long purge is in progress, delete its next batch of entries once the previous deletion is durable."""
         if self.step_io:
             self.try_purge(now)

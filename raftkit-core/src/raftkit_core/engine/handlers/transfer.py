@@ -49,7 +49,8 @@ class TransferHandler:
             self.ask_if_ready(leader)
 
     def on_demotion(self, leader: Leader, now: float) -> bool:
-        """Transfer leadership because this leader has become a learner. Returns False when every voter was tried."""
+        """Transfer leadership because this leader has become a learner. Returns whether a transfer is still in
+        progress; False means that no voter took over."""
         if leader.transfer is None and not leader.is_demoted:
             leader.is_demoted = True
             target = self._best_voter(leader, now)
@@ -77,7 +78,8 @@ class TransferHandler:
         )
 
     def on_response(self, leader: Leader, target: NodeId, response: TransferLeaderResponse | None, now: float) -> None:
-        """The target's response; None if it did not answer."""
+        """Handle the response of the node that was asked to take over leadership. ``response`` is None if it did not
+        answer."""
         if leader.transfer is None or leader.transfer.target != target:
             return
         if response is None or not response.accepted:
@@ -85,7 +87,7 @@ class TransferHandler:
             self._go_on(leader, leader.transfer, TransferFailed(reason), now)
 
     def tick(self, leader: Leader, now: float) -> None:
-        """End a transfer whose time is over."""
+        """Give up on the target of a leadership transfer if it has not taken over by the deadline."""
         transfer = leader.transfer
         if transfer is None or now < transfer.deadline:
             return
@@ -110,8 +112,9 @@ class TransferHandler:
             self._parts.output.push(Respond(0, transfer.request_id, outcome))
 
     def _best_voter(self, leader: Leader, now: float, tried: Collection[NodeId] = ()) -> NodeId | None:
-        """The voter with the most matching entries among those that answered within the lease; ties go to the latest
-        response. A new leader also counts voters that have not answered yet."""
+        """Choose the target of a leadership transfer: the voter with the most replicated entries among those that
+        responded within the last lease period. Ties go to the latest response. A new leader also considers voters that
+        have not responded yet."""
         horizon = now - self._parts.config.leader_lease
         ranked = [
             (index_of(leader.progress[voter].matching), leader.acked_at.get(voter, leader.established_at), voter)

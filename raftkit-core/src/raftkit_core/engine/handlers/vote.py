@@ -22,7 +22,8 @@ class VoteHandler:
         self._server_state = server_state
 
     def update_vote(self, vote: Vote, now: float) -> bool:
-        """Adopt ``vote`` unless it is lower than this node's; return whether it was accepted.
+        """Adopt ``vote`` (a term and its candidate or leader) unless it is lower than this node's; return whether it
+        was accepted.
 
         A greater vote ends leadership and campaign. ``SaveVote`` is emitted before anything that depends on it.
         """
@@ -36,7 +37,8 @@ class VoteHandler:
         return True
 
     def save(self, vote: Vote, now: float) -> int:
-        """Set this node's vote; return the io_id of its write."""
+        """Set this node's vote (its term and chosen candidate or leader) and emit the write that saves it. Return the
+        number of that write."""
         state = self._parts.state
         io_id = state.io.submit(now)
         state.vote = vote
@@ -54,12 +56,13 @@ class VoteHandler:
         return max_log_id(max_log_id(parts.state.log.last, published), installing)
 
     def leads_with_quorum(self, now: float) -> bool:
-        """Whether this node leads and a quorum has answered within the lease."""
+        """Whether this node leads and a quorum has responded within the last lease period."""
         leader = self._parts.leader
         return leader is not None and now < self.quorum_lease_until(now)
 
     def quorum_lease_until(self, now: float) -> float:
-        """When this leader's quorum lease ends; for a new leader it starts at the election."""
+        """The time until which this leader may assume that it has a quorum: one lease period after the last messages
+        that a quorum answered, or after its election if that is later."""
         parts = self._parts
         leader = parts.leader
         assert leader is not None, "only a leader has a quorum lease"
@@ -85,7 +88,8 @@ class VoteHandler:
         return quorum_value(parts.effective.configs, acked, float("-inf"))
 
     def handle_vote_request(self, request: VoteRequest, store_id: str, request_id: RequestId, now: float) -> None:
-        """Grant or refuse a vote. A refusal because of a lease or the log changes nothing, not even the term."""
+        """Grant or refuse a vote request. If it is refused because a leader's lease is still running or the candidate's
+        log is behind, this node does not even adopt the candidate's term."""
         parts = self._parts
         state = parts.state
         mine = self.compared_log_id()
@@ -109,9 +113,10 @@ class VoteHandler:
     def _is_no_candidate(self, request: VoteRequest, store_id: str) -> bool:
         """Whether the vote request is invalid.
 
-        It is invalid if this node or the candidate runs on a store that the membership does not name, if its vote is
-        already committed, or if it names this node as the candidate. A node receives its own request only through a
-        wrong address, and granting it would count one voter twice.
+        It is invalid if this node or the candidate has replaced its data (its store id differs from the one in the
+        membership), if the request claims that the candidate is already elected, or if it names this node as the
+        candidate. A node receives its own request only through a wrong address, and granting it would count one voter
+        twice.
         """
         parts = self._parts
         candidate = request.vote.node_id
