@@ -1,2 +1,2 @@
-"""The system machine: state that every cluster replicates beside the application's, and the feature versions of
-both."""
+"""The system machine: raftkit's own state machine, which every cluster runs beside the application's. It replicates
+client sessions, locks, and the feature versions of both state machines."""

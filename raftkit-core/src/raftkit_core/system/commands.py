@@ -1,4 +1,5 @@
-"""Commands of the system machine: the body of an entry addressed to ``system/1``."""
+"""Commands of the system machine, raftkit's built-in state machine for sessions and locks. They are written to the log
+in entries addressed to ``system/1``."""
 
 from __future__ import annotations
 
@@ -35,8 +36,8 @@ class ExpireSessions(msgspec.Struct, frozen=True, array_like=True, tag="session_
 
 
 class RaiseLevel(msgspec.Struct, frozen=True, array_like=True, tag="level_raise"):
-    """From this entry on, the cluster applies ``machine`` at the feature version ``level``. Proposed by a leader when
-    every member's code knows the level. Result: the current level, which never falls."""
+    """Enable the feature version ``level`` of the state machine ``machine`` from this entry on. A leader proposes this
+    when every member's code supports that version. Result: the current version, which never falls."""
 
     machine: str
     level: Annotated[int, msgspec.Meta(ge=2)]
@@ -44,8 +45,8 @@ class RaiseLevel(msgspec.Struct, frozen=True, array_like=True, tag="level_raise"
 
 class Leave(msgspec.Struct, frozen=True, array_like=True, tag="place_leave"):
     """Release or withdraw the session's lock request with the sequence number ``place``. If that request arrives later,
-    it is refused. As in a session write, ``floor`` acknowledges the results that the client has received. Safe to
-    retry. Result: ``(existed, was_granted)``, or ``SessionFull`` if nothing was changed."""
+    it is refused. ``floor`` is the sequence number up to which the client has received its results, so the cluster may
+    forget them. Safe to retry. Result: ``(existed, was_granted)``, or ``SessionFull`` if nothing was changed."""
 
     session: SessionId
     place: Serial
@@ -53,9 +54,9 @@ class Leave(msgspec.Struct, frozen=True, array_like=True, tag="place_leave"):
 
 
 class RaiseTokens(msgspec.Struct, frozen=True, array_like=True, tag="tokens_raise"):
-    """Make all later fencing tokens greater than those of any cluster that this state was restored from. A leader
-    proposes this if its ``cluster`` has not set the token base yet; ``base`` comes from the wall clock. Result: the
-    base in force."""
+    """Make all later fencing tokens greater than those of any cluster that this state was restored from. A token is a
+    base plus a log index. A leader proposes this command if its ``cluster`` has not set the base yet, and derives
+    ``base`` from the wall clock. Result: the base now in use."""
 
     cluster: str
     base: Annotated[int, msgspec.Meta(ge=0, le=MAX_SERIAL)]
@@ -77,14 +78,16 @@ class EvictSession(msgspec.Struct, frozen=True, array_like=True, tag="session_ev
 
 
 class NoteWallClock(msgspec.Struct, frozen=True, array_like=True, tag="wall_clock"):
-    """Record the leader's wall clock at this entry, to compute the ages of locks. Cluster time alone cannot give these
-    ages, because it stands still between the last entry of one leader and the election of the next."""
+    """Record the leader's wall clock at this entry, to compute the ages of locks. The timestamps of entries (cluster
+    time) cannot give these ages, because that clock stands still between the last entry of one leader and the election
+    of the next."""
 
     wall_ms: int
 
 
-# The result of Enter (a lock request) is ``(token, slot)``, with token 0 while it waits; None if the lock is taken and
-# the request must not wait; or ``TooManyPlaces``.
+# The result of Enter (a lock request) is normally ``(token, slot)``: the fencing token, which is 0 while the request
+# waits, and a number from 0 that distinguishes simultaneous holders. The result is None if the lock is taken and the
+# request must not wait, and ``TooManyPlaces`` if there are too many lock requests.
 SystemCommand: TypeAlias = (
     OpenSession
     | CloseSession

@@ -1,8 +1,9 @@
 """Feature versions (levels) in a cluster whose nodes run different releases: which nodes work together, and which
 commands may be written.
 
-Each node sends the levels that its code knows in its hello. Two nodes work together if they define the cluster's
-current level alike. :mod:`raftkit_core.services.level_raising` raises it.
+A level is a numbered version of a state machine's commands and state. In its hello, the first message of a connection,
+each node sends the levels that its code supports. Two nodes work together if they define the cluster's current level
+alike. :mod:`raftkit_core.services.level_raising` raises the cluster's level.
 """
 
 from __future__ import annotations
@@ -35,7 +36,8 @@ OLDER = CodeLevels(1, {})
 
 
 def check_stored_levels(identity: StoreIdentity, machine: RaftStateMachine) -> None:
-    """Check that this code can read everything in the store. Raises: LevelMismatch."""
+    """Check that this code supports the feature versions, and the command and state types, with which the node's stored
+    data was written. Raises: LevelMismatch."""
     for levels in (SYSTEM_LEVELS, Levels.of(machine)):
         stored = (identity.levels or {}).get(levels.name)
         if stored is not None:
@@ -46,21 +48,24 @@ def check_stored_levels(identity: StoreIdentity, machine: RaftStateMachine) -> N
 
 
 def first_payloads(machine: RaftStateMachine) -> list[bytes]:
-    """The payloads that follow the first membership in a new cluster's log. If this code no longer supports level 1,
-    they raise the machine to its oldest supported level; otherwise the list is empty."""
+    """The payloads that follow the first membership in a new cluster's log. If this code no longer supports feature
+    version 1 of ``machine``, the list has one command that enables the oldest supported version; otherwise it is
+    empty."""
     levels = Levels.of(machine)
     return [system_payload(RaiseLevel(levels.name, levels.oldest))] if levels.oldest > 1 else []
 
 
 class _Conflict(NamedTuple):
-    """Why two nodes cannot work together on one machine, and whether this node's code is the wrong one."""
+    """Why two nodes' versions of one state machine are incompatible, and whether this node is the one that must
+    stop."""
 
     error: LevelMismatch
     is_own_fault: bool
 
 
 class ClusterLevels:
-    """Levels of this node's code and of the other members' code."""
+    """Tracks which feature versions (levels) of the state machines each member's code supports. It decides which peers
+    are compatible, which commands may be written, and when the cluster may move to a newer version."""
 
     def __init__(
         self,
@@ -82,39 +87,43 @@ class ClusterLevels:
         }
         self._state_machine = machine
         self.built_in = (SYSTEM_MACHINE, machine.name) if machine.new_in == KV_NEW_IN else (SYSTEM_MACHINE,)
-        """The machines whose feature versions raftkit itself defines. Their versions rise after a settling time, or
-        earlier if a caller needs the new version."""
+        """The state machines whose feature versions raftkit itself defines. The cluster enables a new version of these
+        only a minute after all members support it, or earlier if a caller needs it."""
         self.needed: set[str] = set()
-        """The built-in machines whose newest feature version a caller needs, so that it rises without the settling
-        time."""
+        """The built-in state machines whose newest feature version a caller needs. The cluster enables that version
+        without the usual delay."""
         self.is_typed = isinstance(machine.codec, MsgspecCodec)
-        """Whether the codec encodes commands by their types alone."""
+        """Whether the state machine uses ``MsgspecCodec``, so that the encoding of a command follows from its declared
+        type."""
         self.never_new = frozenset((Put, Delete, CompareAndSet) if isinstance(machine.codec, KvCodec) else ())
         """Command types that exist in every feature version, so that they need no version check."""
         self.unprepared: set[NodeId] = set()
-        """Members that have not responded to this leader's last ``PrepareLevels`` request."""
+        """Members that have not confirmed this leader's last ``PrepareLevels`` request, which prepares their stored
+        data for a new feature version. ``LevelTooLow`` errors name them."""
         self._system = system
         self._stored = stored
         self._is_held = is_held
         self._heard: dict[NodeId, Mapping[str, CodeLevels]] = {}
-        """Levels from each node's last hello, by machine."""
+        """The feature versions that each peer reported when it last connected, by state machine."""
 
     @property
     def names(self) -> Iterable[str]:
-        """The machines that have levels."""
+        """The names of the state machines whose feature versions are tracked: the system machine and the
+        application's."""
         return self._codes
 
     # --- this node --------------------------------------------------------------------------------------------------
 
     def said(self) -> dict[str, CodeLevels]:
-        """The levels of this node, by machine, as sent in its hello."""
+        """The feature versions of this node, by state machine, as it reports them to a peer when they connect."""
         return {
             name: CodeLevels(self._system.level(name), known, self._is_held, self._is_stored(name))
             for name, known in self._known.items()
         }
 
     def to_store(self) -> dict[str, StoredLevel]:
-        """The level descriptions to save in the store."""
+        """For each state machine, the cluster's current feature version and this code's types at that version. The node
+        saves them, so that a later start can detect incompatible code."""
         return {
             name: StoredLevel(level, levels.description(level))
             for name, levels in self._codes.items()
@@ -122,8 +131,8 @@ class ClusterLevels:
         }
 
     def stored(self, stored: Mapping[str, StoredLevel]) -> dict[str, int]:
-        """Record that ``stored`` was saved in the store. Returns the levels that have risen since the last save, by
-        machine."""
+        """Record that the feature versions ``stored`` were saved with the node's data. Returns the versions that have
+        risen since the last save, by state machine."""
         before, self._stored = self._stored, stored
         return {
             name: now.level for name, now in stored.items() if now.level > (before[name].level if name in before else 1)
@@ -138,8 +147,8 @@ class ClusterLevels:
         return stored is not None and self._codes[name].difference(stored.places, stored.level) is None
 
     def checking(self, encode: Callable[[Any], tuple[bytes, Any]]) -> Callable[[Any], tuple[bytes, Any]]:
-        """Wrap ``encode`` so that it raises ``LevelTooLow`` for commands that need a higher level than the
-        cluster's."""
+        """Wrap ``encode`` so that it raises ``LevelTooLow`` for a command that needs a feature version that the cluster
+        has not enabled yet."""
         levels = self._machine
         if levels.most_needed == 1:
             return encode
@@ -147,16 +156,16 @@ class ClusterLevels:
         def encode_checked(command: Any) -> tuple[bytes, Any]:
             body, decoded = encode(command)
             if type(decoded) not in self.never_new and self._system.level(levels.name) < levels.most_needed:
-                # Check the command as the codec decodes it: the caller's classes may come from another import of the
-                # same module.
+                # Check the decoded command, not the caller's object. The caller's class may come from a second import
+                # of the same module, and the check would then not recognize it as a newer command.
                 self.check(self._state_machine.codec.decode_command(body) if decoded is None else decoded)
             return body, decoded
 
         return encode_checked
 
     def decode(self, body: bytes) -> Any:
-        """Decode a client's command. Raises: BadCommand. Its text mentions it if another member's newer code may be
-        able to decode the command."""
+        """Decode a client's command. Raises: BadCommand. If another node runs newer code, which may know the command,
+        the error's hint advises waiting for the upgrade."""
         codec = self._state_machine.codec
         try:
             return getattr(codec, "decode_request", codec.decode_command)(body)
@@ -168,7 +177,8 @@ class ClusterLevels:
             raise BadCommand(error.message, hint=hint) from error
 
     def without_defaults(self, command: Any) -> Any:
-        """``command`` without newer fields that have their default value."""
+        """Return ``command`` without the fields that were added after feature version 1 and have their default value,
+        so that older and newer code encode it to the same bytes. A retried command is recognized by its bytes."""
         if self._machine.newest == 1 or not self.is_typed:
             return command
         return self._machine.as_read_at(1, command)
@@ -176,11 +186,12 @@ class ClusterLevels:
     def check(self, command: Any) -> None:
         """Check that the cluster's feature version allows ``command``.
 
-        Raises: LevelTooLow. The error is retryable if only the settling time delays the needed version; in that case
-        this call makes the version rise without waiting any longer.
+        Raises: LevelTooLow. The error is retryable if no member is known to prevent the needed version of a built-in
+        state machine; in that case this call makes the cluster enable the version without the usual delay.
         """
         levels = self._machine
-        # This code never runs in a cluster below its oldest supported level.
+        # This code never runs in a cluster below its oldest supported feature version, so assume at least that version,
+        # even before the entry that enables it is applied.
         reached = max(self._system.level(levels.name), levels.oldest)
         if reached < levels.most_needed and (needed := levels.needed(command)) > reached:
             silent = [f"{member} does not answer" for member in sorted(self.unprepared) if member in self._members()]
@@ -198,8 +209,9 @@ class ClusterLevels:
             )
 
     def check_locks(self, level: int = LOCKS_LEVEL, *, must_be_reached: bool) -> None:
-        """Check that no member prevents the system machine from reaching ``level``. With ``must_be_reached``, check
-        that it has reached ``level`` already.
+        """Check that the cluster can use locks, or another feature that needs the version ``level`` of the built-in
+        system machine: no member may prevent that version. With ``must_be_reached``, the version must be enabled
+        already.
 
         Raises: LevelTooLow, which is retryable if no member is known to prevent that level.
         """
@@ -217,7 +229,8 @@ class ClusterLevels:
     # --- other nodes --------------------------------------------------------------------------------------------------
 
     def hear(self, peer: NodeId, theirs: Mapping[str, CodeLevels]) -> None:
-        """Record the levels from a peer's hello. Raises: LevelMismatch if the two nodes cannot work together."""
+        """Record the feature versions that a peer reported when it connected. Raises: LevelMismatch if the two nodes
+        cannot work together."""
         members = self._members()
         if len(self._heard) > 2 * len(members) + HEARD_KEPT:
             self._heard = {known: said for known, said in self._heard.items() if known in members}
@@ -226,13 +239,14 @@ class ClusterLevels:
             raise conflicts[0].error
 
     def lacks_system_level(self, peer: NodeId | None, level: int) -> bool:
-        """Whether the last hello of ``peer`` showed code that does not know this level of the system machine."""
+        """Whether ``peer`` reported, when it last connected, that its code does not support the feature version
+        ``level`` of the built-in system machine."""
         return peer in self._heard and self._heard[peer].get(SYSTEM_MACHINE, OLDER).newest < level
 
     def is_at_fault(self, peer: NodeId) -> bool:
         """Whether this node, rather than ``peer``, must stop because their feature versions conflict. That is so if
-        this node's code does not support the cluster's level, or if a quorum works with the peer's code but has never
-        worked with this node's code."""
+        this node's code does not support the cluster's current version, or if a quorum works with the peer's code but
+        has never worked with this node's code."""
         return any(conflict.is_own_fault for conflict in self._conflicts(peer))
 
     def _conflicts(self, peer: NodeId) -> list[_Conflict]:
@@ -278,11 +292,12 @@ class ClusterLevels:
         )
 
     def _newest_elsewhere(self, name: str) -> int:
-        """The newest level that another node's code knows, as far as this node has heard."""
+        """The newest feature version of the state machine ``name`` that any peer has reported to support."""
         return max((said.get(name, OLDER).newest for said in self._heard.values()), default=1)
 
     def check_known(self, wanted: Mapping[str, int]) -> None:
-        """Check that this code knows these levels. Raises: LevelMismatch."""
+        """Check that this code supports the feature versions ``wanted``, given by state machine. Raises:
+        LevelMismatch."""
         for name, level in wanted.items():
             if name in self._codes:
                 self._codes[name].check(level)
@@ -291,15 +306,17 @@ class ClusterLevels:
 
     @property
     def are_newest(self) -> bool:
-        """Whether the cluster has reached the newest levels that this code knows."""
+        """Whether the cluster has enabled the newest feature versions that this code supports."""
         return all(self._system.level(name) >= levels.newest for name, levels in self._codes.items())
 
     def to_begin_at(self, founders: Sequence[Mapping[str, CodeLevels]]) -> dict[str, int]:
-        """The feature versions that a new cluster with these other ``founders`` starts at: for each machine, the newest
-        version that all founders support. Machines at version 1 are left out.
+        """The feature versions that a new cluster starts at: for each state machine, the newest version that all
+        initial members support. ``founders`` contains the versions that the other initial members reported. Machines at
+        version 1 are left out.
 
-        Empty if a founder is set to hold its levels back, or runs a release that does not read levels from the first
-        entry. In the second case they rise through ``RaiseLevel`` entries, without a settling time.
+        The result is empty if an initial member has ``hold_levels`` set, or runs a release that does not read versions
+        from the first entry. In the second case the versions are enabled by ``RaiseLevel`` entries, without the usual
+        delay.
         """
         levels = {}
         for name, mine in self.said().items():
@@ -314,7 +331,8 @@ class ClusterLevels:
         return {name: level for name, level in levels.items() if level > 1}
 
     def next(self) -> dict[str, int]:
-        """The machines whose level may rise, each with the highest level that all members know."""
+        """The state machines that can move to a newer feature version, each with the highest version that all members
+        support."""
         return {
             name: level
             for name, levels in self._codes.items()
@@ -323,8 +341,8 @@ class ClusterLevels:
         }
 
     def _hint(self, name: str, level: int, condition: str) -> str:
-        """Build the hint of a ``LevelTooLow`` error. ``condition`` says what every member must do before the level can
-        rise. If members have ``hold_levels`` set, the hint names them."""
+        """Build the hint of a ``LevelTooLow`` error. ``condition`` says what every member must do before the cluster
+        can enable the feature version ``level``. If members have ``hold_levels`` set, the hint names them."""
         codes = {member: self._heard.get(member, {}).get(name, OLDER) for member in self._members()}
         codes[self._node_id] = self.said()[name]
         holders = sorted(member for member, code in codes.items() if code.is_held)
@@ -336,15 +354,17 @@ class ClusterLevels:
         return f"{remove}; {rises}" if others else remove
 
     def _behind(self, name: str, level: int, *, count_unheard: bool = True) -> list[str]:
-        """The reasons why ``name`` cannot reach ``level``, one for each member concerned. Members that have sent no
-        hello yet count only with ``count_unheard``."""
+        """The reasons why the cluster cannot enable the feature version ``level`` of the state machine ``name``, one
+        for each member that prevents it. Members that have not reported their versions yet count only with
+        ``count_unheard``."""
         mine = self.said()[name]
         found, silent = [], []
         for member in sorted(self._members()):
             heard = self._heard.get(member)
             theirs = mine if member == self._node_id else OLDER if heard is None else heard.get(name, OLDER)
             if heard is None and theirs is not mine:
-                silent.append(member)  # no hello from this member yet, which is normal between two followers
+                # This member has not reported its versions to this node, which is normal between two followers.
+                silent.append(member)
             elif theirs.newest < level:
                 found.append(f"{member} knows {theirs.newest}" if theirs.known else f"{member} runs an older raftkit")
             elif level in mine.known and theirs.known.get(level) != mine.known[level]:

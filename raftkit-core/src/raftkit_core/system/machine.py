@@ -1,13 +1,14 @@
-"""The system machine: state that every cluster replicates beside the user's machine.
+"""The system machine: raftkit's own state machine, which every cluster runs beside the application's.
 
-It has cluster time, the feature versions (levels) of the machines, the client sessions
-(:mod:`raftkit_core.sessions.state`) with their lock requests (:mod:`raftkit_core.locks.state`), and the base of fencing
-tokens. Unknown commands are refused, on every node alike.
+Its state consists of cluster time (the timestamp of the last entry), the feature versions (levels) of the machines, the
+client sessions (:mod:`raftkit_core.sessions.state`) with their lock requests (:mod:`raftkit_core.locks.state`), and the
+base of fencing tokens. Unknown commands are refused, on every node alike.
 
 For each entry in log order, the node calls :meth:`observe`, then ``sessions.admit`` for session writes, and
 :meth:`apply` for entries addressed to :data:`SYSTEM_MACHINE`. When the user's machine has applied the batch, it calls
-``sessions.settle`` and :meth:`seal`, whose records a durable machine stores. Snapshots contain :meth:`encode`; a
-restart continues from :meth:`restore` or :meth:`restore_records`.
+``sessions.settle`` and :meth:`seal`, which returns the changed key-value records. An application machine that stores
+its own data saves these records with it. Snapshots contain the result of :meth:`encode`; a restart continues from
+:meth:`restore` or :meth:`restore_records`.
 """
 
 from __future__ import annotations
@@ -61,35 +62,37 @@ SYSTEM_LEVELS = Levels(
 """What each feature version of the system machine added. New commands need a new version."""
 
 TIME_RECORD = b"time"
-"""Key of the record with cluster time."""
+"""Key of the stored record that contains cluster time, the timestamp of the last applied entry."""
 
 LEVEL_RECORD = b"level/"
-"""Prefix of the records with the machines' levels."""
+"""Key prefix of the stored records that contain each state machine's feature version."""
 
 TOKENS_RECORD = b"tokens"
-"""Key of the record with the base of fencing tokens."""
+"""Key of the stored record that contains the number that is added to a log index to form a fencing token."""
 
 WALL_RECORD = b"wall"
-"""Key of the record with the difference between the wall clock and cluster time."""
+"""Key of the stored record that contains the offset from entry timestamps (cluster time) to wall-clock time."""
 
 OUTCOMES_RECORD = b"outcomes"
-"""Key of the record with the hash of all outcomes."""
+"""Key of the stored record that contains the running hash of what each applied entry did. Nodes compare the hash to
+detect that their states differ."""
 
 TOKENS_APART = 2**10
-"""A restored cluster's base for fencing tokens is at least this far above the base in its backup. The gap is small, so
-that the base derived from the wall clock is normally the greater one and is used. Otherwise two clusters made from one
-backup would get the same base."""
+"""A fencing token is a base plus a log index. A restored cluster's base is at least this far above the base in its
+backup. The gap is small, so that the base derived from the wall clock is normally the greater one and is used.
+Otherwise two clusters made from one backup would get the same base."""
 
 
 class _SystemState(msgspec.Struct, frozen=True):
-    """The system section of a snapshot. ``records`` are those of :meth:`SystemMachine.records` except the time."""
+    """The system machine's state as stored in a snapshot. ``records`` are the key-value records of
+    :meth:`SystemMachine.records`, except the one for the time."""
 
     time_ms: int
     records: dict[bytes, bytes] = {}
 
 
 class Reached(msgspec.Struct, frozen=True, array_like=True):
-    """The level of a machine, and the index of the entry that raised it."""
+    """The current feature version of a state machine, and the index of the entry that enabled it."""
 
     level: int
     index: int
@@ -120,19 +123,21 @@ class SystemMachine:
         self._is_wall_sealed = True
         self.hashes_outcomes = False
         self.outcome_hash = self._sealed_hash = 0
-        """CRC-32 over the outcomes of all applied entries; see :mod:`.outcomes`."""
+        """A running CRC-32 of what each applied entry did. Nodes compare it to detect that their states differ; see
+        :mod:`.outcomes`."""
 
     def observe(self, time_ms: int) -> None:
-        """Update cluster time from an applied entry. It never falls."""
+        """Advance cluster time, the replicated clock, to the timestamp of an applied entry. The clock never goes
+        back."""
         self.time_ms = max(self.time_ms, time_ms)
 
     def level(self, machine: str) -> int:
-        """The level of the cluster for ``machine``."""
+        """The feature version that the cluster has enabled for the state machine ``machine``."""
         return self._levels[machine].level if machine in self._levels else 1
 
     def raise_level(self, machine: str, level: int, index: int) -> None:
-        """Record that the entry ``index`` raises ``machine`` to ``level``. Does nothing if the machine has already
-        reached that level."""
+        """Record that the entry at ``index`` enables the feature version ``level`` of ``machine``. Does nothing if that
+        version or a newer one is enabled already."""
         if level > self.level(machine):
             self._levels[machine] = Reached(level, index)
             self._is_level_sealed = False
@@ -140,22 +145,25 @@ class SystemMachine:
 
     @property
     def has_risen(self) -> bool:
-        """Whether any machine is above level 1."""
+        """Whether the cluster has enabled a feature version above 1 for any state machine."""
         return bool(self._levels)
 
     def raised_at(self, machine: str) -> int:
-        """Index of the entry that last raised the machine's level; 0 if there is none."""
+        """Index of the entry that enabled the current feature version of ``machine``; 0 if it is still at version 1."""
         return self._levels[machine].index if machine in self._levels else 0
 
     def apply(self, log_id: LogId, time_ms: int, body: bytes, once: tuple[int, int] | None = None) -> Any:
-        """Apply a command of the system machine. ``once`` is the session id and sequence number of a session write. A
-        refusal is returned, not raised."""
+        """Apply a command of the system machine and return its result. If the command is refused, the error is
+        returned, not raised. ``once`` is the session id and sequence number of a command that was sent in a client
+        session."""
         try:
             command = decode_system_command(body)
         except (msgspec.MsgspecError, ValueError, RecursionError):
             return _unknown(log_id)
         if isinstance(command, Enter | Leave | RaiseTokens) and self.level(SYSTEM_MACHINE) < LOCKS_LEVEL:
-            return _unknown(log_id)  # Refuse it like members with older code, so that all states stay equal.
+            # The cluster has not enabled locks yet. Members with older code refuse these commands as unknown, so refuse
+            # them here too, or the nodes' states would differ.
+            return _unknown(log_id)
         if (
             isinstance(command, OpenOwnedSession | EvictSession | NoteWallClock)
             and self.level(SYSTEM_MACHINE) < EVICTION_LEVEL
@@ -201,7 +209,7 @@ class SystemMachine:
 
     def _end(self, log_id: LogId, sessions: Sequence[int]) -> int:
         """End ``sessions``; return how many of them existed. All their lock requests are removed before any waiting
-        request is granted, so no session that ends in this entry gets a token."""
+        request is granted, so no session that ends in this entry is granted a lock."""
         names = [name for session in sessions for name in self.places.end(session)]
         ended = sum(self.sessions.end(session) for session in sessions)
         self.places.grant(names, self.tokens.base + log_id.index)
@@ -231,8 +239,8 @@ class SystemMachine:
         return True, place.token > 0
 
     def seal(self) -> Sequence[tuple[bytes, bytes | None]]:
-        """Return the records that changed since the last call, for a durable machine to store; None marks a deleted
-        one."""
+        """Return the key-value records of this state that changed since the last call; the value None marks a deleted
+        record. An application state machine that stores its own data saves them with that data."""
         changes = self.sessions.take_changes() + self.places.take_changes()
         if self.time_ms != self._sealed_time_ms:
             self._sealed_time_ms = self.time_ms
@@ -252,7 +260,8 @@ class SystemMachine:
         return changes
 
     def drop_changes(self) -> None:
-        """Forget which records changed. Call this instead of :meth:`seal` if no durable machine stores the records."""
+        """Forget which records of this state changed, so that the list of changes does not grow. Call this instead of
+        :meth:`seal` if the application's state machine does not store the records."""
         self.sessions.drop_changes()
         self.places.drop_changes()
 
@@ -263,7 +272,7 @@ class SystemMachine:
         return {} if self._wall_offset_ms is None else {WALL_RECORD: msgspec.msgpack.encode(self._wall_offset_ms)}
 
     def _records(self) -> dict[bytes, bytes]:
-        """All records except the time."""
+        """The state as key-value records, without the record for cluster time."""
         return (
             self.sessions.records()
             | self.places.records()
@@ -280,7 +289,8 @@ class SystemMachine:
         return {LEVEL_RECORD + name.encode(): msgspec.msgpack.encode(at) for name, at in sorted(self._levels.items())}
 
     def records(self) -> dict[bytes, bytes]:
-        """The whole state as records, which a durable machine stores in place of all earlier ones after a snapshot."""
+        """The whole state as key-value records. After a snapshot is restored, an application state machine that stores
+        its own data saves them in place of all earlier records."""
         time = {TIME_RECORD: msgspec.msgpack.encode(self.time_ms)} if self.time_ms else {}
         return self._records() | time
 
@@ -297,7 +307,8 @@ class SystemMachine:
         self._replace(state.time_ms, state.records)
 
     def restore_records(self, records: Mapping[bytes, bytes]) -> None:
-        """Replace the state by the records of a durable machine. Raises: StorageCorrupt."""
+        """Replace the state by the key-value records that the application's state machine had saved with its own data.
+        Raises: StorageCorrupt."""
         time_ms = _decode(records[TIME_RECORD], int) if TIME_RECORD in records else 0
         self._replace(time_ms, {key: value for key, value in records.items() if key != TIME_RECORD})
 
@@ -355,7 +366,8 @@ _RAISE = str(RaiseLevel.__struct_config__.tag).encode()
 
 
 def system_payload(command: SystemCommand, once: SessionSerial | None = None) -> bytes:
-    """The log entry payload for ``command``; ``once`` for a session write."""
+    """Encode ``command`` as the payload of a log entry. ``once`` gives the client session and sequence number, if the
+    command must be applied only once however often it is sent."""
     session, serial, floor = (0, 0, 0) if once is None else (once.session.id, once.serial, once.acknowledged_floor)
     body = encode_system_command(command)
     return encode_envelope(Envelope(ENVELOPE_VERSION, SYSTEM_MACHINE, session, serial, floor, body))

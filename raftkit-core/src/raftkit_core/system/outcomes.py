@@ -1,8 +1,9 @@
-"""The outcome of an entry as a number, so that nodes can compare what they did.
+"""Summarizes what each applied entry did as a number, its *outcome*, so that nodes can detect that their states differ.
 
-The system machine keeps a CRC-32 over the outcomes of all entries from its level 4 on. An outcome says whether a
-command was refused and, where that is known, what it changed. Results and error texts are left out, because they may
-differ without harm. A change of these numbers needs a new level.
+The system machine keeps a CRC-32 over the outcomes of all entries from its feature version 4 on. An outcome says
+whether a command was refused and, where that is known, what it changed. Results and error texts are left out, because
+they may differ without harm. Computing outcomes differently needs a new feature version, or old and new nodes would
+seem to differ.
 """
 
 from __future__ import annotations
@@ -18,17 +19,20 @@ from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.types.kv import KV_MACHINE, WriteResult
 
 OUTCOMES_LEVEL = 4
-"""The level of the system machine that added the hash of outcomes. Replicated classes also follow their current rules
-only from this level on."""
+"""The feature version of the system machine from which nodes hash what each entry did, to compare their states.
+Replicated classes (application classes used as state machines) also follow their current rules only from this version
+on."""
 
 OUTCOME_BYTES = 8
 MASK = (1 << 8 * OUTCOME_BYTES) - 1
 REFUSED = MASK
-"""The outcome of a refused command. An entry that is no command of the machine has the outcome 0."""
+"""The number that is hashed for a refused command. For an entry that is not a command of the application's state
+machine, 0 is hashed."""
 
 MAY_BE_LOCAL = "this kind of error can depend on the host: a command must not do I/O or recurse deeply"
-"""The hint for a refusal that may be caused by this host alone. A refusal with this hint is reported only after a
-majority has confirmed it. Sessions store hints, so the result of a retried write has the hint too."""
+"""The hint of an error that a command may have raised on this host only. The client gets an error with this hint only
+after a majority of the nodes has confirmed it. Sessions store hints, so the result of a retried write has the hint
+too."""
 
 HISTORY_ENTRIES = 128 * 1024
 
@@ -36,16 +40,17 @@ OutcomeReader = Callable[[Sequence[Any]], Sequence[int]]
 
 
 class HashingMachine(ABC):
-    """A volatile state machine that hashes its own changes. The machine of a replicated class implements this
-    interface."""
+    """An in-memory state machine that hashes the changes that each command makes, so that nodes can compare them. The
+    adapter that runs an application's class as a state machine implements this interface."""
 
     code_hash: ClassVar[int] = 0
     """A hash of the application's code; it changes when that code changes."""
     system_level = OUTCOMES_LEVEL
-    """The cluster's level of the system machine. The node sets it before a restore, and before it calls :meth:`reset`
-    or :meth:`enter_level`."""
+    """The feature version that the cluster has enabled for raftkit's built-in system machine. The node sets it before a
+    restore, and before it calls :meth:`reset` or :meth:`enter_level`."""
     outcomes: Sequence[int] = ()
-    """The outcomes of the last batch."""
+    """For each command of the last applied batch, a number that summarizes what it did. Nodes compare a hash of these
+    numbers."""
     log_index = time_ms = 0
     """Index and cluster time of the last applied entry; the node updates them after each batch, for queries."""
 
@@ -55,12 +60,13 @@ class HashingMachine(ABC):
 
     @abstractmethod
     async def enter_level(self) -> int:
-        """Handle an entry that raised a feature version. Returns the outcome of that entry: a hash of the whole
-        state."""
+        """Handle an entry that enabled a new feature version. Returns a hash of the whole state, which nodes compare as
+        the effect of that entry."""
 
 
 def outcome_reader(machine: RaftStateMachine) -> OutcomeReader:
-    """A function that gives the outcomes for the results of the batch that ``machine`` has just applied."""
+    """Return a function that turns the results of the batch that ``machine`` has just applied into one number per
+    command. Nodes compare a hash of these numbers to detect that their states differ."""
     if isinstance(machine, HashingMachine):
         return lambda results: machine.outcomes
     if machine.name == KV_MACHINE:
@@ -69,8 +75,8 @@ def outcome_reader(machine: RaftStateMachine) -> OutcomeReader:
 
 
 def _kv_outcomes(results: Sequence[Any]) -> Sequence[int]:
-    """The outcomes of key-value commands: for each command, the revision that it replaced. The new value need not be
-    hashed, because every node reads it from the same log entry."""
+    """The numbers that nodes hash to compare the effects of key-value commands: for each command, the key's previous
+    revision. The new value need not be hashed, because every node reads it from the same log entry."""
     if type(results) is Overwritten:
         return results.revisions
     return [each.previous_revision if type(each) is WriteResult else _kv_outcome(each) for each in results]
@@ -87,16 +93,17 @@ def packed(outcomes: Sequence[int]) -> bytes:
 
 
 class OutcomeHistory:
-    """The outcomes of the entries that this node applied recently. They allow computing the outcome hash at any recent
-    index, even in the middle of a batch."""
+    """Keeps the outcome (a number that summarizes its effect) of each recently applied entry. With them the node can
+    compute the running hash of outcomes at any recent index that a peer asks for, even in the middle of a batch."""
 
     def __init__(self, index: int, hash_at_index: int) -> None:
         self._index = index
         self._hash = hash_at_index
         self._outcomes = bytearray()
-        """The packed outcomes of the entries after ``_index``."""
+        """Eight bytes for each entry after ``_index``: the number that summarizes the entry's effect."""
         self._last = 0, hash_at_index
-        """Offset and result of the last call of :meth:`hash_at`."""
+        """The byte offset and the result of the last call of :meth:`hash_at`, so that the next call can continue from
+        there."""
 
     def add(self, outcomes: bytes) -> None:
         self._outcomes += outcomes
