@@ -1,4 +1,4 @@
-"""The context that is passed to an adapter's factory."""
+"""The context that is passed to the factory of an adapter (a storage, network or state machine implementation)."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ if TYPE_CHECKING:
 
 
 class AdapterContext:
-    """The node that an adapter is created for. Factories must do no IO.
+    """Describes the node for which a factory creates a storage, network or state machine. Factories must do no IO.
 
     ``data_dir`` is the node's own folder, or None for a node that keeps nothing on disk. ``security`` is for
-    transports. ``creates`` is False for a tool that only inspects a store: nothing missing is created, and ``open`` may
-    raise StorageError instead.
+    transports. ``creates`` is False for a tool that only inspects stored data: nothing missing is created, and ``open``
+    may raise StorageError instead.
     """
 
     def __init__(

@@ -12,7 +12,8 @@ class WriteCondition(msgspec.Struct, frozen=True, kw_only=True):
     """Conditions that the leader checks before it appends an entry. A field that is None is not checked.
 
     ``leader_id`` requires the same leader and term, so that no other leader has written in between. ``last_log_id``
-    requires that the log has not grown. ``membership_log_id`` requires that the effective membership has not changed.
+    requires that the log has not grown. ``membership_log_id`` requires that the latest membership in the log has not
+    changed.
     """
 
     leader_id: LeaderId | None = None

@@ -14,9 +14,9 @@ OUTCOMES, DIGEST, REPLAY = "outcomes", "digest", "replay"
 class Divergence(msgspec.Struct, frozen=True):
     """The state of ``node`` began to differ at the entry ``first_index`` or later; it was noticed at ``last_index``.
 
-    ``check`` names the check that found the difference: ``outcomes`` or ``digest`` (compared with other nodes), or
-    ``replay`` (compared with what the node did before its restart). ``is_minority`` is True if a majority of the voters
-    agrees on a state other than this node's.
+    ``check`` names the check that found the difference: ``outcomes`` (a hash of what each command did) or ``digest`` (a
+    hash of the whole state), both compared with other nodes, or ``replay`` (compared with what the node did before its
+    restart). ``is_minority`` is True if a majority of the voters agrees on a state other than this node's.
     """
 
     node: NodeId
@@ -39,7 +39,8 @@ class Divergence(msgspec.Struct, frozen=True):
 
 
 def one_for_each_node(alarms: Iterable[Divergence]) -> list[Divergence]:
-    """Return the most significant alarm for each node, sorted by node id."""
+    """Return one alarm for each node, sorted by node id. An alarm that a majority confirms is preferred, then one from
+    the ``outcomes`` check."""
     ranked = sorted(alarms, key=lambda each: (each.node, each.is_minority, each.check == OUTCOMES))
     return list({each.node: each for each in ranked}.values())
 

@@ -44,10 +44,10 @@ class Entries(Sequence[Entry]):
     """Immutable consecutive entries, as passed between log, network and state machine. An instance compares equal to a
     list of the same entries.
 
-    This base class stores entries of one leader and kind, usually proposed together, in columns: an :class:`Entry` is
-    created only on access. ``times`` lists the cluster time of each entry, or is None if all entries have the same
-    time. ``time_ms`` is always the time of the last entry. :func:`entries_of` converts any sequence of entries to this
-    type.
+    This base class stores entries of one leader and kind, usually proposed together, as parallel sequences of payloads
+    and times: an :class:`Entry` is created only on access. ``times`` lists the cluster time of each entry, or is None
+    if all entries have the same time. ``time_ms`` is always the time of the last entry. :func:`entries_of` converts any
+    sequence of entries to this type.
     """
 
     __slots__ = ("_only", "first", "kind", "last", "payloads", "size_bytes", "time_ms", "times")
@@ -210,7 +210,7 @@ def _with_kind(entry: Entry) -> Entry:
 
 
 def times_of(entries: Entries) -> Iterable[int]:
-    """The cluster time of each entry."""
+    """The timestamp of each entry, in cluster time (see :class:`Entry`)."""
     return repeat(entries.time_ms, len(entries.payloads)) if entries.times is None else entries.times
 
 
@@ -256,10 +256,11 @@ _time_ms = attrgetter("time_ms")
 
 
 class Envelope(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The payload of a normal entry: target machine, client session, and the encoded command.
+    """The payload of an entry that carries a command: the name of the target state machine, the client session, and the
+    encoded command.
 
-    ``session`` 0 means none. ``serial`` numbers the writes of a session; results up to ``acknowledged_floor`` are no
-    longer needed.
+    ``session`` is 0 for a write without a session. ``serial`` is the write's sequence number in its session. The client
+    has received all results up to the sequence number ``acknowledged_floor``, so the cluster may forget them.
     """
 
     version: int
@@ -282,7 +283,8 @@ encode_envelope: Callable[[Envelope], bytes] = _envelope_encoder.encode
 
 
 def envelope_head(machine: str) -> bytes:
-    """The first bytes of an envelope for ``machine`` without a session; :func:`encode_body` gives the rest."""
+    """The constant first bytes of an encoded :class:`Envelope` for ``machine`` without a session. Appending the result
+    of :func:`encode_body` completes the envelope."""
     return _envelope_encoder.encode(Envelope(ENVELOPE_VERSION, machine, 0, 0, 0, b""))[: -len(encode_body(b""))]
 
 
@@ -310,23 +312,26 @@ def plain_decoder(machine: str) -> Callable[[bytes], Envelope]:
 
 
 def encode_membership(membership: Membership) -> bytes:
-    """Canonical bytes: equal memberships give equal bytes in every process."""
+    """Encode ``membership`` so that equal memberships give equal bytes in every process."""
     return _membership_encoder.encode(membership)
 
 
 class _Founding(Membership, frozen=True):
-    """Payload of entry 0 in a cluster that starts above feature level 1. It also decodes as a plain membership."""
+    """The first membership of a cluster together with the feature version at which each state machine starts. It is the
+    payload of entry 0 if any version is above 1, and it also decodes as a plain membership."""
 
     levels: dict[str, int] = {}  # noqa: RUF012 - msgspec copies it
 
 
 def encode_first_membership(membership: Membership, levels: Mapping[str, int]) -> bytes:
-    """Encode the payload of entry 0, with the initial feature level of each state machine."""
+    """Encode the payload of entry 0: the first membership, and the feature version at which each state machine starts
+    (``levels``)."""
     return encode_membership(_Founding(membership.configs, membership.nodes, dict(levels)) if levels else membership)
 
 
 def first_levels(entry: Entry) -> dict[str, int]:
-    """Return the initial feature levels stored in entry 0; empty for any other entry."""
+    """Return the feature version at which each state machine started, as stored in entry 0. Empty for any other
+    entry."""
     if entry.index or entry.kind != MEMBERSHIP:
         return {}
     return msgspec.msgpack.decode(entry.payload, type=_Founding).levels

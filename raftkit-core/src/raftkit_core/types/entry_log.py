@@ -1,4 +1,5 @@
-"""A compact in-memory log. Each run (consecutive entries of one leader and kind) is stored as columns."""
+"""A compact in-memory log. Consecutive entries of one leader and kind form a *run*, which is stored as one sequence of
+payloads and one of times instead of one object per entry."""
 
 from __future__ import annotations
 
@@ -13,12 +14,14 @@ from raftkit_core.types.entry import Entries, Entry, MixedEntries, entries_of, t
 from raftkit_core.types.log_id import LogId
 
 RUN_ENTRIES = 4096
-"""A run with this many entries is not extended, because removing entries from its front shifts all the others."""
+"""Small batches are merged into one list (a run) only until it has this many entries, because removing entries from the
+front of a list shifts all the others."""
 SHARED_ENTRIES = 64
 """Batches this large are stored without copying."""
 
 FRESH_BATCHES = 64
-"""Merge newly appended batches into runs when this many are pending."""
+"""Appended batches are first only collected. When this many are pending, they are merged into the log's compact
+lists."""
 FEW_BATCHES = 4
 """Up to this many pending batches are merged one by one, which is faster than in bulk."""
 _index = attrgetter("log_id.index")
@@ -53,7 +56,8 @@ def joined(entries: Sequence[Entries]) -> Entries:
 
 
 def _joined(runs: Sequence[_Run | Entries], start: int, count: int) -> Entries:
-    """Join ``count`` entries of consecutive ``runs``, starting at ``start`` in the first one."""
+    """Return ``count`` entries from the consecutive batches ``runs`` as one batch, starting at offset ``start`` in the
+    first batch."""
     stop = start + count
     first, kind = runs[0].first, runs[0].kind
     next_index = first.index
@@ -91,10 +95,10 @@ class EntryLog(MutableSequence[Entry]):
     def __init__(self, entries: Iterable[Entry] = ()) -> None:
         self._runs: list[_Run | Entries] = []
         self._starts: list[int] = []
-        """For each run, the position of its first entry. Positions also count entries that were removed from the
-        front."""
+        """For each batch in ``_runs``, the position of its first entry. Positions also count entries that were removed
+        from the front."""
         self._fresh: list[Sequence[Entry]] = []
-        """Newly appended batches, merged into runs on the next read, or when there are many."""
+        """Newly appended batches. They are merged into ``_runs`` on the next read, or when there are many."""
         self._begin = 0
         self._end = 0
         """``_begin`` is the position of the first entry, and ``_end`` is the position after the last entry.
@@ -115,7 +119,8 @@ class EntryLog(MutableSequence[Entry]):
         return self._next_index - 1 if self._end > self._begin else -1
 
     def newest(self) -> Entries | None:
-        """Return the batch appended last, which is read most often; None if it was already merged into runs."""
+        """Return the batch appended last, which is read most often; None if it was already merged with earlier
+        batches."""
         newest = self._fresh[-1] if self._fresh else None
         return newest if isinstance(newest, Entries) else None
 
@@ -202,7 +207,7 @@ class EntryLog(MutableSequence[Entry]):
         self.extend([entry])
 
     def _settle(self) -> None:
-        """Merge the pending batches into runs."""
+        """Move the newly appended batches into ``_runs``, merging small consecutive batches of one leader and kind."""
         fresh, self._fresh = self._fresh, []
         if len(fresh) > FEW_BATCHES and self._add_singles(fresh):
             return
@@ -221,7 +226,8 @@ class EntryLog(MutableSequence[Entry]):
         self._settle_plain(plain)
 
     def _add_singles(self, batches: Sequence[Any]) -> bool:
-        """Add ``batches`` in bulk if each has one entry and all form one run, as with sequential writes."""
+        """Add ``batches`` in one operation if each has a single entry and all are consecutive and of one leader and
+        kind, as with sequential writes. Return whether they were added."""
         if set(map(type, batches)) != {Entries} or set(map(len, map(_payloads, batches))) != {1}:
             return False
         first, kind = batches[0].first, batches[0].kind
@@ -249,7 +255,8 @@ class EntryLog(MutableSequence[Entry]):
             self._add(entry.log_id, entry.kind, [entry.payload], (entry.time_ms,))
 
     def _add(self, first: LogId, kind: int, payloads: Sequence[bytes], times: Iterable[int]) -> None:
-        """Append entries to the last run if the entry ``first`` continues that run; otherwise start a new run."""
+        """Append entries to the last stored batch if they directly follow it, have its leader and kind, and it can
+        still grow. Otherwise start a new batch."""
         last = self._runs[-1] if self._runs else None
         if (
             type(last) is not _Run

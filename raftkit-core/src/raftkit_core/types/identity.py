@@ -1,4 +1,4 @@
-"""The identity of a store, saved beside the log and checked when it is opened."""
+"""The identity of a store (one node's stored data). It is saved beside the log and checked when the store is opened."""
 
 from __future__ import annotations
 
@@ -13,20 +13,21 @@ from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import StoredMembership
 
 STORE_FORMAT = 2
-"""The newest supported store format. A new store has format 1. The store is marked as format 2 before a machine's
-feature level rises, so that older releases, which would ignore the level, refuse to open it."""
+"""The newest supported format of a node's stored data. New data has format 1. It is marked as format 2 before the
+cluster enables a new feature version of a state machine, so that older releases, which would ignore that version,
+refuse to open it."""
 
 
 class StoreIdentity(msgspec.Struct, frozen=True):
-    """Identity of one store.
+    """Records which node and cluster a store (one node's stored data) belongs to.
 
-    ``store_id`` is 32 random hex digits. ``cluster_id`` (32 hex digits) is None until the node belongs to a cluster.
-    ``largest_lease_ms`` is the largest lease this node ever acknowledged: after a restart it grants no vote for that
-    long. ``retired`` is the reason why no node may open the store again, such as a migration. ``needs_rejoin`` is set
-    while the store is empty but a cluster names another store for this node: until it has joined, the node must not
-    initialize a cluster. ``addresses`` are new member addresses set while the node was stopped; they replace the
-    addresses in every membership up to ``addresses.log_id``. ``needs_rejoin`` and ``addresses`` are omitted from the
-    encoding if they are not set.
+    ``store_id`` is 32 random hex digits, by which peers notice if the node's data was replaced. ``cluster_id`` (32 hex
+    digits) is None until the node belongs to a cluster. ``largest_lease_ms`` is the largest lease this node ever
+    acknowledged: after a restart it grants no vote for that long. ``retired`` is the reason why no node may open the
+    store again, such as a migration. ``needs_rejoin`` is set while the store is empty but a cluster's membership
+    records another store id for this node: until it has joined, the node must not initialize a cluster. ``addresses``
+    are new member addresses set while the node was stopped; they replace the addresses in every membership up to
+    ``addresses.log_id``. ``needs_rejoin`` and ``addresses`` are omitted from the encoding if they are not set.
     """
 
     node_id: NodeId
@@ -42,21 +43,25 @@ class StoreIdentity(msgspec.Struct, frozen=True):
     needs_rejoin: str | UnsetType = UNSET
     addresses: StoredMembership | UnsetType = UNSET
     levels: dict[str, StoredLevel] | UnsetType = UNSET
-    """For each state machine, the feature level and schema of the code that last worked with a quorum."""
+    """For each state machine, the feature version and the types of the code that last worked with a quorum. They are
+    checked at a start, to detect code that cannot read the stored data."""
     skipped: tuple[LogId, ...] | UnsetType = UNSET
-    """Entries that are refused instead of applied, because they crash the state machine."""
+    """Log ids of commands that crash the state machine and that an operator has marked with ``raftkit storage skip``.
+    They are refused instead of applied."""
     needs_index_jump: bool | UnsetType = UNSET
     """Set by a restore or a recovery. At its next start, the node advances its log index beyond the indexes that the
     former cluster used."""
 
     def skipping(self, log_ids: Iterable[LogId]) -> StoreIdentity:
-        """Return a copy of this identity with ``log_ids`` added to ``skipped``."""
+        """Return a copy of this identity that also lists ``log_ids`` as entries whose commands must be refused instead
+        of applied."""
         merged = dict.fromkeys((*(self.skipped or ()), *log_ids))
         return msgspec.structs.replace(self, skipped=tuple(merged))
 
 
 class PeerIdentity(msgspec.Struct, frozen=True):
-    """The node at the other end of a connection, from its hello. Passed to every handler of a peer's request.
+    """The node at the other end of a connection, as it identified itself in the handshake. Passed to every handler of a
+    peer's request.
 
     ``start`` is a random id of the peer's process; "" if it sent none.
     """

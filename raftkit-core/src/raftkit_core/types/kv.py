@@ -20,8 +20,8 @@ Revision: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class Put(msgspec.Struct, frozen=True, tag="put", array_like=True, gc=False):
-    """Set the value of ``key``. If ``if_revision`` is given, the key must be at that revision; 0 means that the key
-    must not exist."""
+    """Set the value of ``key``. If ``if_revision`` is given, it must equal the key's revision (the log index of its
+    last change); 0 means that the key must not exist."""
 
     key: Key
     value: bytes
@@ -58,7 +58,8 @@ class Transaction(msgspec.Struct, frozen=True, tag="transaction", array_like=Tru
 
 
 KV_NEW_IN = {2: [Transaction]}
-"""Value of ``new_in`` for a ``kv/1`` machine that supports transactions. Other machines never receive a transaction."""
+"""The ``new_in`` attribute (which commands each feature version added) of a ``kv/1`` state machine that supports
+transactions. A state machine without it never receives a transaction."""
 
 
 class Get(msgspec.Struct, frozen=True):
@@ -88,8 +89,8 @@ class KeyValue(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class KeyList(list[KeyValue]):
-    """Listed keys. They show every change up to ``revision``, and perhaps later ones, so a watch from ``revision + 1``
-    misses nothing."""
+    """The result of listing keys. It reflects every change up to the log index ``revision``, and perhaps later ones, so
+    a watch from ``revision + 1`` misses nothing."""
 
     def __init__(self, items: Iterable[KeyValue] = (), revision: int = 0) -> None:
         super().__init__(items)

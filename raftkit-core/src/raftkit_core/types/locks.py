@@ -30,14 +30,15 @@ class Enter(msgspec.Struct, frozen=True, array_like=True, tag="place_enter"):
 
 class Entered(msgspec.Struct, frozen=True, array_like=True):
     """State of a lock request. ``token`` is the fencing token once the lock is granted, 0 while the request waits, and
-    None if the request was not queued."""
+    None if the request was not queued. ``slot`` is a number from 0 that distinguishes simultaneous holders."""
 
     token: int | None
     slot: int = 0
 
 
 class Granted(msgspec.Struct, frozen=True, array_like=True):
-    """A granted lock request of a session. ``place`` is the request's sequence number."""
+    """A granted lock request of a session. ``place`` is the request's sequence number, ``token`` its fencing token, and
+    ``slot`` a number from 0 that distinguishes simultaneous holders."""
 
     place: int
     token: int
@@ -45,7 +46,8 @@ class Granted(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Holder(msgspec.Struct, frozen=True):
-    """A holder of a lock. ``session`` is the id of its client's session; ``token`` grows with each holder."""
+    """A holder of a lock. ``session`` is the id of its client's session. ``token`` is its fencing token, which is
+    greater for later holders."""
 
     value: bytes
     session: int

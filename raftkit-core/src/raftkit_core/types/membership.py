@@ -12,11 +12,12 @@ from raftkit_core.types.log_id import LogId, log_id_le
 
 
 class Node(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Addresses and store of a member.
+    """The addresses of a member, and the id of its stored data.
 
     ``peer`` is parsed only by the network plugin; ``client=None`` means that clients use the same address. ``store_id``
-    binds the member to one store (32 hex digits): votes and acknowledgements of any other store do not count. If
-    ``store_id`` is None, any store is accepted and this protection is off (``bind=False``).
+    (32 hex digits) identifies the member's stored data. If the member reports another id, its data was lost or
+    replaced, and its votes and acknowledgements do not count. If ``store_id`` is None, any id is accepted and this
+    protection is off (``bind=False``).
     """
 
     peer: str
@@ -38,7 +39,7 @@ VoterSet: TypeAlias = tuple[NodeId, ...]
 
 
 class Membership(msgspec.Struct, frozen=True):
-    """Voter configurations (one: uniform, two: joint) and all nodes, learners included.
+    """The members of a cluster: one set of voters (two during a joint consensus), and all nodes, learners included.
 
     ``configs`` has sorted tuples without repetition; ``nodes`` has sorted keys and never changes. A quorum is a strict
     majority in *every* configuration; without a configuration there is no quorum.
@@ -120,7 +121,8 @@ class StoredMembership(msgspec.Struct, frozen=True):
     membership: Membership = Membership()
 
     def condition_after(self, log_id: LogId, membership: Membership) -> LogId:
-        """Return the ``if_membership`` value for the next step of a multi-step membership change.
+        """Return the log id that the next request of a multi-step membership change must pass as its precondition
+        ``if_membership``.
 
         The caller's previous step wrote ``membership`` at ``log_id``. If only client addresses have changed since then,
         return the log id of this membership, so that the next step does not fail. Otherwise return ``log_id``.
@@ -140,19 +142,21 @@ class StoredMembership(msgspec.Struct, frozen=True):
 
 
 class AddVoterIds(msgspec.Struct, frozen=True, tag="AddVoterIds"):
-    """Voters become the last configuration plus ``ids``; each must already be a node."""
+    """Make the members ``ids`` voters, in addition to the current voters. During a joint consensus, they are added to
+    the new set of voters."""
 
     ids: tuple[NodeId, ...]
 
 
 class AddVoters(msgspec.Struct, frozen=True, tag="AddVoters"):
-    """Add nodes without overriding known ones, then make them voters."""
+    """Add ``nodes`` as voters. Nodes that are members already keep their addresses, tags and store id."""
 
     nodes: dict[NodeId, Node]
 
 
 class RemoveVoters(msgspec.Struct, frozen=True, tag="RemoveVoters"):
-    """Voters become the last configuration minus ``ids``; unknown ids are ignored."""
+    """Remove ``ids`` from the voters (during a joint consensus, from the new set of voters). Ids that are not voters
+    are ignored."""
 
     ids: tuple[NodeId, ...]
 
@@ -164,25 +168,27 @@ class ReplaceAllVoters(msgspec.Struct, frozen=True, tag="ReplaceAllVoters"):
 
 
 class AddNodes(msgspec.Struct, frozen=True, tag="AddNodes"):
-    """Add learners; known nodes keep their data."""
+    """Add ``nodes`` as learners. Nodes that are members already are left unchanged, including their addresses."""
 
     nodes: dict[NodeId, Node]
 
 
 class SetNodes(msgspec.Struct, frozen=True, tag="SetNodes"):
-    """Add or override node data. Never changes the store id of a known node."""
+    """Add ``nodes`` as learners, or replace their addresses and tags if they are members already. A member's store id
+    (the id of its stored data) never changes."""
 
     nodes: dict[NodeId, Node]
 
 
 class RemoveNodes(msgspec.Struct, frozen=True, tag="RemoveNodes"):
-    """Delete learners."""
+    """Remove the learners ``ids`` from the membership. The change is refused if one of them is a voter."""
 
     ids: tuple[NodeId, ...]
 
 
 class ReplaceAllNodes(msgspec.Struct, frozen=True, tag="ReplaceAllNodes"):
-    """Replace the node map; every voter must keep a node."""
+    """Replace all members and their addresses by ``nodes``, which must include every voter. The set of voters stays the
+    same."""
 
     nodes: dict[NodeId, Node]
 

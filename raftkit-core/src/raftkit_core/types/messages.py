@@ -1,5 +1,5 @@
-"""Messages between peers. A response carries its sender's store id, and counts only if the membership names that
-store."""
+"""Messages between peers. A response carries the id of its sender's stored data (the store id). It does not count if
+the membership records another id for that node, because the node's data was then lost or replaced."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from raftkit_core.types.vote import Vote
 
 
 class HelloRequest(msgspec.Struct, frozen=True, array_like=True):
-    """The first message of every connection, for each group.
+    """The handshake: the first message on every connection, sent once for each Raft group that uses the connection.
 
-    ``target_store_id`` is the store that the sender's membership names for the target. It is ``""`` if the target is a
-    member that is not bound to a store, and None if the target is not a member. A pristine node joins ``cluster_id`` at
-    the first hello that names its node id *and* its store id (or ``""``). If another store is named, the target has
-    lost its data and must rejoin. ``start`` is a random name of the sending process (16 hex digits); "" if it sends
-    none.
+    ``target_store_id`` is the store id (the id of a node's stored data) that the sender's membership records for the
+    target. It is ``""`` if the target is a member without a recorded id, and None if the target is not a member. A node
+    that has never voted or stored an entry joins ``cluster_id`` at the first hello that names its node id *and* its
+    store id (or ``""``). If another store id is named, the target has lost its data and must rejoin. ``start`` is a
+    random name of the sending process (16 hex digits); "" if it sends none.
     """
 
     cluster: str
@@ -38,11 +38,13 @@ class HelloRequest(msgspec.Struct, frozen=True, array_like=True):
     start: str = ""
     levels: dict[str, CodeLevels] = {}
     skipped: tuple[LogId, ...] = ()
-    """Entries in the sender's log that ``raftkit storage skip`` has marked."""
+    """Log ids of commands that crash the state machine and that an operator has marked with ``raftkit storage skip``.
+    They are sent so that the receiver also refuses these commands instead of applying them."""
 
 
 class HelloResponse(msgspec.Struct, frozen=True, array_like=True):
-    """The response to a hello, with the identity of the target. ``start`` is a random id of the responding process."""
+    """The response to the handshake (:class:`HelloRequest`), with the identity of the responding node. ``start`` is a
+    random id of its process."""
 
     cluster: str
     cluster_id: str | None
@@ -71,8 +73,8 @@ class HeartbeatRequest(msgspec.Struct, frozen=True, array_like=True):
     """An append request without entries, sent independently of replication. ``prev_log_id`` is the last log id that is
     known to match the follower's log.
 
-    ``reverted_store_id`` tells the store with that id that it has lost acknowledged entries (``LogReversion``) and must
-    retire.
+    If ``reverted_store_id`` is the id of the receiver's stored data, the receiver has lost entries that it had
+    acknowledged (``LogReversion``). It must stop and never use that data again.
     """
 
     vote: Vote
@@ -83,14 +85,16 @@ class HeartbeatRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Success(msgspec.Struct, frozen=True, array_like=True, tag=0, gc=False):
-    """The vote and every accepted entry up to ``matching`` are durable."""
+    """The follower has accepted the leader, and its log matches the leader's up to ``matching``. Both facts are
+    durable."""
 
     store_id: str
     matching: LogId | None
 
 
 class Conflict(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The log does not hold the request's prev log id (``index``). ``last_log_id`` is the end of this node's log."""
+    """The follower's log does not contain the request's ``prev_log_id``, whose index is ``index``. ``last_log_id`` is
+    the end of the follower's log."""
 
     store_id: str
     index: int
@@ -98,15 +102,16 @@ class Conflict(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class HigherVote(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The request was refused because the responder has accepted ``vote``, which the request's vote cannot replace."""
+    """The request was refused because the responder has accepted another term or leader, ``vote``, which the sender
+    cannot supersede."""
 
     store_id: str
     vote: Vote
 
 
 class Busy(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """The responder has durably accepted the vote, but not the entries. The leader retries later and leaves the
-    follower's replication progress unchanged."""
+    """The follower has durably accepted the leader, but cannot take entries now: it is installing a snapshot, or its
+    disk is behind. The leader retries later and leaves the follower's replication progress unchanged."""
 
     store_id: str
 
@@ -115,8 +120,8 @@ AppendEntriesResponse = Success | Conflict | HigherVote | Busy
 
 
 class VoteRequest(msgspec.Struct, frozen=True, array_like=True):
-    """Asks for a vote (Raft paper, section 5.2). After a leadership transfer, ``transfer_of`` is the old leader's
-    vote."""
+    """Asks for a vote (Raft paper, section 5.2). In a leadership transfer, ``transfer_of`` contains the old leader's
+    term and node id, which allows that leader's followers to vote before its lease expires."""
 
     vote: Vote
     last_log_id: LogId | None
@@ -124,7 +129,8 @@ class VoteRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class VoteResponse(msgspec.Struct, frozen=True, array_like=True):
-    """The response to a vote request. ``granted`` counts only if ``vote`` equals the candidate's vote."""
+    """The response to a vote request. ``granted`` counts only if ``vote`` contains the term and node id of the
+    candidate's current campaign."""
 
     store_id: str
     vote: Vote
@@ -141,14 +147,16 @@ class InstallSnapshotRequest(msgspec.Struct, frozen=True):
 
 
 class InstallSnapshotResponse(msgspec.Struct, frozen=True, array_like=True):
-    """A ``vote`` greater than the request's is a refusal. Otherwise the snapshot is durable and restored."""
+    """The response to a snapshot transfer. If ``vote`` (the responder's term and leader) is greater than the request's,
+    the snapshot was refused. Otherwise the snapshot is durable and restored."""
 
     store_id: str
     vote: Vote
 
 
 class TransferLeaderRequest(msgspec.Struct, frozen=True, array_like=True):
-    """The leader of ``vote`` asks the target to campaign at once if it holds ``last_log_id`` durably.
+    """The leader asks the target to start an election at once, provided that the target's log is durable up to
+    ``last_log_id``. ``vote`` contains the leader's term and node id.
 
     ``sessions_left_ms``: the remaining time to live of client sessions, by id.
     """

@@ -13,8 +13,8 @@ from raftkit_core.types.vote import ZERO_VOTE, Vote
 
 
 class ServerState(Enum):
-    """Role of a node. A node leads if and only if it has a ``Leader`` object; its vote alone does not make it
-    leader."""
+    """Role of a node. A node is leader only after it has won an election in the running process; having been leader
+    before a restart is not enough."""
 
     LEARNER = "learner"
     FOLLOWER = "follower"
@@ -24,7 +24,7 @@ class ServerState(Enum):
 
 
 class PeerMetrics(msgspec.Struct, frozen=True):
-    """The leader's view of one peer.
+    """The replication status of one peer, as the leader sees it.
 
     ``lag`` counts entries behind the leader's last; ``last_contact_ms`` is the age of its last response (None: never).
     """

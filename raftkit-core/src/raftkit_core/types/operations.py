@@ -14,14 +14,16 @@ from raftkit_core.types.space import Space
 
 
 class Write(msgspec.Struct, frozen=True, array_like=True, tag="write"):
-    """Propose an encoded command, in a client session if ``once`` is given. Result: :class:`WriteDone`."""
+    """Propose an encoded command. ``once`` gives a client session and sequence number, so that a retry is not applied
+    twice. Result: :class:`WriteDone`."""
 
     body: bytes
     once: SessionSerial | None = None
 
 
 class WriteDone(msgspec.Struct, frozen=True, array_like=True):
-    """``body`` is the result, encoded by the machine's codec. A refusal is sent as an error instead."""
+    """The response to a successful :class:`Write`. ``body`` is the command's result, encoded by the state machine's
+    codec. A refusal is sent as an error instead."""
 
     log_id: LogId
     body: bytes
@@ -45,10 +47,11 @@ class ChangeMembership(msgspec.Struct, frozen=True, array_like=True, tag="change
 
 
 class IfMembership(msgspec.Struct, frozen=True, array_like=True, tag="if_membership"):
-    """Run ``operation`` only if the effective membership is the one at ``log_id``. Result: :class:`MembershipDone`, or
-    ``MembershipChanged``.
+    """Run ``operation`` only if the latest membership entry has the log id ``log_id``. Result: :class:`MembershipDone`,
+    or ``MembershipChanged``.
 
-    This is an operation of its own because an older leader refuses unknown operations, but ignores unknown fields.
+    This is an operation of its own because an older leader refuses unknown operations, but would ignore an unknown
+    field and so make the change unconditionally.
     """
 
     log_id: LogId
@@ -146,10 +149,11 @@ class SessionClosed(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CompareState(msgspec.Struct, frozen=True, array_like=True, tag="compare_state"):
-    """Ask any member for its hash of the command outcomes at ``index``. Result: :class:`StateReport`.
+    """Ask any member for its running hash of what each command did, up to ``index``, to detect nodes whose states
+    differ. Result: :class:`StateReport`.
 
-    If ``digest_index`` is given, the member also computes a state digest at that index. If ``alarms`` is given, the
-    member adopts it as the cluster's list of divergence alarms.
+    If ``digest_index`` is given, the member also computes a hash of its whole state at that index. If ``alarms`` is
+    given, the member adopts it as the cluster's list of divergence alarms.
     """
 
     index: int
@@ -158,8 +162,8 @@ class CompareState(msgspec.Struct, frozen=True, array_like=True, tag="compare_st
 
 
 class StateReport(msgspec.Struct, frozen=True, array_like=True):
-    """Response to :class:`CompareState`. ``index`` is lower than requested if the node lags. ``digest`` is the node's
-    latest state digest as (index, digest)."""
+    """Response to :class:`CompareState`. ``index`` is lower than requested if the node lags. ``digest`` is the latest
+    hash of the node's whole state, as (log index, hash)."""
 
     index: int
     outcome_hash: int | None
@@ -179,26 +183,29 @@ class SpaceReport(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PrepareLevels(msgspec.Struct, frozen=True, array_like=True, tag="prepare_levels"):
-    """Prepare the store for a raise of these machines' levels: mark it so that older releases, which would ignore the
-    levels, refuse to open it. Result: :class:`LevelsPrepared`."""
+    """Tell a member that the cluster is about to enable the feature versions ``levels``. The member marks its stored
+    data so that older releases, which would ignore these versions, refuse to open it. Result:
+    :class:`LevelsPrepared`."""
 
     levels: dict[str, int]
 
 
 class LevelsPrepared(msgspec.Struct, frozen=True, array_like=True):
-    """Response to :class:`PrepareLevels`: the store is durably marked."""
+    """Response to :class:`PrepareLevels`: the member has durably marked its data so that older releases refuse to open
+    it."""
 
 
 class RequestLevel(msgspec.Struct, frozen=True, array_like=True, tag="request_level"):
-    """Ask the leader to raise the feature level now, without the usual delay, to the level that the encoded command
-    ``body`` needs. The command itself is not written. Result: :class:`LevelReached`, or ``LevelTooLow``, which is
-    retryable while the level rises."""
+    """Ask the leader to enable the feature version that the encoded command ``body`` needs now, without the usual
+    delay. The command itself is not written. Result: :class:`LevelReached`, or ``LevelTooLow``, which is retryable
+    while the version is being enabled."""
 
     body: bytes
 
 
 class LevelReached(msgspec.Struct, frozen=True, array_like=True):
-    """Response to :class:`RequestLevel`: a node accepts the command once it has applied the log up to ``index``."""
+    """Response to :class:`RequestLevel`: the needed feature version is enabled. A node accepts the command once it has
+    applied the log up to ``index``."""
 
     index: int
 

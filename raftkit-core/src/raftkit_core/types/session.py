@@ -15,7 +15,7 @@ MIN_TTL_MS = 1000
 MAX_TTL_MS = 24 * 60 * 60 * 1000
 DEFAULT_TTL_MS = 30_000
 MAX_SERIAL = 2**53 - 1
-"""The largest integer that JSON numbers represent exactly."""
+"""The limit for sequence numbers and session ids: the largest integer that JSON numbers represent exactly."""
 
 MAX_HOST_CHARS = 255
 MAX_PID = 2**32 - 1
@@ -24,8 +24,8 @@ _TOKEN = re.compile(r"([0-9a-f]{32})-([1-9][0-9]{0,15})")
 
 
 class SessionRef(msgspec.Struct, frozen=True, array_like=True):
-    """``id`` is the log index of the entry that opened the session. It is valid only in its cluster: in another one, or
-    after ``recover``, the same id may belong to another session."""
+    """Identifies a client session. ``id`` is the log index of the entry that opened it. ``cluster_id`` is needed too,
+    because in another cluster, or after ``recover``, the same id may belong to another session."""
 
     cluster_id: str
     id: int
@@ -52,8 +52,9 @@ class Owner(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SessionSerial(msgspec.Struct, frozen=True, array_like=True):
-    """The idempotency key of a session write: session and sequence number, starting at 1. Results up to
-    ``acknowledged_floor`` may be forgotten, and writes up to it are not applied again."""
+    """The idempotency key of a write: its client session and its sequence number in that session, starting at 1. The
+    client has received all results up to the sequence number ``acknowledged_floor``. The cluster may forget those
+    results, and never applies those writes again."""
 
     session: SessionRef
     serial: int

@@ -24,7 +24,7 @@ class SnapshotMeta(msgspec.Struct, frozen=True):
 
     ``snapshot_id`` (hex digits and dashes) identifies the exact bytes, so that a transfer resumes only with the same
     bytes. ``time_ms`` is the cluster time of the last applied entry. ``size_bytes`` and ``sha256`` (hex) describe the
-    whole container ``raftkit-snapshot/1``.
+    whole encoded snapshot (format ``raftkit-snapshot/1``).
     """
 
     last_log_id: LogId | None
@@ -36,7 +36,7 @@ class SnapshotMeta(msgspec.Struct, frozen=True):
 
 
 class SnapshotSource(ABC):
-    """The bytes of one published snapshot (container ``raftkit-snapshot/1``), readable from any offset."""
+    """The bytes of one completely stored snapshot (format ``raftkit-snapshot/1``), readable from any offset."""
 
     meta: SnapshotMeta
 

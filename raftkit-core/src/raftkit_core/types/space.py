@@ -25,10 +25,10 @@ class UsesDisk:
 
 
 class Space(msgspec.Struct, frozen=True, kw_only=True):
-    """The space of one node in bytes; None where it is unknown.
+    """The disk space and state size of one node in bytes; a field is None if its value is unknown.
 
-    ``needed_bytes`` must stay free: the reserve plus the next snapshot. ``state_bytes`` is the size of the
-    state machine's data, and ``quota_bytes`` its limit.
+    ``needed_bytes`` must stay free: the configured reserve (``disk_reserve_bytes``) plus room for the next snapshot.
+    ``state_bytes`` is the size of the state machine's data, and ``quota_bytes`` its limit.
     """
 
     free_bytes: int | None = None

@@ -27,7 +27,8 @@ class LeaderId(msgspec.Struct, frozen=True, order=True, array_like=True, gc=Fals
 
 
 class Vote(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A leader id, and whether a quorum has granted it. Not ordered by ``<``: use :func:`vote_ge`."""
+    """A node's term and the node that it voted for or follows (``leader_id``). ``committed`` is True if a quorum has
+    elected that node. Votes are not ordered by ``<``: use :func:`vote_ge`."""
 
     leader_id: LeaderId
     committed: bool = False
@@ -41,11 +42,11 @@ class Vote(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.leader_id.node_id
 
     def as_committed(self) -> Vote:
-        """The same vote, granted by a quorum."""
+        """The same term and node, marked as elected by a quorum."""
         return Vote(self.leader_id, True)
 
     def as_uncommitted(self) -> Vote:
-        """The same vote, marked as not granted by a quorum."""
+        """The same term and node, marked as a candidate that no quorum is known to have elected."""
         return Vote(self.leader_id, False)
 
     def __str__(self) -> str:
@@ -60,13 +61,15 @@ ZERO_VOTE = Vote(ZERO_LEADER_ID, False)
 def vote_ge(new: Vote, mine: Vote, single_term_leader: bool) -> bool:
     """Whether ``new`` equals ``mine`` or may replace it. Every incoming message must pass this check.
 
-    Incomparable votes (single-term mode, same term, different nodes) are not ``>=`` unless only ``new`` is committed.
+    With ``single_term_leader``, a vote for another node in the same term may replace ``mine`` only if a quorum has
+    elected that node (``new.committed``).
     """
     left, right = new.leader_id, mine.leader_id
     if left == right:
         return new.committed >= mine.committed
     if single_term_leader and left.term == right.term and left.node_id and right.node_id:
-        # A quorum has chosen `new`, so no other node can be elected in this term. Two committed votes cannot exist.
+        # Only one node can be elected in a term, so `new` replaces `mine` only if a quorum has elected its node. If
+        # both claim to be elected, election safety is broken.
         assert not (new.committed and mine.committed), f"two leaders in one term: {new} and {mine}"
         return new.committed
     return left > right
