@@ -1,7 +1,7 @@
 """raftkit-core: a Raft engine, its asyncio runtime, plugin hooks and a test kit.
 
 The names below are the public surface. They are resolved on first use (PEP 562), so that a plugin module which only
-needs ``hookimpl`` costs pluggy and nothing else.
+needs ``hookimpl`` imports only pluggy, not the rest of raftkit.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ class Clock(Protocol):
         ...
 
     def wall(self) -> float:
-        """Seconds since the epoch. Information only: no rule depends on it."""
+        """Seconds since the epoch. Elections and leases never depend on this clock."""
         ...
 
 

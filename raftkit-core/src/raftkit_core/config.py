@@ -17,14 +17,14 @@ class ReadPolicy(Enum):
     READ_INDEX = "linearizable"
     """A quorum confirms the leader after the read arrived. Needs no assumption about clocks."""
     LEASE = "lease"
-    """Answered at once under the leader's quorum lease. Assumes that members' clocks drift less than
-    ``max_clock_drift``."""
+    """The leader answers without asking a quorum, as long as its lease from the last contact with a quorum lasts.
+    Assumes that members' clocks drift less than ``max_clock_drift``."""
     STALE = "stale"
-    """Whatever this node has applied; may be outdated."""
+    """The node answers from its own state without asking the leader, so the result may be outdated."""
 
 
 ReadPolicyName: TypeAlias = Literal["linearizable", "lease", "stale"]
-"""The values of :class:`ReadPolicy`, which every read accepts as well."""
+"""The string values of :class:`ReadPolicy`. Every read accepts them in place of the enum members."""
 AnyReadPolicy: TypeAlias = ReadPolicy | ReadPolicyName
 
 
@@ -38,9 +38,10 @@ def read_policy(policy: AnyReadPolicy) -> ReadPolicy:
 
 
 def chosen_policy(consistency: AnyReadPolicy | None, policy: AnyReadPolicy | None) -> ReadPolicy:
-    """Return the consistency of a read that takes it under both names; linearizable if neither is given.
+    """Return the read policy given as either ``consistency`` or its older name ``policy``; linearizable if neither is
+    given.
 
-    Raises: ConfigError if it is unknown, or if the two differ.
+    Raises: ConfigError if the policy is unknown, or if the two arguments differ.
     """
     if consistency is None:
         return ReadPolicy.READ_INDEX if policy is None else read_policy(policy)
@@ -69,8 +70,8 @@ class Never(msgspec.Struct, frozen=True, tag="Never"):
 class SnapshotPolicy:
     """Namespace of the snapshot policies: ``SnapshotPolicy.LogsSinceLast(5000)``.
 
-    For a durable state machine the policy builds no snapshots; instead it purges the log entries that the machine has
-    applied, equally often. A snapshot is built only when a peer needs one, or on request.
+    For a state machine that stores its own data durably, the policy builds no snapshots; instead it purges the log
+    entries that the machine has applied, equally often. A snapshot is built only when a peer needs one, or on request.
     """
 
     LogsSinceLast = LogsSinceLast
@@ -133,7 +134,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Disk space kept free in addition to the space for the next snapshot, at most a quarter of the disk. Writes are
     refused if a majority of the nodes has less free space. With 0, no write is refused for lack of disk space."""
     max_state_bytes: int = 0
-    """Quota for the size of ``kv``: above it, writes other than deletes are refused. 0 is no quota."""
+    """Quota for the size of the ``kv`` state machine's data: above it, writes other than deletes are refused. 0 means
+    no quota."""
     replication_lag_threshold: int = 5000
     """A new member has caught up when it is at most this many entries behind."""
     install_snapshot_timeout_ms: int = 10000
@@ -141,20 +143,21 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     storage_stall_timeout_ms: int = 2000
     """A leader whose storage finishes no write for this long steps down."""
     enable_tick: bool = True
-    """For tests: without ticks there are no elections and no heartbeats."""
+    """For tests: whether the node's timer runs. Without it there are no elections and no heartbeats."""
     enable_heartbeat: bool = True
     """For tests: whether a leader sends heartbeats by itself."""
     enable_elect: bool = True
     """For tests: whether a node starts elections by itself."""
     hold_levels: bool = False
-    """While any member has this setting, no feature level rises, so that a downgrade stays possible."""
+    """While any member has this setting, the cluster enables no new feature version (level), so that a downgrade stays
+    possible."""
     on_divergence: str = "auto"
     """What a node does if its state differs from the others'. ``auto``: with ``kv`` or a replicated class, it stops
     serving its state if a majority agrees on a different state. ``isolate``: it always stops. ``alarm``: it
     continues."""
     accept_replay: str = ""
-    """Allows changed code to give acknowledged commands a different outcome on replay. Use the value from the
-    ``REPLAY_DIFFERS`` error; it is valid for that version of the code only."""
+    """Lets a node start although its changed code gives already acknowledged commands a different effect when it
+    replays the log. Use the value from the ``REPLAY_DIFFERS`` error; it is valid for that version of the code only."""
 
     def __post_init__(self) -> None:
         for name in _POSITIVE:
@@ -201,7 +204,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             raise ConfigError(f"{name} must be an integer of at least {minimum}, not {value!r}")
 
     def _validate_timing(self) -> None:
-        """2 × heartbeat ≤ leader_lease ≤ election_timeout_min < election_timeout_max."""
+        """Check that 2 × heartbeat ≤ leader_lease ≤ election_timeout_min < election_timeout_max."""
         if 2 * self.heartbeat_interval_ms > self.leader_lease_ms:
             raise ConfigError(
                 f"leader_lease_ms ({self.leader_lease_ms}) must be at least twice"

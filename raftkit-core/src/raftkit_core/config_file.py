@@ -41,7 +41,8 @@ T = TypeVar("T")
 
 
 class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
-    """Contents of a ``raftkit.toml``. ``origin`` names the file in messages; ``raft`` has values for ``Config``."""
+    """Contents of a ``raftkit.toml``. ``origin`` is the file's name for error messages. ``raft`` contains the values of
+    the section ``[raft]``, which are fields of ``Config``."""
 
     origin: str = "raftkit.toml"
     node_id: str | None = None
@@ -61,7 +62,7 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
     security: Security = Security()
 
     def config(self, overrides: Mapping[str, Any] | None = None) -> Config:
-        """The ``Config`` of ``[raft]`` and ``[node] cluster``.
+        """Build the ``Config`` from the section ``[raft]`` and the key ``cluster`` of ``[node]``.
 
         ``overrides`` (fields of ``Config``, from flags or the environment) take precedence, and may be written as in
         the file.
@@ -75,7 +76,8 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
         try:
             values |= raft_values(overrides or {})
             if overrides and "cluster" in overrides:
-                Config(cluster=values["cluster"])  # check the name here, so that its error does not name [raft]
+                # Validate an overriding cluster name here. Below, its error would wrongly blame the file's [raft].
+                Config(cluster=values["cluster"])
         except ConfigError as error:
             raise ConfigError(f"override {error.message}", hint=error.hint) from None
         try:
@@ -185,7 +187,8 @@ def parse_node_file(text: str, *, origin: str = "raftkit.toml", folder: Path | N
 
 
 def _pasted(text: str, error: str) -> str | None:
-    """Advice if the line named in ``error`` has a special character from a word processor or web page."""
+    """Return a hint if the line that the TOML error ``error`` refers to contains a typographic quote or special space,
+    as pasted from a word processor or web page. Otherwise return None."""
     named = re.search(r"at line (\d+)", error)
     line = "" if named is None else text.split("\n")[int(named[1]) - 1]
     found = next((char for char in line if char in _PASTED), None)
@@ -362,7 +365,7 @@ def raft_text(key: str, value: Any) -> str:
 
 
 def parse_snapshot_policy(text: object) -> AnySnapshotPolicy:
-    """Parse ``never``, ``logs:5000`` or ``bytes:64MiB``. Raises: ValueError for any other form.
+    """Parse ``never``, ``logs:5000`` or ``bytes:64MiB``.
 
     Raises:
         ValueError: none of these.

@@ -29,7 +29,8 @@ class ErrorInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     oldest: int | None = None
     """The oldest revision from which a watch can start. Set only for ``COMPACTED``."""
     raised: str | None = None
-    """Type of the exception that a method of a replicated class raised. Set only for ``COMMAND_REJECTED``."""
+    """Type of the exception that the application's method raised, if the state machine is a replicated class. Set only
+    for ``COMMAND_REJECTED``."""
 
 
 class RaftError(Exception):
@@ -92,7 +93,8 @@ class Stopped(Fatal):
 
 
 class ReplayDiffers(Fatal):
-    """The code of a replicated class has changed, and would give an acknowledged command another outcome."""
+    """The code of a replicated class has changed, so that replaying the log would give an acknowledged command a
+    different effect."""
 
     code = "REPLAY_DIFFERS"
 
@@ -187,8 +189,8 @@ class BadCommand(RaftError):
 
 
 class LevelTooLow(RaftError):
-    """The command needs a feature level that the cluster has not reached, because a member runs older code. Nothing was
-    written."""
+    """The command needs a feature version (level) that the cluster has not enabled yet, usually because a member runs
+    older code. Nothing was written."""
 
     code = "LEVEL_TOO_LOW"
 
@@ -286,7 +288,7 @@ class InProgress(ChangeMembershipError):
 
 
 class MembershipChanged(ChangeMembershipError):
-    """The membership is no longer the one that ``if_membership`` names."""
+    """The membership has changed since the log id that the caller gave as the precondition ``if_membership``."""
 
     code = "MEMBERSHIP_CHANGED"
     default_hint = "look at the members again, then repeat the change: raftkit member list"
@@ -311,7 +313,8 @@ class QuorumWouldBeLost(ChangeMembershipError):
 
 
 class StoreIdChange(ChangeMembershipError):
-    """The change would alter or clear the store id of a voter."""
+    """The change would alter or clear a voter's store id, the id by which the cluster notices that the voter's data was
+    replaced."""
 
     code = "STORE_ID_CHANGE"
 
@@ -330,7 +333,7 @@ class InitializeError(RaftError):
 
 
 class NotAllowed(InitializeError):
-    """This store already has a vote, a log or another cluster id."""
+    """This node's stored data already contains a vote, a log or another cluster id."""
 
     code = "ALREADY_INITIALIZED"
 
@@ -342,8 +345,8 @@ class NotInMembers(InitializeError):
 
 
 def rejoin_hint(node_id: str = "ID") -> str:
-    """Return advice for a node that can no longer use its store. The advice first says where the data must be, because
-    starting with an empty folder could create a second cluster."""
+    """Return advice for a node whose stored data is lost or unusable. The advice says to start with an empty folder
+    only if a majority of the other nodes has the data, because otherwise that could create a second cluster."""
     return (
         f"keep the files; if a majority of the others has the data, start {node_id} with an empty folder, then: raftkit"
         f" member rejoin {node_id}; if not, restore a backup: raftkit storage restore"
@@ -354,33 +357,33 @@ def rejoin_hint(node_id: str = "ID") -> str:
 
 
 class IdentityError(RaftError):
-    """A store, a peer or a cluster is not the one expected."""
+    """A node's stored data, a peer or a cluster has another identity than expected."""
 
     code = "IDENTITY"
 
 
 class NeedsRejoin(IdentityError):
-    """The node's store is not the one recorded in the membership. Remove the node, add it as a learner, then promote
-    it."""
+    """The node's data was lost or replaced: its store id is not the one recorded in the membership. Remove the node,
+    add it as a learner, then promote it."""
 
     code = "NEEDS_REJOIN"
 
 
 class LevelMismatch(IdentityError):
     """The code defines commands or state differently than the rest of the cluster, or than the code that wrote the
-    store."""
+    node's stored data."""
 
     code = "LEVEL_MISMATCH"
 
 
 class LogReversion(IdentityError):
-    """The store has lost entries it had acknowledged, so it is retired."""
+    """The node has lost entries that it had acknowledged, so its stored data must not be used again."""
 
     code = "LOG_REVERSION"
 
 
 class StoreInUse(IdentityError):
-    """Another process runs as this node, on this store or a copy of it, so this process stops."""
+    """Another process runs as this node, on the same stored data or a copy of it, so this process stops."""
 
     code = "STORE_IN_USE"
     default_hint = (
@@ -410,7 +413,7 @@ class StorageError(RaftError):
 
 
 class StorageLocked(StorageError):
-    """Another process or handle has the store open; the message names it."""
+    """Another process or handle has the node's stored data open; the message says which."""
 
     code = "STORAGE_LOCKED"
     default_outcome = "not_applied"
@@ -429,7 +432,7 @@ class StorageFull(StorageError):
 
 
 class StoreLostWrites(StorageError):
-    """The store has lost data that it had confirmed."""
+    """The storage has lost data that it had reported as durable."""
 
     code = "STORE_LOST_WRITES"
 
@@ -620,7 +623,9 @@ def from_info(info: ErrorInfo) -> RaftError:
         error.oldest = info.oldest or 0
     elif isinstance(error, CommandRejected):
         error.raised = info.raised
-        error.outcome = "not_applied"  # older nodes and stored session results report "applied" for a rejection
+        # Older nodes and stored session results report "applied" for a rejected command. Correct that, because a
+        # rejected command changes nothing.
+        error.outcome = "not_applied"
     elif isinstance(error, PayloadTooLarge):
         error.entries_hint = 1
     elif isinstance(error, RemoteError):

@@ -20,8 +20,8 @@ log.addFilter(escape_traceback)
 
 
 class Instrument:
-    """Override the methods you need. They are called in the node's event loop: return at once, and do slow work
-    elsewhere.
+    """Base class for observers of a node, such as metrics exporters. Override the methods you need. They are called in
+    the node's event loop, so they must return at once and do slow work elsewhere.
 
     The first exception of each kind is logged, later ones are only counted.
     """
@@ -33,10 +33,10 @@ class Instrument:
         """``leader`` leads in ``term``, as far as this node knows; None if there is no known leader."""
 
     def on_membership(self, membership: StoredMembership) -> None:
-        """The effective membership changed; it may not be committed yet."""
+        """The latest membership in this node's log changed; it may not be committed yet."""
 
     def on_snapshot(self, meta: SnapshotMeta) -> None:
-        """A snapshot was published, built here or received."""
+        """The node has stored a new snapshot, which it either built itself or received from the leader."""
 
     def on_storage_stall(self, seconds: float) -> None:
         """A log write has been in progress for ``seconds``. Called once per slow write."""
@@ -49,8 +49,9 @@ class Instrument:
         """The node has stopped for good because of ``error``."""
 
     def trace(self, step: str) -> None:
-        """A write has reached ``step``: ``RaftCore.write``, ``CommandRunner.append_input_entries``,
-        ``CommandRunner.commit`` or ``RaftCore.applied``. Overriding this makes writes slower."""
+        """Trace a write on its way through the node. ``step`` is the stage that it has reached: ``RaftCore.write``,
+        ``CommandRunner.append_input_entries``, ``CommandRunner.commit`` or ``RaftCore.applied``. Overriding this makes
+        writes slower."""
 
 
 class StepTimer(Protocol):
