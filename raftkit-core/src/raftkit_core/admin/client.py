@@ -27,18 +27,19 @@ LINES_SHOWN = 10
 
 
 class ClusterClient(LockClient, ABC):
-    """A client of one cluster, given one or more endpoints. Follows the leader; any node accepts any request.
+    """A client of one cluster, given one or more endpoints. It finds the current leader by itself, so the endpoints may
+    be any nodes.
 
     Raises (every method): a typed ``RaftError``; ``Unreachable`` if no endpoint answers; ``OutcomeUnknown`` if a change
     may have happened; ``AccessDenied``. Every call ends within its timeout.
 
     The methods that change members take ``if_membership``, the ``membership_id`` of a status or of an earlier change.
-    They then raise ``MembershipChanged`` if the membership is another one by now, and ``LevelTooLow`` if a node is too
-    old to check that. In both cases nothing is changed.
+    They then raise ``MembershipChanged`` if the membership has changed since, and ``LevelTooLow`` if a node is too old
+    to check that. In both cases nothing is changed.
     """
 
     supports_if_membership: ClassVar[bool] = False
-    """Whether the methods of this class take ``if_membership``; those of older plugins do not."""
+    """Whether the methods of this class take ``if_membership``. The client classes of older plugins do not take it."""
 
     @abstractmethod
     async def __aenter__(self) -> ClusterClient: ...
@@ -55,8 +56,8 @@ class ClusterClient(LockClient, ABC):
         """Status of the node at ``address``, a client address from the membership."""
 
     async def check_ready(self, address: str) -> str:
-        """Return the id of the node at ``address`` if it can serve requests now. Asks once. Raises: the error that
-        prevents it."""
+        """Return the id of the node at ``address`` if it can serve requests now. Does not retry. Raises: the error that
+        keeps the node from serving."""
         status = await self.status_of(address)
         if status.fatal is not None:
             raise Fatal(f"{status.id} has stopped: {status.fatal}")
@@ -89,8 +90,9 @@ class ClusterClient(LockClient, ABC):
     async def move_member(
         self, node_id: str, node: Node, *, address: str | None = None, if_membership: str | None = None
     ) -> MembershipResult:
-        """Change a member's address; its store and vote stay the same. With ``address``, only the node at that address
-        is asked; use it for a leader that the other members cannot reach yet.
+        """Change a member's address; it keeps its stored data, and stays a voter or learner as before. With
+        ``address``, only the node at that address is asked; use it for a leader that the other members cannot reach
+        yet.
 
         Raises: ConfigError if this client does not support it.
         """
@@ -104,7 +106,7 @@ class ClusterClient(LockClient, ABC):
     async def trigger_snapshot(self, address: str | None = None) -> None: ...
 
     def read_snapshot(self, address: str | None = None) -> AsyncGenerator[bytes, None]:
-        """Read the newest snapshot container of the node at ``address`` (None: the first that answers).
+        """Yield the bytes of the newest snapshot of the node at ``address`` (None: the first that answers).
 
         Raises: NotFound if there is none; StorageCorrupt if the bytes end early.
         """
@@ -113,7 +115,8 @@ class ClusterClient(LockClient, ABC):
         )
 
     def learned(self) -> list[str]:
-        """Addresses of members named in responses. Pass them to ``remember`` of a later client."""
+        """Return the member addresses that this client has seen in responses. Pass them to ``remember`` of a later
+        client, so that it finds the cluster even if its own endpoints are down."""
         return []
 
     def remember(self, addresses: Sequence[str]) -> None:
@@ -137,10 +140,12 @@ class ClusterClient(LockClient, ABC):
 
     @abstractmethod
     async def kv_cas(self, key: str, expected: bytes | None, value: bytes) -> WriteResult:
-        """Set ``value`` if the key holds ``expected`` (None: does not exist). Raises: PreconditionFailed."""
+        """Set ``value`` if the key's current value is ``expected`` (None: the key must not exist). Raises:
+        PreconditionFailed."""
 
     async def kv_transaction(self, commands: Sequence[KvCommand]) -> list[WriteResult]:
-        """Apply all of ``commands`` or none: 1 to 128, each for a different key. Returns their results.
+        """Apply all of ``commands`` or none. There must be 1 to 128 commands, each for a different key. Returns their
+        results.
 
         Raises: PreconditionFailed; LevelTooLow while a member does not support transactions.
         """
@@ -155,18 +160,18 @@ class ClusterClient(LockClient, ABC):
         after: str | None = None,
         consistency: Consistency = "linearizable",
     ) -> list[KeyValue]:
-        """Keys with ``prefix`` in order, after ``after``, at most ``limit``."""
+        """Return, in order, at most ``limit`` keys that start with ``prefix`` and sort after ``after``."""
 
     async def survey(self, events_after: dict[str, int] | None = None) -> list[NodeReport]:
-        """Reports of all members, collected by the node that answers; events only with a number above
-        ``events_after``."""
+        """Return the status and recent events of all members, as collected by the node that answers. ``events_after``
+        maps a node id to an event number; only that node's later events are returned."""
         raise ConfigError(f"{type(self).__name__} cannot survey a cluster", hint="talk to the cluster over http")
 
     async def list_places(
         self, prefix: str = "", *, limit: int = LINES_SHOWN, address: str | None = None
     ) -> PlacesStatus:
-        """Holders and waiters of at most ``limit`` (1 to 1,000) names with ``prefix``, such as ``lock/``. For
-        display only: the node at ``address`` (None: the first that answers) may lag."""
+        """List the holders and waiters of at most ``limit`` (1 to 1,000) locks whose names start with ``prefix``, such
+        as ``lock/``. For display only: the node at ``address`` (None: the first that answers) may lag."""
         raise ConfigError(f"{type(self).__name__} cannot list locks", hint="talk to the cluster over http")
 
     async def list_sessions(
@@ -177,16 +182,16 @@ class ClusterClient(LockClient, ABC):
         raise ConfigError(f"{type(self).__name__} cannot list sessions", hint="talk to the cluster over http")
 
     async def evict_session(self, session: int) -> float:
-        """Refuse all further renewals of a session. Its locks become free when its time to live is over, which is
-        returned in seconds. Needs the role ``admin``.
+        """Make the cluster refuse all further keep-alives of a session, so that the session expires and its locks
+        become free. Returns the session's time to live in seconds. Needs the access role ``admin``.
 
         Raises: NotFound; LevelTooLow during an upgrade.
         """
         raise ConfigError(f"{type(self).__name__} cannot evict sessions", hint="talk to the cluster over http")
 
     async def list_and_watch(self, prefix: str = "") -> tuple[KeyList, AsyncGenerator[KvEvent, None]]:
-        """All keys with ``prefix``, and a :meth:`watch` of every change since. The first changes may be in the list
-        already."""
+        """Return all keys that start with ``prefix``, and a :meth:`watch` of every later change. The list may already
+        reflect the first changes that the watch yields."""
         keys = await self.kv_list(prefix, limit=sys.maxsize)
         if not isinstance(keys, KeyList):
             raise ConfigError(f"lists of {type(self).__name__} have no revision", hint="talk to the cluster over http")

@@ -18,9 +18,10 @@ OTHER_CLUSTER_MS = 10_000
 
 
 class ClusterStatus:
-    """Status by node id; None for a member that gave none, with the reason in ``errors``.
+    """The statuses that were collected from the members of a cluster.
 
-    ``refusing`` members answered, but denied access to their status: they use other tokens or another CA.
+    ``answers`` maps a node id to its status, or to None if the member gave none; ``errors`` then has the reason.
+    ``refusing`` lists the members that answered but denied access, because they use other access tokens or another CA.
     """
 
     def __init__(
@@ -43,9 +44,11 @@ class ClusterStatus:
 
     @property
     def leader(self) -> str | None:
-        """The leader named in the newest term; None if there is none.
+        """The id of the leader according to the reachable node with the highest term that reports one; None if no node
+        does.
 
-        A named node is skipped if it answers that it does not lead, since a follower may still name a former leader.
+        A reported leader is ignored if its own status says that it does not lead, since a follower may still report a
+        former leader.
         """
         for node in sorted(self.reachable, key=lambda status: status.term, reverse=True):
             if node.leader is None:
@@ -67,7 +70,8 @@ class ClusterStatus:
 
     @property
     def members(self) -> list[MemberStatus]:
-        """The membership as the leader reports it, else as the most advanced node does."""
+        """The members according to the leader. Without the leader's status, they come from the node with the highest
+        term and commit index."""
         source = self.leader_status
         if source is None:
             source = max(self.reachable, key=lambda status: (status.term, status.committed or -1))
@@ -79,13 +83,15 @@ class ClusterStatus:
         return source.joint
 
     def quorum(self) -> tuple[int, int, int]:
-        """(working voters, voters needed, all voters)."""
+        """Return the number of working voters, the number of voters that a quorum needs, and the number of all
+        voters."""
         voters = [member.id for member in self.members if member.voter]
         working = [node_id for node_id in voters if self.counts(node_id)]
         return len(working), len(voters) // 2 + 1, len(voters)
 
     def counts(self, node_id: str) -> bool:
-        """Whether a member answers, works, and has the store named in the membership."""
+        """Whether a member counts as working: it has not failed and has not lost its stored data. A member that denies
+        access to its status is judged by :meth:`works_unseen`."""
         if self.works_unseen(node_id):
             return True
         return is_working(self.answers.get(node_id)) and node_id not in self.strangers
@@ -99,14 +105,16 @@ class ClusterStatus:
 
     @property
     def leads_a_quorum(self) -> bool:
-        """Whether the leader reports recent contact with a quorum, even if other nodes cannot be reached from here."""
+        """Whether the leader reports recent contact with a quorum, even if the caller cannot reach the other nodes."""
         leader = self.leader_status
         acked_ms = None if leader is None else leader.millis_since_quorum_ack
         return acked_ms is not None and acked_ms <= CONTACT_MS
 
     @property
     def diverged(self) -> list[Divergence]:
-        """Divergence alarms, one per node: those the nodes report, or else those found by comparing their digests."""
+        """One alarm for each node whose state machine differs from the others. These are the alarms that the nodes
+        report. If there are none, the hashes of the states (``digest``) of nodes at the same applied index are
+        compared."""
         members = {member.id for member in self.members}
         alarms = [each for node in self.reachable for each in node.diverged if each.node in members]
         digested = [each for each in self.reachable if each.digest is not None and each.id in members]
@@ -121,8 +129,9 @@ class ClusterStatus:
 
     @property
     def other_clusters(self) -> list[OtherCluster]:
-        """Nodes of other clusters with this name: those that answered here, and those that members have met. A node
-        that has been emptied or has rejoined since is left out."""
+        """Nodes that belong to a different cluster with the same name: those that answered the caller, and those that
+        members have had contact with. A node that has since been restarted empty, or has rejoined this cluster, is left
+        out."""
         found = [OtherCluster(node=each.id, cluster_id=each.cluster_id or "") for each in self.outsiders]
         for node in self.reachable:
             found += [other for other in node.other_clusters if not self._has_come_back(other.node, node)]
@@ -136,7 +145,7 @@ class ClusterStatus:
 
     @property
     def cut_off(self) -> list[str]:
-        """Members that work and answer here, but that the leader cannot reach."""
+        """Working members that answered the caller, but that the leader cannot reach."""
         leader = self.leader_status
         peers = {} if leader is None else leader.replication or {}
         return [
@@ -149,7 +158,8 @@ class ClusterStatus:
 
     @property
     def strangers(self) -> list[str]:
-        """Members that have another store than the membership names, because they lost their data."""
+        """Members that have lost their data: the random id of their log storage (``store_id``) differs from the id that
+        the membership records for them."""
         found = []
         for member in self.members:
             node = self.answers.get(member.id)
@@ -191,8 +201,8 @@ def split_sentence(status: NodeStatus, others: list[OtherCluster]) -> str:
 
 
 def verdict(cluster: ClusterStatus) -> tuple[str, str]:
-    """State (``healthy``, ``degraded``, ``diverged``, ``split``, ``no leader``, ``no quorum`` or ``not initialized``)
-    and a sentence about it."""
+    """Return the state of the cluster (``healthy``, ``degraded``, ``diverged``, ``split``, ``no leader``, ``no quorum``
+    or ``not initialized``) and a sentence that explains it."""
     state, sentence = _availability(cluster)
     if alarms := cluster.diverged:
         state = "diverged" if state in ("healthy", "degraded") else state
@@ -226,7 +236,8 @@ def _availability(cluster: ClusterStatus) -> tuple[str, str]:
 
 
 def _is_outdated(cluster: ClusterStatus) -> bool:
-    """Whether only removed nodes have answered."""
+    """Whether all nodes that answered have been removed from the cluster, so that their list of members may be
+    outdated."""
     return all(member.id != node.id for member in cluster.members for node in cluster.reachable)
 
 
@@ -274,7 +285,7 @@ def first_step(status: NodeStatus) -> str:
 
 
 def next_step(cluster: ClusterStatus) -> str | None:
-    """Advice for the current state; None if nothing needs to be done."""
+    """Return what the operator should do next about the cluster's state; None if nothing needs to be done."""
     state, _ = verdict(cluster)
     if state == "not initialized":
         return first_step(cluster.asked)
@@ -347,7 +358,8 @@ def lag_entries(cluster: ClusterStatus, node_id: str) -> int | None:
 
 
 def lag_ms(cluster: ClusterStatus, node_id: str) -> int | None:
-    """Difference in applied cluster time between the leader and this node; None if one of them did not answer."""
+    """How many milliseconds a node is behind the leader, by the cluster time that each has reached in applying the log;
+    None if one of them did not answer."""
     leader, node = cluster.leader_status, cluster.answers.get(node_id)
     if leader is None or node is None:
         return None

@@ -18,11 +18,12 @@ STEP_LINES = 100
 
 
 async def locks_status(node_id: str, system: SystemMachine, prefix: str, limit: int, wall: float) -> PlacesStatus:
-    """Summarise the locks whose names start with ``prefix``. Yields to the event loop, so it is not atomic."""
+    """Summarise the locks whose names start with ``prefix``. Other tasks run in between, so the locks may change while
+    the summary is built."""
     places, sessions = system.places, system.sessions
     await checkpoint(len(places) / STEP_NAMES)
     names = places.names(prefix)
-    await checkpoint(len(places) / STEP_NAMES)  # sorting many names may have used up the time slice
+    await checkpoint(len(places) / STEP_NAMES)  # sorting many names takes long, so let other tasks run again
     held = 0
     waiting: dict[str, int] = {}
     for number, name in enumerate(names, start=1):
@@ -46,7 +47,7 @@ async def locks_status(node_id: str, system: SystemMachine, prefix: str, limit: 
 
 
 async def sessions_status(node_id: str, system: SystemMachine, after: int, limit: int, wall: float) -> SessionsStatus:
-    """Summarise the sessions with an id above ``after``, yielding to the event loop in between."""
+    """Summarise the sessions with an id above ``after``. Other tasks may run between two sessions."""
     found: list[SessionStatus] = []
     for session in system.sessions.newer_than(after):
         await checkpoint(1 / STEP_LINES)

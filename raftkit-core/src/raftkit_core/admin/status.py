@@ -11,7 +11,7 @@ from raftkit_core.types.space import Space
 
 
 class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The leader's view of one peer."""
+    """The progress of replication to one other member, as the leader reports it."""
 
     matching: int | None = None
     lag: int = 0
@@ -28,7 +28,7 @@ class StorageStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """One member of the membership."""
+    """One member of the cluster: its id, its addresses, and whether it is a voter."""
 
     id: str
     node: Node
@@ -36,9 +36,13 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LevelStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """Feature level of a state machine. ``level`` is the cluster's, as applied on this node; ``newest`` is the highest
-    its code knows, and ``fingerprint`` identifies the definition of that newest level. ``held`` is True if the node
-    keeps the level from rising."""
+    """The feature level of a state machine: a version number that the cluster raises to enable new commands once all
+    nodes support them.
+
+    ``level`` is the cluster's level, as far as this node has applied the log. ``newest`` is the highest level that this
+    node's code supports, and ``fingerprint`` identifies the definition of that level. ``held`` is True if this node is
+    configured to keep the cluster's level from rising.
+    """
 
     level: int
     newest: int
@@ -56,8 +60,9 @@ class OtherCluster(msgspec.Struct, frozen=True, kw_only=True):
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Status of one node. Indexes are None if there is no such entry; times are in milliseconds.
 
-    ``membership_id`` identifies ``members``, for ``if_membership``; nodes before 0.1.14 report none.
-    ``other_clusters`` are those that this node has met in the last 10 seconds.
+    ``membership_id`` identifies the current membership; pass it as ``if_membership`` to make a change conditional.
+    Nodes before 0.1.14 report none. ``other_clusters`` lists the nodes of different clusters with the same name that
+    this node has had contact with in the last 10 seconds.
     """
 
     id: str
@@ -106,10 +111,11 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PlaceStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """A holder or a waiter. ``token`` is 0 while it waits. ``label`` is the beginning of its value, as text.
+    """A client that holds a lock or waits for it. ``token`` is its fencing token, or 0 while it waits. ``label`` is the
+    beginning of the value that it published in an election or registration, as text.
 
     ``host`` and ``pid`` name its process. ``age_ms`` is the time since its grant, or since its request while it waits.
-    These are None if an older client or node did not record them.
+    These three fields are None if an older client or node did not record them.
     """
 
     session: int
@@ -157,8 +163,8 @@ class LineStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 class PlacesStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Locks, semaphores, elections and registrations, as far as ``node`` has applied the log. The totals cover all lock
-    names, but ``lines`` may list only some of them. It is sorted by the number of waiters, highest first, and then by
-    name."""
+    names, but ``lines`` may list only some of them. ``lines`` has one item for each listed name, and is sorted by the
+    number of waiters, highest first, and then by name."""
 
     node: str
     names: int
@@ -168,7 +174,8 @@ class PlacesStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MembershipResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The membership after a change. ``membership_id`` identifies it, for ``if_membership``."""
+    """The membership after a change. Pass ``membership_id`` as ``if_membership`` to make the next change fail if the
+    membership has changed in between."""
 
     members: list[MemberStatus]
     log_index: int

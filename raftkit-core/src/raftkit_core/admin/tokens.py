@@ -75,7 +75,8 @@ class TokenTable:
         return token in self._known
 
     def find(self, secret: str) -> Token | None:
-        """Find the token of ``secret``. Compares all of them in constant time, so that the duration reveals nothing."""
+        """Return the entry whose hash matches ``secret``, or None. Every entry is compared, in constant time, so that
+        the duration reveals nothing about the hashes."""
         if not 0 < len(secret) <= SECRET_CHARS_MAX:
             return None
         digest = sha256(secret.encode("utf-8", "surrogateescape")).digest()
@@ -114,7 +115,8 @@ def read_tokens(path: Path) -> TokenTable:
 
 
 def read_changed_tokens(path: Path) -> TokenTable:
-    """As :func:`read_tokens`, but refuse an empty file: it is probably a truncated copy, and would lock out everybody.
+    """Read the file again after it has changed. Unlike :func:`read_tokens`, refuse an empty file: it is probably a
+    truncated copy, and would lock out everybody.
 
     Raises: ConfigError.
     """
@@ -213,7 +215,7 @@ def _locked(folder: int) -> bool:
     except BlockingIOError:
         return False
     except OSError:
-        return True  # the file system does not support locks
+        return True  # the file system does not support locks, so go on without one
     return True
 
 

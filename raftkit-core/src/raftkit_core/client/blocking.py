@@ -1,4 +1,5 @@
-"""Blocking forms of the calls of nodes, clients and sessions. Each runs the asynchronous call in a loop thread."""
+"""Blocking forms of the calls of nodes, clients and sessions. Each runs the asynchronous call on an event loop in a
+background thread, and waits for the result."""
 
 from __future__ import annotations
 
@@ -53,7 +54,7 @@ class SyncCalls(SyncWriteCalls, SyncLockClient):
 
     @property
     def admin(self) -> SyncAdmin:
-        """Changes of the leader and the members, from any node."""
+        """Methods that transfer leadership and change the membership. Any node forwards them to the leader."""
         return SyncAdmin(self)
 
 
@@ -73,7 +74,8 @@ class SyncAdmin(Blocking):
 
 
 class BlockingSession(SyncWriteCalls):
-    """A blocking session. The thread of its node or client keeps it alive; ``with`` closes it."""
+    """A client session with blocking methods. The background thread of its node or client sends the keep-alives. The
+    end of a ``with`` block closes the session."""
 
     def __init__(self, owner: Blocking, thread: LoopThread, session: ClientSession) -> None:
         self._owner = owner  # keeps the client alive; it would close its connection once nothing refers to it
@@ -95,7 +97,7 @@ class BlockingSession(SyncWriteCalls):
 
     @property
     def token(self) -> str:
-        """The name of the session in the HTTP API."""
+        """The string that identifies this session in requests to the HTTP API."""
         return self._session.token
 
     @property
@@ -105,7 +107,7 @@ class BlockingSession(SyncWriteCalls):
 
     @property
     def is_valid(self) -> bool:
-        """Whether the cluster certainly still has the session."""
+        """Whether the session is certainly still open in the cluster."""
         return self._session.is_valid
 
     @property
@@ -124,7 +126,7 @@ class BlockingSession(SyncWriteCalls):
 
     @property
     def acknowledged_floor(self) -> int:
-        """All writes up to this serial are finished."""
+        """The highest sequence number up to which all writes of this session are finished."""
         return self._session.acknowledged_floor
 
     write = blocking(ClientSession.write)

@@ -1,4 +1,5 @@
-"""Calls that are the same on an embedded node and a remote client. Each is defined once, on top of one primitive."""
+"""Methods that are the same on an embedded node and a remote client. Each is defined once here, in terms of
+``_execute`` or ``_query``, which the node and the client implement."""
 
 from __future__ import annotations
 
@@ -19,8 +20,8 @@ _TYPE_HINT = "name the type that the state machine returns"
 
 
 class WriteCalls:
-    """The writes of nodes, clients and sessions. ``timeout`` is in seconds; None selects the default timeout of the
-    node, client or session."""
+    """The write methods shared by nodes, clients and sessions. ``timeout`` is in seconds; None selects the default
+    timeout of the node, client or session."""
 
     async def _execute(self, command: Any, timeout: float | None) -> Any:
         """Write ``command`` and return the machine's result, as an object or as plain data."""
@@ -29,7 +30,8 @@ class WriteCalls:
     async def execute(self, command: Any, result_type: type[T], *, timeout: float | None = None) -> T:
         """Write a command of any state machine, and return its result as a ``result_type``.
 
-        Raises: as ``write``; RaftError with the outcome "applied" if the result has another type.
+        Raises: as ``write``; RaftError with ``outcome == "applied"`` if the command took effect but its result has
+        another type.
         """
         result = await self._execute(command, timeout)
         try:
@@ -55,11 +57,13 @@ class WriteCalls:
     async def kv_cas(
         self, key: str, expected: bytes | None, value: bytes, *, timeout: float | None = None
     ) -> WriteResult:
-        """Set ``value`` if the key holds ``expected`` (None: does not exist). Raises: PreconditionFailed."""
+        """Set ``value`` if the key's current value is ``expected`` (None: the key must not exist). Raises:
+        PreconditionFailed."""
         return kv_result(await self._execute(CompareAndSet(key, expected, value), timeout), WriteResult)
 
     async def kv_transaction(self, commands: Sequence[KvCommand], *, timeout: float | None = None) -> list[WriteResult]:
-        """Apply all of ``commands`` or none: 1 to 128, each for a different key. Returns their results.
+        """Apply all of ``commands`` or none. There must be 1 to 128 commands, each for a different key. Returns their
+        results.
 
         Raises: PreconditionFailed; LevelTooLow while a member does not support transactions.
         """
@@ -67,7 +71,7 @@ class WriteCalls:
 
 
 class ReadCalls:
-    """The typed read of nodes and clients."""
+    """Provides ``query``, a read whose result is converted to a given type, to nodes and clients."""
 
     async def _query(self, query: Any, consistency: ReadPolicy, timeout: float | None) -> Any:
         """Return the machine's result for ``query``, as an object or as plain data."""
@@ -93,7 +97,8 @@ class ReadCalls:
 
 
 class ClusterAdmin(Protocol):
-    """``raft.admin`` and ``client.admin``: changes of the leader and the members. Any node forwards them to the leader.
+    """``raft.admin`` and ``client.admin``: methods that transfer leadership and change the membership. Any node
+    forwards these calls to the leader.
 
     ``if_membership`` is the ``membership_id`` of a status or of an earlier change. If the membership has changed since,
     the call raises ``MembershipChanged`` and changes nothing.
@@ -105,7 +110,7 @@ class ClusterAdmin(Protocol):
     async def add_learner(
         self, node_id: str, node: Node, *, blocking: bool = True, if_membership: str | None = None
     ) -> MembershipResult:
-        """Add a member without a vote. ``blocking`` waits until it has caught up."""
+        """Add a non-voting member. With ``blocking``, wait until it has caught up with the leader's log."""
 
     async def change_membership(
         self, voters: list[str], *, retain: bool = False, force: bool = False, if_membership: str | None = None
@@ -118,14 +123,16 @@ class ClusterAdmin(Protocol):
 
 
 def check_text(**arguments: object) -> None:
-    """Raises: BadRequest for a key or prefix that is neither ``str`` nor None; a read would silently find nothing."""
+    """Raise ``BadRequest`` for a key or prefix that is neither ``str`` nor None. Without this check, a read with such a
+    key would silently find nothing."""
     for name, value in arguments.items():
         if value is not None and not isinstance(value, str):
             raise BadRequest(f"{name} must be str, not {type(value).__name__}")
 
 
 def kv_result(result: Any, result_type: type[T]) -> T:
-    """Convert the result of a kv command. Raises: OutcomeUnknown if the node has sent something else."""
+    """Convert the result of a key-value command to ``result_type``. Raises: OutcomeUnknown if the result does not fit
+    that type."""
     if type(result) is result_type:
         return result
     try:
@@ -135,7 +142,8 @@ def kv_result(result: Any, result_type: type[T]) -> T:
 
 
 def _converted(result: Any, result_type: type[T]) -> T:
-    """Convert through plain data, so that an embedded node accepts the same types as a remote client."""
+    """Convert ``result`` to built-in types and then to ``result_type``. A remote client receives built-in types too, so
+    an embedded node accepts the same result types as a remote client."""
     return msgspec.convert(msgspec.to_builtins(result, builtin_types=(bytes,)), result_type, str_keys=True)
 
 

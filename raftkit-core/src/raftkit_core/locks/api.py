@@ -23,15 +23,18 @@ ELECTION = "elect/"
 REGISTRY = "register/"
 
 WATCH_SECONDS = 10.0
-"""Long-poll timeout of a watch, so that it moves away from a node that is silent or partitioned."""
+"""Long-poll timeout of ``watch_members``. It limits how long a watch waits on a node that is silent or partitioned
+before it asks again."""
 
 
 class Use(LockRequest):
-    """A request made through a lock object, which any number of tasks or threads may share."""
+    """One acquisition of a lock object. Many tasks or threads may share the lock object, so each acquisition keeps its
+    state here."""
 
     is_block = False
     guard: object = None
-    """Keeps the callback of :func:`guard` alive; it releases the lock if ``__aexit__`` is interrupted."""
+    """The result of :func:`guard`. While it is referenced, the lock is released at the end of the ``with`` statement
+    even if ``__aexit__`` is interrupted."""
     cancel_scope: CancelScope | None = None
 
     def raise_if_lost(self, cause: BaseException | None = None) -> None:
@@ -44,10 +47,11 @@ UseT = TypeVar("UseT", bound=Use)
 
 
 def use_of(uses: Iterable[UseT], caller: object, *, is_block: bool) -> UseT | None:
-    """Return the granted request of ``caller``, or else the oldest: a task or thread may release a lock that another
-    one acquired.
+    """Choose the request to release: the granted request of ``caller``, or else the oldest granted request, because a
+    task or thread may release a lock that another one acquired.
 
-    ``is_block`` selects the requests of ``with`` blocks, so that ``release()`` never ends one of those.
+    ``is_block`` chooses between requests made by ``with`` blocks and those made by ``acquire()``, so that ``release()``
+    never releases the lock of a ``with`` block.
     """
     granted = [
         use for use in list(uses) if use.is_block == is_block and use.held is not None and use.process == os.getpid()
@@ -63,7 +67,8 @@ def wait_of(blocking: object, timeout: float | None, default: float | None) -> f
 
 
 class Requests:
-    """Makes and releases the requests of a lock or a registration."""
+    """Base class of :class:`Lock` and :class:`Registration`. It creates one request for each acquisition, and releases
+    it."""
 
     def __init__(self, keeper: LockKeeper, enter: Enter, wait: float | None = None) -> None:
         if wait is not None and not _is_seconds(wait):
@@ -126,10 +131,10 @@ class Requests:
 
 
 class Lock(Requests):
-    """A lock, a slot of a semaphore, or an elected role: ``async with client.lock("report") as held``.
+    """A lock, a semaphore or an election among clients: ``async with client.lock("report") as held``.
 
-    If the lock is lost, the block is cancelled before another client can get it, and then raises ``LockLost``. The
-    object can be reused, and shared by several tasks.
+    If the lock is lost, the block is cancelled before another client can get the lock, and then raises ``LockLost``.
+    The object can be reused, and shared by several tasks.
     """
 
     async def __aenter__(self) -> Held:
@@ -142,7 +147,7 @@ class Lock(Requests):
     async def acquire(self, blocking: bool, timeout: float | None = ...) -> Held | None: ...
     async def acquire(self, blocking: bool = True, timeout: float | None = None) -> Held | None:
         """Acquire the lock without ``async with``. Nothing is cancelled if the lock is lost, so call
-        ``held.raise_if_lost()`` before each step.
+        ``held.raise_if_lost()`` before each action that needs the lock.
 
         ``timeout`` replaces the lock's ``wait``. ``blocking=False`` tries once, and returns None if the lock is taken.
 
@@ -164,7 +169,8 @@ class Lock(Requests):
 
 
 class Registration(Requests):
-    """A value in a registry. It is removed when its client's session ends; a live client then registers it again."""
+    """A value, such as a service's address, that is published under a name for other clients to list. It is removed
+    when its client's session ends. If that client is still running, it registers the value again."""
 
     @property
     def is_valid(self) -> bool:
@@ -207,14 +213,14 @@ class LockClient:
         return Lock(self._place_keeper(), _enter(ELECTION, name, value), wait)
 
     async def elected(self, name: str) -> Holder | None:
-        """Who is elected, with its value; None if nobody is."""
+        """Return the client that is currently elected for ``name``, with its value; None if nobody is elected."""
         keeper = self._place_keeper()
         current = await keeper.calls.line(_enter(ELECTION, name).name, None, keeper.timeout)
         return current.holders[0] if current.holders else None
 
     def register(self, name: str, value: bytes) -> Registration:
-        """``async with client.register("web", b"10.0.0.5:80")``: ``value`` is among :meth:`members` during the block.
-        It is removed when the client's session ends; a live client then registers it again."""
+        """``async with client.register("web", b"10.0.0.5:80")``: while the block runs, :meth:`members` lists ``value``.
+        The value is removed when the client's session ends; a live client then registers it again."""
         return Registration(self._place_keeper(), _enter(REGISTRY, name, value, capacity=0))
 
     async def members(self, name: str) -> list[Holder]:
@@ -237,7 +243,8 @@ class LockClient:
         while True:
             former = current
             try:
-                # Each response is linearizable. Revisions are not compared: they decrease when a backup is restored.
+                # Each response is linearizable, so it is never older than the previous one. Do not check that by
+                # comparing revisions, because they decrease when a backup is restored.
                 current = await self._place_keeper().calls.line(known, former.revision, WATCH_SECONDS)
             except RaftError as error:
                 if keeper.calls.is_final(error):
@@ -252,7 +259,7 @@ def _is_seconds(wait: object) -> bool:
 
 
 def _enter(prefix: str, name: str, value: bytes = b"", *, capacity: int = 1) -> Enter:
-    """Raises: BadRequest."""
+    """Validate ``name`` and ``value``, and build the command that requests the lock. Raises: BadRequest."""
     most = MAX_NAME_CHARS - len(prefix)
     if type(name) is not str or not 1 <= len(name) <= most or not name.isprintable():
         raise BadRequest(f"a name is printable text of 1 to {most} characters, not {name!r:.80}")

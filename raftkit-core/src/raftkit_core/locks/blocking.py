@@ -26,9 +26,10 @@ log.addFilter(escape_traceback)
 
 
 class SyncHeld:
-    """A lock, a slot of a semaphore or an elected role that this thread holds.
+    """A lock, a semaphore permit or an elected role that this thread holds.
 
-    Nothing can interrupt a thread: call :meth:`raise_if_lost` before each step that needs the lock.
+    A thread cannot be cancelled when the lock is lost, so call :meth:`raise_if_lost` before each action that needs the
+    lock.
     """
 
     def __init__(self, thread: LoopThread, held: Held) -> None:
@@ -37,12 +38,12 @@ class SyncHeld:
 
     @property
     def token(self) -> int:
-        """See ``Held.token``."""
+        """The fencing token, which grows with every holder of the lock. See ``Held.token``."""
         return self._held.token
 
     @property
     def slot(self) -> int:
-        """See ``Held.slot``."""
+        """A number that tells this holder of a semaphore apart from its other holders. See ``Held.slot``."""
         return self._held.slot
 
     @property
@@ -77,12 +78,14 @@ class _SyncUse(Use):
         self.thread = thread
         self.made = made
         made._uses[self] = None
-        # A pool thread may hold a lock for one job and wait for the same lock in another job. That is refused only in a
-        # thread that runs an event loop, where waiting would block the task that holds the lock.
+        # A pool thread may hold a lock for one job and wait for the same lock in another job, so a second request of
+        # the same thread is allowed. It is refused only in a thread that runs an event loop, where waiting would block
+        # the task that holds the lock.
         self.checks_caller = self.checks_caller and asyncio._get_running_loop() is not None
 
     def check_reentry(self) -> None:
-        """Raises: LockHeld if this thread holds the name in the current context."""
+        """Raise ``LockHeld`` if this thread already holds the same lock in the current ``contextvars`` context, because
+        it would wait for itself forever. Otherwise record this request in the context."""
         others = [use for use in _in_context.get() if not use.is_ended]
         key = self.keeper, self.enter.name, self.caller
         if not self.is_registration and any((use.keeper, use.enter.name, use.caller) == key for use in others):
@@ -94,8 +97,8 @@ _in_context: ContextVar[tuple[_SyncUse, ...]] = ContextVar("locks", default=())
 
 
 class _SyncRequests(ContextDecorator):
-    """Makes and releases the requests of a blocking lock or registration. Every step must be safe against an exception
-    from a signal handler."""
+    """Base class of blocking locks and registrations, which creates and releases their requests. A signal handler may
+    raise an exception between any two statements here, and that must not leave a lock held."""
 
     def __init__(
         self,
@@ -168,7 +171,7 @@ class _SyncRequests(ContextDecorator):
 
 
 class SyncLock(_SyncRequests):
-    """A lock, a slot of a semaphore, or an elected role: ``with client.lock("import") as held``.
+    """A lock, a semaphore or an election among clients: ``with client.lock("import") as held``.
 
     The object may be used again, by several threads, and as a decorator.
     """
@@ -205,14 +208,16 @@ def _held_by(use: _SyncUse) -> SyncHeld:
 
 
 class SyncRegistration(_SyncRequests):
-    """``with client.register("web", b"10.0.0.5:80") as registration``."""
+    """A value that other clients can list while the block runs:
+    ``with client.register("web", b"10.0.0.5:80") as registration``."""
 
     def __enter__(self) -> Registration:
         return cast(Registration, self._acquire(is_block=True).made)
 
 
 def close_locks(thread: LoopThread, keeper: LockKeeper) -> None:
-    """Tell other threads that their locks are lost, and wait for their blocks: see :meth:`LockKeeper.close`."""
+    """Tell other threads that their locks are lost, and wait until their ``with`` blocks have ended; see
+    :meth:`LockKeeper.close`."""
     closer = threading.current_thread()
 
     def waits_for(caller: object) -> bool:
@@ -229,14 +234,15 @@ class SyncLockClient:
 
     @contextmanager
     def _running(self) -> Iterator[tuple[LockClient, LoopThread]]:
-        """Yield the asynchronous node or client and its loop thread, for one call. Raises: ConfigError, Stopped."""
+        """Yield the asynchronous node or client, and the thread that runs its event loop, for the duration of one call.
+        Raises: ConfigError, Stopped."""
         raise NotImplementedError
 
     def lock(self, name: str, *, wait: float | None = None, on_lost: Callable[[], object] | None = None) -> SyncLock:
         """``with client.lock("import") as held``: a block that runs in one client at a time. See ``Client.lock``.
 
         ``on_lost`` is called in the client's thread as soon as the lock is lost; it must not block or use the client.
-        The block goes on then, and raises LockLost at its end.
+        The block is not interrupted by the loss, but raises LockLost at its end.
         """
         return SyncLock(self, lambda client: client.lock(name, wait=wait), on_lost)
 

@@ -65,7 +65,8 @@ class LockCalls(ABC):
 
     @abstractmethod
     async def open_session(self, ttl: float) -> ClientSession:
-        """Open a session whose ``write`` accepts :class:`Enter` and returns :class:`Entered`."""
+        """Open the session for lock requests. Its ``write`` must accept :class:`Enter`, the command that requests a
+        lock, and return :class:`Entered`, the result of that command."""
 
     @abstractmethod
     async def leave(self, session: SessionRef, place: int, acknowledged_floor: int) -> None:
@@ -73,22 +74,24 @@ class LockCalls(ABC):
 
     @abstractmethod
     async def granted(self, session: SessionRef, after: int, timeout: float) -> list[Granted]:
-        """Wait for granted requests of the session with a token above ``after``; return ``[]`` after ``timeout``.
+        """Wait until lock requests of the session have been granted with a fencing token above ``after``, and return
+        those grants. Return ``[]`` after ``timeout``.
 
         Raises: SessionExpired.
         """
 
     @abstractmethod
     async def line(self, name: str, after: int | None, timeout: float) -> Line:
-        """Return the holders of ``name``. With ``after``, first wait up to ``timeout`` for a greater revision."""
+        """Return the holders of the lock ``name``. With ``after``, first wait up to ``timeout`` seconds until the
+        lock's revision, which grows when the lock changes, exceeds ``after``."""
 
     def is_final(self, error: RaftError) -> bool:
-        """Whether a retry cannot succeed."""
+        """Whether ``error`` is permanent, so that retrying the call cannot succeed."""
         return not error.retryable and error.outcome != "unknown"
 
 
 class Held:
-    """A granted lock, semaphore slot, election or registration."""
+    """A lock, semaphore permit, elected role or registration that the cluster has granted to this client."""
 
     def __init__(self, name: str, session: ClientSession, place: int, token: int, slot: int) -> None:
         self.name = name
@@ -96,7 +99,8 @@ class Held:
         """Fencing token: grows with every holder of the name, also after a backup was restored. Send it with each
         request to other systems, and let them refuse smaller ones."""
         self.slot = slot
-        """The smallest number that no other holder has; below the limit of a semaphore."""
+        """A number that tells the holders of a semaphore apart: the smallest one, from 0, that no other holder had at
+        the time of the grant. It is below the semaphore's limit."""
         self.session = session
         self.place = place
         self.is_lost = False
@@ -109,7 +113,7 @@ class Held:
     @property
     def seconds_left(self) -> float:
         """Seconds for which the lock is certainly held, even without contact to the cluster; 0 if lost or released.
-        A forked process holds nothing."""
+        Always 0 in a forked child process."""
         return 0.0 if self.is_lost or self.is_left or os.getpid() != self._process else self.session.seconds_left
 
     @property
@@ -151,16 +155,16 @@ class Held:
 
 
 class LockRequest:
-    """One acquisition, from the request to the release. It exists before anything is sent, so that it can be released
-    wherever its caller is interrupted. A request with capacity 0 is a registration, which is requested again if its
-    session is lost."""
+    """One attempt to acquire a lock, from the request to the release. The object exists before anything is sent, so
+    that the request can be released no matter where its caller is interrupted. A request without a limit on holders
+    (capacity 0) is a registration, which is requested again if its session is lost."""
 
     def __init__(self, keeper: LockKeeper, enter: Enter, wait: float | None, caller: object) -> None:
         self.keeper = keeper
         self.enter = enter
         self.wait = wait
         self.caller = caller
-        """The task or thread that asked."""
+        """The task or thread that requested the lock."""
         self.is_registration = enter.capacity == 0
         self.checks_caller = not self.is_registration
         """Whether a second request of the same caller for the same name is refused."""
@@ -169,7 +173,7 @@ class LockRequest:
         self.place: tuple[ClientSession, int] | None = None
         """Session and sequence number of the request, while the cluster may have it queued or granted."""
         self.is_ended = False
-        """Whether the caller has finished its work. Any thread may set it."""
+        """Whether the caller no longer needs the lock. Any thread may set this flag."""
         self.released = asyncio.Event()
         self.entering: asyncio.Task[Any] | None = None
         """A task that acquires on behalf of the caller. A release cancels it."""
@@ -183,9 +187,10 @@ class _GrantPoll:
     def __init__(self, session: ClientSession) -> None:
         self.session = session
         self.was_late = False
-        """``session.was_late`` at the time the current poll was sent."""
+        """The value of ``session.was_late`` when the current poll was sent. If that value changes, the poll is
+        restarted, because the polled node may have become unreachable."""
         self.after = 0
-        """The greatest fencing token received."""
+        """The greatest fencing token received so far. The next poll asks only for grants with a greater token."""
         self.waiting: dict[int, asyncio.Future[Granted | RaftError]] = {}
         self.task: asyncio.Task[None] | None = None
         self._received: dict[int, Granted] = {}
@@ -196,7 +201,8 @@ class _GrantPoll:
         return not all(waiter.done() for waiter in self.waiting.values())
 
     async def wait_for(self, place: int, timeout: float) -> Granted | None:
-        """Wait for the grant of ``place``; None after ``timeout``. Raises: the error that :meth:`end` got."""
+        """Wait for the grant of the request with the sequence number ``place``; return None after ``timeout`` seconds.
+        Raises: the error that was passed to :meth:`end`."""
         if place in self._received:
             return self._received[place]
         waiter = self.waiting[place] = asyncio.get_running_loop().create_future()
@@ -241,7 +247,8 @@ class LockKeeper:
         self._requests: dict[LockRequest, None] = {}
         self._by_caller: dict[tuple[str, object], LockRequest] = {}
         self._retired: dict[ClientSession, asyncio.Task[None]] = {}
-        """Sessions that are closed once their blocks have ended."""
+        """Sessions that are no longer used because they may have expired, each with the task that closes it once the
+        holders of its locks have finished."""
         self._has_connected = False
         self._poll: _GrantPoll | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -253,7 +260,7 @@ class LockKeeper:
 
         If the session ends meanwhile, the request joins the end of the queue again. During an outage it is retried for
         as long as it may wait. A request without a time limit is retried forever only if this client has had a session
-        before, so that a wrong address is reported.
+        before, so that a wrong cluster address causes an error instead of an endless wait.
 
         Raises: WaitTimeout, LockHeld, TooManyPlaces, TooManySessions, LevelTooLow, Unreachable, Stopped.
         """
@@ -309,7 +316,7 @@ class LockKeeper:
         timeout = min(self.timeout, max(limit - asyncio.get_running_loop().time(), PAUSE_SECONDS))
         entered: Entered = await session.write(enter, timeout=timeout, on_serial=sending)
         if entered.token is None or request.place is None:
-            request.place = None  # nothing to release
+            request.place = None  # the cluster did not queue the request, so there is nothing to release
             raise self._wait_timeout(enter)
         if entered.token:
             return entered
@@ -382,8 +389,8 @@ class LockKeeper:
 
     async def _leave(self, session: ClientSession, place: int, last_write: int = 0) -> None:
         """Retry the release until it is confirmed or the session ends: a leftover request would block the queue."""
-        # Wait until the holder's writes have finished or timed out. The floor sent with the release then covers them,
-        # so the cluster refuses any of them that arrives late.
+        # Wait until the holder's writes have finished or timed out. The release then tells the cluster that all writes
+        # up to `last_write` are finished, so the cluster refuses any of them that arrives late.
         while session.acknowledged_floor < last_write and not session.is_closed:  # noqa: ASYNC110
             await asyncio.sleep(SETTLE_SECONDS)
         while not session.is_closed and not session.is_expired:
@@ -475,7 +482,8 @@ class LockKeeper:
         return None
 
     def _look(self) -> None:
-        """Retire the session if it has expired; otherwise schedule the next check, no later than its expiry."""
+        """Stop using the session if its time to live has run out. Otherwise schedule the next check, no later than the
+        session's expiry."""
         session = self._session
         if session is None:
             return
@@ -484,8 +492,9 @@ class LockKeeper:
             self._retire(session)
             return
         self._timer = asyncio.get_running_loop().call_later(min(left, session.coalesced(POLL_SECONDS)), self._look)
-        # The polled node may never respond, which would stall the wait queue. Poll again only when `was_late` changes:
-        # an overloaded cluster, where every keep-alive is late, must not get more requests.
+        # Late keep-alives suggest that the node that is polled for grants may never respond, which would stall the wait
+        # queue, so restart the poll. Do so only when `was_late` changes: an overloaded cluster, where every keep-alive
+        # is late, must not get more requests.
         if self._poll is not None and self._poll.was_late != session.was_late:
             self._restart_poll(self._poll)
 
@@ -514,7 +523,8 @@ class LockKeeper:
         return [each for each in self._requests if each.held is not None and each.held.session is session]
 
     async def _close_session(self, session: ClientSession) -> None:
-        """Close a retired session after its blocks end. Keep-alives continue until then, as it may still be open."""
+        """Close a session that is no longer used, after the holders of its locks have finished. Keep-alives continue
+        until then, because the session may still be open and then still protects those locks."""
         for request in self._holders_in(session):
             if not request.is_registration:
                 await request.released.wait()
@@ -531,8 +541,8 @@ class LockKeeper:
         return task
 
     def _forget(self, task: asyncio.Task[Any]) -> None:
-        """Drop a finished task. If it failed, for example because a signal handler raised, retire the session, because
-        the task may not have released its lock."""
+        """Drop a finished task. If it failed, for example because a signal handler raised, give up the whole session.
+        The task may not have released its lock, and closing the session releases it."""
         del self._tasks[task]
         if not task.cancelled() and (error := task.exception()) is not None:
             if not isinstance(error, SystemExit | KeyboardInterrupt):

@@ -1,8 +1,9 @@
 """Cleans up after a ``with`` statement whose ``__exit__`` was interrupted before it could do anything.
 
 A signal handler can raise at the first instruction of ``__exit__``, which no ``try`` covers. But the statement looks
-``__exit__`` up just before it calls ``__enter__``, and drops it when it ends. So each lookup gives a new object, and
-the end of that object marks the end of the statement.
+``__exit__`` up just before it calls ``__enter__``, and drops it when it ends. So this module returns a new callable for
+each lookup, and keeps a weak reference to it. When the callable is destroyed, the statement has ended, and the cleanup
+runs.
 """
 
 from __future__ import annotations
@@ -31,14 +32,15 @@ class _GuardedExit:
 
 
 def guarded_exit(method: F) -> F:
-    """Decorator for ``__exit__`` or ``__aexit__``. The method must take the keyword argument ``use``."""
+    """Decorate ``__exit__`` or ``__aexit__`` so that :func:`guard` can detect the end of the ``with`` statement. The
+    method must take the keyword argument ``use``, which receives the object that was passed to :func:`guard`."""
     return cast(F, _GuardedExit(method))
 
 
 def guard(manager: object, use: object, ended: Callable[[], None]) -> object:
-    """Call this first in ``__enter__``. The ``with`` statement then passes ``use`` to ``__exit__``. When the statement
-    ends, ``ended`` is called if the returned object still exists. Has no effect without a ``with`` statement, as in an
-    ``ExitStack``."""
+    """Arrange for ``ended`` to run even if ``__exit__`` is interrupted. Call this first in ``__enter__``. The ``with``
+    statement then passes ``use`` to ``__exit__``. When the statement ends, ``ended`` is called if the returned object
+    still exists. Has no effect without a ``with`` statement, as in an ``ExitStack``."""
     found = _looked_up.get()
     _looked_up.set(None)
     if found is None or (bound := found()) is None or bound.args[0] is not manager:

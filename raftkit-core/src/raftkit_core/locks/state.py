@@ -23,19 +23,19 @@ LOCK_RECORD = b"place/"
 
 Change = tuple[bytes, bytes | None]
 LockRequestId = tuple[int, int]
-"""Session id and sequence number of the ``Enter`` command."""
+"""Identifies a lock request: the id of its session, and the sequence number of the session write that made it."""
 
 
 class Limits(msgspec.Struct, frozen=True):
-    """Limits of the lock table. They are part of the definition of ``system/1`` and must be the same on all nodes.
-    Tests use lower limits."""
+    """Limits of the lock table. They affect the results of ``system/1``, the built-in state machine for sessions and
+    locks, so they must be the same on all nodes. Tests use lower limits."""
 
     session_requests: int = MAX_SESSION_LOCK_REQUESTS
     places: int = MAX_LOCK_REQUESTS
 
 
 class LockRecord(msgspec.Struct, array_like=True):
-    """One lock request. ``token`` is 0 while it waits."""
+    """One lock request. ``token`` is its fencing token once it is granted, and 0 while it waits."""
 
     name: LockName
     value: LockValue
@@ -59,9 +59,11 @@ class Line:
         self.held: OrderedDict[LockRequestId, LockRecord] = OrderedDict()
         """The granted requests, in the order in which they were granted."""
         self.capacities: Counter[int] = Counter()
-        """Number of holders for each requested capacity. Holders with capacity 0 (no limit) are not counted."""
+        """Counts the holders by the limit on holders (``capacity``) that each requested; the smallest of these limits
+        applies. Holders with capacity 0 (no limit) are not counted."""
         self.free_slots: list[int] = []
-        """Min-heap of released slot numbers. Together with the slots in use they form a range from 0."""
+        """Each holder gets the smallest number that no other holder has, its slot. This is a min-heap of the numbers
+        that were released. Together with the numbers in use they form a range from 0 without gaps."""
 
     def has_room_for(self, record: LockRecord) -> bool:
         smallest = min(self.capacities, default=sys.maxsize)
@@ -103,7 +105,8 @@ class Line:
 
 
 class News:
-    """The names and sessions that changed since :meth:`clear`; used to wake long polls."""
+    """The lock names and sessions that changed since the last :meth:`clear`. Used to wake the long polls that wait for
+    them."""
 
     __slots__ = ("names", "sessions")
 
@@ -121,8 +124,9 @@ class News:
 class LockTable:
     """All lock requests of the cluster, granted or waiting.
 
-    After each change, :meth:`grant` must be called for the names it touched. Within one log entry, releases come before
-    grants, so that the tokens of a slot always grow.
+    After each change, :meth:`grant` must be called for the affected lock names. Within one log entry, releases must
+    come before grants. All grants of an entry share one fencing token, so a holder could otherwise get the same token
+    as the holder that it replaces.
     """
 
     def __init__(self, limits: Limits | None = None) -> None:
@@ -135,8 +139,8 @@ class LockTable:
         self.wall_ms = 0
         """Wall-clock time of the entry that is being applied; 0 if unknown."""
         self.revision = 0
-        """A log index at or after the last change, and before the next one. Comparable across nodes: the state with
-        the greater revision is at least as new."""
+        """The version of the table: a log index at or after its last change, and before its next change. Revisions can
+        be compared across nodes: the table with the greater revision is at least as new."""
 
     def __len__(self) -> int:
         return self._count
@@ -204,12 +208,13 @@ class LockTable:
         return record
 
     def end(self, session: int) -> list[str]:
-        """Remove all lock requests of a session; return their names."""
+        """Remove all lock requests of a session; return the names of the affected locks."""
         places = [self.leave((session, serial)) for serial in list(self.of_session(session))]
         return [record.name for record in places if record is not None]
 
     def grant(self, names: Iterable[str], token: int) -> None:
-        """Grant the first requests in the wait queues of ``names``, while capacity allows."""
+        """Grant the oldest waiting requests of the locks ``names``, as many as their limits on holders allow. Each gets
+        the fencing token ``token``."""
         for name in dict.fromkeys(names):
             queue = self._lines.get(name)
             if queue is None:
@@ -229,7 +234,8 @@ class LockTable:
     # --- as records -------------------------------------------------------------------------------------------------
 
     def take_changes(self) -> list[Change]:
-        """Changed and deleted records since the last call."""
+        """Return the key and new value of each record that has changed since the last call, so that a durable state
+        machine can store them. The value is None for a deleted record."""
         changes: list[Change] = []
         for session, serial in sorted(self._changed):
             record = self.get(session, serial)
@@ -242,7 +248,7 @@ class LockTable:
         self._changed.clear()
 
     def records(self) -> dict[bytes, bytes]:
-        """All records, sorted by key: equal states give equal records."""
+        """Encode the whole table as key-value records, sorted by key. Equal tables give equal records."""
         return {
             _key((session, serial)): _encode(self._by_session[session][serial])
             for session in sorted(self._by_session)
@@ -251,11 +257,13 @@ class LockTable:
 
     @classmethod
     def from_records(cls, records: Mapping[bytes, bytes], limits: Limits | None = None) -> LockTable:
-        """Restore from the result of :meth:`records`, or from all changes together. Raises: StorageCorrupt."""
+        """Restore from the result of :meth:`records`, or from the accumulated results of :meth:`take_changes`. Raises:
+        StorageCorrupt."""
         places = cls(limits)
         try:
             found = [(_request_id(key), _decoder.decode(value)) for key, value in records.items()]
-            # Requests with the same token were granted by one entry, in queue order.
+            # Sort by fencing token to restore the order of the grants. Requests with the same token were granted by one
+            # log entry, in queue order.
             for request_id, record in sorted(found, key=lambda each: (each[1].token, each[1].since)):
                 places._add(request_id, record)
                 places._lines[record.name].restore(request_id, record)
@@ -269,7 +277,8 @@ class LockTable:
 
 
 def _encode(record: LockRecord) -> bytes:
-    """Encode a record. An unknown time is omitted, so that the bytes are the same as on older nodes."""
+    """Encode a record. ``wall_ms`` is omitted if it is 0, so that the bytes are the same as on nodes of older releases,
+    which lack that field."""
     return _encoder.encode(record if record.wall_ms else msgspec.structs.astuple(record)[:-1])
 
 

@@ -1,4 +1,5 @@
-"""The calls of ``Raft`` that administer a node: members, triggers, snapshots, and the RPCs for transports."""
+"""The methods of ``Raft`` that administer a node: they change the membership, start actions on demand, read and install
+snapshots, and handle the RPCs that a transport has received."""
 
 from __future__ import annotations
 
@@ -39,22 +40,25 @@ class RaftAdmin(RaftObserver):
     # --- the cluster ------------------------------------------------------------------------------------------------
 
     async def initialize(self, members: Mapping[NodeId, Node] | Iterable[NodeId]) -> None:
-        """Make a cluster of ``members``, all voters, on pristine nodes. Asks every member for its store id first.
+        """Create a cluster in which all ``members`` are voters. The nodes must never have been part of a cluster. Every
+        member is first asked for its store id, the random id of its stored data, so that a later loss of that data is
+        detected.
 
         Simultaneous calls with the same list create one cluster; calls with different lists cannot both succeed.
         Returns when the first entry and this node's vote for itself are durable, which may be before a leader exists.
 
         Raises: NotAllowed, NotInMembers, Unreachable (a member does not answer), ConfigError; NeedsRejoin if a member
-        has lost its data of an existing cluster.
+        belongs to an existing cluster but has lost its stored data.
         """
         await self._members.initialize(members)
 
     async def find_members(self, nodes: Mapping[NodeId, Node]) -> None:
-        """Adopt the addresses in ``nodes`` after all nodes of the cluster have moved. Every member must have a new
-        address there, a quorum must respond at the new addresses, and no node may respond at the old ones. Returns when
+        """Adopt the addresses in ``nodes`` after all nodes of the cluster have moved. ``nodes`` must give every member
+        a new address, a quorum must respond at the new addresses, and no node may respond at the old ones. Returns when
         the members are found, or if this node has not moved.
 
-        Raises: StoreInUse if another process of this store answers at this node's former address.
+        Raises: StoreInUse if another process that runs on this node's stored data, or on a copy of it, answers at this
+        node's former address.
         """
         await self._moved_cluster.find(nodes)
 
@@ -69,8 +73,9 @@ class RaftAdmin(RaftObserver):
         timeout: float = MEMBERSHIP_TIMEOUT,
     ) -> ClientWriteResponse:
         """Leader only: add ``node_id`` as a learner; ``blocking`` waits until it lags at most
-        ``Config.replication_lag_threshold`` entries. ``bind=False`` accepts any store at that address.
-        ``if_membership`` is as in :meth:`change_membership`.
+        ``Config.replication_lag_threshold`` entries. By default the membership records the learner's store id, the
+        random id of its stored data; ``bind=False`` does not ask the learner for that id. ``if_membership`` is as in
+        :meth:`change_membership`.
 
         Raises: as change_membership; Unreachable if the node does not answer with its store id.
         """
@@ -91,7 +96,7 @@ class RaftAdmin(RaftObserver):
         replaces all voters. ``retain`` keeps removed voters as learners; ``force`` allows the change even if a majority
         of the new voters does not answer now. A leader that is no longer a voter transfers its leadership.
 
-        With ``if_membership``, the change is made only if that is the log id of the current membership:
+        With ``if_membership``, the change is made only if that argument equals the log id of the current membership:
         ``metrics().value.membership.log_id``, or ``log_id`` in the result of the previous change.
 
         Raises: ForwardToLeader, InProgress, MembershipChanged, EmptyMembership, LearnerNotFound, QuorumWouldBeLost,
@@ -112,9 +117,9 @@ class RaftAdmin(RaftObserver):
         """Leader only: make exactly ``goal`` the voters: add missing nodes, let them catch up, change the voters,
         remove the rest.
 
-        Can be retried after a failure at any step. ``on_step`` gets a description of each step. ``timeout`` is for
-        each step. With ``if_membership``, the first step needs that membership, and each later step the result of the
-        one before.
+        Can be retried after a failure at any step. ``on_step`` gets a description of each step. ``timeout`` is for each
+        step. With ``if_membership``, the first step runs only if the current membership has that log id, and each later
+        step only if the membership is still the one that the previous step produced.
 
         Raises: ChangeMembershipError if ``goal`` has another address for a member; as change_membership.
         """
@@ -129,7 +134,8 @@ class RaftAdmin(RaftObserver):
         return await self._members.transfer_leader(to, timeout=timeout)
 
     def trigger(self) -> Trigger:
-        """Start actions now, such as a snapshot. The calls return before the action is done."""
+        """Return an object whose methods start actions on demand, such as building a snapshot. The methods return
+        before the action is done."""
         return Trigger(self._core)
 
     def runtime_config(self) -> RuntimeConfig:
@@ -139,17 +145,19 @@ class RaftAdmin(RaftObserver):
     # --- snapshots --------------------------------------------------------------------------------------------------
 
     async def get_snapshot(self) -> SnapshotSource | None:
-        """The published snapshot, readable until it is closed; None if there is none."""
+        """Open this node's current snapshot for reading; return None if there is none. The result stays readable until
+        it is closed."""
         return await self._full_snapshots.published()
 
     async def install_full_snapshot(
         self, vote: Vote, snapshot: SnapshotSource, *, timeout: float = MEMBERSHIP_TIMEOUT
     ) -> InstallSnapshotResponse:
-        """Install a complete snapshot under a leader's ``vote``. If the response has another vote, this node follows
-        that one and has refused; a snapshot with nothing new is not installed.
+        """Install a complete snapshot from the leader whose term and id are given by ``vote``. If the response contains
+        a different vote, this node has refused the snapshot because it has accepted that other vote. A snapshot that
+        contains nothing new is not installed.
 
-        Raises: StorageCorrupt if the bytes are damaged; PeerBusy while another one is installed; OutcomeUnknown after
-        ``timeout`` seconds.
+        Raises: StorageCorrupt if the bytes are damaged; PeerBusy while another snapshot is installed; OutcomeUnknown
+        after ``timeout`` seconds.
         """
         return await self._full_snapshots.install(vote, snapshot, timeout)
 

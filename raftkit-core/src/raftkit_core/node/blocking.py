@@ -26,7 +26,8 @@ T = TypeVar("T")
 
 
 class SyncNodeSession(BlockingSession):
-    """A session of a :class:`SyncRaft`. Inside :meth:`SyncRaft.run` its calls must be awaited."""
+    """A blocking client session of a :class:`SyncRaft`. Code inside :meth:`SyncRaft.run` runs in the node's event loop
+    and must not block, so there the session's methods return coroutines, which must be awaited."""
 
     def _run(self, call: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
         return cast(T, call(self._session)) if self._thread.is_current else super()._run(call)
@@ -81,7 +82,8 @@ class SyncRaft(SyncCalls):
         yield self._raft, self._thread
 
     def run(self, call: Callable[[Raft], Coroutine[Any, Any, T]]) -> T:
-        """Run ``call(raft)`` in the node's event loop, for everything that has no method here."""
+        """Run ``call(raft)`` in the node's event loop and wait for its result. Use it for the methods of :class:`Raft`
+        that have no blocking form in this class."""
         return self._thread.run(_begin(call, self._raft))
 
     def _run(self, call: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
@@ -155,7 +157,8 @@ class SyncRaft(SyncCalls):
 
     def leadership(self, *, timeout: float = 365 * 86400.0) -> AbstractContextManager[LeadershipTerm]:
         """As :meth:`Raft.leadership`, but a thread cannot be cancelled: call ``term.raise_if_lost()`` in the block
-        before each step. If the leadership was lost, the end of the block also raises ``LeadershipLost``."""
+        before each action that needs the leadership. If the leadership was lost, the end of the block also raises
+        ``LeadershipLost``."""
         return self._thread.entered(lambda: self._raft.leadership(timeout=timeout))
 
     def open_session(self, ttl: float = DEFAULT_TTL_MS / 1000, *, timeout: float = WRITE_TIMEOUT) -> SyncNodeSession:

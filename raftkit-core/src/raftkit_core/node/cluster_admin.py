@@ -22,7 +22,8 @@ from raftkit_core.types.operations import (
 
 
 class ForwardingAdmin(ClusterAdmin):
-    """``call`` runs an operation at the leader."""
+    """Transfers leadership and changes the membership from any node. It sends each operation through ``call``, a
+    function that runs the operation on the leader."""
 
     def __init__(self, call: Callable[[Operation], Awaitable[Any]]) -> None:
         self._call = call

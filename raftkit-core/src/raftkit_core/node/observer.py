@@ -1,4 +1,4 @@
-"""The calls of ``Raft`` that observe a node: identity, metrics, status and events."""
+"""The methods of ``Raft`` that report a node's identity, metrics, status and events."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ T = TypeVar("T")
 
 
 class RaftObserver:
-    """Base class of :class:`~raftkit_core.node.raft.Raft`. No call here asks another node."""
+    """Base class of :class:`~raftkit_core.node.raft.Raft`. Its methods use only local state and send no request to
+    another node."""
 
     def __init__(self, parts: NodeParts, adapters: Adapters) -> None:
         core, identity, levels, service, self._events = parts
@@ -68,7 +69,8 @@ class RaftObserver:
 
     @property
     def store_id(self) -> str:
-        """Id of this node's store."""
+        """The random id that this node's log storage got when it was created. It changes if the node's data is wiped,
+        which lets the cluster detect the loss."""
         return self._identity.current.store_id
 
     @property
@@ -78,12 +80,13 @@ class RaftObserver:
 
     @property
     def is_pristine(self) -> bool:
-        """Whether this node has no vote and no entry, and so was never part of a cluster."""
+        """Whether this node has neither a saved vote nor a log entry, and so was never part of a cluster."""
         return self._core.engine.state.is_pristine
 
     @property
     def given_addresses(self) -> dict[NodeId, Node]:
-        """Member addresses that were set while the node was stopped; empty once the log has them."""
+        """Member addresses that an operator set while the node was stopped. Empty once a newer membership entry is
+        committed."""
         given, logged = self._identity.current.addresses, self._core.engine.state.membership.committed
         return given.membership.nodes if given and log_id_le(logged.log_id, given.log_id) else {}
 
@@ -97,8 +100,10 @@ class RaftObserver:
         return self._core.fatal
 
     def check_readable(self) -> None:
-        """For transports that read the machine or its snapshots themselves. Raises: Diverged if this node must not
-        answer from its state; Fatal."""
+        """Check that this node may serve reads. For transports that read the state machine or its snapshots directly.
+
+        Raises: Diverged if the node's state is no longer trusted to equal that of the other nodes; Fatal.
+        """
         self._core.check_readable()
 
     async def stopped(self) -> BaseException:
@@ -127,13 +132,14 @@ class RaftObserver:
     async def wait_for_recovery(self, timeout: float) -> LogId | None:
         """Wait until everything that was in this node's log at its start is applied, or replaced by applied entries.
 
-        Before that, a local read may miss writes that this node acknowledged before its restart. Returns the committed
-        position. Raises: WaitTimeout, Stopped.
+        Before that, a local read may miss writes that this node acknowledged before its restart. Returns the last
+        committed log id. Raises: WaitTimeout, Stopped.
         """
         tail = self._recovered_tail
 
         def is_recovered(m: RaftMetrics) -> bool:
-            # An entry of a later leader replaces the tail even if it has a lower index.
+            # `tail` may have been overwritten and its index not reached again. An applied entry of a later leader shows
+            # that, so it ends the wait even if its index is lower.
             return index_of(m.last_applied) >= index_of(tail) or log_id_le(tail, m.last_applied)
 
         done = await self.wait(timeout).metrics(is_recovered, f"everything up to {index_of(tail)} to be applied")
@@ -144,12 +150,13 @@ class RaftObserver:
         return self._metrics.value.current_leader
 
     async def is_initialized(self) -> bool:
-        """Whether this node has ever voted or held an entry."""
+        """Whether this node has a saved vote or a log entry, which means that it has been part of a cluster."""
         self._core.check_running()
         return not self._core.engine.state.is_pristine
 
     async def status(self, *, digest: bool = False) -> NodeStatus:
-        """Status of this node, without waiting for its queue or disk; ``digest`` reads the machine's whole state."""
+        """Return the status of this node, without waiting for its queued work or its disk. With ``digest``, the status
+        includes a hash of the state machine's state, for which the whole state is read."""
         self._core.check_loop()
         return await node_status(
             view=self._view,
@@ -184,7 +191,8 @@ class RaftObserver:
 
     @property
     def is_storage_stalled(self) -> bool:
-        """Whether the storage has finished no log write for ``storage_stall_timeout_ms``, with one in progress."""
+        """Whether a log write is in progress and the storage has not finished any write for
+        ``storage_stall_timeout_ms``."""
         since = self._core.engine.state.io.idle_since()
         return since is not None and self._core.clock.monotonic() - since >= self.config.storage_stall_timeout_ms / 1000
 
@@ -194,8 +202,8 @@ class RaftObserver:
         return len(self._core.worker.system.sessions)
 
     async def list_places(self, prefix: str = "", *, limit: int = LINES_SHOWN) -> PlacesStatus:
-        """Holders and waiters of at most ``limit`` names with ``prefix``, such as ``lock/``. For display only:
-        this node may lag. Raises: BadRequest."""
+        """List the holders and waiters of at most ``limit`` locks whose names start with ``prefix``, such as ``lock/``.
+        Use the result for display only, because this node may lag behind the leader. Raises: BadRequest."""
         self._core.check_running()
         if limit < 1:
             raise BadRequest(f"limit is {limit}", hint="ask for at least 1 name")
@@ -217,11 +225,12 @@ class RaftObserver:
         self._core.contact.check()
 
     async def report(self, events_after: int = 0) -> NodeReport:
-        """Status and events of this node, for the status of the whole cluster."""
+        """Return the status and events of this node, as its contribution to the status of the whole cluster."""
         return NodeReport(id=self.id, status=await self.status(), events=self.events(events_after))
 
     async def with_raft_state(self, function: Callable[[RaftState], T]) -> T:
-        """Run ``function`` on the engine's state, in the event loop, between two events."""
+        """Return ``function(state)`` for the state of the Raft engine. The function runs in the event loop while the
+        engine is not handling a message, so it sees a consistent state."""
         return await self._core.external(lambda engine, now: function(engine.state))
 
     async def external_request(self, function: Callable[[Engine, float], T]) -> T:

@@ -1,4 +1,4 @@
-"""``open_raft()``: starts a node from names and URLs."""
+"""``open_raft()``, which starts a node whose storage, network and state machine are chosen by name or URL."""
 
 from __future__ import annotations
 
@@ -59,17 +59,17 @@ async def open_raft(
     security: Security | None = None,
     lock_ttl: float = SESSION_SECONDS,
 ) -> Raft:
-    """A node to start: ``async with open_raft(…) as raft``, ``await`` in a notebook, ``with`` in a program without an
-    event loop. See :class:`OpeningRaft`.
+    """Return an object that starts a node. Use it as ``async with open_raft(…) as raft``, with ``await`` in a notebook,
+    or with a plain ``with`` in a program without an event loop. See :class:`OpeningRaft`.
 
     ``storage``, ``network``, ``state_machine`` and ``snapshots`` are adapter URLs or names, found through plugins, or
     your own objects and classes. ``config_file`` is a ``raftkit.toml``. Its values, and then the defaults of
     ``raftkit node run``, are used for whatever is not given here. By default snapshots are kept by the storage, or as
-    files in ``data_dir`` (default ``raftkit-data/ID``). With a pristine store, the lowest id of ``initial_cluster``
-    initializes the cluster and the others wait for it; later ``initial_cluster`` is used only if all nodes have moved,
-    see :meth:`Raft.find_members`. ``plugins`` are further plugin objects, or an already loaded set. ``security`` names
-    certificates and tokens. ``lock_ttl`` is the number of seconds for which the cluster keeps this program's locks
-    after the program has died.
+    files in ``data_dir`` (default ``raftkit-data/ID``). On the first start, when the storage is empty, the node with
+    the lowest id in ``initial_cluster`` initializes the cluster and the others wait for it. On later starts
+    ``initial_cluster`` is used only if all nodes have new addresses; see :meth:`Raft.find_members`. ``plugins`` are
+    further plugin objects, or an already loaded set. ``security`` names certificates and tokens. ``lock_ttl`` is the
+    number of seconds for which the cluster keeps this program's locks after the program has died.
 
     Raises, when it is started: ConfigError, PluginError, StorageError, IdentityError, NeedsRejoin, AddressInUse.
     """
@@ -182,10 +182,10 @@ def snapshot_storage_of(
 
 
 def check_bootstrap_marker(raft: Raft, folder: Path | None) -> None:
-    """Save the store id in the data folder, outside the store, so that a wiped store cannot initialize a second
-    cluster.
+    """Save the store id, the random id of the log storage, in a file of the data folder. The file survives if only the
+    log storage is wiped, and then keeps the node from initializing a second cluster.
 
-    Raises: NeedsRejoin if the store is pristine but the folder has another store id.
+    Raises: NeedsRejoin if the log storage is empty but the file contains another store id.
     """
     if folder is None:
         return
@@ -209,8 +209,8 @@ def check_bootstrap_marker(raft: Raft, folder: Path | None) -> None:
 async def _bootstrap(raft: Raft, members: dict[NodeId, Node]) -> None:
     """Initialize the cluster if this node has the lowest id, as soon as every member answers. Other nodes only wait.
 
-    First waits for an election timeout: if this node has lost its data, members of its cluster contact it within that
-    time.
+    It first waits for an election timeout. If this node is empty only because it has lost its data, members of its
+    cluster contact it within that time, which keeps it from initializing a second cluster.
     """
     first = min(members)
     if not raft.is_pristine:
@@ -243,7 +243,8 @@ async def _find_members(raft: Raft, members: dict[NodeId, Node]) -> None:
 
 
 async def _log_addresses(raft: Raft) -> None:
-    """While this node leads, write the addresses that were set offline into the log, for new members and clients."""
+    """Write the member addresses that an operator set while this node was stopped into the log, so that new members and
+    clients learn them. Only a leader can do so; until then the write is retried."""
     while nodes := raft.given_addresses:
         try:
             await raft.change_membership(SetNodes(nodes), retain=True)

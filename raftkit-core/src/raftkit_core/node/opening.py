@@ -16,14 +16,16 @@ from raftkit_core.node.sigterm import exit_if_last, handled_by
 from raftkit_core.util.cancel_scope import CancelScope
 
 GRACE_SECONDS = 1.0
-"""Time for a block to handle the failure of its node by itself, before it is cancelled."""
+"""Seconds between the failure of a node and the cancellation of its ``async with`` block. In this time the code in the
+block can handle the failure itself."""
 
 
 P = ParamSpec("P")
 
 
 def opening(start: Callable[P, Coroutine[Any, Any, Raft]]) -> Callable[P, OpeningRaft]:
-    """Decorator for a function that starts a node."""
+    """Decorate an async function that starts a node, so that it returns an :class:`OpeningRaft` instead of a
+    coroutine."""
 
     @functools.wraps(start)
     def opened(*args: P.args, **kwargs: P.kwargs) -> OpeningRaft:
@@ -89,7 +91,8 @@ class OpeningRaft:
 
 
 class _Block:
-    """The ``async with`` block around a node. Ends it if the node fails, or the program gets SIGTERM."""
+    """Supervises the ``async with`` block around a node: cancels the block if the node fails or the program gets
+    SIGTERM."""
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
@@ -114,8 +117,8 @@ class _Block:
         self._cancel_scope.request()
 
     async def leave(self, error: BaseException | None) -> None:
-        """Shut the node down. Raises: Fatal if the node's failure has cancelled the block; SystemExit if SIGTERM
-        has."""
+        """Shut the node down. Raises: Fatal if the block was cancelled because the node failed; SystemExit if it was
+        cancelled because of SIGTERM."""
         is_ours = self._cancel_scope.withdraw() and isinstance(error, asyncio.CancelledError)
         with self._sigterm:
             await self._raft.shutdown()

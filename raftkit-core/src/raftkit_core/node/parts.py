@@ -1,4 +1,5 @@
-"""Opens the adapters of a node, creates and connects its other parts, and closes all of them in order."""
+"""Opens the adapters of a node (log storage, snapshot storage, state machine and network), creates and connects its
+internal components, and closes all of them in order."""
 
 from __future__ import annotations
 
@@ -49,12 +50,12 @@ from raftkit_core.util.timeouts import CLOSE_SECONDS, bounded, within
 T = TypeVar("T")
 
 OPEN_SECONDS = 60.0
-"""Maximum time for each part of a node to open."""
+"""Maximum time for each adapter of a node, such as its log storage, to open."""
 
 
 @dataclass(frozen=True, slots=True)
 class Adapters:
-    """The adapters that a node runs on."""
+    """The pluggable components of a node: log storage, snapshot storage, state machine and network."""
 
     storage: RaftLogStorage
     snapshots: RaftSnapshotStorage
@@ -63,8 +64,9 @@ class Adapters:
     owns_network: bool
 
     def answer_probes(self, node_id: NodeId) -> AbstractAsyncContextManager[None]:
-        """See ``RaftNetworkFactory.answer_probes``. Does nothing for a transport that lacks this method because it does
-        not inherit from that class."""
+        """Return a context manager in which the transport may answer health probes while the node starts. It does
+        nothing for a transport that does not inherit ``answer_probes`` from ``RaftNetworkFactory`` and so lacks the
+        method."""
         return self.network.answer_probes(node_id) if hasattr(self.network, "answer_probes") else nullcontext()
 
     async def open(
@@ -97,7 +99,8 @@ async def _close(close: Callable[[], Awaitable[Any]], node_id: NodeId) -> None:
 
 
 async def opened(plugin: object, opening: Awaitable[T]) -> T:
-    """Await ``opening``. Raises: PluginError after 60 s; what ``opening`` raises."""
+    """Await ``opening``, the call that opens the adapter ``plugin``. Raises: PluginError if it takes more than 60 s;
+    any error of ``opening``."""
     name = type(plugin).__name__
     try:
         return await within(opening, OPEN_SECONDS, f"opening {name}")
@@ -108,7 +111,8 @@ async def opened(plugin: object, opening: Awaitable[T]) -> T:
 async def open_identity(
     storage: RaftLogStorage, context: AdapterContext, config: Config, machine: RaftStateMachine, entropy: Random
 ) -> StoreIdentity:
-    """Open the store and check that it belongs to this node; a new store gets a new identity.
+    """Open the log storage and check that its saved identity (node id, cluster, state machine and so on) matches this
+    node. A new storage gets a new identity.
 
     Raises: IdentityError, LevelMismatch, NeedsRejoin, StorageError.
     """
@@ -151,7 +155,7 @@ def _moved_to(retired: str) -> str:
 
 
 def _retired_hint(retired: str, node_id: str) -> str:
-    """Hint for a retired store."""
+    """Tell the operator what to do about a log storage that no node may open, for the reason ``retired``."""
     if retired.startswith("not finished: "):
         return "the command that fills this store was interrupted: run it again"
     if retired.startswith("migrated to "):
@@ -175,8 +179,8 @@ async def close_node(
 ) -> None:
     node = f"node {core.engine.config.id}"
     if await _transfer_leadership(core, members) and forwarder.is_asked:
-        # Other nodes forward writes to this one until they hear from the new leader. Until then refuse them, which is
-        # definite; a broken connection would leave their outcome unknown.
+        # Other nodes forward writes to this one until they hear from the new leader. Stay up that long to refuse those
+        # writes, so that the senders know that nothing was written. After a broken connection they could not know.
         await asyncio.sleep(core.config.heartbeat_interval_ms / 1000)
     forwarder.stop()
     await _finish_writes(core, forwarder)
@@ -192,7 +196,7 @@ async def close_node(
 
 
 async def _transfer_leadership(core: RaftCore, members: MembershipChanges) -> bool:
-    """Transfer leadership if another voter can take it. Returns whether this node gave it up."""
+    """Transfer leadership if another voter can take it. Returns whether the transfer succeeded."""
     with suppress(RaftError):
         others = [voter for voter in core.engine.effective.voter_ids if voter != core.engine.config.id]
         if others and core.fatal is None and core.engine.is_leader:
@@ -215,7 +219,7 @@ async def _finish_writes(core: RaftCore, forwarder: Forwarder) -> None:
 
 
 class NodeParts(NamedTuple):
-    """The parts that a ``Raft`` handle needs."""
+    """The internal components of a node, from which a ``Raft`` object is built."""
 
     core: RaftCore
     identity: Identity
@@ -240,7 +244,8 @@ async def assemble(
     ended: Callable[[], None],
     data_dir: Path | None = None,
 ) -> NodeParts:
-    """Recover the state and create all parts of a running node. Raises: StorageError, Fatal (``StoreLostWrites``)."""
+    """Recover the state and create all internal components of a running node. Raises: StorageError, Fatal
+    (``StoreLostWrites``)."""
     stalls = instruments.timer = StallDetector(identity.node_id, clock, instruments)
     events = EventLog(identity.node_id, clock)
     instruments.add(events)
@@ -278,7 +283,8 @@ async def assemble(
             await live_identity.index_has_jumped()
     finally:
         if replay_check is not None:
-            replay_check.close()  # the start may still fail
+            # Close the check's file now, because nothing would close it if the start fails at a later point.
+            replay_check.close()
     writer.start_at(state.log.first_index, state.log.last_index + 1)
     engine_config = EngineConfig(identity.node_id, identity.store_id, config, machine_is_durable=machine.durable)
     engine = events.engine = Engine(engine_config, state, entropy)

@@ -1,6 +1,7 @@
 """``Raft``: an application's handle to one running node. Every call ends, at the latest by its timeout.
 
-This module has start, writes, reads and shutdown. The base classes have the calls that observe and administer the node.
+This module implements starting, writing, reading and shutting down. The methods that observe and administer the node
+are inherited from the base classes.
 """
 
 from __future__ import annotations
@@ -217,7 +218,8 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
     async def client_write(
         self, command: Any, *, timeout: float = WRITE_TIMEOUT, condition: WriteCondition | None = None
     ) -> ClientWriteResponse:
-        """Propose ``command`` here and wait until it is applied. ``condition`` must hold when it enters the log.
+        """Propose ``command`` on this node, which must be the leader, and wait until it is applied. ``condition`` must
+        hold when it enters the log.
 
         Raises: ForwardToLeader, QuorumNotEnough, Overloaded, NoSpace, BadCommand, ConditionFailed (nothing entered the
         log); CommandRejected (the machine refused it); NotApplied; OutcomeUnknown (deadline, shutdown).
@@ -244,8 +246,8 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         self, commands: Sequence[Any], serials: Sequence[SessionSerial] | None = None, *, timeout: float = WRITE_TIMEOUT
     ) -> list[ClientWriteResponse | RaftError]:
         """As :meth:`write` for several commands, in one append if this node leads. Returns each one's result or error,
-        in order. ``serials`` are the commands' numbers in sessions that the caller keeps; a write with unknown outcome
-        is not retried here."""
+        in order. A caller that manages client sessions itself passes ``serials``, the session and sequence number of
+        each command. A write that may or may not have been applied is not retried here."""
         return await self._writes.write_many(commands, serials, timeout)
 
     def decode_command(self, body: bytes) -> Any:
@@ -272,10 +274,11 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
     async def write(
         self, command: Any, *, session: ClientSession | SessionSerial | None = None, timeout: float = WRITE_TIMEOUT
     ) -> ClientWriteResponse:
-        """As :meth:`client_write`, from any node: forwards to the leader, and waits for one until the deadline.
+        """As :meth:`client_write`, from any node: forwards to the leader, and if there is no leader, waits for one
+        until the deadline.
 
         With a ``session`` (from :meth:`open_session`) the write is retried after a lost response, but takes effect only
-        once. Callers that keep their own serials pass a :class:`SessionSerial`.
+        once. Callers that assign the sequence numbers of a session's writes themselves pass a :class:`SessionSerial`.
 
         Raises: as client_write; QuorumNotEnough if no leader was found in time; OutcomeUnknown if a response was lost;
         SessionExpired, SerialReused, SessionFull, ResultForgotten in a session.
@@ -292,7 +295,8 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         session: ClientSession | SessionSerial | None = None,
         timeout: float | None = None,
     ) -> list[WriteResult]:
-        """Apply all of ``commands`` or none, from any node: 1 to 128, each for a different key. Returns their results.
+        """Apply all of ``commands`` or none. There must be 1 to 128 commands, each for a different key. Works on any
+        node. Returns their results.
 
         Raises: PreconditionFailed; LevelTooLow while a member does not support transactions; CommandRejected for
         another machine than ``kv/1``; as :meth:`write`.
@@ -324,7 +328,8 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         consistency: AnyReadPolicy | None = None,
         timeout: float = WRITE_TIMEOUT,
     ) -> tuple[LogId, LogId | None]:
-        """Leader only: the log id after which a read is linearizable, and the last applied one.
+        """Leader only: return the log id that must be applied before a local read is linearizable, and the last applied
+        log id.
 
         Raises: ForwardToLeader, QuorumNotEnough.
         """
@@ -378,8 +383,9 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
     ) -> Any:
         """Read from the local machine on any node. ``consistency`` (alias: ``policy``) is linearizable by default.
 
-        A callable gets the machine; anything else goes to ``machine.query``. A follower asks the leader for a read
-        position and waits until it has applied it.
+        If ``fn_or_query`` is callable, it is called with the state machine; otherwise it is passed to
+        ``machine.query``. A follower asks the leader for the read index and waits until it has applied the log up to
+        that index.
 
         Raises: QuorumNotEnough if the leader could not be confirmed in time; WaitTimeout if the machine was too slow;
         ConfigError for an unknown policy.
@@ -426,7 +432,8 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         consistency: AnyReadPolicy = ReadPolicy.READ_INDEX,
         timeout: float | None = None,
     ) -> KeyList:
-        """At most ``limit`` keys with ``prefix`` after ``after``, in order, with the revision of the list.
+        """Return, in order, at most ``limit`` keys that start with ``prefix`` and sort after ``after``. The list also
+        has a ``revision``, a log index up to which it reflects all changes.
 
         Raises: CommandRejected for another machine than ``kv/1``; as :meth:`read`.
         """
@@ -437,8 +444,8 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         return KeyList(await self.read(ListKeys(prefix, limit, after), ReadPolicy.STALE, timeout=timeout), revision)
 
     async def list_and_watch(self, prefix: str = "") -> tuple[KeyList, KvWatch]:
-        """All keys with ``prefix``, and a :meth:`watch` of every change since. The first changes may be in the list
-        already."""
+        """Return all keys that start with ``prefix``, and a :meth:`watch` of every later change. The list may already
+        reflect the first changes that the watch yields."""
         keys = await self.kv_list(prefix, limit=2**31 - 1)
         return keys, self.watch(prefix, keys.revision + 1)
 
@@ -454,7 +461,7 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
 
         Raises: CommandRejected for another machine than ``kv/1``. Also while iterating: Compacted (the revision is no
         longer kept, or the reader was too slow); QuorumNotEnough if this node has lost contact with its cluster;
-        Stopped or Fatal with the node.
+        Stopped or Fatal if the node stops.
         """
         self._core.check_loop()
         self._core.check_running()
@@ -473,11 +480,11 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         consistency: AnyReadPolicy | None = None,
         from_revision: int = 0,
     ) -> QueryWatch:
-        """The result of ``query``, and again each time it has changed. Works on any node and with any machine that
-        answers queries. ``consistency`` (alias: ``policy``) applies to the first result, which holds at least for the
-        log index ``from_revision``.
+        """Return an async iterator that yields the result of ``query`` now, and again each time the result has changed.
+        Works on any node and with any machine that answers queries. ``consistency`` (alias: ``policy``) applies to the
+        first result, which reflects the log at least up to the index ``from_revision``.
 
-        Raises: ConfigError. While iterating: as :meth:`read`; Stopped or Fatal with the node.
+        Raises: ConfigError. While iterating: as :meth:`read`; Stopped or Fatal if the node stops.
         """
         self._core.check_loop()
         return QueryWatch(
@@ -491,20 +498,23 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
     # --- locks, elections, registries (see LockClient) --------------------------------------------------------------
 
     def _place_keeper(self) -> LockKeeper:
-        # Check_running() needs the event loop, and blocking locks are created outside it.
+        # Call check_running() only to raise the error of a stopped node. It needs the event loop, and blocking locks
+        # are created outside the event loop.
         if self._core.fatal is not None:
             self._core.check_running()
         return self._places
 
     async def evict_session(self, session: int, *, timeout: float = WRITE_TIMEOUT) -> float:
-        """Refuse all further renewals of a session. Its locks become free when its time to live is over, which is
-        returned in seconds. Raises: NotFound; LevelTooLow during an upgrade; what a write raises."""
+        """Make the cluster refuse all further keep-alives of a session, so that the session expires and its locks
+        become free. Returns the session's time to live in seconds. Raises: NotFound; LevelTooLow during an upgrade;
+        what a write raises."""
         evicted: Evicted = await self.call(Evict(session), timeout=timeout)
         return evicted.ttl_ms / 1000
 
     async def granted_places(self, session: SessionRef, *, after: int = 0, timeout: float) -> list[Granted]:
-        """For transports: wait until the session has granted lock requests with a token above ``after``, and return
-        them. Returns an empty list after ``timeout``. Works on any node. Raises: SessionExpired, QuorumNotEnough."""
+        """For transports: wait until lock requests of the session have been granted with a fencing token above
+        ``after``, and return those grants. Returns an empty list after ``timeout``. Works on any node. Raises:
+        SessionExpired, QuorumNotEnough."""
         self._core.check_running()
         return await self._lock_service.granted(session, after, timeout)
 
@@ -518,7 +528,8 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
 
     @property
     def admin(self) -> ClusterAdmin:
-        """Changes of the leader and the members, from any node, with the arguments and results of a remote client."""
+        """Methods that transfer leadership and change the membership. They work on any node, and have the same
+        arguments and results as those of a remote client."""
         return ForwardingAdmin(self.call)
 
     async def call(self, operation: Operation, *, timeout: float = MEMBERSHIP_TIMEOUT) -> Any:
@@ -531,17 +542,18 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
     async def survey(
         self, events_after: dict[NodeId, int] | None = None, *, timeout: float = SURVEY_SECONDS
     ) -> list[NodeReport]:
-        """Request the reports of all members over peer connections. If a member does not answer, its report holds the
-        error."""
+        """Request the status and recent events of all members, over the connections between the nodes. If a member does
+        not answer, its report contains the error instead."""
         self._core.check_running()
         return await self._status_collector.survey(events_after or {}, timeout)
 
     def leadership(self, *, timeout: float = 365 * 86400.0) -> AbstractAsyncContextManager[LeadershipTerm]:
         """``async with raft.leadership() as term``: a block that runs only while this node leads.
 
-        Waits up to ``timeout`` seconds until this node leads. When the *read lease* ends, the block is cancelled and
-        ``LeadershipLost`` is raised. ``term.write`` writes only within this leadership; ``term.token`` is a fencing
-        token for writes to other systems.
+        Waits up to ``timeout`` seconds until this node leads. When the *read lease* ends, which is the time for which
+        this node is sure that no other node leads, the block is cancelled and ``LeadershipLost`` is raised.
+        ``term.write`` writes only within this leadership; ``term.token`` is a fencing token for writes to other
+        systems.
         """
         return hold_leadership(self._core, self.wait(timeout), self, self._lock_service.raise_tokens)
 

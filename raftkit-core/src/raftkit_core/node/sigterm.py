@@ -36,8 +36,9 @@ class _Sigterm:
 
     @contextmanager
     def handled_by(self, end: Callable[[], object] | None) -> Iterator[None]:
-        """Within the block, SIGTERM calls ``end`` in the main thread. If every active block has passed None, SIGTERM
-        raises SystemExit in the main thread instead."""
+        """Make SIGTERM call ``end`` in the main thread while the ``with`` block runs. Several such blocks can be
+        active, one for each node. If ``end`` is None in all of them, SIGTERM raises SystemExit in the main thread
+        instead."""
         if self._process != os.getpid():  # a forked child opens a node of its own
             self._process, self._ends, self._is_received = os.getpid(), [], False
         if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
@@ -76,7 +77,8 @@ class _Sigterm:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
     def main_thread_ended(self) -> None:
-        """After SIGTERM, close all nodes and end the process: Python would wait for other threads for ever."""
+        """Called when the main thread has ended. If SIGTERM was received and other threads still run, close all nodes
+        and end the process, because Python might wait for those threads forever."""
         if self._is_received and os.getpid() == self._process and do_other_threads_run():
             close_all()
             _flush()
@@ -101,7 +103,7 @@ def _flush() -> None:
 
 def _end() -> None:
     signal.raise_signal(signal.SIGTERM)
-    os._exit(EXIT_STATUS)  # the first process of a container ignores the signal
+    os._exit(EXIT_STATUS)  # reached only in the first process of a container (PID 1), which ignores the signal
 
 
 def _end_after(seconds: float) -> bool:

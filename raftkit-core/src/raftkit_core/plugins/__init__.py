@@ -1,10 +1,12 @@
-"""Plugins: how adapters (storages, networks, clients, state machines) are found and made.
+"""Plugins: how adapters (storages, networks, clients, state machines) are found and created.
 
-``hookspecs`` the hooks · ``registry`` what they register · ``url`` adapter URLs · ``plugin`` one plugin · ``manager`` a
-set of plugins, which makes adapters · ``trace`` what plugins do while loading · ``builtin`` the plugin of raftkit-core,
-``importing`` adapters of the application (``import:``, objects), and ``install_hints`` how to install what is missing.
+``hookspecs`` declares the hooks, and ``registry`` collects the factories that the hooks register. ``url`` parses
+adapter URLs. ``plugin`` describes one plugin, and ``manager`` loads a set of plugins and creates adapters from them.
+``trace`` records what plugins do while they load. ``builtin`` is the plugin of raftkit-core itself. ``importing``
+creates the adapters that an application defines without a plugin. ``install_hints`` tells the user how to install a
+missing package.
 
-Names are imported on first use (PEP 562), so that ``hookimpl`` needs only pluggy.
+Names are imported on first use (PEP 562), so that importing ``hookimpl`` loads only pluggy.
 """
 
 from __future__ import annotations

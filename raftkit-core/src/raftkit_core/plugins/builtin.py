@@ -1,6 +1,6 @@
 """The built-in plugin: registers ``memory:``, ``file:`` snapshots, ``kv`` and ``import:`` through the usual hooks.
 
-Adapters are imported by the factories that make them.
+Each factory imports its adapter's module only when it is called, so unused adapters are never imported.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ def raftkit_register_state_machine(registry: StateMachineRegistry) -> None:
 
 
 def _memory_log_storage(url: AdapterUrl, context: AdapterContext) -> RaftLogStorage:
-    """``memory:`` or ``memory:NAME``. The name is for messages only: every storage has a memory of its own."""
+    """Create the in-memory log storage for ``memory:`` or ``memory:NAME``. The name appears only in messages: two
+    storages with the same name share no data."""
     from raftkit_core.storage.memory import MemoryDisk, MemoryLogStorage
 
     url.require_no_options()
@@ -55,7 +56,8 @@ def _memory_snapshot_storage(url: AdapterUrl, context: AdapterContext) -> RaftSn
 
 
 def _file_snapshot_storage(url: AdapterUrl, context: AdapterContext) -> RaftSnapshotStorage:
-    """``file:dir`` is a folder in ``data_dir`` (default: the working directory), ``file:///dir`` an absolute path."""
+    """Create a snapshot storage in files. ``file:dir`` is a folder inside ``data_dir`` (default: the working
+    directory), and ``file:///dir`` is an absolute path."""
     from raftkit_core.storage.file_snapshots import FileSnapshotStorage
 
     url.require_no_options()

@@ -35,7 +35,7 @@ hookimpl = pluggy.HookimplMarker(PROJECT)
 
 @dataclass(frozen=True, slots=True)
 class DoctorFinding:
-    """One result of a check. ``hint`` tells the user which command to run or what to change."""
+    """One result of a check of ``raftkit doctor``. ``hint`` tells the user which command to run or what to change."""
 
     level: Literal["ok", "warning", "error"]
     message: str
@@ -44,8 +44,8 @@ class DoctorFinding:
 
 @dataclass(frozen=True, slots=True)
 class DoctorCheck:
-    """A named check. ``run`` receives the node's ``data_dir``, or None if no node was given. It may do IO, but must not
-    block forever."""
+    """A named check that ``raftkit doctor`` runs. ``run`` receives the node's ``data_dir``, or None if no node was
+    given. It may do IO, but must not block forever."""
 
     name: str
     run: Callable[[Path | None], Iterable[DoctorFinding]]
@@ -64,7 +64,8 @@ def raftkit_register_storage(registry: StorageRegistry) -> None:
 def raftkit_register_network(registry: NetworkRegistry) -> None:
     """Add transports: ``registry.add("tcp", factory)``, where ``factory(url, context)`` makes a ``RaftNetworkFactory``.
 
-    The url has the address to listen on and the one to advertise. Called like ``raftkit_register_storage``.
+    The url has the address to listen on and the one to advertise. Called once per ``load_plugins``, when this plugin is
+    first needed.
     """
 
 
@@ -72,7 +73,8 @@ def raftkit_register_network(registry: NetworkRegistry) -> None:
 def raftkit_register_clients(registry: ClientRegistry) -> None:
     """Add clients: ``registry.add("tcp", factory)``, where ``factory(endpoints, options)`` makes a ``ClusterClient``.
 
-    The scheme is that of the endpoints. Called like ``raftkit_register_storage``.
+    The URL scheme of the endpoints selects the factory. Called once per ``load_plugins``, when this plugin is first
+    needed.
     """
 
 
@@ -81,15 +83,16 @@ def raftkit_register_state_machine(registry: StateMachineRegistry) -> None:
     """Add state machines by name: ``registry.add("bank", factory)``.
 
     ``factory(url, context)``, or just ``factory(context)``, makes a ``RaftStateMachine``; the url is what the user
-    wrote (``bank`` or ``bank:///path?option=1``). Called like ``raftkit_register_storage``.
+    wrote (``bank`` or ``bank:///path?option=1``). Called once per ``load_plugins``, when this plugin is first needed.
     """
 
 
 @hookspec
 def raftkit_instruments(node_id: NodeId, config: Config) -> Instrument | Sequence[Instrument] | None:
-    """Return observers for a node that is about to start. Called once per node.
+    """Return instruments, objects that observe a node's activity, for a node that is about to start. Called once per
+    node.
 
-    If it raises, the node starts without the observers of this plugin and logs the error.
+    If it raises, the node starts without the instruments of this plugin and logs the error.
     """
     return None
 

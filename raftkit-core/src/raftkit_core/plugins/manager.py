@@ -1,7 +1,7 @@
-"""A set of plugins: found by entry points, loaded when needed, turned into adapters by URL.
+"""Finds plugins by their entry points, loads them when needed, and uses them to create adapters from URLs.
 
 pluggy's own ``load_setuptools_entrypoints`` imports every plugin and stops at the first failure. Here each plugin is
-imported when a scheme is asked for that it may provide, and a broken plugin does not affect the others.
+imported only when it may provide a requested URL scheme, and a broken plugin does not affect the others.
 """
 
 from __future__ import annotations
@@ -76,10 +76,11 @@ _REGISTRIES: Final[dict[str, type[AdapterRegistry]]] = {
 
 
 class LoadedPlugins:
-    """A set of plugins that makes adapters. For start-up only: every method may import modules and call hooks.
+    """A set of plugins that creates adapters: storages, networks, clients and state machines. Use it only at start-up,
+    because every method may import modules and call hooks.
 
-    Making an adapter does no IO: its ``open`` or ``serve`` does. Every method that makes one raises ``BadAdapterUrl``,
-    ``UnknownScheme``, ``UnknownOption``, ``DuplicateScheme`` or ``BrokenPlugin``; see :meth:`find`.
+    Creating an adapter does no IO; IO begins in the adapter's ``open`` or ``serve``. Every method that makes one raises
+    ``BadAdapterUrl``, ``UnknownScheme``, ``UnknownOption``, ``DuplicateScheme`` or ``BrokenPlugin``; see :meth:`find`.
     """
 
     def __init__(
@@ -169,8 +170,8 @@ class LoadedPlugins:
     # --- Calling the other hooks ------------------------------------------------------------------------------------
 
     def instruments(self, node_id: NodeId, config: Config) -> Instruments:
-        """Return the observers of a node. Loads all plugins. A plugin that fails is logged and contributes no
-        observers."""
+        """Return the instruments, objects that observe a node's activity, that all plugins provide for a node. Loads
+        all plugins. A plugin that fails is logged and contributes none."""
         found: list[Instrument] = []
         for _, given in self.call_each("raftkit_instruments", node_id=node_id, config=config):
             found += [given] if isinstance(given, Instrument) else given
@@ -209,7 +210,8 @@ class LoadedPlugins:
         return [plugin.info() for plugin in self._plugins]
 
     def schemes(self, kind: Kind) -> list[str]:
-        """Schemes or names of ``kind`` that all plugins together provide. Loads all plugins."""
+        """Return the URL schemes or names that the plugins provide for one ``kind`` of adapter, such as "storage".
+        Loads all plugins."""
         self.load_all()
         return self._known_schemes(kind)
 

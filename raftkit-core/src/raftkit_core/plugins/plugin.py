@@ -39,7 +39,7 @@ written for as ``raftkit_api``; the default is 1."""
 State = Literal["available", "active", "disabled", "broken"]
 
 _AT_LEAST = re.compile(r"(?P<name>[\w.-]+)(?:\[[^]]*\])?>=(?P<version>[\d.]+)")
-"""A requirement without a marker, such as ``redis[hiredis]>=6``."""
+"""Matches a requirement that has only a minimum version and no environment marker, such as ``redis[hiredis]>=6``."""
 
 
 class PluginInfo(msgspec.Struct, frozen=True):
@@ -134,9 +134,10 @@ class Plugin:
 
 
 def installed_plugins(entry_points: Iterable[EntryPoint] | None = None) -> list[Plugin]:
-    """The plugin of raftkit-core, then the others by name. ``entry_points`` replaces the installed ones."""
+    """Return the built-in plugin of raftkit-core, followed by the other installed plugins sorted by name. If
+    ``entry_points`` is given, it is used instead of the installed entry points."""
     plugins = _discover() if entry_points is None else [from_entry_point(each) for each in entry_points]
-    # Raftkit runs from a bundle that has no package metadata.
+    # An application bundle may have no package metadata, and so no entry points. Add the built-in plugin by hand.
     if not any(plugin.module == CORE_MODULE for plugin in plugins):
         plugins.append(from_module(CORE_MODULE, name=CORE, distribution=CORE_DISTRIBUTION))
     return sorted(plugins, key=lambda plugin: (plugin.module != CORE_MODULE, plugin.name, plugin.distribution))
@@ -239,7 +240,8 @@ def _release(version: str) -> tuple[int, ...]:
 
 
 def canonical(name: str) -> str:
-    """A distribution name as package indexes compare it."""
+    """Normalize a distribution name as package indexes do: lower case, with ``-`` for each run of ``-``, ``_`` and
+    ``.``."""
     return re.sub(r"[-_.]+", "-", name).lower()
 
 

@@ -56,8 +56,8 @@ PUBLISHED: dict[Kind, dict[str, str]] = {
         "rediss-kv": "raftkit-redis",
     },
 }
-"""The distribution of raftkit that provides each scheme. It is used to choose the plugin to load first, and to tell the
-user what to install."""
+"""For each kind of adapter and each URL scheme, the raftkit package that provides it. Used to choose the plugin to load
+first, and to tell the user what to install."""
 
 APPLICATION = "application"
 """Placeholder distribution name for a plugin that the application passes in directly."""
@@ -114,7 +114,8 @@ class AdapterRegistry:
 
 
 class StorageRegistry(AdapterRegistry):
-    """Log storages and snapshot storages. Factories do no IO: ``open`` does."""
+    """Collects a plugin's factories of log storages and snapshot storages. A factory must do no IO; IO begins in the
+    storage's ``open``."""
 
     kind = "storage"
 
@@ -134,7 +135,8 @@ class StorageRegistry(AdapterRegistry):
 
 
 class NetworkRegistry(AdapterRegistry):
-    """Transports. Factories do no IO: ``serve`` and the first call do."""
+    """Collects a plugin's factories of transports. A factory must do no IO; IO begins in the transport's ``serve`` or
+    its first call."""
 
     kind = "network"
 
@@ -144,7 +146,8 @@ class NetworkRegistry(AdapterRegistry):
 
 
 class ClientRegistry(AdapterRegistry):
-    """Clients of a cluster. Factories do no IO: ``__aenter__`` does."""
+    """Collects a plugin's factories of cluster clients. A factory must do no IO; IO begins in the client's
+    ``__aenter__``."""
 
     kind = "clients"
 
@@ -154,14 +157,15 @@ class ClientRegistry(AdapterRegistry):
 
 
 class StateMachineRegistry(AdapterRegistry):
-    """State machines, by name. Factories do no IO: ``open`` does."""
+    """Collects a plugin's factories of state machines, by name. A factory must do no IO; IO begins in the state
+    machine's ``open``."""
 
     kind = "state_machine"
 
     def add(self, name: str, factory: StateMachineFactory | StateMachineFactoryOfContext) -> None:
         """``factory`` is called as ``factory(url, context)`` if it takes two arguments, else as ``factory(context)``.
 
-        Raises: DuplicateScheme, PluginError (the factory takes neither).
+        Raises: DuplicateScheme, PluginError (the factory accepts neither form).
         """
         given: Any = factory  # a plugin may pass a value of any type
         if callable(given) and not _accepts(given, 2):

@@ -33,15 +33,15 @@ class TraceStep(msgspec.Struct):
 
 
 class Trace:
-    """Calls the listener ``told`` with each step after the step has ended. Without a listener, the trace does
-    nothing."""
+    """Reports each import and hook call of a plugin, after it has ended, to the callback ``told``. Without a callback,
+    the trace does nothing."""
 
     def __init__(self, told: Callable[[TraceStep], None] | None = None) -> None:
         self._told = told
 
     @contextmanager
     def step(self, plugin: str, step: str) -> Iterator[TraceStep]:
-        """Measure one step. Exceptions are recorded and raised again."""
+        """Time one import or hook call, and report it. Exceptions are recorded and raised again."""
         made = TraceStep(plugin, step)
         began = time.perf_counter()
         try:

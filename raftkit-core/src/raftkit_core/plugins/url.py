@@ -197,7 +197,7 @@ def _fields_of(options_type: type[Any]) -> dict[str, Any]:
 
 
 def _choices(name: str, annotation: Any) -> str | None:
-    """A hint with the allowed values, if the type lists them."""
+    """Return a hint that lists the allowed values of an option whose type is a ``Literal``; None for other types."""
     import msgspec
 
     described = msgspec.inspect.type_info(annotation)
@@ -246,7 +246,8 @@ def _parse_options(text: str, query: str) -> dict[str, str]:
 
 
 def _masked(text: str) -> str:
-    """Mask text that could not be parsed: everything before the last ``@``, which may be a password."""
+    """Hide the secrets in a URL that could not be parsed: the values of secret options, and everything between ``://``
+    and the last ``@``, which may contain a password."""
     return _SECRET_OPTION.sub(rf"\g<1>{MASK}", _ANYTHING_BEFORE_AT.sub(f"://{MASK}@", text))
 
 

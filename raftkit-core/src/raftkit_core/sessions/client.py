@@ -1,8 +1,9 @@
-"""The client's side of a session: serials, acknowledgements, and the time for which the session is certainly open.
+"""The client's side of a session. It numbers the writes, tells the cluster which results it may forget, and tracks for
+how long the session is certainly open.
 
 Subclasses of :class:`ClientSession` send keep-alives, writes and the close. The time to live counts from the *send*
-time of the last answered keep-alive and is shortened by ``max_clock_drift``, because the leader counts from its
-arrival, with its own clock.
+time of the last answered keep-alive and is shortened by ``max_clock_drift``, because the leader counts from the
+keep-alive's arrival, with its own clock.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ from raftkit_core.types.session import MAX_HOST_CHARS, Owner, SessionRef, Sessio
 SessionT = TypeVar("SessionT", bound="ClientSession")
 
 WINDOW = 512
-"""Limit of serials in use at a time; the cluster remembers twice as many results."""
+"""Maximum number of writes that a session may start from its oldest unfinished write on; further writes wait. The
+cluster remembers twice as many results for each session."""
 WRITE_TIMEOUT = 5.0
 RETRY_SECONDS = 0.1
 LATE_SECONDS = 0.5
@@ -53,17 +55,18 @@ def this_process() -> Owner:
 
 
 class Serials:
-    """Gives each write a sequence number, its serial, and tracks up to which one all writes are finished."""
+    """Gives each write a sequence number (``serial``), and tracks the number up to which all writes are finished
+    (``floor``)."""
 
     def __init__(self) -> None:
         self._last = 0
         self._settled: set[int] = set()
         self.floor = 0
-        """All writes up to this serial are finished; their results are no longer needed."""
+        """All writes up to this sequence number are finished; their results are no longer needed."""
 
     @property
     def ahead(self) -> int:
-        """Number of serials above the floor."""
+        """Number of writes that were started from the oldest unfinished write on, that write included."""
         return self._last - self.floor
 
     def take(self) -> int:
@@ -71,7 +74,7 @@ class Serials:
         return self._last
 
     def settle(self, serial: int) -> None:
-        """Mark the write ``serial`` as finished; its result is no longer needed."""
+        """Mark the write with the sequence number ``serial`` as finished; its result is no longer needed."""
         self._settled.add(serial)
         while self.floor + 1 in self._settled:
             self.floor += 1
@@ -93,12 +96,13 @@ class ClientSession(ABC):
         self._serials = Serials()
         self._window_waiters: deque[asyncio.Future[None]] = deque()
         self._woken = 0
-        """Writes that were woken and have not continued yet."""
+        """Number of writes that had to wait because of ``WINDOW``, were woken, and have not continued yet."""
         self._acknowledged = 0
-        """The highest floor sent to the cluster."""
+        """The highest sequence number up to which the cluster has been told that it may forget the results."""
         self._last_done: tuple[int, Any] | None = None
-        """Serial and command of the newest finished write, kept so that it can be resent as an acknowledgement. None
-        while at most ``RESULTS_LEFT`` results are unacknowledged."""
+        """Sequence number and command of the newest finished write. An idle session sends this write again, to tell the
+        cluster that it may forget the earlier results. None while at most ``RESULTS_LEFT`` results are
+        unacknowledged."""
         self._acknowledging: asyncio.Task[None] | None = None
         self._ended: RaftError | None = None
         self._is_closed = False
@@ -115,7 +119,8 @@ class ClientSession(ABC):
 
     @abstractmethod
     async def _send_write(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> Any:
-        """Send until the outcome is known or the time is up. ``once`` gives the serial for each attempt."""
+        """Send ``command``, and retry until it is known whether it was applied or ``timeout`` has passed. Call ``once``
+        before each attempt to get the session and sequence number to send with it."""
 
     @abstractmethod
     async def _send_close(self, timeout: float) -> None: ...
@@ -128,7 +133,7 @@ class ClientSession(ABC):
 
     @property
     def token(self) -> str:
-        """The name of the session in the HTTP API."""
+        """The string that identifies this session in requests to the HTTP API."""
         return self.ref.token
 
     @property
@@ -140,7 +145,7 @@ class ClientSession(ABC):
 
     @property
     def is_valid(self) -> bool:
-        """Whether the cluster certainly still has the session. A write may succeed even if this is False."""
+        """Whether the session is certainly still open in the cluster. A write may succeed even if this is False."""
         return self.seconds_left > 0
 
     @property
@@ -159,12 +164,12 @@ class ClientSession(ABC):
 
     @property
     def acknowledged_floor(self) -> int:
-        """All writes up to this serial are finished."""
+        """The highest sequence number up to which all writes of this session are finished."""
         return self._serials.floor
 
     def coalesced(self, seconds: float) -> float:
-        """Return a little less than ``seconds``, so that timers of many clients fire together, by their wall clocks.
-        A node handles requests that arrive together in a fraction of the time."""
+        """Shorten the delay ``seconds`` slightly, so that it ends at a round wall-clock time. The timers of many
+        clients then fire together, and a node handles requests that arrive together much faster than separate ones."""
         slot_seconds: float = 2.0 ** math.floor(math.log2(seconds / BEATS))
         return seconds - (self._clock.wall() + seconds) % slot_seconds
 
@@ -172,10 +177,11 @@ class ClientSession(ABC):
         self, command: Any, *, timeout: float = WRITE_TIMEOUT, on_serial: Callable[[int], None] | None = None
     ) -> Any:
         """Write ``command`` so that it takes effect once, however often it must be sent. ``on_serial`` is called with
-        its serial before it is sent; if that raises, nothing is sent.
+        the write's sequence number before the write is sent; if the callback raises, nothing is sent.
 
         Raises: SessionExpired (nothing was written; open another session); OutcomeUnknown if the outcome is not known
-        within ``timeout``, or the session expired after an attempt without a response; the machine's refusal.
+        within ``timeout``, or the session expired after an attempt without a response; the error with which the state
+        machine rejected the command.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
@@ -208,8 +214,8 @@ class ClientSession(ABC):
                 self._done(serial, command, floor)
             raise
         finally:
-            # Mark the write as finished even if its outcome is unknown, so that the cluster will refuse late copies of
-            # it.
+            # Mark the write as finished even if it may not have been applied yet. Later writes report that to the
+            # cluster, which then refuses late copies of this write.
             self._serials.settle(serial)
             self._wake()
 
@@ -224,7 +230,8 @@ class ClientSession(ABC):
             await self.send_close(timeout)
 
     async def send_close(self, timeout: float) -> None:
-        """Try to tell the cluster that the session is closed. Sets ``is_close_pending``."""
+        """Try to tell the cluster that the session is closed. Sets ``is_close_pending`` if the attempt failed and
+        should be repeated."""
         try:
             await self._send_close(timeout)
         except RaftError as error:
@@ -253,7 +260,8 @@ class ClientSession(ABC):
     # --- inside -----------------------------------------------------------------------------------------------------
 
     async def _wait_for_window(self, timeout: float) -> None:
-        """Wait until the number of unfinished writes is below the limit of results that the cluster remembers."""
+        """Wait until fewer than ``WINDOW`` writes have been started from the oldest unfinished write on. This keeps the
+        session below the number of results that the cluster remembers for it."""
         if self._serials.ahead < WINDOW:
             return
         loop = asyncio.get_running_loop()
@@ -268,7 +276,7 @@ class ClientSession(ABC):
                 await asyncio.wait([waiter], timeout=left)
             except asyncio.CancelledError:
                 self._end_wait(waiter)
-                self._wake()  # pass the free slot to the next write
+                self._wake()  # if this write was woken, let the next waiting write go in its place
                 raise
             self._end_wait(waiter)
 
@@ -277,7 +285,8 @@ class ClientSession(ABC):
             self._woken -= 1
 
     def _wake(self) -> None:
-        """Wake as many writes as the window has free slots, or all if the session has ended."""
+        """Wake as many waiting writes as the limit ``WINDOW`` allows to start, or all of them if the session has
+        ended."""
         is_over = self._is_closed or self._ended is not None
         while self._window_waiters and (is_over or self._serials.ahead + self._woken < WINDOW):
             waiter = self._window_waiters.popleft()
@@ -292,7 +301,8 @@ class ClientSession(ABC):
         await asyncio.wait(tasks)
 
     def _done(self, serial: int, command: Any, floor: int) -> None:
-        """Record that a write has its result and has acknowledged ``floor``. Schedule an acknowledgement if needed."""
+        """Record that the write ``serial`` got its result, and that it told the cluster to forget the results up to the
+        sequence number ``floor``. If the cluster still keeps too many results, schedule :meth:`_acknowledge`."""
         self._acknowledged = max(self._acknowledged, floor)
         if serial - self._acknowledged <= RESULTS_LEFT:
             self._last_done = None
@@ -315,7 +325,8 @@ class ClientSession(ABC):
         self._acknowledging = None
 
     async def _send_again(self, serial: int, command: Any) -> bool:
-        """Resend a finished write as an acknowledgement. Returns False if that should be retried."""
+        """Send a finished write again, only to tell the cluster that it may forget the results of all earlier writes.
+        Returns False if the attempt should be repeated."""
         again = SessionSerial(self.ref, serial, serial - 1)
         try:
             await self._send_write(command, lambda: again, WRITE_TIMEOUT)

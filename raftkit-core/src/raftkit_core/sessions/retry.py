@@ -1,7 +1,8 @@
-"""Decides the outcome of a session write that was sent several times with the same sequence number.
+"""Decides what to report for a session write that was sent several times with the same sequence number: that it was
+applied, that it was not, or that this is unknown.
 
 A response that comes from applying the entry is final: a result, a rejection by the state machine, or the remembered
-outcome of an earlier attempt. An error raised before the entry reached the log covers only that attempt: an earlier
+result of an earlier attempt. An error raised before the entry reached the log covers only that attempt: an earlier
 attempt without a response may have been applied, or may still be.
 """
 
@@ -16,7 +17,7 @@ def is_result(error: RaftError) -> bool:
 
 
 class Attempts:
-    """All attempts of one session write."""
+    """Tracks the failed attempts of one session write, and decides whether to retry and which error to report."""
 
     def __init__(self, what: str) -> None:
         self._what = what
@@ -37,7 +38,8 @@ class Attempts:
         return None if error.retryable else self.given_up(error)
 
     def given_up(self, error: RaftError) -> RaftError:
-        """Return the error after the last attempt. It is definite only if every attempt was refused."""
+        """Return the error to report when the write is not retried any more. If any attempt got no response, the write
+        may have been applied, so the error is ``OutcomeUnknown``; otherwise it is ``error``."""
         if self._lost is None:
             return error
         why = self._lost.message if error is self._lost else f"{self._lost.message}; then {error.message}"

@@ -1,8 +1,8 @@
 """Client sessions as replicated state: open sessions and their remembered results. Pure and deterministic.
 
 For each entry in log order, :meth:`Sessions.admit` decides whether a session write is new and reserves its sequence
-number (``serial``). :meth:`Sessions.settle` adds the state machine's results. No decision may depend on how the log was
-split into batches, so the sizes of results are also counted in log order.
+number (``serial``). :meth:`Sessions.settle` adds the state machine's results. Nodes apply the log in different batches,
+and no decision may depend on that, so the sizes of results are also counted in log order.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ RESULT_BYTES = 64
 """Overhead counted for each remembered result."""
 
 GIVEN_UP = -1
-"""Marker checksum for a write that its client withdrew before it arrived. No real command has it."""
+"""Stored in place of a command's checksum if the client withdrew the write before it arrived. No real command has this
+checksum, so the write is refused if it arrives later."""
 
 SESSION_RECORD = b"session/"
 RESULT_RECORD = b"result/"
@@ -51,8 +52,8 @@ Change = tuple[bytes, bytes | None]
 
 
 class Limits(msgspec.Struct, frozen=True):
-    """Limits of the session table. They are part of the definition of ``system/1`` and must be the same on all nodes.
-    Tests use lower limits."""
+    """Limits of the session table. They affect the results of ``system/1``, the built-in state machine for sessions and
+    locks, so they must be the same on all nodes. Tests use lower limits."""
 
     sessions: int = MAX_SESSIONS
     results: int = MAX_RESULTS
@@ -62,7 +63,8 @@ class Limits(msgspec.Struct, frozen=True):
 
 
 class Remembered(msgspec.Struct, array_like=True):
-    """The outcome of a session write. Without ``body`` and ``error``, the result was too large to keep."""
+    """The result or error of a session write, kept to answer a retry of that write. If ``body`` and ``error`` are both
+    None, the result was too large to keep or could not be encoded."""
 
     log_id: LogId
     check: int
@@ -86,8 +88,8 @@ class Remembered(msgspec.Struct, array_like=True):
 
 
 class Details(msgspec.Struct, frozen=True, array_like=True):
-    """The owner of a session, the time of its opening by the leader's wall clock (0 if unknown), and whether it is
-    evicted."""
+    """The process that owns a session, the leader's wall-clock time when the session was opened (0 if unknown), and
+    whether an operator has evicted it."""
 
     owner: Owner = Owner()
     wall_ms: int = 0
@@ -111,12 +113,13 @@ class _Session:
         self.ttl_ms = ttl_ms
         self.floor = floor
         self.results: dict[int, Remembered] = {}
-        """Results by sequence number, all above ``floor``."""
+        """Results by sequence number. Those up to ``floor`` are gone, because the client has acknowledged them."""
         self.size_bytes = 0
 
 
 class _Step:
-    """A pending size update: remember the result at ``position`` of the batch, or forget one (``position`` is None)."""
+    """A change to the remembered results that :meth:`Sessions.settle` carries out after the batch is applied: store the
+    result at ``position`` of the batch, or, if ``position`` is None, subtract the size of a forgotten result."""
 
     __slots__ = ("codec", "position", "remembered", "serial", "session", "session_id")
 
@@ -166,7 +169,8 @@ class Sessions:
         return session_id in self._sessions and serial in self._sessions[session_id].results
 
     def newer_than(self, session_id: int) -> list[int]:
-        """Sessions opened after ``session_id``; ids follow the log."""
+        """Return the ids of the sessions opened after ``session_id``. An id is the log index that opened the session,
+        so later sessions have greater ids."""
         found: list[int] = []
         for known in reversed(self._sessions):
             if known <= session_id:
@@ -218,8 +222,9 @@ class Sessions:
         codec: Callable[[Any], bytes],
         position: int,
     ) -> Remembered | RaftError | None:
-        """Return None if the write is new: it goes to the machine, and :meth:`settle` takes its result from
-        ``position``. Otherwise return the outcome of the first write with this sequence number, or an error."""
+        """Decide whether a session write must be applied. Return None if it is new: the state machine then applies it,
+        and :meth:`settle` takes its result from ``position`` of the batch. Otherwise return the remembered result of
+        the first write with this sequence number, or an error."""
         session = self._sessions.get(session_id)
         if session is None:
             return SessionExpired(f"the session {session_id} is not open; the write {serial} was refused")
@@ -256,8 +261,9 @@ class Sessions:
     def give_up(
         self, log_id: LogId, session_id: int, serial: int, floor: int, codec: Callable[[Any], bytes]
     ) -> SessionFull | None:
-        """Refuse the write ``serial`` if it arrives later: its client no longer wants it. Results up to ``floor`` are
-        acknowledged. The result of the entry ``log_id`` is remembered instead of the write's."""
+        """Make sure that the write with the sequence number ``serial`` is refused if it arrives later, because its
+        client has withdrawn it. The number is marked as used, with the result of the entry ``log_id``. The results up
+        to the sequence number ``floor`` are forgotten, because the client has acknowledged them."""
         session = self._sessions.get(session_id)
         if session is None:
             return None
@@ -302,13 +308,14 @@ class Sessions:
     def _keep(self, step: _Step, result: Any, codec: Callable[[Any], bytes]) -> None:
         kept, session = step.remembered, step.session
         if isinstance(result, RaftError):
-            # Keep the outcome that 0.1 stored: the records of all nodes must be equal, byte for byte.
+            # Always store outcome="applied", as release 0.1 did, because the records of all nodes must be equal byte
+            # for byte, whichever release they run.
             kept.error = msgspec.structs.replace(to_info(result), outcome="applied")
         else:
             try:
                 kept.body = codec(result)
             except MemoryError:
-                raise  # only this process failed: other nodes remember the result
+                raise  # other nodes do remember the result, so going on without it would make this node differ
             except Exception:
                 # The codec fails on every node alike: the write is applied, only its result cannot be remembered.
                 kept.body = None
@@ -322,7 +329,8 @@ class Sessions:
     # --- as records -------------------------------------------------------------------------------------------------
 
     def take_changes(self) -> list[Change]:
-        """Changed and deleted records since the last call. Call it after :meth:`settle`."""
+        """Return the key and new value of each record that has changed since the last call, so that a durable state
+        machine can store them. The value is None for a deleted record. Call it after :meth:`settle`."""
         assert not self._steps, "results are missing"
         changes: list[Change] = []
         for session_id in sorted(self._changed_sessions):
@@ -340,7 +348,7 @@ class Sessions:
         self._changed_results.clear()
 
     def records(self) -> dict[bytes, bytes]:
-        """All records, sorted by key: equal states give equal records."""
+        """Encode all sessions and results as key-value records, sorted by key. Equal states give equal records."""
         assert not self._steps, "results are missing"
         found = {_session_key(session_id): _encode_session(session) for session_id, session in self._sessions.items()}
         for session_id, session in self._sessions.items():
@@ -350,7 +358,8 @@ class Sessions:
 
     @classmethod
     def from_records(cls, records: Mapping[bytes, bytes], limits: Limits | None = None) -> Sessions:
-        """Restore from the result of :meth:`records`, or from all changes together. Raises: StorageCorrupt."""
+        """Restore from the result of :meth:`records`, or from the accumulated results of :meth:`take_changes`. Raises:
+        StorageCorrupt."""
         sessions = cls(limits)
         try:
             for key in sorted(key for key in records if key.startswith(SESSION_RECORD)):
@@ -390,7 +399,7 @@ def _numbers(key: bytes, prefix: bytes, count: int) -> list[int]:
 
 def _encode_session(session: _Session) -> bytes:
     if session.details == _NO_DETAILS:
-        return _encoder.encode((session.ttl_ms, session.floor))  # the same bytes as on older nodes
+        return _encoder.encode((session.ttl_ms, session.floor))  # the same bytes as older releases write
     return _encoder.encode(_SessionRecord(session.ttl_ms, session.floor, session.details))
 
 

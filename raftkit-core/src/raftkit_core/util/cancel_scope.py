@@ -9,8 +9,8 @@ INSIST_SECONDS = 0.05
 
 
 class CancelScope:
-    """Cancels the task that created it, within a block. As in ``asyncio.timeout``, its own cancellation is told apart
-    from cancellations by other code."""
+    """Lets other code cancel the task that created this object, until the task calls :meth:`withdraw` at the end of its
+    block. As in ``asyncio.timeout``, this cancellation is told apart from cancellations by other code."""
 
     def __init__(self) -> None:
         task = asyncio.current_task()
@@ -43,7 +43,8 @@ class CancelScope:
             self._soon = asyncio.get_running_loop().call_later(INSIST_SECONDS, self._cancel)
 
     def withdraw(self) -> bool:
-        """Call at the end of the block, however it ends. Returns whether only this object cancelled the task."""
+        """End the scope and undo its cancellation. Call it at the end of the block, however the block ends. Returns
+        True if this scope cancelled the task and no other code did."""
         if self._soon is not None:
             self._soon.cancel()
         if self._is_requested:

@@ -1,8 +1,10 @@
-"""Cooperative scheduling: long work runs in steps, so that it does not block the event loop.
+"""Cooperative scheduling: long work is split into short steps, so that it does not block the event loop.
 
-Callers of :func:`checkpoint` resume in the order of their calls, as many per loop iteration as fit its time budget. So
-their steps together leave time for heartbeats, however many callers there are. Bulk work, such as watches, waits in its
-own queue, and queues are served round robin: a write or a new connection does not wait behind all the watches.
+A task calls :func:`checkpoint` before each step. Each iteration of the event loop (one pass over its ready callbacks)
+has a time budget for such steps. Waiting tasks resume in the order of their calls, as many in each iteration as fit its
+budget. So heartbeats are sent on time, however many tasks do long work. Bulk work, such as serving watches, waits in
+its own queue, and the queues are served round robin, so a write or a new connection does not wait behind all the
+watches.
 """
 
 from __future__ import annotations
@@ -14,11 +16,12 @@ from weakref import WeakKeyDictionary
 
 
 class _Scheduler:
-    """Schedules the steps of one event loop: first come, first served within each queue."""
+    """Decides when the tasks that call :func:`checkpoint` on one event loop may continue. Each queue of waiting tasks
+    is first come, first served."""
 
     def __init__(self) -> None:
         self._left = 1.0
-        """Remaining fraction of this loop iteration's time budget."""
+        """The unused fraction of the time that long work may take in the current iteration of the event loop."""
         self._waiting: dict[str, deque[tuple[float, asyncio.Future[None]]]] = {}
         """The non-empty queues by name; the first is served next."""
         self._has_woken = False
@@ -42,7 +45,8 @@ class _Scheduler:
             loop.call_soon(self._next, loop)
 
     def _next(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Start a loop iteration: reset the budget, and wake as many waiters as it allows."""
+        """Reset the time budget for a new iteration of the event loop, and wake as many waiting tasks as fit into
+        it."""
         self._is_due = False
         self._left = 1.0
         self._has_woken = False
@@ -64,8 +68,11 @@ _schedulers: WeakKeyDictionary[asyncio.AbstractEventLoop, _Scheduler] = WeakKeyD
 
 
 async def checkpoint(share: float = 1.0, *, line: str = "") -> None:
-    """Wait until the event loop has time for another step of long work. ``share``: the step's fraction of the budget
-    of one loop iteration, which is about a millisecond. ``line``: the name of the queue to wait in."""
+    """Call this before each short piece of a long job. It lets other tasks run first if such jobs have used up their
+    time in the current iteration of the event loop, which is about a millisecond.
+
+    ``share`` is the fraction of that time which the next piece needs. ``line`` is the name of the queue to wait in.
+    """
     loop = asyncio.get_running_loop()
     scheduler = _schedulers.get(loop)
     if scheduler is None:
@@ -74,7 +81,8 @@ async def checkpoint(share: float = 1.0, *, line: str = "") -> None:
 
 
 async def with_checkpoints(parts: Iterable[bytes]) -> AsyncIterator[bytes]:
-    """Yield the non-empty ``parts``, producing one per loop iteration."""
+    """Yield the non-empty byte strings of ``parts``, and let other asyncio tasks run between them, so that producing a
+    long stream does not block the event loop."""
     for part in parts:
         if part:
             yield part

@@ -8,16 +8,16 @@ from typing import Protocol
 
 
 class Due(Protocol):
-    """Something with a deadline; ``due`` is in the loop's time."""
+    """An object with a deadline. ``due`` is a time on the event loop's clock, ``loop.time()``."""
 
     due: float
 
 
 class Deadlines:
-    """Calls ``expired(key)`` when an item of ``pending`` is due and still there.
+    """Calls ``expired(key)`` for each item that is still in ``pending`` when its deadline passes.
 
-    The timer is set to the earliest deadline and then checks all pending items. Finished calls have left ``pending``
-    before, so they cost nothing more.
+    One timer is set to the earliest deadline, and checks all pending items when it fires. The owner removes finished
+    items from ``pending``, so no timer has to be cancelled for them.
     """
 
     def __init__(self, expired: Callable[[int], None], pending: Mapping[int, Due]) -> None:
@@ -42,7 +42,8 @@ class Deadlines:
         self.timer_at = float("inf")
 
     def _fire(self) -> None:
-        """Expire due items, then set the timer again. It may fire early, if its item has finished, but never late."""
+        """Set the timer again after calling ``expired`` for the overdue items. There may be none, if the item that the
+        timer was set for has finished meanwhile."""
         loop = asyncio.get_running_loop()
         self._timer = None
         self.timer_at = float("inf")

@@ -1,4 +1,4 @@
-"""The digest of a state, computed from its snapshot."""
+"""A hash of a state machine's state, computed from its snapshot, for comparing the states of nodes."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from collections.abc import AsyncIterator
 
 
 async def digest_of(chunks: AsyncIterator[bytes]) -> str:
-    """sha256 over a snapshot stream: the digest of every ``kv/1`` machine."""
+    """Return the SHA-256 of a snapshot's bytes, in hex. Every key-value state machine (``kv/1``) hashes its state this
+    way."""
     digest = hashlib.sha256()
     async for chunk in chunks:
         digest.update(chunk)

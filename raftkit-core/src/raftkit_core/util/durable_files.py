@@ -16,7 +16,8 @@ if sys.platform != "win32":
     import fcntl
 
     _FULL_SYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)
-    """Exists only on macOS, where fsync leaves data in the drive's cache."""
+    """The fcntl command that also flushes the drive's cache. It exists only on macOS, where fsync leaves data in that
+    cache."""
 
 _NO_FULL_SYNC = (errno.ENOTSUP, errno.EINVAL, errno.ENOTTY)
 """Errors of file systems without F_FULLFSYNC, such as network file systems."""
@@ -56,7 +57,8 @@ def _full_sync(descriptor: int) -> bool:
 
 
 def sync_folder(folder: Path) -> None:
-    """Make new names, renames and deletions in ``folder`` durable. Windows cannot sync a folder."""
+    """Make new names, renames and deletions in ``folder`` durable. Does nothing on Windows, which cannot sync a
+    folder."""
     if not hasattr(os, "O_DIRECTORY"):
         return
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
@@ -67,7 +69,7 @@ def sync_folder(folder: Path) -> None:
 
 
 def make_durable_folder(folder: Path) -> None:
-    """Create ``folder`` and its missing parents durably, with mode 0700."""
+    """Create ``folder`` and its missing parents durably. Only ``folder`` itself gets mode 0700."""
     missing = [path for path in (folder, *folder.parents) if not path.exists()]
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     for path in missing:

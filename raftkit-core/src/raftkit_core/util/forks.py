@@ -14,7 +14,8 @@ class Inherited(Protocol):
     """Holds files or sockets that a forked child must not keep."""
 
     def close_in_child(self) -> None:
-        """Close them without side effects on the parent: no unlocking, no shutdown, no closing message."""
+        """Close the files or sockets in the child, without side effects on the parent: no unlocking, no shutdown, no
+        closing message."""
 
 
 _inherited: WeakSet[Inherited] = WeakSet()

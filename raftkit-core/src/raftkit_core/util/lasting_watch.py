@@ -1,4 +1,5 @@
-"""An async iterator that survives errors and cancelled waits, after which a plain generator would end silently."""
+"""An async iterator that can still be used after an error or a cancelled wait. A plain async generator would end
+silently after either."""
 
 from __future__ import annotations
 
@@ -12,9 +13,11 @@ T = TypeVar("T")
 
 
 class LastingWatch(AsyncGenerator[T, None]):
-    """Yields the items of the endless ``batches()``, which is called again after an error and must resume there.
+    """Yields, one by one, the items of the batches that the endless generator ``batches()`` produces. After an error,
+    ``batches`` is called again, and the new generator must continue where the old one stopped.
 
-    A task reads the next batch; it ends when this object is closed or dropped.
+    A separate task reads the next batch, so that cancelling the consumer does not end the generator. That task is
+    cancelled when this object is closed or garbage-collected.
     """
 
     def __init__(self, batches: Callable[[], AsyncGenerator[Sequence[T], None]]) -> None:
@@ -57,7 +60,7 @@ class LastingWatch(AsyncGenerator[T, None]):
 
     def __del__(self) -> None:
         if self._reading is not None:
-            with suppress(RuntimeError):  # the loop is closed
+            with suppress(RuntimeError):  # the event loop is closed
                 self._reading.get_loop().call_soon_threadsafe(self._reading.cancel)
 
 

@@ -24,11 +24,12 @@ STOP_SECONDS = 10.0
 """Maximum time for the tasks of a stopped event loop to end."""
 
 _running: dict[LoopThread, Callable[[], object]] = {}
-"""Threads of this process, each with the function that closes what runs there."""
+"""The running ``LoopThread`` objects of this process, each with the function that closes its node or client."""
 
 
 class LoopEnded(Stopped):
-    """The thread has ended. ``outcome`` is "not_applied" if the call had not begun."""
+    """The thread that runs the event loop has ended, so a blocking call got no result. ``outcome`` is "not_applied" if
+    the call had not begun."""
 
 
 class LastingExecutor(ThreadPoolExecutor):
@@ -62,7 +63,8 @@ class LastingExecutor(ThreadPoolExecutor):
         return future
 
     def _wait_for(self, last: Future[Any] | None) -> None:
-        """Wait for all earlier work: a pool with one thread promises that order."""
+        """Wait until all work that was submitted earlier has finished. Users of a pool with one thread rely on its jobs
+        running in order."""
         super().shutdown()
         if last is not None:
             wait([last])
@@ -81,8 +83,8 @@ def _gevent() -> Any:
 
 
 class _Wakeup:
-    """Lets the loop's thread wake one waiting thread or greenlet. Unlike with ``threading.Event``, an exception from a
-    signal handler in the waiter cannot leave a lock held that the loop needs."""
+    """Lets the thread of the event loop wake one waiting thread or greenlet. ``threading.Event`` would not do: if a
+    signal handler raised in the waiter, the event's internal lock could stay held and block the event loop."""
 
     def __init__(self) -> None:
         self._lock = _thread.allocate_lock()
@@ -108,10 +110,11 @@ class _Wakeup:
 
 
 class LoopThread:
-    """Runs coroutines for threads that wait for their results.
+    """A background thread with an event loop, on which other threads run coroutines and wait for their results.
 
-    Ends with :meth:`stop`. If the program ends first, ``close`` is called, and must stop the thread. A forked child
-    process has no such thread: there every call raises ``LoopEnded``. ``owner`` names its user in messages.
+    The thread ends with :meth:`stop`. If the program ends first, ``close`` is called, and must stop the thread. A
+    forked child process has no such thread: there every call raises ``LoopEnded``. ``owner`` is the word for the
+    thread's user in error messages, such as "node".
     """
 
     def __init__(self, owner: str, close: Callable[[], object]) -> None:
@@ -121,13 +124,14 @@ class LoopThread:
         self._why = f"the {owner} is closed"
         self._last: asyncio.Task[None] | None = None
         self._waiting: dict[object, _Wakeup] = {}
-        """Callers to wake at the latest when the thread ends."""
+        """The callers that are waiting for a result. Any that are left when the thread ends are woken then."""
         self._failure: OSError | None = None
         self._thread: threading.Thread | None = None
         started = _Wakeup()
         try:
             if (gevent := _gevent()) is not None:
-                # In a greenlet, the loop would count as running for all other greenlets too.
+                # Start a real thread, not a greenlet. Greenlets share one thread, so asyncio would treat the event loop
+                # as running in all other greenlets too.
                 gevent.monkey.get_original("_thread", "start_new_thread")(self._serve, (started,))
             else:
                 self._thread = threading.Thread(
@@ -272,7 +276,7 @@ class LoopThread:
             self.call_soon(leaving.set)  # leave the context manager even if the caller was interrupted while entering
 
     def iterated(self, make: Callable[[], AsyncIterator[T]]) -> Generator[T, None, None]:
-        """``async for item in make()`` for a thread."""
+        """Return a blocking iterator over the async iterator ``make()``, which runs in this thread's event loop."""
         return BlockingIterator(lambda: nullcontext((None, self)), lambda _: make())
 
     def stop(self) -> None:
@@ -302,7 +306,7 @@ class LoopThread:
                 self.stop()
 
         def begin() -> None:
-            self._last = self._loop.create_task(end())  # the loop holds only a weak reference
+            self._last = self._loop.create_task(end())  # keep a reference: the event loop has only a weak one
 
         try:
             self._loop.call_soon_threadsafe(begin)
@@ -324,8 +328,9 @@ class LoopThread:
 
 
 class BlockingIterator(Generator[T, None, None]):
-    """``async for item in make(client)`` for a thread; ``running`` gives the client and its loop. Unlike a generator,
-    it goes on after a signal handler has interrupted the wait for an item."""
+    """A blocking iterator over the async iterator ``make(client)``. ``running`` provides the client and the thread of
+    its event loop. Unlike a generator, this iterator can still be used after a signal handler has interrupted the wait
+    for an item."""
 
     def __init__(
         self,
@@ -375,7 +380,8 @@ _inherited: list[object] = []
 
 
 def _keep_for_ever(copied: object) -> None:
-    """Never destroy a copied event loop and its tasks, not even at exit: they would run the parent's cleanup."""
+    """Keep the event loop and tasks that a forked child has inherited from ever being destroyed, even at exit.
+    Destroying the tasks would run the parent's cleanup code in the child."""
     _inherited.append(copied)
     with suppress(ImportError, AttributeError):  # not CPython
         import ctypes
@@ -401,7 +407,8 @@ def is_exiting() -> bool:
 
 
 def close_all() -> None:
-    """Close the clients and nodes of all threads, newest first: a client may use a node of this program."""
+    """Close the clients and nodes of all threads, newest first, because a client may depend on a node that this program
+    opened earlier."""
     global _exiting
     _exiting = True
     for close in reversed(list(_running.values())):

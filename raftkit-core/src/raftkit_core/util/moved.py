@@ -27,7 +27,7 @@ _replaced: dict[tuple[str, str], Any] = {}
 
 
 def keep_importable(moved: Mapping[str, str]) -> None:
-    """Add the table of a package."""
+    """Make the old module paths and names in ``moved``, the table from a package's ``_moved.py``, importable."""
     for old, new in moved.items():
         module, _, name = old.partition(":")
         if name:
@@ -53,7 +53,8 @@ class _Finder:
 
 
 class _AliasLoader:
-    """Puts the new module in the place of the old one; the import system then returns that."""
+    """Imports an old module path: it puts the new module into ``sys.modules`` under the old name, so the import returns
+    the new module."""
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None
@@ -64,7 +65,7 @@ class _AliasLoader:
 
 
 class _ForwardingLoader:
-    """Loads a module as usual, then lets it forward its old names."""
+    """Loads a module as usual, then makes it forward the names that it used to define to their new locations."""
 
     def __init__(self, loader: Any) -> None:
         self._loader = loader

@@ -14,8 +14,8 @@ _BINARY = "is binary (DER or PKCS#12), not PEM: openssl x509 and openssl pkcs12 
 
 
 def read_certificates(path: Path) -> str:
-    """All certificates in the file at ``path``, as clean PEM. OpenSSL itself refuses UTF-16, and certificates joined
-    without a line end.
+    """Return all certificates in the file at ``path`` as normalized PEM text. OpenSSL cannot be given the file
+    directly, because it refuses UTF-16, and certificates that are joined without a line end.
 
     Raises: OSError; ValueError with the problem.
     """
@@ -53,7 +53,7 @@ def _content_of(path: Path) -> bytes:
 
 
 def _no_password() -> str:
-    raise ValueError("the key is encrypted")  # instead of a prompt on the terminal
+    raise ValueError("the key is encrypted")  # without this callback, OpenSSL would prompt on the terminal
 
 
 def _reason(error: OSError | ValueError) -> str:
@@ -81,7 +81,8 @@ def _why_unusable(cert: tuple[Path, bytes], key: tuple[Path, bytes]) -> str | No
 
 
 def _is_binary(data: bytes) -> bool:
-    return data.startswith(b"\x30") and b"-----BEGIN" not in data  # an ASN.1 sequence
+    # DER and PKCS#12 begin with 0x30, the tag of an ASN.1 sequence.
+    return data.startswith(b"\x30") and b"-----BEGIN" not in data
 
 
 __all__ = ["load_own", "read_certificates"]

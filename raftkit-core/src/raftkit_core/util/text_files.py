@@ -18,7 +18,7 @@ from raftkit_core.types.units import size_text
 FILE_BYTES_MAX = 4 * 1024 * 1024
 """Limit for a file that is read whole, such as a configuration or a certificate."""
 LINES_BYTES_MAX = 1024 * 1024 * 1024
-"""Limit for a file that is read line by line, such as a history."""
+"""Limit for a file that is read line by line, such as a recorded history of client operations."""
 LINE_BYTES_MAX = 16 * 1024 * 1024
 
 _MARKS = ((codecs.BOM_UTF8, "utf-8"), (codecs.BOM_UTF16_LE, "utf-16-le"), (codecs.BOM_UTF16_BE, "utf-16-be"))
@@ -64,7 +64,8 @@ def read_lines(path: Path) -> Iterator[tuple[int, str]]:
             for number in count(1):
                 try:
                     line = text.readline(LINE_BYTES_MAX + 1)
-                    line_bytes = len(line.encode())  # fails for bytes that were not decoded
+                    # Raises if the line has bytes that are invalid in the file's encoding.
+                    line_bytes = len(line.encode())
                 except UnicodeError:
                     raise _no_text(number, encoding) from None
                 if not line:
@@ -73,7 +74,7 @@ def read_lines(path: Path) -> Iterator[tuple[int, str]]:
                 size += line_bytes
                 if line_bytes > LINE_BYTES_MAX:
                     raise TooLarge(LINE_BYTES_MAX, f"line {number}")
-                if size > LINES_BYTES_MAX:  # a pipe has no size
+                if size > LINES_BYTES_MAX:  # checked again while reading, because fstat gives no size for a pipe
                     raise TooLarge(LINES_BYTES_MAX)
                 if line.strip():
                     yield number, line

@@ -16,17 +16,17 @@ T = TypeVar("T")
 GRACE_SECONDS = 0.1
 """Time for a cancelled task to clean up."""
 CLOSE_SECONDS = 5.0
-"""Maximum time for each part of a node to close."""
+"""Maximum time for each component of a node, such as its log storage, to close."""
 SNAPSHOT_BYTES_PER_SECOND = 8 * 1024 * 1024
 """Assumed minimum speed for reading, checking or writing a snapshot."""
 
 
 async def within(awaitable: Awaitable[T], seconds: float, what: str) -> T:
-    """Await the result for at most ``seconds``, then cancel and abandon it; ``asyncio.timeout`` would wait for a task
-    that ignores cancellation.
+    """Await the result for at most ``seconds``, then cancel and abandon it. ``asyncio.timeout`` would not do, because
+    it waits for a task that ignores cancellation.
 
-    Raises: TimeoutError; PluginError if the awaitable was cancelled from inside, which must not look like a
-    cancellation of the caller.
+    Raises: TimeoutError; PluginError if the awaitable cancelled itself, because a CancelledError would look as if the
+    caller had been cancelled.
     """
     future = asyncio.ensure_future(awaitable)
     try:
@@ -51,7 +51,8 @@ def forget(future: asyncio.Future[Any]) -> None:
 
 
 def seconds_for_bytes(least: float, size_bytes: int) -> float:
-    """Timeout for work on a whole snapshot; grows with its size, so that large ones do not fail again and again."""
+    """Return the timeout for work on a whole snapshot: ``least`` seconds plus a time that grows with the size, so that
+    the work on a large snapshot does not time out at every attempt."""
     return least + size_bytes / SNAPSHOT_BYTES_PER_SECOND
 
 
