@@ -1,1 +1,2 @@
-"""Services on top of the node's loop: writes, reads, sessions, locks, membership changes and requests from peers."""
+"""Services on top of ``RaftCore``, the node's main loop: writes, reads, sessions, locks, membership changes and
+requests from peers."""

@@ -27,7 +27,8 @@ class ClientAddress:
         self._task: asyncio.Task[None] | None = None
 
     def announce(self, address: str | None) -> None:
-        """Start the task; with ``address`` None clients use the peer address, and there is nothing to do."""
+        """Start the background task that records ``address`` in the membership. If ``address`` is None, clients use the
+        peer address, so no task is needed."""
         if address is not None:
             self._task = asyncio.ensure_future(self._run(address))
 
@@ -59,7 +60,7 @@ class ClientAddress:
             self._core.fail(error)
 
     def _known(self) -> str | None:
-        """The client address in the committed membership."""
+        """Return this node's client address from the committed membership; None if it has none there."""
         node = self._core.engine.state.membership.committed.membership.nodes.get(self._core.engine.config.id)
         return None if node is None else node.client
 

@@ -1,4 +1,5 @@
-"""Controls of a running node: triggers, runtime settings, holding leadership, and export and import of snapshots."""
+"""Controls of a running node: triggering actions by hand, changing settings, running code only while the node leads,
+and exporting and importing snapshots."""
 
 from __future__ import annotations
 
@@ -39,13 +40,15 @@ TRANSFER_TIMEOUT = 5.0
 
 
 class Trigger:
-    """Starts actions now instead of on schedule."""
+    """Makes the node start an action now instead of on schedule: an election, heartbeat, snapshot, log purge or
+    leadership transfer."""
 
     def __init__(self, core: RaftCore) -> None:
         self._core = core
 
     def elect(self) -> None:
-        """Start an election. Has no effect on a leader, on a learner, or while this node withholds its votes."""
+        """Start an election. Has no effect on a leader, on a learner, or while a leader's lease that this node has
+        acknowledged may still be running."""
         self._core.call(self._core.engine.handle_elect)
 
     def heartbeat(self) -> None:
@@ -113,12 +116,14 @@ class LeadershipTerm:
 
     @property
     def is_valid(self) -> bool:
-        """Whether this leadership has a valid read lease."""
+        """Whether this node still leads and its read lease is valid. The lease is the time after a quorum's last
+        response during which no other leader can be elected."""
         return self.seconds_left > 0
 
     @property
     def seconds_left(self) -> float:
-        """Remaining time of the read lease if no peer answers; 0 or less if it has expired."""
+        """Seconds until the leader's read lease expires, unless peers renew it by responding; 0 or less if it has
+        expired or this node no longer leads."""
         core = self._core
         if core.fatal is not None or core.engine.session != self._session:
             return 0.0
@@ -126,7 +131,7 @@ class LeadershipTerm:
         return core.engine.read_lease_until(now) - now
 
     def raise_if_lost(self) -> None:
-        """Raises: LeadershipLost."""
+        """Raise ``LeadershipLost`` unless :attr:`is_valid` is true."""
         if not self.is_valid:
             raise LeadershipLost(
                 f"{self.leader_id} no longer leads in term {self.term}", hint="another node may lead already"
@@ -168,8 +173,8 @@ class LeadershipTerm:
 
 
 class _Watcher:
-    """Cancels the block of :func:`hold_leadership` when the read lease expires, or before a leadership transfer ends
-    it."""
+    """Cancels the body of an ``async with hold_leadership(...)`` when the leader's lease expires, or before a
+    leadership transfer ends the lease."""
 
     def __init__(self, core: RaftCore, held: LeadershipTerm) -> None:
         self._core = core
@@ -211,13 +216,14 @@ PAUSE_SECONDS = 0.05
 async def hold_leadership(
     core: RaftCore, wait: Wait, raft: ReadsAndWrites, are_tokens_raised: Callable[[float], Awaitable[bool]]
 ) -> AsyncIterator[LeadershipTerm]:
-    """Enter when this node leads, has applied its own first entry and has a valid read lease; cancel the block when the
-    lease ends.
+    """Run the body of an ``async with`` only while this node leads. Waits until this node leads, has applied its own
+    first entry and has a valid read lease; cancels the body when the lease ends.
 
-    ``are_tokens_raised(timeout)`` returns True at once if the base of fencing tokens is raised for this cluster;
-    otherwise it raises the base and returns False.
+    ``are_tokens_raised(timeout)`` makes sure that fencing tokens exceed those of any cluster that this one was restored
+    from. It returns True at once if nothing has to be done; otherwise it commits a higher base for the tokens and
+    returns False.
 
-    Raises: LeadershipLost if the lease ended inside the block; WaitTimeout if this node does not become leader in time.
+    Raises: LeadershipLost if the lease ended inside the body; WaitTimeout if this node does not become leader in time.
     """
 
     def leads(m: RaftMetrics) -> bool:

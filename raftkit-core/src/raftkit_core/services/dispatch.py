@@ -1,4 +1,5 @@
-"""Runs an operation on this node, by its type. :mod:`.forwarding` finds the node that must run it."""
+"""Runs an operation, such as a write or a membership change, on this node, by calling the service for its type.
+:mod:`.forwarding` finds the node that must run it."""
 
 from __future__ import annotations
 
@@ -45,8 +46,8 @@ from raftkit_core.types.operations import (
 
 
 class OperationRunner:
-    """Runs operations here and returns their results as sent over the network. Raises: ForwardToLeader if this node
-    does not lead."""
+    """Runs operations on this node, and returns their results in the form that is sent over the network. Raises:
+    ForwardToLeader if the operation needs the leader and this node does not lead."""
 
     def __init__(
         self,
@@ -135,7 +136,8 @@ class OperationRunner:
         engine = self._core.engine
         if not engine.is_leader:
             raise ForwardToLeader(f"{engine.config.id} does not lead", leader=engine.known_leader)
-        # Encoding raises if the cluster's feature version is too low.
+        # Encode the command only as a check: this raises ``LevelTooLow`` if the cluster has not yet enabled the feature
+        # version that the command needs.
         self._envelopes.encode(self._envelopes.decode(operation.body))
         return LevelReached(self._core.worker.system.raised_at(self._machine.name))
 

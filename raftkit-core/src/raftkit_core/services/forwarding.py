@@ -1,4 +1,5 @@
-"""Operations that any node accepts: it runs them if it leads, else forwards them to the leader, one hop at most."""
+"""Lets any node accept operations that need the leader. A node runs an operation itself if it leads; otherwise it
+forwards the operation to the leader, one hop at most."""
 
 from __future__ import annotations
 
@@ -116,7 +117,8 @@ ATTEMPT_SECONDS = 1.0
 """Timeout of the first attempt at an operation that is safe to retry; it doubles with each retry."""
 ATTEMPT_SECONDS_MAX = 4.0
 OPERATION_SHARE = 1 / 64
-"""The fraction of one event loop iteration's time budget that sending an operation uses; passed to ``checkpoint``."""
+"""The cost of sending one operation, for ``checkpoint``, which limits how much work runs before other asyncio tasks get
+to run. At most 64 operations are sent in one go."""
 PAUSE_SECONDS_MAX = 0.4
 """Longest pause before the same leader is asked again."""
 
@@ -127,14 +129,15 @@ class LeaderWatch:
     def __init__(self, core: RaftCore) -> None:
         self._core = core
         self._waiting: dict[Vote | None, asyncio.Future[None]] = {}
-        """The futures that waiting operations share. The key is the vote of the leader that those operations asked
-        last."""
+        """The futures that waiting operations share. The key is the ``Vote`` (term and node id) of the leader that
+        those operations asked last."""
         self._count = 0
         self._seen: Vote | None = None
         self._is_polling = False
 
     def leader(self) -> Vote | None:
-        """The vote of the leader that can be asked, as far as this node knows; None if there is none."""
+        """Return the ``Vote`` (term and node id) that identifies the current leader; None if this node knows of no
+        leader, or leads itself but has lost contact with a quorum."""
         engine, now = self._core.engine, self._core.clock.monotonic()
         can_lead = now < engine.quorum_lease_until(now) if engine.is_leader else engine.known_leader is not None
         return engine.vote if can_lead else None
@@ -171,8 +174,9 @@ class LeaderWatch:
 
 
 class Pauses:
-    """Back-off between attempts at one operation. Each attempt encodes the operation again, so no attempt is made while
-    there is no leader, and the pause before asking the same leader again doubles. A new leader ends a pause."""
+    """Back-off between attempts at one operation. An attempt is costly, because it encodes the operation again. So no
+    attempt is made while there is no leader, and the pause before asking the same leader again doubles. A new leader
+    ends a pause."""
 
     def __init__(self, core: RaftCore, leaders: LeaderWatch, deadline: float) -> None:
         self._core = core
@@ -186,7 +190,7 @@ class Pauses:
         self._asked = self._leaders.leader()
 
     async def wait(self) -> None:
-        """Wait until the next attempt makes sense, or the deadline is near."""
+        """Wait until a new leader is known, the back-off for the same leader has passed, or the deadline is near."""
         loop = asyncio.get_running_loop()
         until, end = loop.time() + self._seconds, self._deadline - 2 * RETRY_SECONDS
         await asyncio.sleep(RETRY_SECONDS)
@@ -224,7 +228,8 @@ class Forwarder:
         return asyncio.get_running_loop().time() - self._served_at < ASKED_SECONDS
 
     def stop(self) -> None:
-        """Forward nothing more: callers get a definite error and can ask another node."""
+        """Forward no more operations. Callers get ``Stopped``, which tells them that nothing was sent, so that they can
+        ask another node."""
         self._is_stopping = True
 
     async def call(self, operation: Operation, timeout: float) -> Any:
@@ -246,8 +251,8 @@ class Forwarder:
                     return await self._once(operation, max(deadline - began, 0.001), self._run)
                 except (ForwardToLeader, QuorumNotEnough, Unreachable) as error:
                     # Nothing entered a log, and a new leader may be elected soon. Retry only if there is time for
-                    # another attempt as long as this one: if the deadline cut an attempt off, its outcome would be
-                    # unknown.
+                    # another attempt as long as this one: if the deadline cut an attempt off, the caller could not know
+                    # whether the operation took effect.
                     if 2 * loop.time() - began + RETRY_SECONDS >= deadline or self._core.contact.should_fail_over:
                         raise self._no_leader(error) from error
                 await pauses.wait()
@@ -276,9 +281,9 @@ class Forwarder:
         run: Callable[[Any, float], Awaitable[Any]] | None = None,
         attempts: Attempts | None = None,
     ) -> Any:
-        """As :meth:`call`, for operations that may be sent again after a lost answer. ``make`` gives the operation for
-        each attempt; ``run`` runs it if this node leads. With ``attempts`` (a session write), a refusal is definite
-        only if every attempt was refused."""
+        """As :meth:`call`, for operations that are safe to send again after a lost response. ``make`` builds the
+        operation for each attempt; ``run`` runs it if this node leads. For a session write, ``attempts`` tracks the
+        failures, so that the write is reported as not applied only if no attempt can have taken effect."""
         with self._reserve_bytes(make()):
             return await self._call_again(make, timeout, run or self._run, attempts)
 
@@ -315,7 +320,7 @@ class Forwarder:
             await pauses.wait()
 
     async def _once(self, operation: Operation, timeout: float, run: Callable[[Any, float], Awaitable[Any]]) -> Any:
-        """Run the operation here, or once on the node named as leader."""
+        """Make one attempt: run the operation on this node, or, if this node does not lead, send it to the leader."""
         try:
             return await run(operation, timeout)
         except ForwardToLeader as error:
@@ -325,7 +330,9 @@ class Forwarder:
 
     def _no_leader(self, error: RaftError) -> RaftError:
         if isinstance(error, QuorumNotEnough) or (isinstance(error, Unreachable) and error.hint is not None):
-            return error  # only the error about an unreachable new member has a hint; it is not about the leader
+            # Keep the error. An ``Unreachable`` with a hint is about a new member that does not answer, not about the
+            # leader.
+            return error
         nodes = self._core.engine.effective
         if not nodes.configs:
             return ForwardToLeader(

@@ -1,8 +1,9 @@
-"""Raises the cluster's feature version (level) automatically once every member runs code that knows the next one.
+"""Enables new features after a rolling upgrade. A state machine's feature version (level) decides which behaviour all
+nodes use; it is raised automatically once every member runs code that supports the next one.
 
-First every member marks its store so that older releases, which would ignore the new level, refuse to open it. Then the
-leader proposes the new level. Once that is applied, each node builds a snapshot and purges older entries, so that later
-releases need not support them.
+First every member writes a newer format number to its storage, so that older releases, which would ignore the new
+level, refuse to open it. Then the leader proposes the new level. Once that is applied, each node builds a snapshot and
+purges older entries, so that later releases need not support them.
 """
 
 from __future__ import annotations
@@ -28,15 +29,17 @@ from raftkit_core.util.timeouts import within
 log = logging.getLogger("raftkit.runtime")
 
 SETTLING_SECONDS = 60.0
-"""Seconds that the feature version of a built-in machine waits to rise after every member supports the next one, unless
-a caller needs it earlier. Until then, a node that fails after its upgrade can go back to its former release."""
+"""Seconds for which the leader waits before it raises the feature version of one of raftkit's own state machines, once
+every member supports the next version, unless a caller needs it earlier. Until then, a node that fails after its
+upgrade can go back to its former release."""
 RAISE_SECONDS = 5.0
 """Timeout in seconds for each step of raising a feature version; a failed attempt is retried."""
 WAIT_SECONDS = 0.02
 
 
 class LevelRaising:
-    """A background task that ends when the cluster has reached the newest level of this node's code."""
+    """A background task that raises the cluster's feature versions. It ends when they are the newest that this node's
+    code supports."""
 
     def __init__(
         self, core: RaftCore, levels: ClusterLevels, identity: Identity, forwarder: Forwarder, events: EventLog
@@ -51,7 +54,8 @@ class LevelRaising:
         self._found = core.engine.state.committed
         """Commit index at the start of this process."""
         self._known_since: dict[str, float] = {}
-        """For each built-in machine, the time at which this leader first saw that its level may rise."""
+        """For each of raftkit's own state machines, the time at which this leader first saw that all members support a
+        higher feature version."""
         self._asked = 0
         """Log index of the last ``RaiseLevel`` entry for which a snapshot was requested."""
 
@@ -63,7 +67,7 @@ class LevelRaising:
             self._task.cancel()
 
     async def _run(self) -> None:
-        """Once per heartbeat interval, take the next step of raising the levels, until no step is left."""
+        """Once per heartbeat interval, take the next step of raising the feature versions, until no step is left."""
         try:
             while True:
                 if await self._is_done():
@@ -77,13 +81,14 @@ class LevelRaising:
     async def _is_done(self) -> bool:
         levels, engine = self._levels, self._core.engine
         if not levels.are_stored and index_of(engine.state.committed) > index_of(self._found):
-            # A commit since the start shows that a quorum works with this code.
+            # Something was committed since this process started, so a quorum works with this code. Only now record the
+            # feature versions in the storage, since that can lock older releases out.
             stored = levels.to_store()
             await self._core.writer.in_turn(lambda: self._identity.save_levels(stored))
             for name, level in levels.stored(stored).items():
                 levels.needed.discard(name)
                 if not self._core.worker.system.raised_at(name):
-                    continue  # the cluster was created at this level, so there is no rise to report
+                    continue  # The cluster was created with this feature version, so there is no upgrade to report.
                 text = f"{name} has risen to level {level}; older releases no longer start on this data"
                 log.warning("node %s: %s", engine.config.id, text)
                 self._events.add("level", f"sees that {text}")
@@ -92,16 +97,18 @@ class LevelRaising:
         return self._is_compacted() and levels.are_stored and levels.are_newest
 
     def _due(self, raised: dict[str, int]) -> dict[str, int]:
-        """``raised`` without the built-in machines that still wait for ``SETTLING_SECONDS`` to pass."""
+        """Return those of the possible new feature versions in ``raised`` that may be proposed now. Raftkit's own state
+        machines are left out until ``SETTLING_SECONDS`` have passed, unless a caller needs the new version."""
         levels, now = self._levels, self._core.clock.monotonic()
         self._known_since = {name: self._known_since.get(name, now) for name in raised if name in levels.built_in}
         settling = {name for name, since in self._known_since.items() if now - since < SETTLING_SECONDS} - levels.needed
         return {name: level for name, level in raised.items() if name not in settling}
 
     async def reach_locks(self, timeout: float, level: int = LOCKS_LEVEL) -> None:
-        """Leader only: raise the feature version of the system machine to ``level``, if it is lower.
+        """Leader only: raise the feature version of the system machine (raftkit's state machine for sessions and locks)
+        to ``level``, if it is lower.
 
-        Raises: LevelTooLow if a member does not support that level, or the level is not reached within ``timeout``.
+        Raises: LevelTooLow if a member does not support that version, or it is not reached within ``timeout``.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
@@ -134,15 +141,15 @@ class LevelRaising:
             self._levels.unprepared.discard(member)
 
     async def prepare(self, request: PrepareLevels) -> LevelsPrepared:
-        """Mark the store before the feature versions rise, so that older releases refuse it. Raises: LevelMismatch if
-        this code does not support them."""
+        """Write a newer format number to this node's storage before the feature versions rise, so that older releases
+        refuse to open it. Raises: LevelMismatch if this code does not support the requested versions."""
         self._levels.check_known(request.levels)
         await self._core.writer.in_turn(self._identity.save_format)
         return LevelsPrepared()
 
     def _propose(self, engine: Engine, members: tuple[NodeId, ...], raised: dict[str, int], now: float) -> LogId | None:
-        """Propose the ``RaiseLevel`` entries, unless the members have changed since they were prepared. Returns the
-        first log id, or None."""
+        """Propose the entries that raise the feature versions, unless the membership has changed since ``members``
+        confirmed that they support them. Returns the first log id, or None if nothing was proposed."""
         if members != tuple(engine.effective.nodes):
             return None
         payloads = [system_payload(RaiseLevel(name, level)) for name, level in raised.items()]

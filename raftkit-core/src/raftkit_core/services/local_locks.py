@@ -1,4 +1,5 @@
-"""Locks, elections and registrations of the program that runs this node."""
+"""Gives the program that runs this node access to locks, and to the elections and service registrations that are built
+on locks."""
 
 from __future__ import annotations
 

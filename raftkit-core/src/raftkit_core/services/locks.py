@@ -20,10 +20,12 @@ from raftkit_core.types.operations import AcquireLock, Evict, Evicted, LockRelea
 from raftkit_core.types.session import MAX_SERIAL, SessionRef
 
 TOKENS_PER_SECOND = 2**20
-"""Fencing tokens for each second of wall time. A cluster restored from a backup takes its token base from the clock, so
+"""How far the base of fencing tokens advances per second of wall time. A fencing token is the number that a lock holder
+gets with each grant: the base plus a log index. A cluster restored from a backup computes its base from the clock, so
 its tokens are above any that the former cluster can have issued since."""
 WITHOUT_CLOCK = 2**40
-"""If the wall clock is behind the previous base of fencing tokens, the base rises by this much instead."""
+"""If the base of fencing tokens computed from the wall clock would not exceed the previous base, the previous base is
+raised by this much instead."""
 MAX_BASE = 2**52
 CONFIRM_SECONDS = 5.0
 """Timeout for confirming with the leader that this node's state is current, before it reports on locks."""
@@ -75,8 +77,8 @@ class LockService:
         return SESSION_SECONDS - max(clock.wall() - began, clock.monotonic() - self._first_request_at)
 
     async def _prepare(self, deadline: float) -> None:
-        """Prepare the cluster for locks: raise its feature version if needed, and raise the fencing tokens above those
-        of any cluster that it was restored from."""
+        """Prepare the cluster for locks: enable the feature version that supports them if needed, and make new fencing
+        tokens exceed those of any cluster that it was restored from."""
         if not self._are_tokens_raised():
             await self._reach(LOCKS_LEVEL, deadline)
             await self.raise_tokens(self._left(deadline))
@@ -86,8 +88,8 @@ class LockService:
 
     async def _reach(self, level: int, deadline: float) -> None:
         engine = self._core.engine
-        # A follower's knowledge of other followers may be outdated, so it refuses only if the leader itself lacks the
-        # feature version.
+        # A follower may have outdated information about other followers' releases, so it raises ``LevelTooLow`` only if
+        # the leader's own code lacks the feature version.
         if engine.is_leader or self._levels.lacks_system_level(engine.known_leader, level):
             self._levels.check_locks(level, must_be_reached=False)
         await self._reads.ensure(ReadPolicy.LEASE, self._left(deadline))
@@ -106,8 +108,9 @@ class LockService:
         return Evicted(done.data)
 
     async def raise_tokens(self, timeout: float) -> bool:
-        """Raise fencing tokens above those of an earlier cluster with this data. Returns True at once if that was done
-        before, or the cluster's level has no such tokens yet. Raises: what a write raises."""
+        """Make new fencing tokens exceed those of any cluster that this one was restored from, by committing a higher
+        base for them. Returns False after doing so, and True at once if it was done before or the cluster's feature
+        version does not support locks yet. Raises: what a write raises."""
         system, core = self._core.worker.system, self._core
         if self._are_tokens_raised() or system.level(SYSTEM_MACHINE) < LOCKS_LEVEL:
             return True
@@ -132,8 +135,8 @@ class LockService:
         return LockReleased(bool(done.data[0]))
 
     async def granted(self, session: SessionRef, after: int, timeout: float) -> list[Granted]:
-        """Wait until the session has granted lock requests with a token above ``after``, and return them. Returns an
-        empty list after ``timeout``.
+        """Wait until the session holds locks whose fencing tokens are greater than ``after``, and return those grants.
+        Returns an empty list after ``timeout``.
 
         Raises: SessionExpired, QuorumNotEnough.
         """
@@ -158,7 +161,7 @@ class LockService:
 
     async def line(self, name: str, after: int | None, timeout: float) -> Line:
         """Return the holders and the number of waiters of the lock ``name``. With ``after``, first wait up to
-        ``timeout`` for the lock's revision to exceed ``after``.
+        ``timeout`` for the lock to change at a log index greater than ``after``.
 
         Raises: QuorumNotEnough.
         """

@@ -1,4 +1,5 @@
-"""Membership changes and leadership transfer: the steps that need IO, before and after the engine's part."""
+"""Membership changes and leadership transfer. The engine decides; this module does the I/O around it, such as
+contacting new members and waiting for them to catch up."""
 
 from __future__ import annotations
 
@@ -58,7 +59,8 @@ HELLO_TIMEOUT = 2.0
 
 
 class MembershipChanges:
-    """Asks new members for their store ids, then lets the engine change the membership."""
+    """Changes the membership through the engine. A new member is first asked for its store id, the unique id of its
+    storage. The membership records that id, so that a member that has lost its data is recognised."""
 
     def __init__(
         self,
@@ -79,7 +81,8 @@ class MembershipChanges:
         return self._core.engine.config.id
 
     async def initialize(self, members: Mapping[NodeId, Node] | Iterable[NodeId]) -> None:
-        """Make a cluster of ``members``, all voters, on pristine nodes. Asks every member for its store id first.
+        """Make a cluster of ``members``, all voters, on nodes that have no vote and no log yet. First asks every member
+        for the id of its storage, to record it in the membership.
 
         Simultaneous calls with the same list create one cluster; calls with different lists cannot both succeed.
         Returns when the first entry and this node's vote for itself are durable, which may be before a leader exists.
@@ -122,7 +125,7 @@ class MembershipChanges:
         try:
             await self._core.ask(MEMBERSHIP_TIMEOUT, self._begin_cluster, membership, levels)
         except NotAllowed:
-            # Another member with the same list was quicker; the cluster is the same.
+            # Ignore the error if another member was quicker with the same list: it has created the same cluster.
             if self._identity.current.cluster_id != cluster_id:
                 raise
         await self._wait(MEMBERSHIP_TIMEOUT).metrics(lambda m: m.flushed is not None, "the first entry to be durable")
@@ -142,7 +145,8 @@ class MembershipChanges:
     async def _bind_members(
         self, nodes: Mapping[NodeId, Node]
     ) -> tuple[dict[NodeId, Node], dict[NodeId, HelloResponse]]:
-        """Ask every other member for its store id. Returns the members with store ids, and the responses."""
+        """Ask every other member for the id of its storage. Returns ``nodes`` with those ids filled in, and the
+        members' responses."""
         nodes = {node_id: self._network.canonical(nodes[node_id]) for node_id in sorted(nodes)}
         others = [node_id for node_id in nodes if node_id != self._id]
         for node_id in others:
@@ -186,9 +190,10 @@ class MembershipChanges:
         timeout: float,
     ) -> ClientWriteResponse:
         """Leader only: add ``node_id`` as a learner; ``blocking`` waits until it lags at most
-        ``Config.replication_lag_threshold`` entries. ``bind=False`` accepts any store at that address.
+        ``Config.replication_lag_threshold`` entries. With ``bind=False`` the node is not asked for the id of its
+        storage, so a node with any storage is accepted at that address.
 
-        Raises: as change_membership; Unreachable if the node does not say which store it has.
+        Raises: as change_membership; Unreachable if the node does not answer when asked for that id.
         """
         _check_condition(if_membership)
         self._check_leader()
@@ -202,7 +207,8 @@ class MembershipChanges:
         if bind and (known is None or known.store_id is None):
             store_ids[node_id] = (await self._ask_hello(node_id, node, timeout)).store_id
             if known is not None:
-                change = SetNodes({node_id: node})  # the known node may have a new address by now
+                # The node is a member already: replace its record, since its address may have changed.
+                change = SetNodes({node_id: node})
         done = await self._change(
             change, retain=True, force=False, timeout=timeout, store_ids=store_ids, after=if_membership
         )
@@ -252,8 +258,9 @@ class MembershipChanges:
         timeout: float,
     ) -> ClientWriteResponse:
         """Leader only: change voters or nodes, through a joint configuration where needed. A plain collection of ids
-        replaces all voters. ``retain`` keeps removed voters as learners; ``force`` allows a change that the reachable
-        voters could not survive. ``if_membership`` is the log id of the membership that the change is meant for.
+        replaces all voters. ``retain`` keeps removed voters as learners; ``force`` allows a change after which the
+        reachable voters would not form a quorum. With ``if_membership``, the change is made only if the current
+        membership has that log id.
 
         Raises: ForwardToLeader, InProgress, MembershipChanged, EmptyMembership, LearnerNotFound, QuorumWouldBeLost,
         StoreIdChange, OutcomeUnknown.
@@ -328,7 +335,8 @@ class MembershipChanges:
         return await future
 
     async def _store_ids_for(self, change: ChangeMembers, timeout: float) -> dict[NodeId, str]:
-        """Get the store ids of nodes that are added or become voters, if the membership has none for them."""
+        """Ask nodes that are added or become voters for the ids of their storage, if the membership has not recorded
+        them yet."""
         nodes = self._core.engine.effective.nodes
         match change:
             case AddVoterIds(ids=ids) | ReplaceAllVoters(ids=ids):
@@ -441,8 +449,9 @@ def _check_condition(if_membership: object) -> None:
 
 @contextmanager
 def _after_first_step(if_membership: LogId | None) -> Iterator[None]:
-    """Keep a conditional change from being retried once its first entry is committed. The retry would fail because of
-    that entry, and claim that nothing was changed."""
+    """For a change with ``if_membership`` whose first entry is committed, turn retryable errors into
+    ``OutcomeUnknown``. A retry would fail its condition because of that entry, and wrongly report that nothing was
+    changed."""
     try:
         yield
     except (ForwardToLeader, QuorumNotEnough, Unreachable) as error:

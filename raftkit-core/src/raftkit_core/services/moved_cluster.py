@@ -1,9 +1,9 @@
-"""Lets the members of a cluster whose nodes have all moved find each other at the addresses their nodes were started
-with.
+"""Lets the members of a cluster find each other after all their addresses have changed, by using the addresses in the
+settings that the nodes were started with.
 
 The addresses in the membership take precedence. All of them are replaced together, or none is. So a copy of a whole
 cluster never calls a member of the original, and a member that is down is never called at an old address from a node's
-settings, where an outdated copy of its store may still run.
+settings, where a process with an outdated copy of its data may still run.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from raftkit_core.types.messages import HelloResponse
 log = logging.getLogger("raftkit.runtime")
 
 ANSWER_SECONDS = 2.0
-"""Seconds to wait for a member's hello before concluding that it is not at that address."""
+"""Seconds to wait for a member's response to the handshake before concluding that it is not at that address."""
 
 
 class MovedCluster:
-    """Decides for one node whether its cluster has moved."""
+    """Detects, on one node, that all members of its cluster have new addresses, and switches to them."""
 
     def __init__(self, core: RaftCore, identity: Identity, canonical: Callable[[Node], Node]) -> None:
         self._core = core
@@ -36,7 +36,8 @@ class MovedCluster:
         """Return once the membership has the members' current addresses. They may have been there already, arrive from
         a leader, or be taken from ``given``.
 
-        Raises: StoreInUse if another process of this store answers at this node's former address; StorageError; Fatal.
+        Raises: StoreInUse if another process with this node's storage id answers at this node's former address;
+        StorageError; Fatal.
         """
         engine = self._core.engine
         given = {node_id: self._canonical(node) for node_id, node in given.items()}
@@ -57,7 +58,8 @@ class MovedCluster:
 
     async def _try_move(self, given: Mapping[NodeId, Node]) -> bool:
         """Switch to the given addresses if this node and a quorum respond there, and no member responds at its former
-        address. Returns whether the search is over."""
+        address. Returns True if the addresses were switched or this node has not moved, and False if the caller must
+        try again."""
         config = self._core.engine.config
         held = self._core.engine.state.membership.effective
         members = held.membership
@@ -75,13 +77,15 @@ class MovedCluster:
         return True
 
     async def _hello_responses(self, nodes: Mapping[NodeId, Node]) -> dict[NodeId, HelloResponse]:
-        """The hello responses of the nodes that respond at their addresses in ``nodes``."""
+        """Send a handshake (hello) to each of ``nodes`` at its address, and return the responses of those that
+        answer."""
         who_answers = self._core.peers.who_answers
         hellos = await asyncio.gather(*(who_answers(node_id, node, ANSWER_SECONDS) for node_id, node in nodes.items()))
         return {node_id: response for node_id, response in zip(nodes, hellos, strict=True) if response is not None}
 
     async def _move(self, addresses: StoredMembership) -> None:
-        """Call the members at ``addresses``, also after a restart, until the log has a newer membership."""
+        """Switch to ``addresses`` for calling the members, and save them for restarts. They apply until the log has a
+        newer membership."""
         await self._core.writer.in_turn(lambda: self._identity.save_addresses(addresses))
         self._core.notify(lambda now: self._core.engine.state.membership.move(addresses))
         log.warning("the cluster has moved: its members are called where the initial cluster names them")

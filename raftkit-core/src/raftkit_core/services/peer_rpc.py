@@ -53,18 +53,20 @@ PEER_DEADLINE = 60.0
 """Maximum time for a peer's request; the transport's own timeout is shorter."""
 
 ANY_STORE = ""
-"""Store id in a hello if the membership binds the node to no store."""
+"""Sent in a handshake as the target's storage id if the membership records none for the target, so that any storage is
+accepted."""
 
 SPACE_KEPT = 64 * 1024 * 1024
 """Disk space that snapshots from peers must leave free for the log; less on a small disk or with a smaller reserve."""
 
 TERM_JUMP_MAX = 2**40
-"""A vote with a term further ahead than this is refused: no cluster ever holds that many elections, and a faulty node
-could use up all terms."""
+"""A message whose term is further ahead of this node's term than this is refused: no cluster ever holds that many
+elections, and a faulty node could use up all terms."""
 
 
 class _Reception:
-    """A snapshot being received. Its leader may have died silently, so a leader with a newer vote may replace it."""
+    """A snapshot being received. Its sender may have died silently, so a newer leader's snapshot may cancel the
+    transfer."""
 
     def __init__(self, vote: Vote) -> None:
         self.vote = vote
@@ -107,7 +109,8 @@ class PeerService:
         """Set by :meth:`attach`."""
         self._receiving: _Reception | None = None
         self._is_finding_offset = False
-        """Whether the resume offset of an announced snapshot is being looked up."""
+        """Whether this node is looking up how many bytes it already has of a snapshot that a leader is about to
+        send."""
         self._alarmed: set[NodeId] = set()
 
     def attach(self, core: RaftCore) -> None:
@@ -146,7 +149,8 @@ class PeerService:
 
     def check_hello(self, target: NodeId, response: HelloResponse) -> None:
         if self._core is not None:
-            self._core.check_running()  # a failed node must send nothing over this connection
+            # Raise if this node has stopped, so that it sends nothing over the new connection.
+            self._core.check_running()
         if response.node_id != target:
             raise IdentityError(
                 f"the node at the address of {target} is {response.node_id}",
@@ -164,17 +168,18 @@ class PeerService:
         self._hear_levels(target, response.levels)
 
     async def hello(self, request: HelloRequest) -> HelloResponse:
-        """Answer a peer's hello. A pristine node joins the cluster of the first peer that names both its node id and
-        its store id.
+        """Answer the handshake that opens a peer's connection. A node that belongs to no cluster yet joins the cluster
+        of the first peer whose membership lists it with the id of its present storage, or with no storage id.
 
-        If the peer names another store, this node has lost its data. It records that, so that no second cluster can be
-        initialized with it.
+        If the peer expects another storage id, this node has lost its data. It records that, so that no second cluster
+        can be initialized with it.
         """
         me = self._identity.current
         if self._core is not None:
             self._core.check_running()
             if request.store_id == me.store_id and request.start != self._identity.start:
-                # If another process has taken over the store, this process must not answer with the store's id.
+                # Another process uses the same storage id. Check that this process may still write to the storage; if
+                # it was taken over, this process must not answer with that id.
                 await self._core.writer.in_turn(self._identity.check_claim)
         if request.target_node_id != me.node_id:
             raise IdentityError(
@@ -215,14 +220,15 @@ class PeerService:
         )
 
     async def _skip_too(self, log_ids: Sequence[LogId], core: RaftCore) -> None:
-        """Save the log ids of entries that a member skips, before it sends those entries, so that this node skips them
-        too. Entries already applied here stay applied."""
+        """Save the log ids of entries that an operator told a peer not to apply (``raftkit storage skip``), so that
+        this node does not apply them either. They arrive in the handshake, before the entries themselves. Entries
+        already applied here stay applied."""
         if ahead := [each for each in log_ids if each.index > core.worker.applied_index]:
             await core.writer.in_turn(lambda: self._identity.save_skipped(ahead))
 
     def _hear_levels(self, peer: NodeId, theirs: Mapping[str, CodeLevels]) -> None:
-        """Record the peer's levels. Raises: LevelMismatch if its code cannot work with this node's; this node also
-        stops if it is the one whose code does not fit the cluster."""
+        """Record which feature versions the peer's code supports. Raises: LevelMismatch if its code cannot work with
+        this node's; this node also stops if it is the one whose code does not fit the cluster."""
         if peer == self._identity.current.node_id:
             return
         try:
@@ -234,7 +240,8 @@ class PeerService:
             raise
 
     async def _named_by(self, request: HelloRequest, cluster_id: str, core: RaftCore) -> None:
-        """A cluster names this pristine node as a member: join it, or record that the data of this node was lost."""
+        """Handle a handshake from a cluster that lists this node, which has no cluster yet, as a member. Join the
+        cluster, or, if it expects another storage id, record that this node has lost its data."""
         me = self._identity.current
         try:
             if request.target_store_id in (ANY_STORE, me.store_id):
@@ -262,12 +269,13 @@ class PeerService:
     def admits(self, node_id: NodeId) -> bool:
         """Whether to accept messages from ``node_id``: from members always, from others only while no leader is active.
 
-        A node that lags may not know the newest members yet, one of which may lead; without this exception it could not
-        catch up. The leader that this node follows is always accepted, as its messages use several connections.
+        Others are accepted then because a node that lags may not know the newest members yet, one of which may lead; it
+        could not catch up otherwise. The leader that this node follows is always accepted, even if it is not a known
+        member, because it needs to open several connections.
         """
         core = self._core
         if core is None:
-            return True  # still starting: only hellos are served
+            return True  # This node is still starting, and answers nothing but handshakes anyway.
         members, vote = core.engine.effective.nodes, core.engine.vote
         if not members or node_id in members or (vote.committed and node_id == vote.node_id):
             return True
@@ -309,10 +317,11 @@ class PeerService:
     def _check_sender(
         self, claimed: LeaderId, peer: PeerIdentity, commit: LogId | None = None, last_log_id: LogId | None = None
     ) -> RaftCore:
-        """Check that the sender has the store named in the membership. A node without a cluster accepts no messages.
+        """Check that the sender's storage has the id that the membership records for it; another id means that the
+        sender has lost its votes and log. A node without a cluster accepts no messages.
 
-        This node may have missed that the sender's store was replaced. So it accepts another store from a candidate
-        whose ``last_log_id`` is newer than its own, and from a leader that is ahead.
+        This node's membership may be outdated and miss that the sender has rejoined with new storage. So another id is
+        accepted from a candidate whose ``last_log_id`` is newer than this node's, and from a leader that is ahead.
         """
         core = self._core
         if core is None or core.fatal is not None:
@@ -337,8 +346,8 @@ class PeerService:
         return core
 
     def _is_ahead(self, leader: LeaderId, commit: LogId | None) -> bool:
-        """Whether ``leader`` has committed more than this node, or has this node's vote. A new leader may need this
-        node for its first commit."""
+        """Whether ``leader`` has committed more than this node, or this node has voted for it or follows it already.
+        The second case is needed because a new leader may be unable to commit anything without this node."""
         engine = self.core.engine
         return index_of(commit) > index_of(engine.committed) or leader == engine.vote.leader_id
 
@@ -374,7 +383,8 @@ class PeerService:
         return core.ask(PEER_DEADLINE, _vote_handler(core, is_pre_vote), request, peer.store_id)
 
     async def _vote_if_confirmed(self, request: VoteRequest, peer: PeerIdentity, is_pre_vote: bool) -> VoteResponse:
-        """Vote only if the candidate is the process at its member's address, not one on a copied store."""
+        """Handle a vote request only after checking that the candidate is the process that answers at that member's
+        address. This refuses a second process that runs on a copy of the member's data."""
         await self.processes.confirm(peer)
         core = self._check_sender(request.vote.leader_id, peer, last_log_id=request.last_log_id)
         response: VoteResponse = await core.ask(PEER_DEADLINE, _vote_handler(core, is_pre_vote), request, peer.store_id)
@@ -447,7 +457,7 @@ class PeerService:
                 raise PeerBusy("a newer leader sends its snapshot") from None
             raise
         except StorageCorrupt:
-            raise  # the sender's bytes are damaged, not this store
+            raise  # The received bytes are damaged, not this node's storage, so the node keeps running.
         except StorageError as error:
             core.fail(error)
             raise
@@ -484,8 +494,8 @@ class PeerService:
             response: InstallSnapshotResponse | Busy = await reply
             is_answered = True
         finally:
-            # If the sink is still here, the snapshot was incomplete (keep it to resume) or the engine rejected it.
-            # Otherwise the state machine worker owns it.
+            # Abort the sink unless the state machine worker has taken it for installation. The bytes of an unanswered
+            # transfer are kept so that it can resume; those of a snapshot that the engine rejected are discarded.
             if request_id is None or core.runner.received.pop(request_id, None) is sink:
                 await sink.abort(keep=not is_answered)
         if isinstance(response, Busy):

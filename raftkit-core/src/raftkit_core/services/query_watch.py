@@ -20,11 +20,11 @@ CHECK_SECONDS = 1.0
 
 
 class QueryWatch:
-    """Iterate with ``async for result in watch``. Intermediate results may be skipped; an older one never comes after a
-    newer one.
+    """The changing result of a query. Iterate with ``async for result in watch``. Intermediate results may be skipped;
+    an older one never comes after a newer one.
 
-    It ends only by an exception: that of the query, ``Stopped`` or ``Fatal`` with the node, or, unless its policy is
-    ``stale``, ``QuorumNotEnough`` if the node has lost contact with its cluster. A watch needs no closing.
+    It ends only by an exception: that of the query, ``Stopped`` or ``Fatal`` when the node stops, or, unless its policy
+    is ``stale``, ``QuorumNotEnough`` if the node has lost contact with its cluster. A watch needs no closing.
     """
 
     def __init__(
@@ -39,7 +39,8 @@ class QueryWatch:
         self._check_contact = None if policy is ReadPolicy.STALE else check_contact
         self._worker = worker
         self._policy = policy
-        """Read policy of the next run: the caller's for the first run, then ``STALE``, which reads locally."""
+        """Read policy for the next execution of the query: the caller's the first time, then ``STALE``, which reads
+        local state without asking the leader."""
         self._next = from_revision
         self._last: bytes | None = None
         self._pause_until = 0.0
@@ -83,7 +84,8 @@ class QueryWatch:
                 if self._check_contact is not None:
                     self._check_contact()
                 continue
-            await checkpoint(line="watches")  # one entry may wake all watches at once
+            # One entry may wake all watches at once, so let other asyncio tasks run between their queries.
+            await checkpoint(line="watches")
             applied = self._worker.applied_index
             result = await self._ask(self._policy)
             self._policy, self._next = ReadPolicy.STALE, applied + 1
@@ -97,7 +99,7 @@ class QueryWatch:
 def _comparable(result: Any) -> bytes:
     try:
         return msgspec.msgpack.encode(result, order="deterministic")
-    except TypeError:  # msgspec sorts only keys that are text
+    except TypeError:  # The result has dict keys that are not strings, which msgspec cannot sort.
         return msgspec.msgpack.encode(result)
 
 

@@ -41,8 +41,8 @@ class SharedReadIndex:
         self._tasks: dict[asyncio.Task[None], None] = {}
 
     async def position(self, policy: ReadPolicy, timeout: float) -> LogId | RaftError | None:
-        """Return a read position that the leader determined after this call began. If the request to the leader fails,
-        every read that shares it gets the error as its return value.
+        """Return the log id that this node must have applied before it reads, as determined by the leader after this
+        call began. If the request to the leader fails, every read that shares it gets the error as its return value.
 
         Raises: RPCTimeout after ``timeout``.
         """
@@ -72,9 +72,8 @@ class SharedReadIndex:
                 self._waiting.respond(request_id, error)
             return
         for request_id in joined:
-            self._waiting.respond(
-                request_id, (found,)
-            )  # the error is passed as a value: raising it in many tasks would grow its traceback
+            # An error is passed as a value, because raising it in many tasks would grow its traceback.
+            self._waiting.respond(request_id, (found,))
 
     async def close(self) -> None:
         """Cancel the calls in progress. The node has already answered the waiting reads."""

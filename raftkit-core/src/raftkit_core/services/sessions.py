@@ -25,7 +25,8 @@ from raftkit_core.types.response import ClientWriteResponse
 from raftkit_core.types.session import MAX_SERIAL, MAX_TTL_MS, MIN_TTL_MS, SessionRef, SessionSerial
 
 OPENINGS_KEPT = 1024
-"""Number of recent requests to open a session that are remembered by nonce; a client retries within seconds."""
+"""Number of recent requests to open a session that are remembered by their nonce, so that a retry gets the same session
+instead of a second one. A client retries within seconds, so few are needed."""
 NONCE_CHARS_MAX = 64
 
 
@@ -46,7 +47,8 @@ class SessionService:
             raise SessionExpired(f"the session {ref.token} is not of this cluster, {own}")
 
     def heard(self, once: SessionSerial) -> None:
-        """Renew the session of a proposed write. Raises: SessionExpired, BadRequest."""
+        """Check the session and sequence number of a write that is about to be proposed, and renew the session, since
+        the write shows that its client is alive. Raises: SessionExpired, BadRequest."""
         self.check(once.session)
         if not (1 <= once.serial <= MAX_SERIAL and 0 <= once.acknowledged_floor < once.serial):
             raise BadRequest(
@@ -108,7 +110,9 @@ class SessionService:
         return opened
 
     async def _open(self, operation: OpenSession, timeout: float) -> SessionOpened:
-        if self._core.worker.applied is None:  # the first entry of a new cluster sets its level
+        # Wait until a new cluster's first entry is applied: it sets the feature version, which decides below which
+        # command opens the session.
+        if self._core.worker.applied is None:
             await self._reads.ensure(ReadPolicy.LEASE, timeout)
         command = SystemOpenSession(operation.ttl_ms)
         if self._core.worker.system.level(SYSTEM_MACHINE) >= EVICTION_LEVEL:
@@ -119,8 +123,9 @@ class SessionService:
         return SessionOpened(SessionRef(cluster_id, done.data), operation.ttl_ms)
 
     async def keep(self, operation: KeepSession, timeout: float) -> SessionKept:
-        """Renew a session. A lease or a quorum must confirm this leader, which shows that no other leader has ended the
-        session. The log must also hold no pending expiry of the session.
+        """Renew a session. This node first confirms, by its lease or a quorum, that it still leads, so that no other
+        leader can have ended the session. If an entry that expires the session is already in the log, the call waits
+        until that entry is applied.
 
         Raises: SessionExpired, QuorumNotEnough, WaitTimeout.
         """
@@ -141,8 +146,9 @@ class SessionService:
             if core.sessions.is_evicted(session_id):
                 raise SessionEvicted(f"the session {session_id} was evicted")
             if core.sessions.has_passed_on(core.worker.applied):
-                # This write is refused during a leadership transfer. After a failed transfer, its entry invalidates the
-                # remaining times to live that were sent to the target.
+                # A leadership transfer has sent the sessions' remaining times to live to its target, which would miss
+                # this renewal. Commit an empty entry first: it is refused while the transfer runs, and after a failed
+                # transfer it invalidates the times that were sent.
                 await self._write(ExpireSessions(()), max(deadline - loop.time(), 0.001))
                 continue
             expiry = core.sessions.expiry_of(session_id)

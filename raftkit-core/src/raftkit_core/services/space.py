@@ -1,4 +1,5 @@
-"""Measures a node's space, compacts its data when the disk runs short, and keeps the leader's write limit current.
+"""Measures a node's free disk space and state size, and compacts its data when the disk runs short. Also updates the
+limit above which the leader refuses writes.
 
 Whatever cannot be measured counts as unlimited: a failed measurement never refuses a write or stops a node.
 """
@@ -33,18 +34,20 @@ PAUSE_SECONDS_MIN = 0.02
 """Shortest pause between two measurements, used while writes fill the reported space quickly."""
 MEASURE_SECONDS = 0.5
 COMPACT_SECONDS = 2.0
-"""Least time between two compactions; it grows with the snapshot."""
+"""Minimum time between two compactions, in seconds. The time is longer if the snapshot is large."""
 RELEASE_SECONDS = 60.0
 RESERVE_SHARE_MAX = 1 / 4
 """On a small disk, the reserved free space is at most this fraction of the disk's size."""
 WORTH_SHARE = 0.02
 """When disk space runs short, the node compacts its data early if that frees at least this fraction of the disk."""
 WORTH_BYTES = 1024 * 1024
-"""A durable machine's snapshot is built again if the state has become this much smaller."""
+"""When disk space runs short, a state machine that stores its own data gets a new snapshot if its state is this many
+bytes smaller than the old snapshot."""
 
 
 class SpaceMonitor:
-    """A background task of each node that has files or a quota. ``latest`` is its last measurement."""
+    """Monitors free space in a background task, on each node that stores files or has a quota (``max_state_bytes``).
+    ``latest`` is its last measurement."""
 
     def __init__(self, core: RaftCore, adapters: Sequence[UsesDisk], events: EventLog) -> None:
         self._core = core
@@ -75,7 +78,7 @@ class SpaceMonitor:
     # --- this node --------------------------------------------------------------------------------------------------
 
     async def measure(self) -> SpaceReport:
-        """Measure this node now."""
+        """Measure this node's free disk space and the size of its state now."""
         config, applied = self._core.config, self._core.worker.applied_index
         state_bytes, disk = await asyncio.gather(self._measure_state(), self._measure_disk())
         free_bytes, total_bytes = disk or (None, None)
@@ -93,7 +96,7 @@ class SpaceMonitor:
         try:
             return await within(self._core.worker.machine.measure_state_bytes(), MEASURE_SECONDS, "a measurement")
         except TimeoutError:
-            return self.latest.state_bytes  # the machine is busy
+            return self.latest.state_bytes  # The state machine is busy, so use the previous measurement.
         except Exception as error:
             log.debug("node %s cannot measure its state: %r", self._id, error)
             return None
@@ -131,7 +134,7 @@ class SpaceMonitor:
         return -1 if snapshot is None else index_of(snapshot.last_log_id)
 
     def _has_snapshot_space(self) -> bool:
-        """Whether a snapshot fits on the disk. One that does not would stop the node."""
+        """Whether a snapshot fits on the disk. If not, none is built, because a failed write would stop the node."""
         space = self.latest
         size_bytes = self._snapshot_bytes if space.state_bytes is None else space.state_bytes
         lacks = space.needed_bytes > 0 and space.free_bytes is not None and space.free_bytes < size_bytes
@@ -248,6 +251,6 @@ def fullest_disk(folders: Sequence[Path]) -> tuple[int, int] | None:
     for folder in folders:
         with suppress(OSError):
             usage = shutil.disk_usage(folder)
-            if usage.total > 0:  # some file systems report nothing
+            if usage.total > 0:  # Some file systems report a size of 0; ignore those.
                 disks.append((usage.free, usage.total))
     return min(disks, default=None)

@@ -54,7 +54,7 @@ class NodeView:
         self._identity = identity
 
     def peers(self) -> dict[NodeId, PeerMetrics] | None:
-        """The leader's view of every member but itself; None if not the leader."""
+        """Return the replication progress of every other member; None if this node does not lead."""
         core = self._core
         progress = core.engine.progress
         if progress is None:
@@ -143,7 +143,8 @@ class StatusCollector:
         self._own = own
 
     async def survey(self, events_after: dict[NodeId, int], timeout: float) -> list[NodeReport]:
-        """Return a report of each member; for one that does not answer, the error."""
+        """Return a status report from each member. The report of a member that does not answer contains only the
+        error."""
         me = self._core.engine.config.id
         members = sorted({*self._core.engine.effective.nodes, me})
         return list(
@@ -167,7 +168,7 @@ STORAGE_INFO_SECONDS = 0.5
 """Seconds after which the status is returned without the storage's size, so that a slow disk cannot block it."""
 
 DIGEST_SECONDS = 10.0
-"""Seconds after which the status is returned without a digest of the state machine."""
+"""Seconds after which the status is returned without the hash (digest) of the state machine's state."""
 
 
 def _index(log_id: LogId | None) -> int | None:
@@ -216,8 +217,9 @@ async def node_status(
     space: Space,
     other_clusters: list[OtherCluster],
 ) -> NodeStatus:
-    """The node's status. All positions are read at one moment; a requested digest is that of ``applied``. Digests are
-    taken one after the other, under ``digesting``."""
+    """Build the node's status. All log positions are read at the same moment. With ``digest``, the status includes a
+    hash of the whole state at the reported applied index. The lock ``digesting`` ensures that only one such hash is
+    computed at a time."""
     storage_status = await _storage_status(storage)
 
     def read_state() -> tuple[RaftMetrics, SnapshotMeta | None, int]:

@@ -1,8 +1,9 @@
-"""The identity of this store, and which process may act for a member.
+"""Keeps the identity of a node's storage (store), and detects two processes that claim to be the same member.
 
-Each process has a random name, sent in its hellos (``start``). The process at the member's address acts for the member.
-Others run on a copy of its store: they are refused and stop, so that they neither vote nor lead beside it. If no
-process answers, the candidate is accepted: a member whose address has changed must be electable.
+Each process has a random name, ``start``, which it sends in handshakes. The process that answers at a member's address
+counts as that member. Any other one runs on a copy of the member's data: it is refused and stops, so that the member
+cannot vote twice or lead twice. If no process answers at the address, a candidate is accepted, because a member whose
+address has changed must be electable.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ from raftkit_core.types.vote import Vote
 
 
 class Identity:
-    """The identity kept in this store; all changes go through here, one at a time.
+    """The identity record in this node's storage: its node, storage and cluster ids, and other facts that must survive
+    a restart. All changes go through here, one at a time.
 
     A change that has begun is finished even if its caller is cancelled, so that the storage never gets two at once.
     """
@@ -32,7 +34,7 @@ class Identity:
     def __init__(self, storage: RaftLogStorage, current: StoreIdentity, start: str = "") -> None:
         self._storage = storage
         self.start = start
-        """Name of this process; never stored."""
+        """A random name that distinguishes this process from others that use the same data. It is never stored."""
         self._lock = asyncio.Lock()
         self._changes: dict[asyncio.Task[None], None] = {}
         self.current = current
@@ -57,18 +59,21 @@ class Identity:
         await self._change(lambda current: msgspec.structs.replace(current, needs_rejoin=reason))
 
     async def save_lease(self, lease_ms: int) -> None:
-        """Save the longest leader lease that this node has acknowledged. Call this before acknowledging a longer
+        """Save the duration of the longest leader lease that this node has acknowledged. After a restart the node
+        refuses votes for that long, since such a lease may still be running. Call this before acknowledging a longer
         lease."""
         await self._change(
             lambda current: msgspec.structs.replace(current, largest_lease_ms=max(lease_ms, current.largest_lease_ms))
         )
 
     async def check_claim(self) -> None:
-        """Write the identity again. Raises: StorageError if this process has lost its right to write to the store."""
+        """Check that no other process has taken over the storage, by writing the unchanged identity again. Raises:
+        StorageError if this process may no longer write."""
         await self._change(lambda current: current, again=True)
 
     async def save_levels(self, levels: dict[str, StoredLevel]) -> None:
-        """Save the levels that this store needs. Above level 1, older releases refuse to open it."""
+        """Save the feature versions that code must support to read this node's data. If one is above 1, the storage's
+        format number is raised too, so that older releases refuse to open it."""
         has_risen = any(stored.level > 1 for stored in levels.values())
         await self._change(
             lambda current: msgspec.structs.replace(
@@ -77,7 +82,7 @@ class Identity:
         )
 
     async def save_format(self) -> None:
-        """Mark the store so that older releases refuse to open it."""
+        """Raise the storage's format number, so that older releases refuse to open it."""
         await self._change(lambda current: msgspec.structs.replace(current, format=STORE_FORMAT))
 
     async def save_addresses(self, addresses: StoredMembership) -> None:
@@ -85,14 +90,15 @@ class Identity:
         await self._change(lambda current: msgspec.structs.replace(current, addresses=addresses))
 
     async def save_skipped(self, log_ids: Sequence[LogId]) -> None:
-        """Save entries that another member skips."""
+        """Save the log ids of entries that an operator told another member not to apply (``raftkit storage skip``).
+        This node must leave them out too, also after a restart, or its state would differ."""
         await self._change(lambda current: current.skipping(log_ids))
 
     async def index_has_jumped(self) -> None:
         await self._change(lambda current: msgspec.structs.replace(current, needs_index_jump=msgspec.UNSET))
 
     async def retire(self, reason: str) -> None:
-        """Mark the store so that no node opens it again."""
+        """Mark the storage as unusable because it has lost acknowledged writes, so that no node opens it again."""
         await self._change(lambda current: msgspec.structs.replace(current, retired=reason))
 
     async def _change(self, change: Callable[[StoreIdentity], StoreIdentity], *, again: bool = False) -> None:
@@ -115,7 +121,8 @@ class Identity:
             self.failed(error)
 
     async def close(self) -> None:
-        """Wait until no change is in progress; if cancelled, cancel the rest."""
+        """Wait until all changes of the identity are saved. If this call is cancelled, the unfinished changes are
+        cancelled too."""
         try:
             if self._changes:
                 await asyncio.wait(list(self._changes))
@@ -125,7 +132,7 @@ class Identity:
 
 
 class _Leader:
-    """A leading process whose heartbeats arrive without a gap."""
+    """The process from which this node has been receiving leader heartbeats without interruption."""
 
     __slots__ = ("last_heard", "peer", "rivals")
 
@@ -133,30 +140,33 @@ class _Leader:
         self.peer = peer
         self.last_heard = 0.0
         self.rivals: dict[str, float] = {}
-        """Other processes of the same member that ask for votes, and since when."""
+        """Other processes that claim to be the same member and ask for votes: the time of the first request, by process
+        name."""
 
 
 class MemberProcesses:
-    """Decides which process acts for a member. Times are in seconds."""
+    """Detects a second process that runs on a copy of a member's data, and refuses it as a candidate. Times are in
+    seconds."""
 
     def __init__(self, core: RaftCore) -> None:
         self._core = core
         self._hello_timeout = core.config.election_timeout_min_ms / 2000
-        """Timeout of a hello that checks who answers at an address: half the time that a candidate waits for a vote."""
+        """Timeout of the handshake that checks which process answers at an address: half the time that a candidate
+        waits for a vote."""
         self._heartbeat_gap_max = core.config.leader_lease_ms / 1000
         self._rivalry_min = core.config.election_timeout_min_ms / 1000
         """Seconds for which a leader's heartbeats must continue while another process of the same member asks for
         votes, before that process is refused. Late heartbeats of a dead leader stop sooner."""
         self._asked: dict[NodeId, PeerIdentity] = {}
-        """The last accepted candidate of each member. A ``PeerIdentity`` stands for one connection and a campaign opens
-        new ones, so each campaign is checked once."""
+        """For each member, the connection on which it was last accepted as a candidate. Further vote requests on that
+        connection are not checked again. A campaign opens new connections, so each campaign is checked once."""
         self._at_address: dict[NodeId, str] = {}
-        """The process last found at each member's address."""
+        """The random name of the process that last answered at each member's address."""
         self._leader: _Leader | None = None
 
     async def check_own_address(self) -> None:
-        """Raises: StoreInUse if another process on the same store answers at this node's address. Call before
-        serving."""
+        """Raise ``StoreInUse`` if a process with this node's storage id already answers at this node's address. Call
+        this before the node starts listening, or it would find itself."""
         me = self._core.engine.config
         node = self._core.engine.effective.nodes.get(me.id)
         response = None if node is None else await self._core.peers.who_answers(me.id, node, self._hello_timeout)
@@ -164,7 +174,8 @@ class MemberProcesses:
             raise in_use(me.id, f"another process answers at {node.peer}")
 
     def heard_leader(self, vote: Vote, peer: PeerIdentity) -> None:
-        """Record a heartbeat."""
+        """Record which process sent a leader's heartbeat and when, so that a second process of that member can be
+        detected."""
         if vote != self._core.engine.vote:
             return  # ignore heartbeats of a former leader, and the first heartbeat of a new leader
         now = self._core.clock.monotonic()
@@ -174,8 +185,8 @@ class MemberProcesses:
         leader.last_heard = now
 
     async def confirm(self, peer: PeerIdentity) -> None:
-        """Check that ``peer``, a candidate, is the process at its member's address. Raises: StoreInUse if another one
-        is."""
+        """Check that the candidate ``peer`` is the process that answers at that member's address. Raises: StoreInUse if
+        another process with the same storage id answers there."""
         self._check_leader(peer)
         node = self._core.engine.effective.nodes.get(peer.node_id)
         if node is None or self._asked.get(peer.node_id) is peer:

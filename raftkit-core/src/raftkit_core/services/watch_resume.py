@@ -1,7 +1,7 @@
 """Lets a watch continue after a restart, which empties the node's ring buffer of recent changes.
 
 The log has the commands, but not their results. So missed changes cannot be rebuilt, and a watch can continue only if
-no command in the log named a watched key.
+no command in the log since the watch's position refers to a watched key.
 """
 
 from __future__ import annotations
@@ -20,8 +20,9 @@ _codec = KvCodec()
 
 
 async def skip_unchanged(core: RaftCore, prefix: str, revision: int) -> int:
-    """Return the oldest revision in the buffer of recent changes if no key with ``prefix`` changed from ``revision``
-    until then; otherwise, or if the log cannot tell, ``revision``."""
+    """Return the revision (log index) from which a watch of ``prefix`` can continue. If the log shows that no key with
+    ``prefix`` changed between ``revision`` and the oldest revision in the buffer of recent changes, that oldest
+    revision is returned. Otherwise ``revision`` is returned unchanged."""
     ring, start, size_bytes = core.worker.changes, revision, 0
     while ring is not None and start < ring.oldest:
         if (
@@ -34,7 +35,8 @@ async def skip_unchanged(core: RaftCore, prefix: str, revision: int) -> int:
             entries = await core.writer.read(start, min(ring.oldest, start + SCAN_ENTRIES), STEP_BYTES)
             if any(_names_key(entry, prefix) for entry in entries):
                 return revision
-        except (StorageError, BadCommand, ValueError):  # purged meanwhile, or unreadable
+        # The entries were purged meanwhile or are unreadable, so a change cannot be ruled out.
+        except (StorageError, BadCommand, ValueError):
             return revision
         start, size_bytes = entries.last.index + 1, size_bytes + entries.size_bytes
         await checkpoint(line="watches")

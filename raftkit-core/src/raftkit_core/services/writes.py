@@ -59,7 +59,8 @@ _ANY_TRANSACTION = Transaction([Delete("key")])
 
 
 class Envelopes:
-    """Encodes commands for one machine into log entry payloads."""
+    """Encodes commands into log entry payloads. A payload is an envelope: the encoded command (the body) with the state
+    machine's name and, for a session write, the session id and sequence number."""
 
     def __init__(
         self, machine: RaftStateMachine, levels: ClusterLevels, sessions: SessionService, *, max_entry_bytes: int
@@ -74,11 +75,12 @@ class Envelopes:
         self._levels = levels
         self._head = envelope_head(machine.name)
         self._short_heads = [self._head + encode_body(bytes(size))[: -size or None] for size in range(SHORT_BYTES + 1)]
-        """Prefixes of short bodies, by body size."""
+        """Precomputed bytes that precede a short encoded command in its payload, indexed by the command's size."""
         self._sessions = sessions
         self._max_entry_bytes = max_entry_bytes
         self._short_bytes = min(SHORT_BYTES, max_entry_bytes - len(self._head) - len(encode_body(b"")) - 1)
-        """Up to this size, a body has a prepared prefix and cannot exceed the entry limit."""
+        """An encoded command up to this size has a precomputed prefix and cannot exceed ``max_entry_bytes``, so it
+        needs no size check."""
 
     def of(self, command: Any) -> tuple[bytes, Any]:
         """The payload for ``command`` outside a session, and the decoded command (None if the codec does not give it).
@@ -89,8 +91,9 @@ class Envelopes:
         return self._short_heads[size] + body if size <= self._short_bytes else self.around(body), decoded
 
     def encode_once(self, command: Any) -> bytes:
-        """Encode a session command. Older and newer code must give the same bytes, since a retry is recognised by its
-        bytes. Raises: BadCommand, LevelTooLow."""
+        """Encode a command for a session write, leaving out newer fields that have their default value. Older and newer
+        releases must produce the same bytes, because a retry is recognised by its bytes. Raises: BadCommand,
+        LevelTooLow."""
         body, _ = self.encode(command)
         plain = self._levels.without_defaults(command)
         return body if plain is command else self.encode(plain)[0]
@@ -102,7 +105,9 @@ class Envelopes:
         return own if len(own) < len(body) and self._levels.is_typed else body
 
     def around(self, body: bytes, once: SessionSerial | None = None) -> bytes:
-        """The payload for an encoded command. Raises: BadCommand if it is too large; as ``SessionService.heard``."""
+        """Wrap the encoded command ``body`` in a log entry payload. ``once`` is the session and sequence number of a
+        session write; that session is renewed. Raises: BadCommand if the payload is too large; as
+        ``SessionService.heard``."""
         if once is None:
             size = len(body)
             payload = self._short_heads[size] + body if size <= SHORT_BYTES else self._head + encode_body(body)
@@ -128,9 +133,9 @@ class Writes:
         self._forwarder = forwarder
 
     async def reach_transactions(self, timeout: float) -> float:
-        """Ask the leader to raise the feature version for transactions now, without waiting for the settling time to
-        pass. Takes at most half of ``timeout``, and returns the time left. Raises: BadCommand, LevelTooLow,
-        QuorumNotEnough."""
+        """Ask the leader to enable the feature version that supports transactions now, instead of after the usual delay
+        that follows an upgrade. Takes at most half of ``timeout``, and returns the time left. Raises: BadCommand,
+        LevelTooLow, QuorumNotEnough."""
         try:
             self._envelopes.encode(_ANY_TRANSACTION)
         except LevelTooLow as error:
@@ -141,7 +146,9 @@ class Writes:
         now = asyncio.get_running_loop().time
         began = now()
         request = RequestLevel(self._machine.codec.encode_command(_ANY_TRANSACTION))
-        with suppress(OutcomeUnknown, TimeoutError):  # nothing was written, and the write checks the level again
+        # A timeout can be ignored here: the caller's command is not written yet, and writing it checks the feature
+        # version again.
+        with suppress(OutcomeUnknown, TimeoutError):
             reached: LevelReached = await self._forwarder.call_again(lambda: request, timeout / 2)
             left = max(began + timeout / 2 - now(), 0.001)
             await within(self._core.worker.wait_applied(reached.index), left, "the raise of a level")
@@ -159,7 +166,7 @@ class Writes:
             return done
         if type(command) is Transaction:
             timeout = await self.reach_transactions(timeout)
-        self._core.inbox.check_write_capacity()  # before the cost of encoding
+        self._core.inbox.check_write_capacity()  # Refuse an overload now, before time is spent on encoding.
         body, decoded = self._envelopes.encode(command)
         if self._core.engine.is_leader:
             with suppress(ForwardToLeader, QuorumNotEnough):
@@ -167,7 +174,8 @@ class Writes:
         return self._response(await self._forwarder.call(Write(body), timeout))
 
     async def write_once(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> ClientWriteResponse:
-        """Retry a session write until its outcome is known; ``once`` gives the sequence number for each attempt."""
+        """Retry a session write until it is known whether it took effect, or until ``timeout``. ``once`` returns the
+        session and sequence number, which keep the write from being applied twice."""
         if type(command) is Transaction:
             timeout = await self.reach_transactions(timeout)
         body = self._envelopes.encode_once(command)
@@ -181,7 +189,7 @@ class Writes:
         return self._response(done)
 
     async def enter(self, enter: Enter, once: Callable[[], SessionSerial], timeout: float) -> Entered:
-        """Retry a lock request until its outcome is known."""
+        """Send a lock request, and retry until it is known whether it took effect, or until ``timeout``."""
         attempts = Attempts(f"the lock request for {enter.name}")
         entered: Entered = await self._forwarder.call_again(
             lambda: AcquireLock(enter, once()), timeout, attempts=attempts
@@ -212,7 +220,7 @@ class Writes:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         if Transaction in map(type, commands):
-            with suppress(RaftError):  # each transaction gets its own error below
+            with suppress(RaftError):  # Ignore a failure here: each transaction gets its own error below.
                 await self.reach_transactions(timeout)
             timeout = max(deadline - loop.time(), 0.001)
         once: Sequence[SessionSerial | None] = [None] * len(commands) if serials is None else serials
@@ -240,8 +248,8 @@ class Writes:
     ) -> list[tuple[bytes, Any] | RaftError]:
         """Return the payload and the decoded command for each of ``commands``, or the error that refuses the command.
 
-        Yields to the event loop between steps. One step covers as much as a client may send in one request, so that no
-        other write overtakes the writes of that request.
+        Lets other asyncio tasks run now and then, but only after as many commands as a client may send in one request,
+        so that no other write overtakes the writes of that request.
         """
         step_bytes = STEP_BYTES + 2 * self._core.config.max_entry_bytes
         made: list[tuple[bytes, Any] | RaftError] = []
@@ -320,7 +328,7 @@ CLOSE_TIMEOUT = 2.0
 
 
 class HeldSessions:
-    """Opens client sessions and abandons them when the node ends."""
+    """Opens client sessions for the program that runs this node, and stops using them when the node ends."""
 
     def __init__(self, core: RaftCore, forwarder: Forwarder, writes: Writes) -> None:
         self._core = core
@@ -346,8 +354,8 @@ class HeldSessions:
         return await send(command, once, timeout)
 
     async def abandon(self) -> None:
-        """End all sessions in this process. They stay open in the cluster, so that clients can resume them
-        elsewhere."""
+        """Stop using and renewing all sessions of this process. They stay open in the cluster, so that clients can
+        resume them elsewhere."""
         for session in self._held:
             await session.abandon()
 

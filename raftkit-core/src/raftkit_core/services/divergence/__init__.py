@@ -1,4 +1,4 @@
-"""Notices when the state of a node differs from that of the others, or from its own past.
+"""Detects when a node's state machine differs from those of the other nodes, or from its own state before a restart.
 
 ``comparison`` runs on the leader, collects a report from each node's ``member``, and decides with ``verdicts`` which
 nodes differ. ``confirmation`` delays the error of a refused command if a fault of one node may have caused it. None of

@@ -1,7 +1,8 @@
-"""The leader compares the states of all members every second, and sends them the resulting alarms.
+"""The leader compares the states of all members every second, and tells them which members have diverged.
 
-The hash of outcomes shows a command that nodes applied differently. A digest of the whole state also shows data that
-changed without a command; it costs more, so it is taken less often.
+Each node keeps a running hash of its commands' results (outcomes), which reveals a command that nodes applied
+differently. A digest, a hash of the whole state, also reveals data that changed without a command; it costs more, so it
+is computed less often.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from raftkit_core.util.timeouts import cancelled
 PAUSE_SECONDS = 1.0
 ASK_SECONDS = 1.0
 SEARCH_SECONDS = 0.5
-"""Time limit of the search for the first entry whose outcome differs, in seconds."""
+"""Time limit in seconds for finding the first entry whose result differs between two nodes."""
 
 
 class Comparison:
@@ -39,7 +40,8 @@ class Comparison:
         self._members = members
         self._id = core.engine.config.id
         self._equal_digests: dict[NodeId, int] = {}
-        """The last index at which the digest of each node raised no alarm."""
+        """For each node, the last log index at which the hash of its whole state raised no alarm. A later divergence
+        must have begun after that index."""
         self._needs_digest = False
         self._task: asyncio.Task[None] | None = None
 
@@ -50,7 +52,8 @@ class Comparison:
         await cancelled(self._task)
 
     async def ask(self, node: NodeId, request: CompareState) -> StateReport | None:
-        """The report of ``node``; None if it gives none. Raises: Fatal if this node has stopped."""
+        """Ask ``node`` for the hashes of its state; return None if the call fails. Raises: Fatal if this node has
+        stopped."""
         self._core.check_running()
         if node == self._id:
             return await self._member.report(request, ASK_SECONDS)
@@ -84,7 +87,8 @@ class Comparison:
         engine, nodes = self._core.engine, self._core.in_contact()
         if len(nodes) == 1 and not self._member.alarms:
             return
-        # No node has applied entries beyond the leader's last one, so every node can take its digest at that index.
+        # No node has applied entries beyond the leader's last one, so every node can still hash its state at exactly
+        # that index.
         digest_index = engine.state.log.last_index if self._member.is_digest_due or self._needs_digest else None
         reports = await self._ask_all(nodes, CompareState(self._core.worker.applied_index, digest_index))
         # Take the alarms about a node from that node's own report too, because an earlier leader may have raised them.
@@ -110,8 +114,8 @@ class Comparison:
         return alarms
 
     async def _narrowed(self, alarm: Divergence, other: NodeId) -> Divergence:
-        """Search for the first entry whose outcome differs between the node of ``alarm`` and ``other``, as far back as
-        both have kept their hashes."""
+        """Return ``alarm`` with a narrower range of suspect entries. Searches for the first entry whose result differs
+        between the node of ``alarm`` and ``other``, as far back as both have kept their hashes."""
         low, high = -1, alarm.last_index
         with suppress(TimeoutError):
             async with asyncio.timeout(SEARCH_SECONDS):
@@ -137,15 +141,16 @@ class Comparison:
             elif (node, DIGEST) in alarms.keys() - before.keys():
                 first = min(self._equal_digests.get(node, -1) + 1, index)
                 alarms[node, DIGEST] = replace(alarms[node, DIGEST], first_index=first)
-        # Ask for digests again in the next round if a node with a digest alarm sent no digest. The node may have been
-        # restarted or replaced, and its alarm should then end soon.
+        # If a node was reported for a differing state hash (digest) and sent no digest this time, ask for digests again
+        # in the next round. The node may have been restarted or replaced, and its alarm should then end soon.
         is_waited_for = any((node, DIGEST) in alarms and node not in digests for node in reports)
         self._needs_digest = is_waited_for and self._id in digests
         return alarms
 
     async def _transfer_leadership(self) -> None:
-        """Transfer leadership to a voter without an alarm. A diverged node still starts elections, because it may have
-        the longest log. So it may be elected again, and must then repeat the transfer."""
+        """Transfer leadership from this diverged node to a voter that has no divergence alarm. A diverged node still
+        starts elections, because it may have the longest log. So it may be elected again, and must then repeat the
+        transfer."""
         engine, named = self._core.engine, {each.node for each in self._member.alarms}
         for node in self._core.in_contact():
             if engine.is_leader and engine.effective.is_voter(node) and node not in named:

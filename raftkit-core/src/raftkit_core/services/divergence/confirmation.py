@@ -1,5 +1,5 @@
-"""Delays the error of a refused command until a majority of the nodes report the same outcomes. This is for errors that
-a fault of this node alone may have caused, such as an ``OSError``."""
+"""Delays the error of a refused command until a majority of the nodes report the same results as this node. This is for
+errors that a fault of this node alone may have caused, such as an ``OSError``."""
 
 from __future__ import annotations
 
@@ -35,8 +35,9 @@ class Confirmation:
         self._task: asyncio.Task[None] | None = None
 
     def hold(self, future: asyncio.Future[Any], refusal: RaftError, deadline: float) -> None:
-        """Complete ``future`` with ``refusal`` once a majority reports the same outcomes as this node. If no majority
-        does by ``deadline``, the caller gets ``OutcomeUnknown`` instead."""
+        """Fail ``future`` with ``refusal`` once a majority reports the same hash of command results as this node, which
+        shows that they refused the command too. If no majority does by ``deadline``, the caller gets ``OutcomeUnknown``
+        instead."""
         if len(self._held) >= HELD_MAX:
             _resolve(future, refusal, False)
             return
@@ -59,13 +60,14 @@ class Confirmation:
         self._release(len(self._held), False)
 
     async def _majority_agrees(self) -> bool | None:
-        """Whether a majority reports the same hash of outcomes as this node, at this node's applied index; None while
-        too few nodes have answered."""
+        """Whether a majority reports the same hash of command results as this node, at this node's applied index; None
+        while too few nodes have answered."""
         core = self._core
         core.check_running()
         index, membership, own_id = core.worker.applied_index, core.engine.effective, core.engine.config.id
         if core.worker.history is not self._history:
-            return False  # a snapshot has replaced the state that the refusals came from
+            # A snapshot has replaced the state that produced the refusals, so equal hashes would not confirm them.
+            return False
         hashes = {own_id: core.worker.history.hash_at(index)}
         core.notify(core.engine.handle_tell_committed)
 

@@ -1,4 +1,5 @@
-"""A node's own part in state comparisons: it reports its hash and digest, and acts on the leader's alarms."""
+"""Each node's part in detecting diverged states: it reports the hash of its command results and the hash of its whole
+state (the digest) to the leader, and acts on the alarms that the leader sends back."""
 
 from __future__ import annotations
 
@@ -19,11 +20,13 @@ from raftkit_core.util.timeouts import cancelled, within
 log = logging.getLogger("raftkit.runtime")
 
 DIGEST_SHARE = 1 / 500
-"""Digests take at most this share of a node's time, as far as ``DIGEST_PAUSE_MIN`` and ``DIGEST_PAUSE_MAX`` allow."""
+"""Hashing the whole state takes at most this fraction of a node's time, except that the pause between two such hashes
+stays between ``DIGEST_PAUSE_MIN`` and ``DIGEST_PAUSE_MAX``."""
 DIGEST_PAUSE_MIN, DIGEST_PAUSE_MAX = 1.5, 3600.0
 DIGEST_SECONDS = 600.0
 REACH_SECONDS = 2.0
-"""A node skips a digest if it needs more than this many seconds to apply the log up to the digest's index."""
+"""The leader asks for a hash of the state at a given log index. A node computes none if it needs more than this many
+seconds to apply its log up to that index."""
 
 
 class Member:
@@ -38,11 +41,12 @@ class Member:
         self._digest_due = 0.0
         self._is_closed = False
         self.digesting = asyncio.Lock()
-        """Held while the machine computes a digest."""
+        """Held while the state machine computes a hash of its whole state, so that only one is computed at a time."""
 
     @property
     def alarms(self) -> list[Divergence]:
-        """The alarms last received from a leader, plus the alarm of this node's own replay check."""
+        """The divergence alarms last received from a leader, plus an alarm if replaying the log after this node's
+        restart gave other results than before."""
         replay = self._core.worker.replay_check
         return (
             self._received_alarms if replay is None or replay.alarm is None else [*self._received_alarms, replay.alarm]

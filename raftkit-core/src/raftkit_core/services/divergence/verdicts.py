@@ -1,4 +1,5 @@
-"""Pure functions that decide which nodes have diverged, given their hashes or digests at one log index."""
+"""Pure functions that decide which nodes have diverged, given the hashes of their results or states at one log
+index."""
 
 from __future__ import annotations
 
@@ -22,8 +23,9 @@ def majority_value(values: Mapping[NodeId, object], membership: Membership) -> o
 
 
 def judge(alarms: Alarms, check: str, index: int, values: Mapping[NodeId, object], membership: Membership) -> Alarms:
-    """Return the alarms after a comparison. A node that sent no value gets no new alarm and keeps an old one; only
-    agreement with a majority ends an alarm. A new alarm has the ``first_index`` 0."""
+    """Return ``alarms`` updated with the hashes (``values``) that nodes reported at ``index``. A node that sent no hash
+    gets no new alarm and keeps an old one; only agreement with a majority ends an alarm. A new alarm has the
+    ``first_index`` 0, because it is not yet known where the divergence began."""
     alarms, majority = dict(alarms), majority_value(values, membership)
     if majority is None:
         outvoted = {each.node for each in alarms.values() if each.is_minority}
