@@ -419,7 +419,7 @@ class RaftCore:
 
     def _take_effects(self, now: float, taken: int) -> int:
         """Pass queued reports of finished I/O and timers to the engine, up to the balancer's limit. ``taken`` counts
-        those already processed in this pass; the new count is returned."""
+        those already processed by the current call of :meth:`_iterate`; the new count is returned."""
         share = self._balancer.effects
         effects = self._effects
         while effects and taken < share and self.fatal is None:

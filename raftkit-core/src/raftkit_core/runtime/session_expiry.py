@@ -97,7 +97,8 @@ class SessionKeeper:
         return engine.session not in (0, self._noted) and self._system.level(SYSTEM_MACHINE) >= EVICTION_LEVEL
 
     def note_wall_clock(self, engine: Engine, wall: Callable[[], float], now: float) -> None:
-        """Propose an entry with this node's wall-clock time, once each time that it becomes leader."""
+        """Propose an entry with this node's wall-clock time, once each time that it becomes leader. The ages of locks
+        are computed from that time."""
         if self.needs_wall_clock(engine):
             payload = system_payload(NoteWallClock(int(wall() * 1000)))
             if isinstance(engine.handle_client_write([payload], now), LogId):
