@@ -3,7 +3,7 @@
 A seed determines one simulation. The command first checks that a seed gives the same events in two processes with
 different ``PYTHONHASHSEED``. It then runs the seeds that once failed, every deliberately planted bug with the seeds
 that are known to detect it, and new seeds, which depend on the date. On a slow machine it runs fewer new seeds, but at
-least a minimum, however long that takes.
+least a minimum.
 """
 
 from __future__ import annotations

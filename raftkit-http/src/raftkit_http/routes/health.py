@@ -1,4 +1,4 @@
-"""``/livez``, ``/readyz`` and ``/metrics``, for monitoring. They read what is in memory and do not wait."""
+"""``/livez``, ``/readyz`` and ``/metrics``, for monitoring. They need neither the disk nor other nodes."""
 
 from __future__ import annotations
 
