@@ -261,7 +261,7 @@ class ClusterFolder:
         return how
 
     def stop_all(self) -> dict[str, str]:
-        """Stop every node, all at the same time."""
+        """Stop all nodes in parallel. Returns the result for each node that had a pid, as in :meth:`stop`."""
         import concurrent.futures
 
         nodes = [node for node in self.cluster.nodes if node.pid is not None]
@@ -326,7 +326,7 @@ def tail(path: Path, lines: int) -> list[str]:
 def is_port_free(port: int, host: str = "127.0.0.1") -> bool:
     """Whether a server could listen on the port."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
-        # Set the option that servers set, so that recently closed connections do not block the port.
+        # Set SO_REUSEADDR as servers do, so that recently closed connections do not block the port.
         if os.name == "posix":
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:

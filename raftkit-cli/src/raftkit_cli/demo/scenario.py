@@ -97,7 +97,8 @@ class Scenario:
             await writer.write(number)
 
     async def _fail_over(self, client: ClusterClient, writer: Writer, number: int) -> LocalNode:
-        """``kill -9`` the leader during a write, and continue to write."""
+        """Kill the leader during write ``number``, and measure the failover with the next write. Returns the killed
+        node."""
         folder, report = self._folder, self._report
         leader = folder.cluster.node(await self._leader(client))
         report.killed, report.killed_after = leader.id, report.acknowledged

@@ -43,8 +43,8 @@ class Target:
         self.members: list[str] | None = None if context is None else members_of(context, endpoints)
         """The member addresses that an earlier command saved for this context, as a fallback; None if unknown."""
         self.withheld: str | None = None
-        """Set if the current cluster's token and CA file are not used, because these endpoints may belong to another
-        cluster. The value is the option that makes the command use them, such as ``--context prod``."""
+        """The option that would make the command use the current cluster's token and CA file, such as ``--context
+        prod``. Set only if they were withheld because these endpoints may belong to another cluster."""
 
     @classmethod
     def of_context(cls, name: str, context: dict[str, Any]) -> Target:

@@ -1,7 +1,7 @@
 """Converts every exception to a message, a hint and an exit status.
 
-This module does not import raftkit_core. If no other module has imported the core, the exception
-cannot be one of the core's errors.
+This module does not import raftkit_core. It need not: an exception can be one of the core's errors only if the core has
+been imported already.
 """
 
 from __future__ import annotations

@@ -1,12 +1,18 @@
-"""The parent process of a command under ``raftkit lock``. It exits when the command and all its descendants have ended.
+"""The parent process of a command under ``raftkit lock``. It ends the command before the lock can expire.
 
-It is a separate script that does not import raftkit, so that it stops those processes in time even if raftkit is killed
-or paused. Arguments: the descriptor of a socket, the first deadline, the margin, 1 to wait for descendants or else 0,
-the command. Deadlines are values of ``time.monotonic``: SIGTERM is sent ``margin`` seconds before the deadline, or when
-the socket closes. SIGKILL is sent at the deadline.
+It is a separate script that does not import raftkit, so that it works even if raftkit is killed or paused. It exits
+when the command and, if requested, all its descendants have ended.
 
-It reads the lines ``deadline TIME``, ``signal NUMBER`` and ``end 0``. It writes ``started PID`` or ``failed ERRNO``,
-``ending 0`` when it ends the command, and ``exited STATUS``.
+Its arguments are, in order:
+
+- the file descriptor of a socket to raftkit;
+- the first deadline, a value of ``time.monotonic``, at which SIGKILL is sent;
+- the margin: SIGTERM is sent this many seconds before the deadline, or as soon as the socket closes;
+- 1 to wait for descendants, else 0;
+- the command.
+
+From the socket it reads the lines ``deadline TIME``, ``signal NUMBER`` and ``end 0``. It writes ``started PID`` or
+``failed ERRNO``, ``ending 0`` when it ends the command, and ``exited STATUS``.
 
 On Linux it adopts orphans and finds descendants in /proc. Elsewhere it knows only the command's process group.
 """
@@ -27,9 +33,8 @@ from contextlib import suppress
 POLL_S = 0.02
 KILLED_S = 5.0
 ECHO_S = 0.5
-"""If the supervisor itself received a signal within this many seconds before raftkit asks it to forward that signal,
-the signal is assumed to have gone to the whole process group (as with Ctrl-C). That group is then not signalled a
-second time."""
+"""Seconds within which a signal counts as a duplicate. A signal to the whole process group, such as Ctrl-C, reaches the
+supervisor directly, and then again through raftkit. The duplicate is not forwarded to that group."""
 PR_SET_CHILD_SUBREAPER = 36
 FORWARDED = ("SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP", "SIGUSR1", "SIGUSR2", "SIGALRM", "SIGWINCH")
 FOR_ALL = FORWARDED[:3]
@@ -79,7 +84,8 @@ def environment() -> dict[str, str]:
 def _start(command: list[str]) -> subprocess.Popen[bytes]:
     """Start ``command`` as a shell would, so that a script without a ``#!`` line also runs. Raises: OSError."""
     try:
-        # With a terminal, this process and the command stay in raftkit's process group.
+        # The command gets its own session only if this process has one. Otherwise (with a terminal, on Linux) both stay
+        # in raftkit's process group.
         return subprocess.Popen(
             command, env=environment(), close_fds=False, start_new_session=os.getsid(0) == os.getpid()
         )

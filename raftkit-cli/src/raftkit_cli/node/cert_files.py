@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 
 CA_DAYS = 3650
 NODE_DAYS = 824
-"""Lifetime of a node certificate in days. Some clients accept at most 825 days, including the margin for clock skew."""
+"""Lifetime of a node certificate in days. Together with ``CLOCK_SLACK`` it must not exceed 825 days, the limit of some
+clients."""
 CLOCK_SLACK = datetime.timedelta(minutes=5)
 LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 _OTHER_CA = "put both files of one CA there, or write to another folder: --out DIR"
@@ -78,7 +79,9 @@ class Authority:
         return cls(certificate, key), True
 
     def issue(self, folder: Path, node_id: str, hosts: tuple[str, ...]) -> tuple[Path, Path]:
-        """Create certificate and key of ``node_id`` for ``hosts`` and the hosts in its old certificate.
+        """Write a new certificate and key for ``node_id``, and return their paths.
+
+        The certificate is valid for ``hosts``, and also for the hosts of the certificate that it replaces.
 
         Raises: ConfigError.
         """

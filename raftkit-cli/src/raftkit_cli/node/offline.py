@@ -109,7 +109,7 @@ def parts_of(settings: NodeSettings, *, make_folder: bool = False) -> Parts:
 
 
 def check_free(file: Path) -> None:
-    """Raises: CliError if ``file`` exists: nothing is overwritten."""
+    """Check that ``file`` does not exist yet, so that nothing is overwritten. Raises: CliError."""
     if file.exists():
         raise CliError("FILE_EXISTS", f"{file} exists already: nothing is overwritten")
 

@@ -23,9 +23,12 @@ GROWTH_BYTES = 32 * 1024 * 1024
 """If memory usage has grown by this much, memory is released even after little CPU work. Large responses that a client
 does not read can cause such growth."""
 TRIES_MAX = 9
-"""Maximum number of attempts to release memory after it has grown, one per idle interval. After that, the current usage
-counts as normal. The attempts together must outlast the timeout after which the node drops responses that a client does
-not read, so that their memory is released too."""
+"""Maximum attempts to release memory after it has grown, one per idle interval. After that, the current usage counts as
+normal.
+
+The node drops unread responses only after a timeout. The attempts must go on for longer than that, so that the memory
+of those responses is released too.
+"""
 COLLECTED_BLOCKS_MAX = 1_000_000
 """Skip the garbage collection above this many allocated blocks, because it could delay heartbeats."""
 
@@ -59,8 +62,7 @@ async def when_quiet(
     cpu_seconds: Callable[[], float] = time.process_time,
     memory_bytes: Callable[[], int] = resident_bytes,
 ) -> None:
-    """Call ``do`` whenever the process is quiet after some work, or after its memory has grown. Runs until it is
-    cancelled."""
+    """Call ``do`` whenever the process is idle and has done some work or grown in memory. Runs until cancelled."""
     done_at, settled_bytes, tries = cpu_seconds(), memory_bytes(), 0
     while True:
         before = cpu_seconds()

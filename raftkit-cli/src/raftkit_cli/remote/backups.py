@@ -25,8 +25,8 @@ from raftkit_core.util.durable_files import sync_folder
 
 POLL_SECONDS = 0.1
 CATCH_UP_SECONDS = 5.0
-"""Seconds to wait for a node to catch up before the leader's status is fetched again, because the entries that the node
-is waiting for may have been overwritten."""
+"""Seconds to wait for a node to apply the leader's last entry, before the leader is looked up again. A new leader may
+have overwritten that entry."""
 _TIME = "%Y%m%dT%H%M%SZ"
 STALE_HINT = "to save what one node has, which may lack acknowledged writes: raftkit snapshot save --stale"
 
@@ -99,8 +99,9 @@ class Source:
 async def up_to_date_source(client: ClusterClient, node: str | None, timeout_s: float) -> Source:
     """Return a node that has applied every write acknowledged before this call. If ``node`` is given, wait for it.
 
-    If a quorum has responded to a leader since this call began, that leader has all those writes in its log. The check
-    uses only node statuses, so it works with every release.
+    First it waits for a leader that has heard from a quorum since this call began: such a leader has all those writes
+    in its log. Then it waits until the node has applied that log. It uses only node statuses, so it works with every
+    release.
     """
     now = asyncio.get_running_loop().time
     began, problem = now(), "no leader answers"
@@ -133,8 +134,11 @@ async def _leader_through_peers(client: ClusterClient, first: NodeStatus) -> Nod
 
 
 def _preferred(first: NodeStatus, leader: NodeStatus) -> str:
-    """Choose the node to back up: the first that responded if it is a healthy follower in recent contact with the
-    leader, else the leader. Using a follower takes load off the leader."""
+    """Return the id of the node to back up. A follower is preferred, to take load off the leader.
+
+    ``first``, the node that responded first, is chosen if it is a healthy follower in recent contact with the leader.
+    Otherwise the leader is chosen.
+    """
     peer = (leader.replication or {}).get(first.id)
     is_close = peer is not None and peer.last_contact_ms is not None and peer.last_contact_ms <= CONTACT_MS
     is_sound = not (first.fatal or first.needs_rejoin or any(each.node == first.id for each in leader.diverged))

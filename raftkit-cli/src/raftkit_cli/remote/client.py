@@ -86,8 +86,8 @@ def with_client(
     """Run ``work`` with a client of the selected cluster, in a new event loop.
 
     Args:
-        changes: What the work changes, such as ``"the write"``. A lost answer then is an unknown outcome. Do reads that
-            come before the change in a separate call: if they fail, nothing has changed.
+        changes: What the work changes, such as ``"the write"``. If given, a lost response raises ``OutcomeUnknown``.
+            Make preparatory reads in a separate call, so that their failure is not reported as a possible change.
         hint: What to do after an unknown outcome.
         limit_s: Deadline for work with several requests. Default: the timeout of one request.
         locks: The work needs a client that can hold locks.

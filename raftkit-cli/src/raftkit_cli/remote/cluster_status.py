@@ -82,10 +82,10 @@ def _is_outsider(answer: NodeStatus, asked: NodeStatus) -> bool:
 
 
 async def find_leader(client: ClusterClient, endpoints: Sequence[str] = ()) -> tuple[NodeStatus, NodeStatus | None]:
-    """Return the status of the first node that answers, and that of the leader, or None if there is none.
+    """Return the status of the first node that answers, and the leader's status (None if no leader is found).
 
-    The first node may be partitioned or removed. So unless that node, or the leader that it reports, is a leader in
-    contact with a quorum, all members that it lists and all ``endpoints`` are asked.
+    It looks for a leader in contact with a quorum: it tries the first node, then the leader that this node reports. If
+    neither is one, it asks all members and all ``endpoints``, because the first node may be partitioned or removed.
     """
     status = await client.status()
     if _leads_a_quorum(status):
@@ -113,11 +113,10 @@ def warn_about(status: NodeStatus, warn: Callable[[str], None]) -> None:
 
 
 async def freshest_address(client: ClusterClient, endpoints: Sequence[str], warn: Callable[[str], None]) -> str | None:
-    """Choose the node with the most recent state, for a listing (of locks or sessions) that a node answers from its own
-    state without asking the leader.
+    """Return the leader's address for listing locks or sessions, or None to use the first node that responds.
 
-    Returns the leader's address, or None to use the first node that responds. Warns if the chosen node's view may be
-    outdated.
+    A node answers these listings from its own state, so the leader's answer is the most recent. Warns if the chosen
+    node's view may be outdated.
     """
     asked, leader = await find_leader(client, endpoints)
     if leader is not None and leader.id != asked.id:

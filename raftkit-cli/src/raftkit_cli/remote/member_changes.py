@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from raftkit_core.types.membership import Node
 
 ATTEMPTS = 4
-"""Maximum attempts of a change that is refused because the membership has a newer version (its id), although the
-members are still the same."""
+"""Maximum attempts of one membership change. A refused change is retried if only the membership's version (its id) has
+changed, and the members have not."""
 PAUSE_S = 0.1
 
 

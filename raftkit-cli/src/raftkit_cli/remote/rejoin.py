@@ -1,8 +1,8 @@
 """``raftkit member rejoin``: brings back a member that has lost its data or changed its address. The remaining steps
 are planned from the current state of the cluster.
 
-After an interruption, run it again: every step can be repeated. Only the address of a node that has been removed
-already is lost, and must be given by ``--url``.
+After an interruption, run it again: every step can be repeated. If the node has been removed by then, the cluster no
+longer knows its address, so ``--url`` is needed.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 class Rejoin:
     """The membership changes that bring one node back into the cluster.
 
-    ``steps`` lists those that are still needed: either ``move`` or ``remove`` and ``add``, and then ``promote``.
+    ``steps`` lists those that are still needed. A full rejoin is ``remove``, ``add``, ``promote``; ``move`` can take
+    the place of the first two.
 
     ``move`` changes only the address of a member that has kept its data. A voter stays a voter, so this is safe even
     for the leader and for the only voter.

@@ -1,9 +1,11 @@
 """``raftkit sim --ci``: the simulations to run for every code change, in about eight minutes on two cores.
 
-A seed determines one simulation. The command first checks that a seed gives the same events in two processes with
-different ``PYTHONHASHSEED``. It then runs the seeds that once failed, every deliberately planted bug with the seeds
-that are known to detect it, and new seeds, which depend on the date. On a slow machine it runs fewer new seeds, but at
-least a minimum.
+A seed determines one simulation. The command has four steps:
+
+1. Check that a seed gives the same events in two processes with different ``PYTHONHASHSEED``.
+2. Run the seeds that once failed.
+3. Run every deliberately planted bug with the seeds that are known to detect it.
+4. Run new seeds, which depend on the date. A slow machine runs fewer, but must reach a minimum.
 """
 
 from __future__ import annotations

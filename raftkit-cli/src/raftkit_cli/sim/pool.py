@@ -1,6 +1,6 @@
-"""Worker processes that run simulations, one for each job. They end together with the pool.
+"""A pool of worker processes, each of which runs one simulation (a job) at a time.
 
-Jobs and responses are lines of JSON on pipes. A worker also ends when its input is closed.
+Jobs and responses are lines of JSON on pipes. A worker ends when the pool or its own input is closed.
 """
 
 from __future__ import annotations

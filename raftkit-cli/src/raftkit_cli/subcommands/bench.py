@@ -30,11 +30,12 @@ WHAT = {"put": "writes", "get": "linearizable reads", "lease": "lease reads", "s
 def bench(invocation: Invocation, operation: str, callers: int, duration: float, size: int, rate: float | None) -> None:
     """Measure the throughput and latency of a running cluster. Each call is one request to the client API.
 
-    Values go to keys under raftkit-bench/, which are removed afterwards; the operation get reads one of these keys
-    linearizably, while lease and stale read it with weaker guarantees. What is measured is the cluster, the network and
-    this client together: a client in Python makes a few thousand requests a second, even if the cluster could handle
-    more. Programs that send many writes or reads in one frame of the WebSocket at /v1/ws reach several times this
-    throughput.
+    The operation put writes to keys under raftkit-bench/, which are removed afterwards. The operation get reads one
+    such key linearizably; lease and stale read it with weaker guarantees.
+
+    This client can be the bottleneck: a client in Python makes a few thousand requests a second, even if the cluster
+    could handle more. Programs reach several times this throughput if they send many writes or reads in one frame of
+    the WebSocket at /v1/ws.
     """
     load = Load(callers, duration, rate)
     try:

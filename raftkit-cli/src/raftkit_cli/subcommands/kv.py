@@ -245,7 +245,7 @@ def watch(invocation: Invocation, prefix: str, from_revision: int | None, limit:
     """Show changes of the keys that begin with PREFIX, as they happen, in order and without gaps.
 
     If a node fails, the watch continues on another node. With --json each change is a document on a line of its own.
-    Exit 8 if no node keeps the changes from REVISION on any more: begin again with --list.
+    Exit 8 if no node still has the changes since REVISION; then begin again with --list.
     """
     if lists and from_revision is not None:
         raise click.UsageError("give --list or --from, not both")

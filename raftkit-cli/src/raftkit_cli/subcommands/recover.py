@@ -38,12 +38,16 @@ def recover(
 ) -> None:
     """Rebuild a cluster from one survivor of a lost quorum.
 
-    When a majority of voters is lost for good, the surviving store (a node's stored data) with the newest log becomes a
-    new cluster of one node. Without --yes it only says what it would do. SOURCE is ID=FOLDER, a FOLDER named like its
-    node, or a raftkit.toml; name every surviving store, and stop its node first. Writes that only the lost nodes had
-    stored are gone. The cluster gets a new id, so that its old nodes are refused; the stores that you name, except the
-    one with the newest log, are retired, which means that no node can start on them again. Start the survivor first,
-    then the other nodes with empty folders. Make each of them a voter again with raftkit member rejoin ID.
+    Use it when a majority of voters is lost for good. The surviving store (a node's stored data) with the newest log
+    becomes a new cluster of one node. Writes that only the lost nodes had stored are gone. Without --yes it only says
+    what it would do.
+
+    Stop the surviving nodes, and name each of their stores as a SOURCE: ID=FOLDER, a FOLDER named like its node, or a
+    raftkit.toml. The cluster gets a new id, so that its old nodes are refused. The other stores that you name are
+    retired: no node can start on them again.
+
+    Afterwards start the survivor first, then the other nodes with empty folders. Make each of them a voter again with
+    raftkit member rejoin ID.
 
     \b
     raftkit recover n1=raftkit-data/n1

@@ -136,8 +136,8 @@ def _print_findings(invocation: Invocation, report: StoreReport) -> None:
 async def _check_coverage(report: StoreReport, parts: Parts) -> bool:
     """Check that the purged log entries are covered by a snapshot, or by the data of a durable state machine.
 
-    A gap is recorded in ``report``. Returns True if the gap may only appear because the user did not select the node's
-    durable state machine (one that keeps its own data on disk) with ``--state-machine``.
+    A gap is recorded in ``report``. Returns True if that gap may be a false alarm: the node may use a durable state
+    machine (one that keeps its own data on disk) that the user did not select with ``--state-machine``.
     """
     from raftkit_core.errors import StorageError
     from raftkit_core.offline.machine import applied_by
