@@ -12,10 +12,9 @@ from raftkit_core.types.kv import KV_MACHINE, Delete
 class KvMachineBase(RaftStateMachine):
     """Base class of ``kv/1`` machines.
 
-    A subclass that overrides ``apply`` does not inherit ``new_in``, the declaration that a later version of ``kv/1``
-    added transactions. So it never receives a transaction. This is a precaution: its ``apply`` may expect every command
-    to have a ``key``, and a transaction would then stop all nodes. To receive transactions, the subclass must set
-    ``new_in = KV_NEW_IN``.
+    A subclass that overrides ``apply`` receives no transactions unless it sets ``new_in = KV_NEW_IN``, which declares
+    that it supports them. This is a precaution: its ``apply`` may expect every command to have a ``key``, and a
+    transaction would then stop all nodes.
     """
 
     name = KV_MACHINE

@@ -94,8 +94,11 @@ class KvCodec(MsgspecCodec):
 
 
 def batch_length(payloads: Sequence[bytes], size_bytes: int) -> int:
-    """Return how many leading ``payloads`` can form one batch without their transactions exceeding ``BATCH_COMMANDS``.
-    The count is a safe estimate that decodes nothing."""
+    """Return how many of the first ``payloads`` fit into one batch. Transactions must not take the batch beyond
+    ``BATCH_COMMANDS`` commands.
+
+    Nothing is decoded, so the number of commands in a transaction is estimated, and never too low.
+    """
     if size_bytes > BATCH_COMMANDS * _SHORTEST_BYTES and _TRANSACTION_TAG in b"".join(payloads):
         commands = 0
         for position, payload in enumerate(payloads):

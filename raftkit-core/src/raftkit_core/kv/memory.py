@@ -154,8 +154,11 @@ class KvStateMachine(KvMachineBase):
         return result
 
     def _overwrite(self, commands: Sequence[KvCommand], first: int) -> Sequence[int]:
-        """Apply the leading ``commands`` as long as each is an unconditional put to an existing key, which is the usual
-        case. Returns the replaced revisions. Same result as :func:`decide`, but faster."""
+        """Apply the usual kind of command, an unconditional put to an existing key, faster than :func:`decide` does.
+
+        Stop at the first command of another kind. ``first`` is the log index of ``commands[0]``. Return the revision
+        that each applied put has replaced.
+        """
         cells = self._cells
         held = cells.get
         revisions: list[int] = []
@@ -217,8 +220,8 @@ class KvStateMachine(KvMachineBase):
         return view
 
     def _keep(self, entries: Sequence[AppliedEntry]) -> None:
-        """Save the current values of the keys that ``entries`` may change in each point-in-time view that is still
-        being read, so that the view does not see the changes."""
+        """Keep the views that are still being read from seeing the changes of ``entries``. Each view saves the current
+        values of the keys that may change."""
         commands = entries.commands if type(entries) is AppliedEntries else [entry.command for entry in entries]
         for reference in self._views:
             view = reference()

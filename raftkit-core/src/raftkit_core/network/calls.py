@@ -60,7 +60,8 @@ TIMEOUT_MAX = 3600.0
 
 _ANSWER, _ERROR = int(Kind.ANSWER), int(Kind.ERROR)
 RAISED_AS_ITSELF = frozenset({Kind.FORWARD, Kind.READ_INDEX})
-"""Kinds of calls that are made on behalf of a client. The peer's error is passed on to that client unchanged."""
+"""Kinds of calls that are made on behalf of a client. The peer's error is passed on to that client unchanged, unless it
+is one of ``ABOUT_THE_PEER``."""
 AS_LONG_AS_CLIENTS_WAIT = RAISED_AS_ITSELF
 """Kinds of calls whose timeout does not prove that the connection is dead: the client may have set a short timeout, or
 the peer may be waiting for a quorum."""

@@ -171,9 +171,12 @@ class RaftNetworkFactory(ABC):
     transport."""
 
     def answer_probes(self, node_id: NodeId) -> AbstractAsyncContextManager[None]:
-        """Return a context manager that is entered while a node opens its storage and state machine and replays its
-        log, and left before ``attach``. Meanwhile a transport may tell health probes that the node is alive. It must
-        not serve peers yet."""
+        """Return a context manager inside which the transport may tell health probes that the starting node is alive.
+        It must not serve peers yet.
+
+        The node stays inside it while it opens its storage and state machine and replays its log, and leaves it before
+        ``attach``.
+        """
         return nullcontext()
 
     def attach(self, raft: object) -> None:

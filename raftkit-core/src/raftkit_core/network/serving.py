@@ -58,9 +58,12 @@ ADMITTED_AGAIN = frozenset({Kind.VOTE, Kind.PRE_VOTE, Kind.READ_INDEX, Kind.FORW
 """For these requests the peer's authorization is checked again, because the peer may have been removed from the cluster
 since the handshake."""
 OF_A_LEADER = frozenset({Kind.APPEND_ENTRIES, Kind.HEARTBEAT, Kind.TRANSFER_LEADER})
-"""For these requests the peer's authorization is checked again only when the request's ``vote`` (the leader's term and
-id) changes. A check on every request would keep a leader that removes itself from the cluster from replicating that
-change and transferring leadership."""
+"""Requests that only a leader sends. For these, the peer's authorization is checked again only when the request's
+``vote`` (the leader's term and id) changes.
+
+A leader that removes itself from the cluster must still replicate that change and transfer leadership. A check on every
+request would prevent that.
+"""
 
 
 class _Running:
@@ -113,8 +116,8 @@ class ServedConnection:
         """Request id of the last client operation that the peer forwarded. Ids only grow, so a request whose id is not
         higher is a duplicate."""
         self._leadership: Vote | None = None
-        """The term and leader id (``Vote``) in the last leader request for which the peer's authorization was
-        checked."""
+        """The ``vote`` (term and leader id) of the peer when it was last authorized as a leader. Requests of a kind in
+        ``OF_A_LEADER`` need no new check while they carry this vote."""
         self._greeting = False
         self._closed = False
         self._capacity_waiter: asyncio.Future[None] | None = None

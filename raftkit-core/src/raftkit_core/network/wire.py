@@ -243,7 +243,10 @@ def encode_append(request: AppendEntriesRequest) -> bytes:
 
 
 def decode_append(body: bytes | msgspec.Raw) -> AppendEntriesRequest:
-    """The entries have consecutive indexes after ``prev_log_id`` and growing leader ids. Raises: FrameError."""
+    """Decode the body of an AppendEntries request.
+
+    Raises: FrameError, also if the entries do not follow ``prev_log_id`` without gaps, or if their leader ids decrease.
+    """
     try:
         raw = _decode_append(body)
     except _UNDECODABLE as error:

@@ -182,7 +182,7 @@ class LoadedPlugins:
         return [check for _, checks in self.call_each("raftkit_doctor_checks") for check in checks]
 
     def call_each(self, hook: str, **arguments: object) -> list[tuple[PluginInfo, Any]]:
-        """Call ``hook`` of one plugin after the other. Loads all plugins.
+        """Call ``hook`` on each plugin in turn, and return each result with the plugin that gave it. Loads all plugins.
 
         A plugin that raises gives no result, is logged, and keeps the failure as its ``reason``.
 
@@ -269,7 +269,7 @@ class LoadedPlugins:
             raise new.error() from new.cause
 
     def load_all(self) -> None:
-        """Load every plugin that is not disabled. Raises: BrokenPlugin if ``strict`` is set."""
+        """Load every plugin that is not disabled. Raises: BrokenPlugin if one is broken and ``strict`` is set."""
         for plugin in list(self._plugins):
             self._load(plugin)
 

@@ -37,7 +37,8 @@ class Attribute:
 
 
 class Constant:
-    """A mutable attribute without an annotation. It is no part of the state, so no command may change it."""
+    """Descriptor for a mutable attribute without an annotation. Such an attribute is not part of the state, so no
+    command may change it."""
 
     def __init__(self, name: str, value: Any) -> None:
         self._name = name
@@ -50,7 +51,8 @@ class Constant:
 
     @staticmethod
     def is_needed(value: Any) -> bool:
-        """Whether ``value`` contains mutable objects whose changes can be detected and undone."""
+        """Whether an attribute with this ``value`` needs this descriptor. It does if the value contains mutable objects
+        whose changes can be detected and undone."""
         return any(
             isinstance(each, dict | list | set | deque | bytearray) or record_type(type(each)) is not None
             for each in objects_in(value, {})

@@ -97,10 +97,13 @@ class Replicated:
         policy: AnyReadPolicy | None = None,
         timeout: float | None = None,
     ) -> None:
-        """``connection`` is a ``Raft``, a client or a simulated cluster. It may also be a session, whose commands take
-        effect once even if they are retried, or the ``term`` of ``async with raft.leadership() as term``, whose
-        commands are accepted only while the node remains leader in that term. ``consistency`` (alias: ``policy``)
-        applies to queries, and ``timeout`` (seconds) applies to each call.
+        """Create an object that sends its calls to a cluster through ``connection``.
+
+        ``connection`` is a ``Raft``, a client, a simulated cluster, a session or a term. Through a session, a command
+        takes effect once even if it is retried. A term comes from ``async with raft.leadership() as term``; its
+        commands are accepted only while the node remains leader in that term.
+
+        ``consistency`` (alias: ``policy``) applies to queries. ``timeout`` (seconds) applies to each call.
 
         Raises: ConfigError.
         """

@@ -120,8 +120,8 @@ class Call(Coroutine[Any, Any, T_co]):
     def result(self, timeout: float | None = None) -> T_co:
         """Block until the result is available, and return it.
 
-        This works with a blocking connection, or from a thread other than the event loop's. ``timeout`` (seconds)
-        applies only to the second case.
+        With an async connection, call this from a thread other than the event loop's, and ``timeout`` (seconds) limits
+        the wait. With a blocking connection, ``timeout`` is ignored.
 
         Raises: whatever the method raises; TimeoutError; ConfigError if called from the event loop's own thread.
         """

@@ -28,8 +28,8 @@ class Transaction(Protocol):
     unsorted: list[StateDict]
     """Dicts whose key order is wrong, because the current rollback re-inserted removed keys at the end."""
     savepoints: list[Backup]
-    """One backup for each running command that another command has called. It covers the mutable objects that do not
-    track their own changes, so that they can be restored if the inner command fails."""
+    """Backups for undoing an inner command, which is a command that another command has called. Each running inner
+    command has one. It covers the mutable objects that do not track their own changes."""
     undo_steps: list[Callable[[], Any]]
     """Functions that undo the changes of commands called by other commands. If such an inner command fails, its
     functions are called in reverse order."""

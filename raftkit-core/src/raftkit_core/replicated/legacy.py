@@ -153,7 +153,8 @@ class Journal:
         return self._copied.get(id(value), (None, None))[1]
 
     def is_first(self, value: Any, copied: Any = None) -> bool:
-        """Remember ``value``, and return whether the current command had not accessed it before."""
+        """Return whether the current command accesses ``value`` for the first time. If so, remember ``value`` with
+        ``copied``, its backup copy."""
         if id(value) in self._copied:
             return False
         self._copied[id(value)] = value, copied

@@ -33,13 +33,17 @@ class Losses:
     def __init__(self) -> None:
         self._made: dict[int, tuple[Any, dict[str, bytes | None]]] = {}
         self.is_unsure = False
-        """Whether a loss was reported for a record whose original field values are unknown. Such a report may be wrong:
-        ``__post_init__`` may only have refreshed a derived field."""
+        """Whether a reported loss may be a false alarm. That is so if a record's original field values are unknown: its
+        ``__post_init__`` may only have refreshed a derived field. The machine then runs the command again to find
+        out."""
 
     def remember(self, value: Any, *, is_anew: bool = False) -> None:
-        """Remember the field values of each struct, dataclass or attrs object in ``value`` that has a
-        ``__post_init__``, unless they are remembered already. With ``is_anew``, replace the remembered values of
-        ``value`` itself, because its ``__post_init__`` has run again."""
+        """Remember the current field values of the records in ``value``, to tell later which fields a command has
+        written.
+
+        Only records with a ``__post_init__`` are remembered, and each only once. ``is_anew`` replaces what is
+        remembered for ``value`` itself, because its ``__post_init__`` has run again.
+        """
         if is_anew:
             self._made.pop(id(value), None)
         for each in objects_in(value, {}):

@@ -118,12 +118,15 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         raise refusal from None
 
     def _run_again(self, state: State, body: bytes) -> tuple[Any, int] | BaseException:
-        """Run a failed command again in a new thread, to learn whether the command itself caused the failure.
+        """Run a failed command again, to learn whether the command itself caused the failure. Return the same pair as
+        :meth:`_apply`, or the exception.
 
-        A new thread has an empty stack, so a RecursionError does not depend on the caller's depth. Signal handlers do
-        not run in it, so they cannot raise. It also has its own ``sys.setprofile`` hook, so setting one does not
-        replace a user's profiler. The hook records the field values of each new struct or dataclass when its
-        ``__post_init__`` returns, so that a field that the command wrote can be told from a derived field.
+        The caller runs this method in a new thread, for three reasons. The stack is empty, so a RecursionError does not
+        depend on the caller's depth. No signal handler runs there and raises. And the thread has its own
+        ``sys.setprofile`` hook, so a user's profiler is not replaced.
+
+        The hook is set only if a reported data loss may be a false alarm. It saves an object's field values when its
+        ``__post_init__`` returns, to tell the fields that the command wrote from derived ones.
         """
 
         def remember_records(frame: FrameType, event: str, result: Any) -> None:

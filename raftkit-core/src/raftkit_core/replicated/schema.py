@@ -30,11 +30,11 @@ from raftkit_core.state_machine.nesting import with_stack_headroom
 
 
 class MethodCall(msgspec.Struct, frozen=True):
-    """Base class of the calls of all methods: a command or a query as data."""
+    """Base class of the structs that are generated for commands and queries. An instance holds one call's arguments."""
 
     __levels__: ClassVar[Callable[[], Levels] | None] = None
-    """A function that returns which parameters and fields each version (feature level) of the replicated class added,
-    so that encoding can omit unused new ones. None if the class declares no additions in ``new_in``."""
+    """A function that returns the ``Levels`` of the replicated class, which tell what each version of the class added.
+    :func:`for_older_nodes` uses them to omit unused new parameters and fields. None if the class has no ``new_in``."""
 
     @classmethod
     def name_in_new_in(cls, parameter: str | None) -> str:
@@ -42,8 +42,11 @@ class MethodCall(msgspec.Struct, frozen=True):
 
 
 def for_older_nodes(call: Any) -> Any:
-    """Return ``call`` without the parameters and fields that were added after the first version of the class (feature
-    level 1) and have their default value. Older nodes would refuse a call that contains them."""
+    """Return ``call`` without its unused new parameters and fields, because older nodes would refuse them.
+
+    A parameter or field is new if it was added after the first version of the class (feature level 1). It is unused if
+    it has its default value.
+    """
     levels = getattr(type(call), "__levels__", None)
     return call if levels is None else levels().as_read_at(1, call)
 
@@ -81,7 +84,7 @@ class _Attributes(msgspec.Struct):
 
 
 class Method:
-    """A command or query, with the type of its calls."""
+    """Describes one command or query. ``call_type`` is the generated struct that holds the arguments of a call."""
 
     def __init__(self, owner: str, name: str, marked: Marked, names: Mapping[str, Any]) -> None:
         self.name = name
@@ -121,9 +124,12 @@ class Method:
         self.call_type = self._struct(fields)
         given = [(*field[:2], msgspec.UNSET)[: len(field)] for field in fields]
         self.sent_type = self._struct(given) if marked.is_query else self.call_type
-        """The struct type that a caller sends. For a query, it omits arguments that the caller did not pass. A newer
-        release can therefore add an optional query parameter without declaring it, although older nodes refuse unknown
-        parameters."""
+        """The struct type in which a caller sends the arguments. For a query, it omits those that the caller did not
+        pass.
+
+        A newer release can therefore add an optional query parameter without listing it in ``new_in``. Older nodes
+        refuse only the calls that pass it.
+        """
 
     def _struct(self, fields: Sequence[Any]) -> Any:
         return msgspec.defstruct(
@@ -219,7 +225,7 @@ class Schema:
 
     @property
     def command_type(self) -> Any:
-        """Raises: ConfigError if there is no command."""
+        """The union of the argument structs of all commands. Raises: ConfigError if there is no command."""
         if not self.commands:
             raise _refused(f"{self.owner.__name__} has no command", "mark the methods that change its state: @command")
         return reduce(or_, [method.call_type for method in self.commands.values()])

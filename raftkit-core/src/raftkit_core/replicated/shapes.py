@@ -61,8 +61,8 @@ class Shape:
         self.plain_types = plain_types(info)
         self.is_immutable = is_immutable(info)
         self.is_frozen = all(map(_is_frozen, inside))
-        """Whether values of this type are immutable, if frozen structs and dataclasses count as immutable
-        (``object.__setattr__`` can still change them). Queries read such values without a copy."""
+        """Whether queries may read values of this type without a copy. That holds for immutable types, including frozen
+        structs and dataclasses, although ``object.__setattr__`` can still change those."""
         self.has_post_init = any(map(_has_post_init, inside))
         is_list = [type(each) for each in members] == [inspect.ListType]
         self._has_immutable_items = is_list and is_immutable(members[0].item_type)
@@ -71,8 +71,8 @@ class Shape:
         self._subclass = first if isinstance(first, dict) and type(first) not in (dict, defaultdict) else None
         self.has_length_limit = any(_limits(each) for each in members)
         self.tracked: dict[type, Entries] = {}
-        """The key and value types of the change-tracking container that stores a value of this type. They are listed
-        under ``dict`` or ``set``, whichever the type allows."""
+        """The kinds of change-tracking container (``dict``, ``set``) that can store a value of this type, each with the
+        types of its keys and values. Empty if values are only copied as a whole."""
         for each in members if depth < TRACKED_DEPTH and self._subclass is None else ():
             if isinstance(each, inspect.AnyType):
                 each = inspect.type_info(dict)
@@ -83,10 +83,12 @@ class Shape:
                 self.tracked[set] = Entries(each, each.item_type, self, self)
 
     def decode(self, encoded: bytes | msgspec.Raw) -> tuple[Any, str | None]:
-        """Decode a stored value. Return it with the reason why it does not fit the type, or with None if it fits.
+        """Decode a stored value, and return ``(value, problem)``. ``problem`` says why the value does not fit the type;
+        it is None if the value fits.
 
-        Releases up to 0.1.13 could store collections and records whose content does not fit, so these are kept. Raises:
-        the decoder's error if even the outermost kind of the value is wrong, such as a list for a dict.
+        A collection or record whose content does not fit is accepted, because releases up to 0.1.13 could store it.
+
+        Raises: the decoder's error if even the outermost kind of the value is wrong, such as a list for a dict.
         """
         try:
             return with_stack_headroom(self._decode, encoded), None
@@ -146,8 +148,8 @@ class Entries:
         self.value = value
         self.default_factory = None if owner is None else owner.default_factory
         self.exact_keys = plain_types(key) & ({str, bytes, int} if len(members_of(key)) == 1 else {str, bytes})
-        """Key types that need no conversion: such a key survives encoding unchanged and never equals a stored key of
-        another type, as 1 equals 1.0."""
+        """Key types that need no conversion. Such a key survives encoding unchanged, and cannot equal a stored key of
+        another type (the way 1 equals 1.0)."""
         self.has_length_limit = bool(_limits(info))
         self._info = info
 
@@ -201,8 +203,8 @@ def is_immutable(info: Any) -> bool:
 
 
 def plain_types(info: Any) -> frozenset[type]:
-    """Return the plain types (None, bool, int, float, str, bytes) of which every encodable value fits the type
-    ``info``."""
+    """Return the plain types (None, bool, int, float, str, bytes) that the type ``info`` allows without limits. For
+    ``int | None``, these are int and NoneType."""
     kinds = (_SCALARS.get(type(each), object) for each in members_of(info) if not _limits(each))
     return frozenset(kind for kind in kinds if kind in PLAIN)
 

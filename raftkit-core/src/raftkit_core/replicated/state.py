@@ -86,8 +86,8 @@ class State:
         self._touched: list[Container] = []
         self._guarded: dict[str, Backup] = {}
         self._rekeyed: dict[int, Container] = {}
-        """Containers that the call has re-inserted under an equal key with a different encoding, such as Decimal 1.00
-        for 1.0. They are listed by id."""
+        """Containers, by id, whose key the call has replaced with an equal key that encodes differently, such as
+        Decimal 1.00 for 1.0. :meth:`prepare` checks and hashes such a container as one whole value, not key by key."""
 
     # --- for the methods of the class -------------------------------------------------------------------------------
 

@@ -149,9 +149,11 @@ class AppliedEntries(Sequence[AppliedEntry]):
 
 
 class NoneRefused(Sequence[T]):
-    """Marks the results of a batch in which no command was rejected, so that the node need not scan them for errors.
-    ``apply`` may return an instance of a subclass only if no result is an error; the conformance tests for state
-    machines check this."""
+    """Base class for a sequence of results that contains no error, so that the node need not scan it for errors.
+
+    ``apply`` may return such a sequence only if no result of the batch is an error. The conformance tests for state
+    machines check this.
+    """
 
     __slots__ = ()
 
@@ -176,13 +178,17 @@ class ApplyBatch(Protocol):
         ...
 
     def seal(self, results: Sequence[Any]) -> Sequence[tuple[bytes, bytes | None]]:
-        """Return the records that this batch changed in raftkit's own replicated state (the system machine), which
-        includes client sessions. Each record is a key with a value to store, or with None to delete the key.
+        """Return the records that a durable machine must store for raftkit along with this batch.
 
-        A durable machine calls this method once and stores the records in the same transaction as its data and applied
-        position. After a restart it returns all stored records in :class:`AppliedState`. This method may be called from
-        any thread, because the node waits for ``apply``. If a durable machine does not call it, the node stops, since
-        the results of client sessions would be lost.
+        The records are the batch's changes to raftkit's own replicated state (the system machine), which includes
+        client sessions. Each record is a key with a value to store, or with None to delete the key.
+
+        A durable machine calls this method once, with the ``results`` of the batch. It stores the records in the same
+        transaction as its data and applied position. After a restart it returns all stored records in
+        :class:`AppliedState`. If it does not call this method, the node stops, since the results of client sessions
+        would be lost.
+
+        This method may be called from any thread, because the node waits for ``apply``.
         """
         ...
 

@@ -189,9 +189,11 @@ class Levels:
         return Difference(f"{news[0]} is new", f"say so in the newer code: new_in = {declared}", is_addition=True)
 
     def _declaration(self, released: int, additions: Iterable[str]) -> str:
-        """Return Python source that an error hint offers as the machine's corrected ``new_in``, the dict of what each
-        version of the machine added. It repeats the existing entries, and lists the undeclared ``additions`` in a
-        version after ``released``, the newest version already in use."""
+        """Return the source text of a corrected ``new_in``, for an error hint.
+
+        The text repeats what the machine already declares. It lists ``additions`` under a version of the machine after
+        ``released``, the newest version already in use.
+        """
         added = dict.fromkeys(additions)
         lines = {
             level: [text for text in dict.fromkeys(map(_source, old)) if text not in added]
@@ -240,9 +242,11 @@ class Levels:
         }
 
     def as_read_at(self, level: int, value: Any) -> Any:
-        """Return ``value`` without the fields that were added after version ``level`` of the machine and still have
-        their default. If all newer fields have their default, the result encodes to the same bytes as in a release that
-        supports only versions up to ``level``."""
+        """Return ``value`` without its unused new fields, so that it encodes as in an older release.
+
+        A field is new if it was added after version ``level`` of the machine. It is unused if it has its default. A new
+        field with another value is kept, and then the encodings differ.
+        """
         if not self._new_fields:
             return value
         kind: Any = type(value)
