@@ -10,8 +10,7 @@ from raftkit_core.errors import Overloaded
 from raftkit_core.util.checkpoint import checkpoint
 
 REFUSAL_SHARE = 1 / 16
-"""The cost that refusing one request passes to ``checkpoint``. About 16 requests are refused at a time, and then other
-asyncio tasks get to run."""
+"""Makes other asyncio tasks run after about every 16 refused requests. It is the ``share`` for ``checkpoint``."""
 
 
 class _Waiting(NamedTuple):

@@ -37,8 +37,7 @@ DISCARD_SECONDS = 60.0
 """Seconds for reading and discarding the rest of a refused body."""
 CHUNK_BYTES = 64 * 1024
 CHUNK_SHARE = 1 / 4
-"""The cost that discarding one chunk passes to ``checkpoint``. About four chunks are discarded at a time, and then
-other asyncio tasks get to run."""
+"""Makes other asyncio tasks run after about every four discarded chunks. It is the ``share`` for ``checkpoint``."""
 
 
 class UnsupportedBody(BadRequest):
@@ -267,13 +266,13 @@ def has_precondition_header(request: web.Request) -> bool:
 
 
 def key_in_path(request: web.Request, *, before: str = "") -> str:
-    """Return the key in the path ``/v1/kv/{key}``. The key may contain slashes. ``before`` is a last path segment that
-    follows the key and is not part of it, such as ``cas`` in ``/v1/kv/{key}/cas``.
+    """Return the key in the path ``/v1/kv/{key}``. The key may contain slashes. For ``/v1/kv/{key}/cas``, pass
+    ``before="cas"``: the key then ends before that last segment.
 
-    Decoded from the raw path, because aiohttp does not decode invalid UTF-8: ``%FF`` would become the key "%FF". The
-    other parts of the path may contain escapes too, as in ``/v1/%6bv/a``.
+    The key is decoded from the raw path, because aiohttp does not decode invalid UTF-8: ``%FF`` would become the key
+    "%FF". The other parts of the path may contain escapes too, as in ``/v1/%6bv/a``.
 
-    Raises: BadRequest if it is not UTF-8.
+    Raises: BadRequest if the key is not UTF-8.
     """
     raw = request.rel_url.raw_path.split("/", 3)[3]
     if before:

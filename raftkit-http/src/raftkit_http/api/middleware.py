@@ -64,7 +64,8 @@ LARGE_ANSWER_BYTES = 64 * 1024
 UNCOUNTED_BODY_BYTES = 16 * 1024
 """Bodies up to this size do not count towards ``max_received_bytes``, because ``max_requests`` limits their number."""
 WAIT_SHARE = 0.8
-"""The fraction of a short request timeout that may be spent waiting for a lock. The rest is left for responding."""
+"""The fraction of its remaining time that a request may spend waiting for a lock, if the client has set a short
+deadline. The rest is left for responding."""
 GRACE_SECONDS = 1.0
 """Extra seconds after a request's deadline in which ``Raft`` may still return its own result or error. After that the
 handler is cancelled, and the client is told that its change may or may not have happened."""
@@ -186,8 +187,11 @@ class Call:
         return self._timeout
 
     def allow_wait(self, seconds: float) -> float:
-        """Extend the default deadline by ``seconds`` of waiting for a lock. Returns the seconds that the handler may
-        wait, which can be fewer if the request has set its own deadline."""
+        """Return how many of the ``seconds`` the handler may wait for a lock.
+
+        If the client has set a deadline, the wait is shortened to end before it. Otherwise the whole wait is allowed,
+        and the default deadline is extended by ``seconds``.
+        """
         if self._is_deadline_given:
             return min(seconds, max(WAIT_SHARE * self.remaining, self.remaining - GRACE_SECONDS))
         self._deadline += seconds
@@ -474,8 +478,9 @@ class ClientApi:
 
     @contextmanager
     def waiting(self, *, was_running: bool = False) -> Iterator[None]:
-        """Count a request that waits for a lock towards ``max_waiting`` instead of ``max_requests`` during the ``with``
-        block. ``was_running`` means that the caller is inside :meth:`admitted`, and so is counted already.
+        """Count the request towards ``max_waiting`` instead of ``max_requests`` while it waits for a lock in the
+        ``with`` block. Pass ``was_running=True`` inside :meth:`admitted`, which has counted it towards ``max_requests``
+        already.
 
         Raises: Stopped, Overloaded.
         """

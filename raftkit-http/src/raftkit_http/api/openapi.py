@@ -68,7 +68,7 @@ QUERY: dict[str, Json] = {
         "description": "Milliseconds that the response may take.",
     },
 }
-"""Query parameters by name. A parameter with a different meaning on one route is also in :data:`OWN_QUERY`."""
+"""The OpenAPI description of each query parameter, by name. :data:`OWN_QUERY` overrides it for single routes."""
 
 OWN_QUERY: dict[tuple[Key, str], Json] = {
     (("GET", "/v1/sessions"), "after"): {

@@ -78,7 +78,7 @@ def _response(request: web.Request, node_id: NodeId) -> web.Response:
     if (request.method, request.path) == ("GET", "/livez"):
         response = success(request, "health", HealthAnswer(node=node_id, alive=True))
     else:
-        # A client raises this same error for a closed port, so clients of all releases react by asking another node.
+        # Use the error that a client also gets for a closed port, so that clients of all releases ask another node.
         starting = Unreachable(
             f"{node_id} is starting: it reads its data",
             hint="wait, or ask another node",

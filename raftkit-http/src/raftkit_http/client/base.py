@@ -168,8 +168,8 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
         return status
 
     async def _status_of_member(self, digest: bool) -> NodeStatus | None:
-        """Return the status of the first other endpoint that belongs to a cluster, or None. This is needed because the
-        node that was asked first may have lost its data, and then reports no cluster."""
+        """Ask the remaining endpoints for their status, and return the first status that lists members, or None. The
+        node that was asked first may list none because it has lost its data."""
         for endpoint in self._endpoints.order()[1:]:
             try:
                 status = await self._call(
@@ -306,7 +306,10 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
         return await self._call(outgoing, WriteAnswer, changes=True, timeout=timeout)
 
     async def _transact(self, writing: Awaitable[T]) -> T:
-        """Await the write of a valid transaction. Raises: LevelTooLow if an older node cannot decode it."""
+        """Await ``writing``, the write of a valid transaction, and return its result.
+
+        Raises: LevelTooLow in place of BadCommand if some node's release is too old for transactions.
+        """
         try:
             return await writing
         except BadCommand as error:

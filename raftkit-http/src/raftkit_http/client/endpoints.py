@@ -26,8 +26,8 @@ class Endpoints:
     the configured nodes, the members learned from responses (unless ``fixed``)."""
 
     def __init__(self, configured: Sequence[str], *, fixed: bool = False, secret: bool = False) -> None:
-        """``secret`` means that requests contain a token. In that case, addresses to which the token would travel
-        unencrypted are not learned."""
+        """``secret`` means that requests contain an access token. The client then ignores members to which the token
+        would travel unencrypted."""
         self._fixed = fixed
         self._secret = secret
         self._configured = list(dict.fromkeys(normalize(endpoint) for endpoint in configured))

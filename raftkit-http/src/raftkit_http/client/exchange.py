@@ -144,10 +144,10 @@ def _settle(waiter: asyncio.Future[bool], has_slot: bool) -> bool:
 
 
 class Connections(aiohttp.TCPConnector):
-    """A connection pool that serves waiting callers in order.
+    """A connection pool whose callers wait for a connection in order, in the queue ``slots``.
 
-    With aiohttp's own limit a free connection mostly goes to the caller that had it before, and others wait until their
-    deadline.
+    aiohttp's own limit is not used, because it mostly gives a free connection to the caller that had it before, while
+    others wait until their deadline.
     """
 
     def __init__(self, **options: Any) -> None:

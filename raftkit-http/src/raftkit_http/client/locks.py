@@ -22,9 +22,8 @@ PLACES = "/v1/places"
 MARGIN_SECONDS = 5.0
 """Time allowed for the response to a long poll, in addition to its wait."""
 SHARES = 5
-"""The timeout of a long poll is this multiple of the time that the node is asked to wait. The client divides a timeout
-among the nodes that it may try, and with this factor the first of three nodes still gets enough time for the whole
-wait."""
+"""A long poll for granted locks gets a timeout of this many times its wait. The client divides a timeout among the
+nodes that it may try. With this factor, the first of three nodes still gets enough time for the whole wait."""
 WATCHES_MAX = CALLS_MAX // 2
 """Maximum number of long polls with which one client watches locks for changes. Further locks are polled periodically
 instead, so that connections remain free for other calls."""

@@ -402,8 +402,8 @@ class _Connection:
                 await self._work.wait()
 
     async def _probe(self, socket: aiohttp.ClientWebSocketResponse) -> None:
-        """Check that the node still answers on an idle connection. This precedes a write without a session, which could
-        not be retried at another node once it had been sent. Raises: Lost."""
+        """Check that the node still answers on an idle connection, before a write without a session is sent. Once such
+        a write has been sent, it cannot be retried at another node. Raises: Lost."""
         self.is_open = False  # queued requests wait as they do while a connection is being opened
         probing = self._probing = asyncio.get_running_loop().create_future()
         await socket.send_bytes(PROBE_FRAME)

@@ -257,8 +257,8 @@ class Client(HttpClusterClient):
     async def _send_limited(
         self, kind: Kind, send: Send[T], timeout: float | None, *, changes: bool = False, again: Attempts | None = None
     ) -> T:
-        """Wait until this client has fewer than the maximum number of calls of ``kind`` in flight, then call ``send``
-        for one node after the other. Raises: Overloaded."""
+        """Call ``send`` for one node after the other. If this client has too many calls of ``kind`` in flight, first
+        wait for one to end. Raises: Overloaded if that wait takes too long."""
         slots, now = self._data().slots[kind], asyncio.get_running_loop().time
         timeout = self._timeout if timeout is None else timeout
         until = now() + timeout

@@ -12,7 +12,7 @@ Kind = Literal["writes", "reads", "posts"]
 KINDS: tuple[Kind, ...] = ("writes", "reads", "posts")
 
 SLOW_ANSWERS = 3.0
-"""A request does not time out at a node before this multiple of the longest recent response time has passed."""
+"""A node gets at least this many times its longest recent response time to respond to a request."""
 FADING = 0.9
 """After each response, the remembered longest response time is multiplied by this factor, so that old delays are
 gradually forgotten."""
@@ -92,10 +92,12 @@ class WaitingRequests:
         return taken
 
     def _is_over(self, pending: Pending, now: float) -> bool:
-        """Whether the request must not be sent: its caller has gone, or the response would come too late.
+        """Whether to drop a queued request instead of sending it: its caller no longer waits, or too little time is
+        left.
 
-        In the second case the request fails here, because after sending a write and timing out, the caller could not
-        know whether the write took effect. A request that was queued only briefly is always sent.
+        If too little time is left, this method fails the request with QueueTimeout. That tells the caller that a write
+        had no effect, which a timeout after sending could not. A request with at least half of its time left is never
+        too late.
         """
         left, whole = pending.deadline - now, pending.deadline - pending.started
         if left < max(0.2 * whole, min(0.5 * whole, 2 * self._answer_seconds)):
@@ -112,8 +114,11 @@ class WaitingRequests:
         self._answer_seconds = max(seconds, FADING * self._answer_seconds)
 
     def give_up(self, silence: float) -> None:
-        """Fail the requests whose per-attempt timeout is at most ``silence``, so that they can try another node.
-        ``silence`` is the number of seconds for which the connection has not opened."""
+        """Fail the queued requests that have waited too long for the connection, so that they can try another node.
+
+        ``silence`` is the seconds that the node has been silent while the connection is opened or probed. A request
+        fails once that reaches its :meth:`timeout_for`.
+        """
         for group in self._groups.values():
             for pending in group:
                 if self.timeout_for(pending) <= silence:

@@ -53,7 +53,7 @@ def encode_frame(number: int, requests: Sequence[Pending], timeout_ms: int) -> b
 
 
 def decode_reply(data: bytes) -> Reply:
-    """Raises: MsgspecError, ValueError."""
+    """Decode a response frame. Raises: MsgspecError, ValueError."""
     return _replies.decode(data)
 
 

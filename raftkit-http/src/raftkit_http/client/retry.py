@@ -46,7 +46,7 @@ _MIN_SHARE_SECONDS = 0.25
 
 
 class Attempt:
-    """One call: its retries, and its deadline.
+    """One call of a client, with all its retries and its deadline.
 
     Args:
         changes: The call changes something: it is sent to another node only if it provably had no effect.
@@ -104,7 +104,7 @@ class Attempt:
             remaining = self._remaining()
             if remaining <= self._needed:
                 break
-            # A change gets all the time that is left: after it was sent, no other node may be asked.
+            # A change without a session gets all the time that is left: once it is sent, no other node may be asked.
             share = remaining
             if self._again is not None:
                 share = min(remaining, self._attempt_timeout)

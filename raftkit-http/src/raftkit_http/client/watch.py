@@ -33,9 +33,11 @@ from raftkit_http.protocol.results import json_result
 from raftkit_http.protocol.schema import PROGRESS_HEADER, KvEventBody, QueryEventBody, Revision
 
 SILENCE_SECONDS = 35.0
-"""Switch to another node if a node sends nothing for this many seconds. If the node announces how often it sends
-progress events while idle, the limit is ``SILENT_INTERVALS`` times that interval, kept between ``SILENCE_SECONDS_MIN``
-and this value."""
+"""A watch switches to another node if its node sends nothing for this many seconds.
+
+If the node announces the interval of its progress events, the watch waits ``SILENT_INTERVALS`` such intervals instead,
+but at least ``SILENCE_SECONDS_MIN`` and at most this long.
+"""
 SILENT_INTERVALS = 2.5
 SILENCE_SECONDS_MIN = 2.0
 SHARE_SECONDS_MIN = 0.25
@@ -148,8 +150,8 @@ class Follower:
                         yield [result]
 
     async def batches(self) -> AsyncGenerator[list[Any], None]:
-        """Events that arrived together. Each is a KvEvent, or a QueryEventBody if ``params`` has a query. After an
-        error, another call continues after the last event.
+        """Yield lists of the events that arrived together. An event is a KvEvent, or a QueryEventBody if ``params`` has
+        a query. After an error, call this method again to continue after the last event.
 
         Raises: Compacted; Unreachable after ``timeout`` seconds without a response; any error that is not retryable.
         """

@@ -123,8 +123,8 @@ class PeerEndpoint:
         return False
 
     def greeted(self, newest: _Accepted) -> None:
-        """Close the oldest connections from the peer of ``newest`` if that peer has too many. Called once the peer has
-        identified itself on ``newest``."""
+        """Close a peer's oldest connections if it has too many for one Raft group and channel. Call this when the peer
+        has identified itself on the connection ``newest``."""
         same = [accepted for accepted in self._accepted if accepted.serves == newest.serves and accepted is not newest]
         for accepted in same[: max(0, len(same) + 1 - CONNECTIONS_PER_PEER_MAX)]:
             accepted.abort()
@@ -211,7 +211,8 @@ class _Accepted:
         self._frames.close()
 
     def _received(self, frames: list[memoryview]) -> None:
-        """Raises: FrameError."""
+        """Handle received frames, and pause reading if too many requests are unfinished or too many responses are
+        unread. Raises: FrameError."""
         self._served.received_many(frames)
         if self._waiting is None and (self._frames.is_full or not self._served.has_room) and not self._can_read:
             self._frames.transport.pause_reading()

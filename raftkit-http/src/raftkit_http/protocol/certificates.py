@@ -71,9 +71,10 @@ class OwnCertificate(msgspec.Struct, frozen=True):
 
 
 def examine(calling: ssl.SSLContext, called: ssl.SSLContext, host: str) -> OwnCertificate:
-    """Check this node's certificate by a TLS handshake with itself, in memory, as peers will do it.
+    """Find out whether peers will accept this node's certificate, by TLS handshakes of the node with itself in memory.
 
-    ``host`` is the address at which peers connect. The contexts must not be used for anything else.
+    ``calling`` is the node's client context and ``called`` its server context. Both are modified, so they must not be
+    used for anything else. ``host`` is the address at which peers connect.
     """
     calling.check_hostname = False
     called.verify_mode = ssl.CERT_NONE

@@ -30,19 +30,23 @@ FRAME_DEADLINE = 120.0
 any request waits for its response."""
 READ_BYTES_MIN = 16 * 1024
 READ_BYTES_MAX = 256 * 1024
-"""Maximum normal size of the read buffer, which grows when a read fills it. For a larger frame the buffer grows as the
-bytes arrive, not because of the announced length."""
+"""The read buffer doubles whenever a read fills it, up to this size. It grows further only for a larger frame, and only
+as that frame's bytes arrive: an announced length alone allocates nothing."""
 
 GATHERED_BYTES_MAX = 64 * 1024
 """Outgoing frames that are collected for one combined write are written as soon as they reach this many bytes."""
 
 
 class FrameProtocol(asyncio.BufferedProtocol):
-    """Takes a transport over from the protocol ``former``, which is still notified when the connection ends.
+    """Sends and receives frames on an upgraded connection. It takes the transport over from the protocol ``former``,
+    which is still notified when the connection ends.
 
-    ``received`` gets the frames that arrived together. They are views of the read buffer, valid until it returns. If it
-    raises FrameError, or a frame is larger than ``max_frame_bytes``, ``broken`` is called and must end the connection.
-    ``lost`` is called once, at the end.
+    It has three callbacks:
+
+    - ``received`` gets the frames that arrived together. They are views of the read buffer, valid until it returns.
+    - ``broken`` must end the connection. It is called if ``received`` raises FrameError, or if a frame is larger than
+      ``max_frame_bytes``.
+    - ``lost`` is called once, when the connection has ended.
     """
 
     def __init__(

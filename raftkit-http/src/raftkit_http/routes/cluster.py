@@ -118,8 +118,8 @@ async def post_set(call: Call) -> web.Response:
 
 
 def _check_address(node_id: str, given: Node, known: Node) -> None:
-    """Raises: BadRequest if ``given`` differs from the member's known address. Otherwise the new address would be
-    ignored silently."""
+    """Check that a request gives the addresses that an existing member already has, because a new address would be
+    ignored silently. Raises: BadRequest."""
     for named, held in ((given.peer, known.peer), (given.client, known.client_address)):
         if named is not None and named != with_port(held):
             raise BadRequest(

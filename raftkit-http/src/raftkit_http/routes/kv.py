@@ -35,8 +35,8 @@ from raftkit_http.routes.write import once_of_headers, propose, require_kv
 
 STEP_ITEMS = 100
 STEP_BYTES = 256 * 1024
-"""After this many bytes of a list, or ``STEP_ITEMS`` items, the handler yields to the event loop, so that heartbeats
-are not delayed."""
+"""While values are encoded for a response, other asyncio tasks may run after this many bytes or ``STEP_ITEMS`` items,
+so that heartbeats are not delayed."""
 KEY_CHARACTER_BYTES = 6
 """The maximum number of bytes that one character of a key takes in JSON, when it is escaped."""
 

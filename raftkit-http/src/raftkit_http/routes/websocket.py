@@ -57,8 +57,8 @@ PING_SECONDS = 20.0
 MAX_IN_FRAME = 1024
 """Maximum number of writes or reads in one frame."""
 STEP_BYTES = 1024 * 1024
-"""After starting frames of this total size, or with :data:`MAX_IN_FRAME` writes or reads in total, the node lets other
-asyncio tasks run before it starts more."""
+"""The node lets other asyncio tasks run once it has started to handle this many bytes of frames, or
+:data:`MAX_IN_FRAME` writes and reads."""
 CLOSE_SECONDS = 2.0
 WINDOW_BYTES = 2 * 1024 * 1024
 """Maximum total size of a socket's frames in flight, and separately of its waiting frames. A single frame may be

@@ -44,7 +44,7 @@ class GuardedConnection(asyncio.Protocol):
         """The number of complete WebSocket messages received, or None before the upgrade. See
         :meth:`message_arrived`."""
         self.is_amid_message = False
-        """Whether an incomplete WebSocket message has arrived."""
+        """Whether a WebSocket message has begun to arrive and is not complete yet."""
         self._http = http
         self._lost = lost
         self._loop = asyncio.get_running_loop()
@@ -126,7 +126,8 @@ class GuardedConnection(asyncio.Protocol):
         self._waiting_since = self._loop.time()
 
     def message_arrived(self) -> None:
-        """Must be called after the upgrade to a WebSocket, and after each message, pings and pongs included."""
+        """Record that a complete WebSocket message has arrived, so that the listener's deadline for a message starts
+        anew. Call it after the upgrade, and after each message, pings and pongs included."""
         self.messages = 0 if self.messages is None else self.messages + 1
         self.is_amid_message = False
 

@@ -93,8 +93,8 @@ class ConnectionSlots(Generic[C]):
         return any(self._close_idle(same, now - IDLE_SECONDS) for same in held)
 
     def _close_idle(self, held: OrderedDict[C, None], idle_since_max: float) -> bool:
-        """Close the first connection that has been idle since ``idle_since_max`` or longer. Skipped ones move to the
-        end, so that the next search is short."""
+        """Close the first client connection in ``held`` that became idle at or before the time ``idle_since_max``.
+        Returns whether there was one. Skipped connections move to the end, so that the next search is short."""
         for _ in range(len(held)):
             connection = next(iter(held))
             since = connection.idle_since

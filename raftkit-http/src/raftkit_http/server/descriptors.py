@@ -15,7 +15,8 @@ FEW = 256
 
 
 def connections_allowed(wanted: int, listeners: int = 1) -> int:
-    """Return ``wanted``, or less if the process may not open as many files. The ``listeners`` share the descriptors."""
+    """Return the connection limit for one listener: ``wanted``, or less if the process may not open enough files.
+    ``listeners`` is the number of listeners that share the file descriptors."""
     try:
         import resource
     except ImportError:  # not a POSIX system
