@@ -130,10 +130,10 @@ class SendHeartbeat(msgspec.Struct, frozen=True):
 
 
 class ReplicateCommitted(msgspec.Struct, frozen=True, gc=False):
-    """Call ``on_commit_notice_due`` soon: an idle peer has not heard of the new commit index.
+    """Schedule a call of ``on_commit_notice_due``, which sends the new commit index to idle peers.
 
-    Usually the next append carries the commit index before that call. The engine does not emit this command again until
-    the call is made.
+    The call is delayed a little, because the next append usually delivers the commit index anyway. The engine does not
+    emit this command again before that call.
     """
 
     when: ClassVar[IoId] = 0

@@ -166,9 +166,11 @@ class Engine:
         return self._parts.is_foreign_store(node_id, store_id)
 
     def refuses_store(self, node_id: NodeId, store_id: str, its_log_id: LogId | None) -> bool:
-        """Whether to refuse the candidate ``node_id`` because its data was replaced: the membership records a store id
-        (the id of a node's stored data) other than ``store_id`` for it. A candidate with a newer log is not refused: it
-        may have rejoined through an entry that this node lacks."""
+        """Whether to refuse the candidate ``node_id`` because its stored data was replaced.
+
+        The data was replaced if the membership records a store id other than ``store_id`` for it. A candidate whose log
+        is newer than this node's is not refused: it may have rejoined through an entry that this node lacks.
+        """
         return self._parts.refuses_store(node_id, store_id, its_log_id)
 
     def log_id_at(self, index: int) -> LogId | None:

@@ -95,6 +95,6 @@ class IoState:
         self.flushed_log_id = flushed
 
     def idle_since(self) -> float | None:
-        """The time since which the storage has had a write in progress without finishing any; None if everything is
-        durable."""
+        """The time since which pending writes have made no progress; None if no write is pending. Used to detect a
+        stalled storage."""
         return max(self._pending[0][1], self.finished_at) if self._pending else None

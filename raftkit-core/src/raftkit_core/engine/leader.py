@@ -15,7 +15,8 @@ from raftkit_core.types.vote import Vote
 
 
 class PendingRead:
-    """A read waiting for a quorum of responses to messages sent after it arrived (with a greater ``seq``)."""
+    """A read that waits for a quorum to confirm the leader. Only responses to messages sent after the read arrived
+    count; these have a sequence number greater than ``seq``."""
 
     __slots__ = ("arrived_at", "read_log_id", "request_id", "seq")
 

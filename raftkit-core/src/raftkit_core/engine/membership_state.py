@@ -58,11 +58,11 @@ class MembershipState:
         self.committed = self.effective = membership
 
     def install(self, snapshot_last: LogId, membership: StoredMembership) -> None:
-        """A snapshot replaced the log up to ``snapshot_last``; later entries stay.
+        """Update the memberships after a snapshot replaced the log up to ``snapshot_last``. Later entries stay.
 
-        Indexes are compared instead of log ids, because the local membership entry may come from a conflicting leader.
-        If the snapshot covers the index of the effective membership, the snapshot's membership becomes both the
-        committed and the effective one, because the local entry may never have been committed.
+        If the snapshot covers the index of the effective membership, that local entry may never have been committed. So
+        the snapshot's ``membership`` becomes both the committed and the effective one. Indexes are compared instead of
+        log ids, because the local entry may come from a conflicting leader.
         """
         if snapshot_last.index >= index_of(self.effective.log_id):
             self.replace(membership)

@@ -67,8 +67,8 @@ class ProgressEntry:
         self.inflight: deque[Inflight] = deque()
         self.epoch = epoch
         self.probed = False
-        """Whether the peer reported a conflict during the search for the point where the logs match. If so, further
-        requests of that search (probes) carry no entries."""
+        """Whether the peer has reported a conflict in the current search for the point where the logs match. If so,
+        further probes carry no entries."""
         self.sent_committed: LogId | None = None
         self.node = node
         """The peer's address; a removed node keeps its last one."""
@@ -144,6 +144,8 @@ class ProgressEntry:
 
     @property
     def lowest_prev_inflight(self) -> int | None:
-        """The index before the first request in flight, or the last index of the snapshot in flight. Returns None if
-        nothing is in flight."""
+        """The index after which the peer still needs the log, given what is in flight; None if nothing is in flight.
+
+        It is the index before the oldest request's entries, or the last index of the snapshot that is being sent.
+        """
         return self.inflight[0].prev_index if self.inflight else None

@@ -117,8 +117,8 @@ ATTEMPT_SECONDS = 1.0
 """Timeout of the first attempt at an operation that is safe to retry; it doubles with each retry."""
 ATTEMPT_SECONDS_MAX = 4.0
 OPERATION_SHARE = 1 / 64
-"""The cost of sending one operation, for ``checkpoint``, which limits how much work runs before other asyncio tasks get
-to run. At most 64 operations are sent in one go."""
+"""The fraction of a ``checkpoint`` time slice that sending one operation counts for. So other asyncio tasks get to run
+after at most 64 operations."""
 PAUSE_SECONDS_MAX = 0.4
 """Longest pause before the same leader is asked again."""
 
@@ -129,8 +129,9 @@ class LeaderWatch:
     def __init__(self, core: RaftCore) -> None:
         self._core = core
         self._waiting: dict[Vote | None, asyncio.Future[None]] = {}
-        """The futures that waiting operations share. The key is the ``Vote`` (term and node id) of the leader that
-        those operations asked last."""
+        """The futures on which :meth:`changed` waits, one for each value of its ``asked``: the leader that an operation
+        tried last, or None if there was no leader. A future completes when it is worth trying again, or when this node
+        has stopped."""
         self._count = 0
         self._seen: Vote | None = None
         self._is_polling = False
@@ -143,8 +144,10 @@ class LeaderWatch:
         return engine.vote if can_lead else None
 
     async def changed(self, asked: Vote | None, seconds: float) -> None:
-        """Wait at most ``seconds`` until a leader other than ``asked`` is available, or until ``asked`` is available
-        again after a time without a leader."""
+        """Wait until it is worth retrying an operation that last tried the leader ``asked``, but at most ``seconds``.
+
+        It is worth it when another leader is available, or when ``asked`` is back after a time without a leader.
+        """
         loop = asyncio.get_running_loop()
         future = self._waiting.get(asked)
         if future is None:

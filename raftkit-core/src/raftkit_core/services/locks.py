@@ -24,8 +24,8 @@ TOKENS_PER_SECOND = 2**20
 gets with each grant: the base plus a log index. A cluster restored from a backup computes its base from the clock, so
 its tokens are above any that the former cluster can have issued since."""
 WITHOUT_CLOCK = 2**40
-"""If the base of fencing tokens computed from the wall clock would not exceed the previous base, the previous base is
-raised by this much instead."""
+"""The amount by which the base of fencing tokens is raised if the wall clock gives no higher base than the current
+one."""
 MAX_BASE = 2**52
 CONFIRM_SECONDS = 5.0
 """Timeout for confirming with the leader that this node's state is current, before it reports on locks."""
@@ -66,9 +66,12 @@ class LockService:
         return Entered(None) if done.data is None else Entered(*done.data)
 
     def _former_holders_seconds(self) -> float:
-        """After a restore or recovery, return the seconds for which clients of the former cluster may still hold locks
-        that the restored data does not show. Even if the wall clock is wrong, this period ends one session time to live
-        after the first lock request at this node."""
+        """Return the seconds for which locks from before a restore or recovery may still be held; 0 or less if none can
+        be.
+
+        Clients of the former cluster may hold locks that the restored data does not show. Even if the wall clock is
+        wrong, this period ends at the latest ``SESSION_SECONDS`` after the first lock request at this node.
+        """
         clock, began = self._core.clock, jumped_at(self._core.worker.applied_index)
         if began is None:
             return 0.0
@@ -88,8 +91,8 @@ class LockService:
 
     async def _reach(self, level: int, deadline: float) -> None:
         engine = self._core.engine
-        # A follower may have outdated information about other followers' releases, so it raises ``LevelTooLow`` only if
-        # the leader's own code lacks the feature version.
+        # Fail early with ``LevelTooLow`` if a member's code lacks the feature version. A follower checks only if the
+        # leader's code lacks it, because what it knows about the other followers may be outdated.
         if engine.is_leader or self._levels.lacks_system_level(engine.known_leader, level):
             self._levels.check_locks(level, must_be_reached=False)
         await self._reads.ensure(ReadPolicy.LEASE, self._left(deadline))
@@ -109,8 +112,11 @@ class LockService:
 
     async def raise_tokens(self, timeout: float) -> bool:
         """Make new fencing tokens exceed those of any cluster that this one was restored from, by committing a higher
-        base for them. Returns False after doing so, and True at once if it was done before or the cluster's feature
-        version does not support locks yet. Raises: what a write raises."""
+        base for them.
+
+        Returns True if there was nothing to do: the base is raised already, or the cluster's feature version does not
+        support locks yet. Returns False after committing a new base. Raises: what a write raises.
+        """
         system, core = self._core.worker.system, self._core
         if self._are_tokens_raised() or system.level(SYSTEM_MACHINE) < LOCKS_LEVEL:
             return True

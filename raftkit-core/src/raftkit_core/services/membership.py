@@ -449,9 +449,12 @@ def _check_condition(if_membership: object) -> None:
 
 @contextmanager
 def _after_first_step(if_membership: LogId | None) -> Iterator[None]:
-    """For a change with ``if_membership`` whose first entry is committed, turn retryable errors into
-    ``OutcomeUnknown``. A retry would fail its condition because of that entry, and wrongly report that nothing was
-    changed."""
+    """Wrap the later steps of a membership change, and turn their retryable errors into ``OutcomeUnknown`` if the
+    change has the condition ``if_membership``.
+
+    The first step has already changed the membership. So a retry would fail the condition, and wrongly report that
+    nothing was changed.
+    """
     try:
         yield
     except (ForwardToLeader, QuorumNotEnough, Unreachable) as error:

@@ -53,15 +53,14 @@ PEER_DEADLINE = 60.0
 """Maximum time for a peer's request; the transport's own timeout is shorter."""
 
 ANY_STORE = ""
-"""Sent in a handshake as the target's storage id if the membership records none for the target, so that any storage is
-accepted."""
+"""A store id that matches any storage. A handshake names it for a target whose store id is not in the membership."""
 
 SPACE_KEPT = 64 * 1024 * 1024
 """Disk space that snapshots from peers must leave free for the log; less on a small disk or with a smaller reserve."""
 
 TERM_JUMP_MAX = 2**40
-"""A message whose term is further ahead of this node's term than this is refused: no cluster ever holds that many
-elections, and a faulty node could use up all terms."""
+"""The most by which a message's term may exceed this node's term. A message beyond that is refused: no cluster ever
+holds that many elections, and a faulty node could use up all terms."""
 
 
 class _Reception:
@@ -267,11 +266,11 @@ class PeerService:
             )
 
     def admits(self, node_id: NodeId) -> bool:
-        """Whether to accept messages from ``node_id``: from members always, from others only while no leader is active.
+        """Whether to accept messages from ``node_id``.
 
-        Others are accepted then because a node that lags may not know the newest members yet, one of which may lead; it
-        could not catch up otherwise. The leader that this node follows is always accepted, even if it is not a known
-        member, because it needs to open several connections.
+        Members are always accepted. So is the leader that this node follows, because it needs to open several
+        connections. Other nodes are accepted only while no leader is active: this node may lag and not know the newest
+        members, and it could not catch up if one of them leads.
         """
         core = self._core
         if core is None:
@@ -317,11 +316,13 @@ class PeerService:
     def _check_sender(
         self, claimed: LeaderId, peer: PeerIdentity, commit: LogId | None = None, last_log_id: LogId | None = None
     ) -> RaftCore:
-        """Check that the sender's storage has the id that the membership records for it; another id means that the
-        sender has lost its votes and log. A node without a cluster accepts no messages.
+        """Check that a message's sender may take part in this cluster, and return the running node.
 
-        This node's membership may be outdated and miss that the sender has rejoined with new storage. So another id is
-        accepted from a candidate whose ``last_log_id`` is newer than this node's, and from a leader that is ahead.
+        The sender's store id must be the one that the membership records; another id means that the sender has lost its
+        votes and log. But this node may not know yet that the sender has rejoined with new storage. So another id is
+        accepted if the sender's ``last_log_id`` is newer than this node's, or if :meth:`_is_ahead` holds.
+
+        A node without a cluster accepts no messages.
         """
         core = self._core
         if core is None or core.fatal is not None:
@@ -346,8 +347,12 @@ class PeerService:
         return core
 
     def _is_ahead(self, leader: LeaderId, commit: LogId | None) -> bool:
-        """Whether ``leader`` has committed more than this node, or this node has voted for it or follows it already.
-        The second case is needed because a new leader may be unable to commit anything without this node."""
+        """Whether to trust ``leader`` although its store id differs from the one in this node's membership.
+
+        It is trusted if its commit index (``commit``) is higher than this node's. It is also trusted if this node has
+        voted for it or follows it in that term, because a new leader may be unable to commit anything without this
+        node.
+        """
         engine = self.core.engine
         return index_of(commit) > index_of(engine.committed) or leader == engine.vote.leader_id
 

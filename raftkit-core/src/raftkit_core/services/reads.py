@@ -21,8 +21,11 @@ from raftkit_core.util.timeouts import within
 
 
 class SharedReadIndex:
-    """Lets reads share their read-index calls to the leader, one at a time for each read policy. After ``hurry``
-    seconds without a response the next call is sent anyway, since the first may be lost."""
+    """Combines the reads on this node into shared read-index calls to the leader.
+
+    For each read policy, one call runs at a time, and reads that arrive meanwhile share the next one. That next call
+    waits at most ``hurry`` seconds for the running one, which may be lost.
+    """
 
     def __init__(
         self,

@@ -90,10 +90,11 @@ class SessionService:
                     del self._openings[key]
 
     async def _opened_before(self, former: asyncio.Future[SessionOpened], deadline: float) -> SessionOpened | None:
-        """The session that the same request opened before; None if that failed or the session has expired since.
+        """For a retried request, return the session that its earlier attempt (``former``) opened. Returns None if that
+        attempt failed or the session has expired since.
 
-        The client counts the time to live from this request, so the session is renewed here, by the rules of a
-        keep-alive: a leader that was cut off may not know that the session has expired.
+        The session is renewed, because the client counts its time to live from the retry. The renewal goes through
+        :meth:`keep`, because a leader that was cut off may not know that the session has expired.
         """
         loop = asyncio.get_running_loop()
         if not former.done():
@@ -146,9 +147,9 @@ class SessionService:
             if core.sessions.is_evicted(session_id):
                 raise SessionEvicted(f"the session {session_id} was evicted")
             if core.sessions.has_passed_on(core.worker.applied):
-                # A leadership transfer has sent the sessions' remaining times to live to its target, which would miss
-                # this renewal. Commit an empty entry first: it is refused while the transfer runs, and after a failed
-                # transfer it invalidates the times that were sent.
+                # A leadership transfer has told its target how long each session has left, so the target would miss
+                # this renewal. Commit an entry that expires no session first. While the transfer runs, that entry is
+                # refused. After a failed transfer, it invalidates the times that were sent.
                 await self._write(ExpireSessions(()), max(deadline - loop.time(), 0.001))
                 continue
             expiry = core.sessions.expiry_of(session_id)

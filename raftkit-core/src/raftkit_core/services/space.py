@@ -29,7 +29,7 @@ log = logging.getLogger("raftkit.runtime")
 
 PAUSE_SECONDS = 1.0
 IDLE_PAUSES = 5
-"""A node without writes and with enough space measures only once in this many ``PAUSE_SECONDS``."""
+"""An idle node with enough space measures it only every ``IDLE_PAUSES * PAUSE_SECONDS`` seconds."""
 PAUSE_SECONDS_MIN = 0.02
 """Shortest pause between two measurements, used while writes fill the reported space quickly."""
 MEASURE_SECONDS = 0.5
@@ -204,8 +204,11 @@ class SpaceMonitor:
                 return
 
     async def _update(self, forwarder: Forwarder) -> None:
-        """Ask the voters for their space, and update the write limit after each report, so that a slow node delays
-        nothing. A follower sets the limit from its own space, so that it has a limit as soon as it becomes leader."""
+        """Update the limit above which writes are refused, from the free space of the voters.
+
+        The limit is updated after each voter's report, so that a slow node delays nothing. A follower uses its own
+        space, so that it has a limit as soon as it becomes leader.
+        """
         core = self._core
         voters = [node for node in core.in_contact() if core.engine.effective.is_voter(node) or node == self._id]
 

@@ -140,8 +140,8 @@ class _Leader:
         self.peer = peer
         self.last_heard = 0.0
         self.rivals: dict[str, float] = {}
-        """Other processes that claim to be the same member and ask for votes: the time of the first request, by process
-        name."""
+        """Other processes that ask for votes under this leader's node id. Maps each one's random name to the time of
+        its first request."""
 
 
 class MemberProcesses:
@@ -155,8 +155,8 @@ class MemberProcesses:
         waits for a vote."""
         self._heartbeat_gap_max = core.config.leader_lease_ms / 1000
         self._rivalry_min = core.config.election_timeout_min_ms / 1000
-        """Seconds for which a leader's heartbeats must continue while another process of the same member asks for
-        votes, before that process is refused. Late heartbeats of a dead leader stop sooner."""
+        """Seconds after which a second process that asks for votes under the leader's node id is refused, if the
+        leader's heartbeats still arrive. The delay rules out late heartbeats of a leader that has died."""
         self._asked: dict[NodeId, PeerIdentity] = {}
         """For each member, the connection on which it was last accepted as a candidate. Further vote requests on that
         connection are not checked again. A campaign opens new connections, so each campaign is checked once."""
@@ -201,7 +201,7 @@ class MemberProcesses:
         self._asked[peer.node_id] = peer
 
     def _check_leader(self, peer: PeerIdentity) -> None:
-        """Raises: StoreInUse if another process of the same member still leads while ``peer`` asks for votes."""
+        """Raise ``StoreInUse`` if another process still leads under the node id of the candidate ``peer``."""
         leader, now = self._leader, self._core.clock.monotonic()
         if (
             leader is None

@@ -20,9 +20,11 @@ _codec = KvCodec()
 
 
 async def skip_unchanged(core: RaftCore, prefix: str, revision: int) -> int:
-    """Return the revision (log index) from which a watch of ``prefix`` can continue. If the log shows that no key with
-    ``prefix`` changed between ``revision`` and the oldest revision in the buffer of recent changes, that oldest
-    revision is returned. Otherwise ``revision`` is returned unchanged."""
+    """Return the revision (log index) from which a watch of ``prefix`` can continue.
+
+    ``revision`` may be older than the buffer of recent changes. If the log shows that no key with ``prefix`` changed in
+    that gap, the gap is skipped and the buffer's oldest revision is returned. Otherwise ``revision`` is returned.
+    """
     ring, start, size_bytes = core.worker.changes, revision, 0
     while ring is not None and start < ring.oldest:
         if (

@@ -248,8 +248,8 @@ class Writes:
     ) -> list[tuple[bytes, Any] | RaftError]:
         """Return the payload and the decoded command for each of ``commands``, or the error that refuses the command.
 
-        Lets other asyncio tasks run now and then, but only after as many commands as a client may send in one request,
-        so that no other write overtakes the writes of that request.
+        Lets other asyncio tasks run during a long batch. A batch that fits into one client request is encoded without a
+        pause, so that no other write overtakes it.
         """
         step_bytes = STEP_BYTES + 2 * self._core.config.max_entry_bytes
         made: list[tuple[bytes, Any] | RaftError] = []

@@ -118,14 +118,15 @@ class EstablishHandler:
             return
         if log_id_lt(candidate.last_log_id, response.last_log_id):
             parts.seen_greater_log = True
-        # Adopt the peer's term and node id without the flag that a quorum elected that node. They may be this node's
-        # own from before it lost its log, and must not make it leader again.
+        # Adopt the peer's vote, but not its flag that says "elected by a quorum". The vote may be one that this node
+        # won before it lost its log, and that must not make it leader again.
         refused_by = response.vote.as_uncommitted()
         if refused_by != parts.state.vote and parts.accepts(refused_by):
             self._vote.update_vote(refused_by, now)
 
     def handle_pre_vote_response(self, sender: Vote, target: NodeId, response: VoteResponse, now: float) -> None:
-        """Count a granted pre-vote. A refusal only raises the term of the next campaign."""
+        """Count a granted pre-vote. A refusal does not change this node's term, but the next campaign starts above the
+        peer's term."""
         parts = self._parts
         candidate = parts.candidate
         if candidate is None or not candidate.is_pre_vote or candidate.vote != sender:

@@ -64,8 +64,8 @@ class FollowingHandler:
         if vote != state.vote and not self._vote.update_vote(vote, now):
             return False
         if parts.leader is not None or parts.candidate is not None:
-            # Step down here in the cases in which `update_vote` did not. For example, a pre-vote does not change this
-            # node's saved vote, so the leader's message may equal it.
+            # End a role that `update_vote` has not ended. For example, a node in a pre-vote keeps its saved vote. If
+            # the leader's message carries that same vote, `update_vote` is not called.
             self._server_state.step_down(f"{vote} leads", now)
         state.last_contact = now
         if lease_ms < config.leader_lease_ms:

@@ -103,16 +103,18 @@ class MembershipHandler:
         return self._leader.write(MEMBERSHIP, [encode_membership(membership)], now)
 
     def tick(self, leader: Leader, now: float) -> None:
-        """Leave a joint configuration if the caller that requested the change has not finished it within an election
-        timeout, since that caller may have died. Removed voters stay as learners, because only the caller knows whether
-        to remove them."""
+        """Finish a membership change that has stayed in its joint configuration for an election timeout.
+
+        The caller that requested the change normally finishes it, but may have died. Removed voters stay as learners,
+        because only that caller knows whether to remove them.
+        """
         members = self._parts.effective
         if members.is_joint and now - leader.membership_since >= self._parts.config.election_timeout_max:
             self.change(ReplaceAllVoters(members.configs[-1]), retain=True, force=False, store_ids={}, now=now)
 
     def _lost_quorum(self, leader: Leader, membership: Membership, now: float) -> QuorumWouldBeLost | None:
-        """Return an error if a majority of the voters in ``membership`` has not responded recently. Such a membership
-        would stop the cluster as soon as it is appended."""
+        """Return an error unless, in every configuration of ``membership``, a majority of the voters has responded
+        recently. Without such a majority the cluster would stop as soon as the membership is appended."""
         config = self._parts.config
         horizon = now - config.election_timeout_max
         answering = {config.id} | {node for node, at in leader.acked_at.items() if at >= horizon}
@@ -133,8 +135,10 @@ def next_membership(
     """Return the membership that results from ``change``, or the error that refuses the change.
 
     The change applies to the *last* configuration of the membership. So the same change, repeated on the joint
-    membership, yields the final membership with one configuration. ``store_ids`` contains the ids of their stored data
-    that nodes have reported. They are recorded for members that are new or have no store id yet.
+    membership, yields the final membership with one configuration.
+
+    ``store_ids`` maps nodes to the store ids (the ids of their stored data) that they reported. These are recorded for
+    members that are new or have no store id yet.
     """
     if not state.is_settled:
         return InProgress(

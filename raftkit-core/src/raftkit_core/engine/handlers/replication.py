@@ -233,9 +233,11 @@ class ReplicationHandler:
             self._parts.output.push(ReplicateCommitted(leader.session))
 
     def tell_committed(self, upto: int, now: float) -> None:
-        """Send the commit index to idle peers that have not been sent a commit index of at least ``upto``. For idle
-        peers that lack only later commits, schedule another notice, since an append usually delivers those commits
-        first."""
+        """Send the current commit index to idle peers that have not yet been told that index ``upto`` is committed.
+
+        Idle peers that lack only later commits are left for another scheduled notice, because an append usually tells
+        them first.
+        """
         leader = self._leader()
         leader.is_notice_scheduled = False
         state = self._parts.state

@@ -2,15 +2,18 @@
 
 An entry is purged only if a snapshot covers it or a durable machine has applied it. At most one build runs at a time.
 
-A volatile machine is restored from the snapshot, so the policy builds snapshots and purges only what they cover. A
-durable machine keeps its own data: the policy purges entries it has applied, and a snapshot is built only when a peer
-or a user needs one.
+A volatile state machine is restored from the snapshot after a restart. For it, the snapshot policy says when to build a
+snapshot, and only what the snapshot covers is purged. A durable state machine keeps its own data. For it, the policy
+says when to purge applied entries, and a snapshot is built only when a peer or a user needs one.
 
-**What a leader keeps for its peers.** Entries that a peer needs after its snapshot are not purged, or it would need the
-next snapshot as soon as it has this one, endlessly. If they take more than ``KEPT_LEAST_BYTES`` and more than
-``KEPT_SNAPSHOTS`` times the newest snapshot, the peer gets a new snapshot instead. A peer that receives faster than
-clients write catches up within this limit: the log grows by at most one snapshot size before the transfer (then the
-policy builds the next snapshot), and by less than another one during it.
+**What a leader keeps for its peers.** A peer that receives a snapshot also needs the entries after it, so the leader
+does not purge them. Otherwise the peer could need one snapshot after another, endlessly. There is a limit: the larger
+of ``KEPT_LEAST_BYTES`` and ``KEPT_SNAPSHOTS`` times the size of the newest snapshot. Beyond it, the peer gets a new
+snapshot instead.
+
+The limit is enough for a peer that receives faster than clients write. Before the transfer, the log grows by at most
+one snapshot size, because then the policy builds the next snapshot. During the transfer, it grows by less than another
+one.
 """
 
 from __future__ import annotations
@@ -52,8 +55,8 @@ class SnapshotHandler:
         """Whether the engine must call :meth:`on_applied` after entries are applied. The call is skipped if it would do
         nothing."""
         self._due_at_bytes = 0
-        """The snapshot policy's limit in bytes cannot be reached while ``log_sizes.total`` is below this value, so the
-        check is skipped until then."""
+        """The value of ``log_sizes.total`` at which to check the snapshot policy's byte limit again. The limit cannot
+        be reached earlier."""
 
     @property
     def purge_upto(self) -> LogId | None:
@@ -132,8 +135,8 @@ class SnapshotHandler:
             self.try_purge(now)
 
     def _exceeds_kept_bytes(self, planned: int) -> bool:
-        """Whether the log after index ``planned`` is large enough to purge: at least the size at which the snapshot
-        policy triggers, plus the bytes that are kept for lagging peers."""
+        """Whether so many bytes of log follow index ``planned`` that another purge is due. The threshold is the
+        snapshot policy's byte limit plus the bytes that are kept for lagging peers."""
         config = self._parts.config
         policy, sizes = config.snapshot_policy, self._parts.state.log_sizes
         if not isinstance(policy, LogBytesSinceLast) or sizes.held < policy.minimum_bytes:
@@ -247,9 +250,11 @@ class SnapshotHandler:
         self._last_at_step = state.log.last_index
 
     def _step_entries(self) -> int:
-        """The number of entries that the next write of a purge deletes. A fixed base amount is increased by the number
-        of entries appended since the previous such write, at most ``max_payload_entries``, so that the purge keeps up
-        with the growth of the log."""
+        """The number of entries that the next step of a purge deletes.
+
+        It is a base amount plus the number of entries appended since the previous step, so that the purge keeps up with
+        the growth of the log. The added number is at most ``max_payload_entries``.
+        """
         state = self._parts.state
         held = state.log.last_index - index_of(state.log.purged)
         fitting = PURGE_STEP_BYTES * held // max(state.log_sizes.held, 1)
@@ -277,7 +282,7 @@ class SnapshotHandler:
         return index >= index_of(state.log.purged) and state.log_sizes.after(index) <= most
 
     def first_index_for(self, start: int, *, is_responding: bool) -> int:
-        """The first index that can be sent to a peer that needs ``start``.
+        """The lowest log index that the leader may send to a peer whose next needed entry is ``start``.
 
         Entries about to be purged are offered only to a peer that responds. Otherwise probes to two dead peers could
         alternate and block the purge forever.

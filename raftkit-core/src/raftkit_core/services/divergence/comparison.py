@@ -91,7 +91,8 @@ class Comparison:
         # that index.
         digest_index = engine.state.log.last_index if self._member.is_digest_due or self._needs_digest else None
         reports = await self._ask_all(nodes, CompareState(self._core.worker.applied_index, digest_index))
-        # Take the alarms about a node from that node's own report too, because an earlier leader may have raised them.
+        # Start from the known alarms: all those of this leader, and those that each node reports about itself, which an
+        # earlier leader may have raised.
         known = [each for node, report in reports.items() for each in report.alarms if node in (self._id, each.node)]
         alarms = {(each.node, each.check): each for each in known if each.node in engine.effective.nodes}
         alarms = self._judge_digests(await self._judge_outcomes(alarms, reports), reports)

@@ -20,13 +20,13 @@ from raftkit_core.util.timeouts import cancelled, within
 log = logging.getLogger("raftkit.runtime")
 
 DIGEST_SHARE = 1 / 500
-"""Hashing the whole state takes at most this fraction of a node's time, except that the pause between two such hashes
-stays between ``DIGEST_PAUSE_MIN`` and ``DIGEST_PAUSE_MAX``."""
+"""The fraction of its time that a node spends on hashing its whole state. It determines the pause between two such
+hashes, within ``DIGEST_PAUSE_MIN`` and ``DIGEST_PAUSE_MAX``."""
 DIGEST_PAUSE_MIN, DIGEST_PAUSE_MAX = 1.5, 3600.0
 DIGEST_SECONDS = 600.0
 REACH_SECONDS = 2.0
-"""The leader asks for a hash of the state at a given log index. A node computes none if it needs more than this many
-seconds to apply its log up to that index."""
+"""Seconds that a node waits to reach the log index at which the leader wants a hash of its state. If it has not applied
+that index by then, it computes no hash."""
 
 
 class Member:
