@@ -64,8 +64,10 @@ class HarnessEnvironment(ABC):
 
     @abstractmethod
     def spring(self, kind: EngineActionKind, each: HarnessNode) -> None:
-        """Report that the event ``kind`` happened to the node ``each``. This triggers an ambush (a fault that waits for
-        an event) of that kind.
+        """Trigger the ambush of type ``kind``, if one is pending, on the node ``each``.
+
+        An ambush is a fault that waits for a node to win an election (``ambush_winner``) or to install a snapshot
+        (``ambush_install``). The fault hits the node right after the current event.
         """
 
     def stream(self, name: str) -> random.Random:

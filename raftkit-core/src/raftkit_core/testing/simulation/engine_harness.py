@@ -163,9 +163,10 @@ class EngineHarness(HarnessEnvironment):
         self.invariants.ticked(each, self.now, self._step_down_limit_s)
 
     def spring(self, kind: EngineActionKind, each: HarnessNode) -> None:
-        """Report that the event ``kind`` happened to the node ``each``.
+        """Trigger the ambush of type ``kind``, if one is pending, on the node ``each``.
 
-        If a fault is waiting for such an event (an ambush), it hits the node right after the current event.
+        An ambush is a fault that waits for a node to win an election (``ambush_winner``) or to install a snapshot
+        (``ambush_install``). The fault hits the node right after the current event.
         """
         for position, (action, until) in enumerate(self.armed):
             if action.kind == kind and until > self.now:
@@ -279,9 +280,10 @@ def _part(harness: EngineHarness, draw: random.Random, node_id: str, count: int,
 
 
 def ambush(harness: EngineHarness, action: EngineAction, node_id: str) -> None:
-    """Inject a fault at ``node_id``, which has just won an election or installed a snapshot as ``action`` awaited.
+    """Inject a fault at ``node_id``, which has just won an election or installed a snapshot.
 
-    If the action names another node, partition these two from the rest.
+    ``action`` is the ambush that waited for this moment. If it names a node, that node and ``node_id`` are partitioned
+    from the rest. Otherwise ``node_id`` crashes, loses the messages that it sends, or is partitioned off.
     """
     draw = random.Random(action.pick)
     harness.seen[action.kind] += 1

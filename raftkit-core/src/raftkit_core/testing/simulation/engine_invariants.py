@@ -42,9 +42,9 @@ class HarnessInvariants(Invariants):
         self.acks: dict[tuple[NodeId, LeaderId], int] = {}
         """The greatest index that a node acknowledged to a leader."""
         self.told = -1
-        """The greatest index that was applied on a leader, so that its client may know the result."""
+        """The greatest index that any leader has applied. A client may know that result, so later reads must see it."""
         self.followed_at: dict[tuple[NodeId, LeaderId], float] = {}
-        """Arrival time of the last message from a leader that a node accepted."""
+        """For each node and leader, the arrival time of the latest message that the node accepted from that leader."""
         self.transferred: set[LeaderId] = set()
         """Leaders that started a leadership transfer. Their followers may vote without waiting for the lease to end."""
         self.began: dict[LeaderId, int] = {}
@@ -54,8 +54,9 @@ class HarnessInvariants(Invariants):
         """Committed memberships by index."""
         self._positions: dict[NodeId, tuple[int, Vote, int, int]] = {}
         self._needed_since: dict[NodeId, tuple[LeaderId, LogId | None, float]] = {}
-        """For each leading node: its leader id, the log id of its membership, and the time since which both are
-        unchanged.
+        """For each leading node, since when it has needed its current quorum: (leader id, membership's log id, time).
+
+        The time limit of V14 (a leader without a quorum steps down) starts anew when either id changes.
         """
 
     def broken(self, name: str, node: Watched, detail: str) -> None:
@@ -298,7 +299,7 @@ class HarnessInvariants(Invariants):
     # --- reads ------------------------------------------------------------------------------------------------------
 
     def wrote(self, index: int) -> None:
-        """Record that a leader has applied ``index``, so that its client may know the result."""
+        """Record that a leader has applied ``index``. Reads that begin from now on must see that entry."""
         self.told = max(self.told, index)
 
     def read(self, node: Watched, at: LogId, asked: AskedRead, clocks: Mapping[NodeId, float]) -> None:

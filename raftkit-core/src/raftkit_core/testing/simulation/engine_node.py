@@ -35,7 +35,10 @@ class Asked(NamedTuple):
 
 
 class AskedRead(NamedTuple):
-    """A client's read. Its result must include all entries up to the index ``floor``."""
+    """A client's read that this node has not answered yet.
+
+    Its result must include all entries up to the index ``floor``. ``at`` is the virtual time at which it began.
+    """
 
     floor: int
     by_lease: bool

@@ -147,9 +147,9 @@ def _let_everybody_vote(harness: EngineHarness) -> None:
 
 
 def _end(harness: EngineHarness) -> frozenset[NodeId]:
-    """End the temporary faults, and disable the nodes outside one quorum for good if the scenario's ``ending`` says so.
+    """End the temporary faults before the recovery, and return the nodes that must not take part in it.
 
-    Returns the disabled nodes, which do not take part in the recovery.
+    Unless the scenario's ``ending`` is "all", the nodes outside one quorum are disabled for good and returned.
     """
     harness.mute.clear()
     harness.deaf.clear()

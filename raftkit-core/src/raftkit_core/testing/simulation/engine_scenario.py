@@ -40,7 +40,7 @@ class EngineScenario(Scenario, frozen=True, kw_only=True):
 
 
 _RATES: dict[str, dict[str, float]] = {
-    # Rates are per second and per node. Rates of actions that go to the leader are per second.
+    # How often each action happens per second on each node. Actions that go to the leader count for the whole cluster.
     "mild": {
         "write": 6.0, "read": 0.5, "lease_read": 0.5, "change": 0.15, "transfer": 0.1, "elect": 0.02, "snapshot": 0.02,
         "purge": 0.02, "crash": 0.1, "pause": 0.03, "cut": 0.06, "mute": 0.02, "deafen": 0.02, "part": 0.05,

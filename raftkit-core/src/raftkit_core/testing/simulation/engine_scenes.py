@@ -145,10 +145,10 @@ def _left_behind(stage: EngineStage) -> float:
 
 
 def _two_behind(stage: EngineStage) -> float:
-    """Two voters return after the leader has purged its log. The first installs a snapshot, and the second receives
-    nothing.
+    """Two voters fall behind while the leader purges its log, and end up partitioned from the rest together.
 
-    Then both are partitioned from the rest. The second voter campaigns, perhaps while the first is still installing.
+    The first returns and needs a snapshot. The second still receives nothing from the leader. After the partition the
+    second campaigns, perhaps while the first is still installing the snapshot.
     """
     draw = stage.draw
     one, other = draw.sample(stage.ids, 2)

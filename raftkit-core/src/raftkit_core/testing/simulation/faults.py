@@ -27,7 +27,7 @@ BESIDES = frozenset({"crash", "power_loss", "elect", "transfer", "snapshot", "pu
 ELECTION_SECONDS = 1.5
 """The minimum time in seconds that a node and its copy run together. It is long enough for a leader election."""
 CALM_SECONDS = 3.0
-"""If there is no leader after this many seconds, the copy of a node is not started."""
+"""Seconds that the fault *copy* waits for a leader. If none appears, the fault is skipped."""
 
 
 class FaultPlayer(SimOperator):
@@ -236,9 +236,9 @@ class FaultPlayer(SimOperator):
             await self.rejoin(node)
 
     def _may_lose(self, node: NodeId) -> bool:
-        """Whether ``node`` may lose its stored data, because a quorum would still have theirs.
+        """Add ``node`` to ``lost`` and return True, if a quorum of the other nodes would still have their data.
 
-        If so, the node is added to ``lost``.
+        A fault may erase or damage the node's disk only if this returns True.
         """
         if node in self.lost or len(self.lost) >= (len(self.sim.voters) - 1) // 2:
             return False
@@ -283,10 +283,14 @@ class FaultPlayer(SimOperator):
 class CopyScenes:
     """Plays the fault *copy*: a second process runs on a copy of a node's disk until one of the two has stopped.
 
-    Voters tell the two processes apart by calling the member's address. That cannot work if a voter cannot reach the
-    original while others can, or if the original is unreachable and the copy lacks its last writes. This class avoids
-    both cases: all voters can reach the original once it is back, and a copy that starts while the original is
-    unreachable has all of the original's writes. Disks have no faults meanwhile.
+    Voters tell the two processes apart by calling the member's address. This class avoids the two cases in which that
+    cannot work:
+
+    - Only some voters can reach the original. Here all of them can reach it once it is back.
+    - The original is unreachable, and the copy lacks its last writes. Here a copy that starts while the original is
+      unreachable has all of its writes.
+
+    Disks have no faults meanwhile.
     """
 
     def __init__(self, player: FaultPlayer) -> None:

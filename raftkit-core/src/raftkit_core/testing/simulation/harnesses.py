@@ -46,7 +46,11 @@ class Harness:
         self.important = important
 
     def missing(self, coverage: dict[str, int], profiles: Set[str] = frozenset()) -> list[str]:
-        """Return the events that must occur with the fault mixes ``profiles`` but have no count in ``coverage``."""
+        """Return the important events that never occurred in a series of simulations.
+
+        ``coverage`` counts the events that did occur. Which events are important depends on ``profiles``, the fault
+        mixes that were run.
+        """
         important = _IMPORTANT_IN_PROFILE.get(frozenset(profiles), self.important)
         return [name for name in important if not coverage.get(name)]
 

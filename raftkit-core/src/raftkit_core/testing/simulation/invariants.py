@@ -74,7 +74,10 @@ class Invariants:
         self.chain: dict[LogId, tuple[LogId | None, bytes]] = {}
         self.committed: dict[int, tuple[LogId, bytes]] = {}
         self.committed_under: dict[int, LeaderId] = {}
-        """For each index, the leader that was current on the node that first committed it."""
+        """For each index, the leader id in the vote of the first node that committed it.
+
+        S7 requires the entry only of leaders that are not older than this one.
+        """
         self.digests: dict[int, int] = {}
 
     def _require(self, condition: bool, name: str, node: Watched, detail: str) -> None:
@@ -208,9 +211,10 @@ class Invariants:
         return [other.id for other in self._nodes.values() if other.disk.holds(log_id)]
 
     def _was_committed(self, node: Watched, upto: LogId) -> bool:
-        """Whether ``node``, which no longer leads, proposed ``upto`` as the leader, and a quorum has it on disk.
+        """Whether ``node`` was entitled to commit ``upto`` although it is not the leader now.
 
-        A leader can commit an entry and step down while it handles a single event.
+        It was if it proposed the entry as the leader and a quorum has the entry on disk. This happens when a leader
+        commits an entry and steps down within a single event.
         """
         if self.leaders.get(upto.leader_id) != node.id:
             return False

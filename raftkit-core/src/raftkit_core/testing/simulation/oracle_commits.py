@@ -67,9 +67,9 @@ class OracleRecords:
         self.chain: dict[LogId, tuple[LogId | None, int]] = {}
         self.committed: dict[int, Entry] = {}
         self.committed_under: dict[int, LeaderId] = {}
-        """For each index, the leader of the node on which the index was first seen as committed.
+        """For each index, the newest leader that can have committed it.
 
-        The index was committed by this leader or an earlier one.
+        This is the leader id in the vote of the node on which the index was first seen as committed.
         """
         self.committed_index = -1
         self.digests: dict[int, int] = {}
@@ -197,10 +197,10 @@ class CommitRules(OracleRecords):
         return self._effective(leader).is_quorum(holders) or (governing is not None and governing.is_quorum(holders))
 
     def _takes_for_committed(self, node: NodeId, upto: LogId) -> None:
-        """Check a ``node`` that treats ``upto`` as committed.
+        """Check that ``node`` has a reason to treat ``upto`` as committed (S5).
 
-        S5: if no leader has sent that commit index yet, the node must have committed it itself, as the leader now or
-        before a restart.
+        Either a leader has sent a commit index that covers the entry, or the node committed the entry itself as the
+        leader, perhaps before a restart.
         """
         if upto.index <= self._told_index:
             return
@@ -216,9 +216,10 @@ class CommitRules(OracleRecords):
         self.breach("S5", node, f"takes {upto} for committed, which no leader told it, nor a quorum if it led itself")
 
     def _ends_of(self, leader_id: LeaderId, since: LogId) -> Iterator[LogId]:
-        """Yield the entries of ``leader_id`` whose commit would also have committed the entry ``since``.
+        """Yield entries with which the leader ``leader_id`` may have committed the entry ``since``.
 
-        These are ``since`` itself, if that leader proposed it, and the leader's last later entry on each disk.
+        Committing an entry also commits all earlier ones. So this yields ``since`` itself, if that leader proposed it.
+        It also yields the leader's last entry on each disk, if that comes after ``since``.
         """
         if since.leader_id == leader_id:
             yield since
@@ -261,11 +262,12 @@ class CommitRules(OracleRecords):
             self.breach("S6", node, f"commits {entry.log_id}, elsewhere {known.log_id} is committed")
 
     def applying(self, node: NodeId, before: int, log: Sequence[Entry], results: Mapping[int, Any]) -> None:
-        """Check that the state machine of ``node`` was right to apply the entries ``log`` after the index ``before``.
+        """Check ``log``, a batch of entries that the state machine of ``node`` has just applied.
 
-        The entries must be the committed ones (S6), durable on this node (S15), and applied in order with the same
-        results on every node (S12). Between ``before`` and ``log``, only entries that the state machine need not see
-        may be missing (see ``_may_skip``).
+        ``before`` is the last index that it had applied earlier, and ``results`` holds its results by index. The
+        entries must be committed (S6), durable on this node (S15), and applied in order with the same results on every
+        node (S12). A gap after ``before`` may hold only entries that the state machine need not see (see
+        ``_may_skip``).
         """
         disk = self._disks[node]
         if any(entry.log_id.index not in self.committed for entry in log):

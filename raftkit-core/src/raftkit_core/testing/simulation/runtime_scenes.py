@@ -95,7 +95,7 @@ def _left_behind(stage: RuntimeStage) -> float:
 
 
 def _slow_side(stage: RuntimeStage) -> float:
-    """The disk of a voter hangs while it hears from two leaders."""
+    """The disk of a voter hangs during a change of leader, so the voter hears from both leaders in the meantime."""
     draw = stage.draw
     victim = draw.choice(stage.ids)
     lasts = draw.uniform(0.9, 1.4)

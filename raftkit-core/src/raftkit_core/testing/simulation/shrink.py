@@ -162,7 +162,7 @@ class _Shrinking:
                 self._try(**{field: msgspec.structs.replace(held, **{name: value})})
 
     def _reachable(self, change: int) -> list[Any]:
-        """Return the actions that remain when the last node is removed from the cluster (``change`` is -1)."""
+        """Return the actions without those that name the cluster's last node. Callers pass -1 as ``change``."""
         ids = set(self._best.node_ids[:change])
         return [action for action in self._best.actions if action.node in ids or action.node not in self._best.node_ids]
 

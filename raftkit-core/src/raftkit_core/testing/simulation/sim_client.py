@@ -41,10 +41,10 @@ LATE_SECONDS = 4.0
 
 
 class SimSession(ClientSession):
-    """The session of a simulated client. Each attempt goes to a node that ``choose`` returns (None: all are down).
+    """The session of a simulated client.
 
-    No request is lost. While the network has faults, duplicates arrive at some node seconds later, and responses to
-    keep-alives are late.
+    ``choose`` returns the node for each attempt, or None if all nodes are down. Requests are never lost. But while the
+    network has faults, some are delivered again seconds later, and some responses to keep-alives are late.
     """
 
     def __init__(
@@ -285,8 +285,11 @@ class SimClient:
         return found
 
     async def leave_session(self, *, close: bool, when_late: bool = False) -> None:
-        """Use another session from now on. The old one is closed if ``close`` is true, otherwise it must expire. With
-        ``when_late`` this happens right after the next keep-alive, whose response is late.
+        """Stop using the current session, so that the client opens a new one when it needs one.
+
+        The old session is closed if ``close`` is true, and otherwise left to expire. With ``when_late``, the response
+        to the next keep-alive is delayed. The client leaves the session when that response arrives, and never closes
+        it.
         """
         session = self._clients.sessions.get(self.session_name)
         if session is None:

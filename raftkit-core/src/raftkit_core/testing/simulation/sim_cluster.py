@@ -127,8 +127,10 @@ class SimCluster(SimEnvironment):
         self.hub.release()
 
     def crash(self, node_id: NodeId, *, reset: bool = True) -> None:
-        """Kill ``node_id``. Unsynced writes are lost. Without ``reset``, as after a power loss, its connections stay
-        open."""
+        """Kill ``node_id``. Unsynced writes are lost.
+
+        If ``reset`` is false, its peers do not learn that the connections broke, as after a power loss.
+        """
         self.trace.event("fault", node_id, "crash")
         lost = self.disk(node_id).lost_parts
         self.processes.end(node_id, reset=reset)
@@ -294,10 +296,10 @@ class SimCopies:
             raise
 
     async def settle(self, node_id: NodeId) -> bool:
-        """Wait until the node or the second process on a copy of its disk has stopped, and keep the other one.
+        """Wait until either the node or its copy has stopped, and keep the other one. S32: one of them must stop.
 
-        S32: one of them must stop. Returns False if the survivor lacks acknowledged entries, so that the cluster has
-        rejected its data for good. The node has an empty disk then and must rejoin.
+        Returns False if the cluster has rejected the node's data for good, because the survivor lacks acknowledged
+        entries. The node then has an empty disk and must rejoin. Returns True otherwise.
         """
         sim, copy = self._sim, copy_of(node_id)
         config = sim.config

@@ -275,7 +275,7 @@ class SimDisk(MemoryDisk):
         self.last_purged = upto
 
     def _mend_entries(self, is_left: Callable[[int], bool]) -> None:
-        """Remove the entries that were truncated or purged from ``rotten``, the records with a wrong checksum."""
+        """After a truncation or purge, keep in ``rotten`` only those entries for whose index ``is_left`` is true."""
         self.rotten = {each: None for each in self.rotten if isinstance(each, str) or is_left(each)}
 
     # --- power loss -------------------------------------------------------------------------------------------------

@@ -123,9 +123,9 @@ class SimEnvironment(ABC):
         return clock
 
     def context(self, process: str) -> Context:
-        """Return the ``contextvars`` context for the callbacks of ``process``.
+        """Return the ``contextvars`` context in which the callbacks of ``process`` run.
 
-        The event loop recognizes the callbacks by it, so that it can pause the process.
+        The context tells the event loop which process a callback belongs to, so that the loop can pause the process.
         """
         context = self._contexts.get(process)
         if context is None:

@@ -83,7 +83,10 @@ class WatchedMachine:
         self.index = log[-1].log_id.index
 
     def _as_bytes(self, result: Any) -> Any:
-        """Encode ``result`` as of the cluster's level (feature version), so that all releases give the same bytes."""
+        """Encode ``result`` so that it can be compared between nodes that run different releases.
+
+        It is encoded in the form that it has at the cluster's level (feature version).
+        """
         if isinstance(result, Exception):
             return result
         try:
@@ -101,8 +104,8 @@ class WatchedMachine:
         if meta.last_log_id is not None:
             system, level = SystemMachine(), self.machine.cluster_level
             system.restore_records(records)
-            # The digest may depend on the feature version (level), so set the snapshot's level early, as the node will
-            # next.
+            # The digest may depend on the level (feature version). The node has not switched to the snapshot's level
+            # yet, so switch to it just for the digest.
             self.machine.cluster_level = system.level(self.machine.name)
             self._observer.applied(self.node, meta.last_log_id, self.digest())
             self.machine.cluster_level = level

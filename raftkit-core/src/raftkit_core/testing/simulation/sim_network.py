@@ -100,7 +100,10 @@ class SimHub(MemoryHub):
         return self._held.get((src, dst))
 
     def delays(self, src: NodeId, dst: NodeId, *, answer: bool, twice: bool) -> tuple[float, ...]:
-        """The delays after which a frame arrives: none if it is lost, two if it is duplicated."""
+        """Draw the delay of each delivery of a frame: one normally, none if it is lost, two if it is duplicated.
+
+        ``answer`` says that the frame is a response, and ``twice`` that it may be duplicated.
+        """
         if (self._cuts or self._isolated) and self.fault(src, dst) is not None:
             self.trace.seen("net.answer_cut" if answer else "net.cut")
             return ()

@@ -50,8 +50,9 @@ class _Open:
 class SessionRules:
     """A model of client sessions, built by reading the committed log from its beginning.
 
-    ``reaches`` maps the index of each entry that was sent in a session to whether the user's state machine must apply
-    it. It must not apply a duplicate, or a write in a session that has ended.
+    ``reaches[index]`` says whether the user's state machine must apply the entry at ``index``. It exists only for
+    entries that were sent in a session. It is false for a duplicate, for a write in a session that has ended, and for a
+    command to raftkit's built-in state machine.
     """
 
     def __init__(self, trace: Trace, breach: Breach) -> None:
@@ -61,8 +62,9 @@ class SessionRules:
         self._open: dict[int, _Open] = {}
         self.reaches: dict[int, bool] = {}
         self._early: dict[int, list[tuple[NodeId, bool]]] = {}
-        """By log index, the nodes that processed an entry before the model read it, and whether their state machines
-        applied it. They are checked when the model reads the entry.
+        """Checks that are postponed until the model has read an entry, by log index.
+
+        Each item names a node that has already processed the entry, and says whether its state machine applied it.
         """
         self._counted_on: dict[int, Callable[[], bool]] = {}
         self._ended: dict[int, str] = {}
@@ -97,8 +99,9 @@ class SessionRules:
             self._compare(node, index, reached)
 
     def may_reach(self, index: int) -> bool:
-        """Whether the entry at ``index`` is a session's write that takes effect, or has not been read yet and may
-        be.
+        """Whether the entry at ``index`` may be a session's write that the user's state machine must apply.
+
+        This is true for every entry that the model has not read yet.
         """
         return self.reaches.get(index, index >= self._next)
 
@@ -166,7 +169,7 @@ class SessionRules:
     # --- what machines did ------------------------------------------------------------------------------------------
 
     def applied(self, node: NodeId, entry: Entry, reached: bool) -> None:
-        """Check that the state machine of ``node`` was right to apply ``entry``, or to skip it if not ``reached``.
+        """Check that ``node`` was right to apply or to skip ``entry``. ``reached`` is true if its state machine got it.
 
         S23: a write in a session takes effect exactly once, however often it is in the log.
         """
@@ -192,14 +195,20 @@ class SessionRules:
         self._counted_on[session_id] = counts_on_it
 
     def check_applied(self, applied_index: int, has_session: Callable[[int], bool]) -> None:
-        """A node has applied the log up to ``applied_index``. Record the sessions that it no longer has."""
+        """Check that no client relies on a session that a node has already removed (S31).
+
+        The node has applied the log up to ``applied_index``, and ``has_session`` says which sessions it still has.
+        """
         for session_id in self._counted_on:
             if session_id <= applied_index and not has_session(session_id):
                 self._ended.setdefault(session_id, f"gone from a node that has applied {applied_index}")
         self.check_promises()
 
     def check_deadlines(self, node: NodeId, overdue: Iterable[int]) -> None:
-        """S37: no client still relies on one of the sessions ``overdue``, which the leader ``node`` finds expired."""
+        """Check that no client still relies on a session that the leader ``node`` regards as expired (S37).
+
+        ``overdue`` holds the ids of those sessions.
+        """
         for session_id in overdue:
             if session_id in self._counted_on and self._counted_on[session_id]():
                 self._breach("S37", node, f"finds the time of session {session_id} over, its client counts on it")

@@ -71,8 +71,10 @@ def _(patch: Patch) -> None:
     original = ReplicationHandler.try_commit
 
     def quorum(configs: Sequence[Sequence[str]], matching: Mapping[str, LogId | None]) -> LogId | None:
-        """Keep a sorted array of match indexes for each set of voters, but move an item only if it crosses the commit
-        index.
+        """Return the greatest log id that a quorum has, computed with the planted bug.
+
+        Each set of voters has an array of match indexes that should stay sorted. But an item is moved only when it
+        crosses the commit index.
         """
         lowest: LogId | None = None
         kept = arrays.setdefault(1, {})

@@ -25,11 +25,14 @@ from raftkit_core.types.session import SessionRef, SessionSerial
 
 
 ELSE: Any = object()
-"""The ``judge`` function given to ``_judge_serials`` returns this value to keep the original behaviour."""
+"""What a ``judge`` function (see ``_judge_serials``) returns to leave the decision to the original code."""
 
 
 def _judge_serials(patch: Patch, judge: Callable[[Any, int], Any]) -> None:
-    """Let ``judge`` replace the result of :meth:`Sessions.admit` for an open session, unless it returns ELSE."""
+    """Patch :meth:`Sessions.admit` to return ``judge(session, serial)``.
+
+    The original method still decides if the session is not open, or if ``judge`` returns ``ELSE``.
+    """
     original = Sessions.admit
 
     def admit(
