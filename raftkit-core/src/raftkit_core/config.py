@@ -70,8 +70,8 @@ class Never(msgspec.Struct, frozen=True, tag="Never"):
 class SnapshotPolicy:
     """Namespace of the snapshot policies: ``SnapshotPolicy.LogsSinceLast(5000)``.
 
-    For a state machine that stores its own data durably, the policy builds no snapshots; instead it purges the log
-    entries that the machine has applied, equally often. A snapshot is built only when a peer needs one, or on request.
+    If the state machine stores its own data durably, the policy only decides when applied log entries are purged. A
+    snapshot of such a machine is built only when a peer needs one, or on request.
     """
 
     LogsSinceLast = LogsSinceLast
@@ -152,12 +152,12 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """While any member has this setting, the cluster enables no new feature version (level), so that a downgrade stays
     possible."""
     on_divergence: str = "auto"
-    """What a node does if its state differs from the others'. ``auto``: with ``kv`` or a replicated class, it stops
-    serving its state if a majority agrees on a different state. ``isolate``: it always stops. ``alarm``: it
-    continues."""
+    """What a node does if its state differs from the others'. ``isolate``: it stops serving its state. ``alarm``: it
+    keeps serving. ``auto``: it stops serving only if a majority agrees on a different state and the state machine is
+    ``kv`` or a replicated class."""
     accept_replay: str = ""
-    """Lets a node start although its changed code gives already acknowledged commands a different effect when it
-    replays the log. Use the value from the ``REPLAY_DIFFERS`` error; it is valid for that version of the code only."""
+    """Lets a node start although its code has changed so that replaying the log gives acknowledged commands a different
+    effect. Use the value from the ``REPLAY_DIFFERS`` error; it is valid for that version of the code only."""
 
     def __post_init__(self) -> None:
         for name in _POSITIVE:

@@ -112,9 +112,9 @@ class ClusterStatus:
 
     @property
     def diverged(self) -> list[Divergence]:
-        """One alarm for each node whose state machine differs from the others. These are the alarms that the nodes
-        report. If there are none, the hashes of the states (``digest``) of nodes at the same applied index are
-        compared."""
+        """One alarm for each node whose state differs from that of the others. The alarms that the nodes report are
+        used if there are any. Otherwise this compares the state hashes (``digest``) of nodes that have the same applied
+        index."""
         members = {member.id for member in self.members}
         alarms = [each for node in self.reachable for each in node.diverged if each.node in members]
         digested = [each for each in self.reachable if each.digest is not None and each.id in members]
@@ -138,8 +138,12 @@ class ClusterStatus:
         return sorted(set(found), key=lambda other: (other.cluster_id, other.node))
 
     def _has_come_back(self, node_id: str, reporter: NodeStatus) -> bool:
-        """Whether ``node_id`` has just restarted, as a member of this cluster or of no cluster. If it has run for
-        longer, then the node that ``reporter`` met in another cluster is a second node with the same id."""
+        """Whether ``reporter``'s claim that ``node_id`` belongs to another cluster is outdated, because ``node_id`` has
+        just restarted in this cluster or in none.
+
+        If ``node_id`` has run for ``OTHER_CLUSTER_MS`` or longer, the claim stands: ``reporter`` has met a second node
+        with the same id.
+        """
         node = self.answers.get(node_id)
         return node is not None and node is not reporter and node.uptime_ms < OTHER_CLUSTER_MS
 
@@ -358,8 +362,8 @@ def lag_entries(cluster: ClusterStatus, node_id: str) -> int | None:
 
 
 def lag_ms(cluster: ClusterStatus, node_id: str) -> int | None:
-    """How many milliseconds a node is behind the leader, by the cluster time that each has reached in applying the log;
-    None if one of them did not answer."""
+    """How many milliseconds a node is behind the leader: the difference between the cluster times of their last applied
+    entries. None if one of them did not answer."""
     leader, node = cluster.leader_status, cluster.answers.get(node_id)
     if leader is None or node is None:
         return None
@@ -367,8 +371,9 @@ def lag_ms(cluster: ClusterStatus, node_id: str) -> int | None:
 
 
 def contact_ms(cluster: ClusterStatus, node_id: str) -> int | None:
-    """Time since the leader last heard from this node. If the leader did not answer, time since the last contact
-    between the node and a leader or follower."""
+    """Milliseconds since the leader last heard from ``node_id``; None for the leader itself, or if unknown. If the
+    leader gives no figure, use the time since that node last heard from a leader. If that node did not answer either,
+    use the time since one of its followers last heard from it."""
     leader, node = cluster.leader_status, cluster.answers.get(node_id)
     if leader is not None and node_id == leader.id:
         return None

@@ -33,8 +33,8 @@ class Use(LockRequest):
 
     is_block = False
     guard: object = None
-    """The result of :func:`guard`. While it is referenced, the lock is released at the end of the ``with`` statement
-    even if ``__aexit__`` is interrupted."""
+    """The weak reference that :func:`guard` returned. As long as it is kept here, the end of the ``with`` statement
+    releases the lock even if ``__aexit__`` is interrupted."""
     cancel_scope: CancelScope | None = None
 
     def raise_if_lost(self, cause: BaseException | None = None) -> None:
@@ -47,11 +47,11 @@ UseT = TypeVar("UseT", bound=Use)
 
 
 def use_of(uses: Iterable[UseT], caller: object, *, is_block: bool) -> UseT | None:
-    """Choose the request to release: the granted request of ``caller``, or else the oldest granted request, because a
-    task or thread may release a lock that another one acquired.
+    """Choose which granted request to release; None if there is none. The newest request of ``caller`` is preferred.
+    Otherwise the oldest request is chosen, because a task or thread may release a lock that another one acquired.
 
-    ``is_block`` chooses between requests made by ``with`` blocks and those made by ``acquire()``, so that ``release()``
-    never releases the lock of a ``with`` block.
+    With ``is_block``, only requests made by ``with`` blocks count; without it, only those made by ``acquire()``. So
+    ``release()`` never releases the lock of a ``with`` block.
     """
     granted = [
         use for use in list(uses) if use.is_block == is_block and use.held is not None and use.process == os.getpid()
@@ -60,7 +60,7 @@ def use_of(uses: Iterable[UseT], caller: object, *, is_block: bool) -> UseT | No
 
 
 def wait_of(blocking: object, timeout: float | None, default: float | None) -> float | None:
-    """The seconds that ``acquire`` may wait. Raises: BadRequest."""
+    """Return how many seconds ``acquire`` may wait, given its arguments; None for no limit. Raises: BadRequest."""
     if type(blocking) is not bool or (timeout is not None and not (blocking and _is_seconds(timeout) and timeout >= 0)):
         raise BadRequest(f"acquire takes blocking=False or timeout=SECONDS, not {blocking=}, {timeout=}")
     return (default if timeout is None else timeout) if blocking else 0

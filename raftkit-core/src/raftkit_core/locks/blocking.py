@@ -71,7 +71,8 @@ class SyncHeld:
 
 
 class _SyncUse(Use):
-    """A lock request of a thread. ``made`` is the asynchronous lock or registration behind it."""
+    """One acquisition of a lock by a thread. ``made`` is the asynchronous lock or registration that the blocking object
+    wraps."""
 
     def __init__(self, thread: LoopThread, made: Requests, wait: float | None) -> None:
         super().__init__(made._keeper, made._enter, wait, threading.current_thread())

@@ -256,11 +256,12 @@ class LockKeeper:
         self._is_closed = False
 
     async def enter(self, request: LockRequest) -> Held:
-        """Wait until ``request`` is granted. The caller must :meth:`release` it, also after an error.
+        """Request the lock and wait until it is granted. The caller must :meth:`release` the request, even after an
+        error.
 
-        If the session ends meanwhile, the request joins the end of the queue again. During an outage it is retried for
-        as long as it may wait. A request without a time limit is retried forever only if this client has had a session
-        before, so that a wrong cluster address causes an error instead of an endless wait.
+        If the session ends meanwhile, the request joins the end of the queue again. During an outage it is retried
+        until its time limit. Without a time limit it is retried forever, but only if this client has had a session
+        before. So a wrong cluster address causes an error instead of an endless wait.
 
         Raises: WaitTimeout, LockHeld, TooManyPlaces, TooManySessions, LevelTooLow, Unreachable, Stopped.
         """

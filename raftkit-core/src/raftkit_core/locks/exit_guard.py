@@ -38,9 +38,12 @@ def guarded_exit(method: F) -> F:
 
 
 def guard(manager: object, use: object, ended: Callable[[], None]) -> object:
-    """Arrange for ``ended`` to run even if ``__exit__`` is interrupted. Call this first in ``__enter__``. The ``with``
-    statement then passes ``use`` to ``__exit__``. When the statement ends, ``ended`` is called if the returned object
-    still exists. Has no effect without a ``with`` statement, as in an ``ExitStack``."""
+    """Arrange for ``ended`` to be called when the ``with`` statement of ``manager`` ends, even if ``__exit__`` is
+    interrupted. Call this first in ``__enter__``. ``__exit__`` then receives ``use`` as a keyword argument.
+
+    Returns a weak reference that the caller must keep: dropping it cancels the call of ``ended``. Without a ``with``
+    statement, as in an ``ExitStack``, this function has no effect.
+    """
     found = _looked_up.get()
     _looked_up.set(None)
     if found is None or (bound := found()) is None or bound.args[0] is not manager:

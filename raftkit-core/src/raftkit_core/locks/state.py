@@ -59,11 +59,11 @@ class Line:
         self.held: OrderedDict[LockRequestId, LockRecord] = OrderedDict()
         """The granted requests, in the order in which they were granted."""
         self.capacities: Counter[int] = Counter()
-        """Counts the holders by the limit on holders (``capacity``) that each requested; the smallest of these limits
-        applies. Holders with capacity 0 (no limit) are not counted."""
+        """Maps each ``capacity`` (limit on holders) to the number of holders that requested it. The smallest key is the
+        limit that applies. Holders with capacity 0 (no limit) are not counted."""
         self.free_slots: list[int] = []
-        """Each holder gets the smallest number that no other holder has, its slot. This is a min-heap of the numbers
-        that were released. Together with the numbers in use they form a range from 0 without gaps."""
+        """A min-heap of the slots that former holders have released. A slot is a holder's number: each new holder gets
+        the smallest one that is not in use. The free and the used slots together form a range from 0 without gaps."""
 
     def has_room_for(self, record: LockRecord) -> bool:
         smallest = min(self.capacities, default=sys.maxsize)

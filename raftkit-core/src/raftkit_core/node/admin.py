@@ -53,12 +53,13 @@ class RaftAdmin(RaftObserver):
         await self._members.initialize(members)
 
     async def find_members(self, nodes: Mapping[NodeId, Node]) -> None:
-        """Adopt the addresses in ``nodes`` after all nodes of the cluster have moved. ``nodes`` must give every member
-        a new address, a quorum must respond at the new addresses, and no node may respond at the old ones. Returns when
-        the members are found, or if this node has not moved.
+        """Find the other members at the new addresses in ``nodes``, after the whole cluster has moved.
 
-        Raises: StoreInUse if another process that runs on this node's stored data, or on a copy of it, answers at this
-        node's former address.
+        The addresses are adopted only if every member has a new one, a quorum responds at the new addresses, and no
+        node responds at the old ones. Returns once the members are found, or if this node has not moved.
+
+        Raises: StoreInUse if another process answers at this node's former address and runs on this node's stored data,
+        or on a copy of it.
         """
         await self._moved_cluster.find(nodes)
 
@@ -72,10 +73,11 @@ class RaftAdmin(RaftObserver):
         if_membership: LogId | None = None,
         timeout: float = MEMBERSHIP_TIMEOUT,
     ) -> ClientWriteResponse:
-        """Leader only: add ``node_id`` as a learner; ``blocking`` waits until it lags at most
-        ``Config.replication_lag_threshold`` entries. By default the membership records the learner's store id, the
-        random id of its stored data; ``bind=False`` does not ask the learner for that id. ``if_membership`` is as in
-        :meth:`change_membership`.
+        """Leader only: add ``node_id`` as a learner.
+
+        With ``blocking``, wait until the learner is at most ``Config.replication_lag_threshold`` entries behind. By
+        default the learner is asked for its store id, the random id of its stored data, and the membership records that
+        id. With ``bind=False`` it is not asked. ``if_membership`` is as in :meth:`change_membership`.
 
         Raises: as change_membership; Unreachable if the node does not answer with its store id.
         """
@@ -152,8 +154,9 @@ class RaftAdmin(RaftObserver):
     async def install_full_snapshot(
         self, vote: Vote, snapshot: SnapshotSource, *, timeout: float = MEMBERSHIP_TIMEOUT
     ) -> InstallSnapshotResponse:
-        """Install a complete snapshot from the leader whose term and id are given by ``vote``. If the response contains
-        a different vote, this node has refused the snapshot because it has accepted that other vote. A snapshot that
+        """Install a complete snapshot from the leader whose term and id are in ``vote``.
+
+        The response contains this node's vote. If that differs from ``vote``, the snapshot was refused. A snapshot that
         contains nothing new is not installed.
 
         Raises: StorageCorrupt if the bytes are damaged; PeerBusy while another snapshot is installed; OutcomeUnknown

@@ -130,16 +130,17 @@ class RaftObserver:
         return Wait(self._metrics, timeout)
 
     async def wait_for_recovery(self, timeout: float) -> LogId | None:
-        """Wait until everything that was in this node's log at its start is applied, or replaced by applied entries.
+        """Wait until this node has applied the log entries that it had when it started, or the entries that replaced
+        them.
 
-        Before that, a local read may miss writes that this node acknowledged before its restart. Returns the last
+        Until then, a local read may miss writes that this node acknowledged before its restart. Returns the last
         committed log id. Raises: WaitTimeout, Stopped.
         """
         tail = self._recovered_tail
 
         def is_recovered(m: RaftMetrics) -> bool:
-            # `tail` may have been overwritten and its index not reached again. An applied entry of a later leader shows
-            # that, so it ends the wait even if its index is lower.
+            # A later leader may have overwritten `tail`, leaving a shorter log. So an applied entry of a later leader
+            # also ends the wait, even if its index is lower.
             return index_of(m.last_applied) >= index_of(tail) or log_id_le(tail, m.last_applied)
 
         done = await self.wait(timeout).metrics(is_recovered, f"everything up to {index_of(tail)} to be applied")
@@ -234,5 +235,6 @@ class RaftObserver:
         return await self._core.external(lambda engine, now: function(engine.state))
 
     async def external_request(self, function: Callable[[Engine, float], T]) -> T:
-        """Run ``function(engine, now)`` in the event loop."""
+        """Like :meth:`with_raft_state`, but return ``function(engine, now)`` for the Raft engine and the current
+        time."""
         return await self._core.external(function)

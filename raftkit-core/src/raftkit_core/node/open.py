@@ -182,8 +182,10 @@ def snapshot_storage_of(
 
 
 def check_bootstrap_marker(raft: Raft, folder: Path | None) -> None:
-    """Save the store id, the random id of the log storage, in a file of the data folder. The file survives if only the
-    log storage is wiped, and then keeps the node from initializing a second cluster.
+    """Detect a wiped log storage, so that the node does not initialize a second cluster.
+
+    A marker file in the data folder keeps the store id, the random id of the log storage. The file survives if only the
+    log storage is wiped. This function compares the two ids, and then saves the current one in the file.
 
     Raises: NeedsRejoin if the log storage is empty but the file contains another store id.
     """

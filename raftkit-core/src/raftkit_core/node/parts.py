@@ -65,8 +65,7 @@ class Adapters:
 
     def answer_probes(self, node_id: NodeId) -> AbstractAsyncContextManager[None]:
         """Return a context manager in which the transport may answer health probes while the node starts. It does
-        nothing for a transport that does not inherit ``answer_probes`` from ``RaftNetworkFactory`` and so lacks the
-        method."""
+        nothing if the transport has no method ``answer_probes``."""
         return self.network.answer_probes(node_id) if hasattr(self.network, "answer_probes") else nullcontext()
 
     async def open(
@@ -206,8 +205,8 @@ async def _transfer_leadership(core: RaftCore, members: MembershipChanges) -> bo
 
 
 async def _finish_writes(core: RaftCore, forwarder: Forwarder) -> None:
-    """Let pending writes finish before connections close: the next leader commits this node's entries quickly, so
-    that callers get a result instead of an unknown outcome."""
+    """Wait for pending writes before the connections close, for at most an election timeout. The next leader commits
+    this node's entries quickly, so the callers get a result instead of an unknown outcome."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + core.config.election_timeout_max_ms / 1000
     waited = False

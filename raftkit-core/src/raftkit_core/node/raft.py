@@ -328,8 +328,8 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         consistency: AnyReadPolicy | None = None,
         timeout: float = WRITE_TIMEOUT,
     ) -> tuple[LogId, LogId | None]:
-        """Leader only: return the log id that must be applied before a local read is linearizable, and the last applied
-        log id.
+        """Leader only: return the pair (read log id, last applied log id). A local read is linearizable once the read
+        log id is applied.
 
         Raises: ForwardToLeader, QuorumNotEnough.
         """
@@ -450,8 +450,9 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         return keys, self.watch(prefix, keys.revision + 1)
 
     async def resume_watch(self, prefix: str, from_revision: int) -> KvWatch:
-        """As :meth:`watch`. If the changes from ``from_revision`` on are no longer kept, as after a restart, it still
-        continues if the log shows that none of them concerned ``prefix``."""
+        """Continue an interrupted :meth:`watch` at ``from_revision``. Unlike ``watch``, this can succeed if the node no
+        longer keeps the changes since that revision, as after a restart. The log must then show that none of the
+        missing changes affected a key with ``prefix``."""
         self._core.check_running()
         return self.watch(prefix, await skip_unchanged(self._core, prefix, from_revision))
 

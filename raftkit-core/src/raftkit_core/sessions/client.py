@@ -34,8 +34,8 @@ from raftkit_core.types.session import MAX_HOST_CHARS, Owner, SessionRef, Sessio
 SessionT = TypeVar("SessionT", bound="ClientSession")
 
 WINDOW = 512
-"""Maximum number of writes that a session may start from its oldest unfinished write on; further writes wait. The
-cluster remembers twice as many results for each session."""
+"""Limits how far a session's writes may run ahead. Write number ``n + WINDOW`` waits until all writes up to number
+``n`` have finished. The cluster can remember twice this many results for each session."""
 WRITE_TIMEOUT = 5.0
 RETRY_SECONDS = 0.1
 LATE_SECONDS = 0.5
@@ -66,7 +66,7 @@ class Serials:
 
     @property
     def ahead(self) -> int:
-        """Number of writes that were started from the oldest unfinished write on, that write included."""
+        """How far the newest write is ahead of ``floor``: the difference of the two sequence numbers."""
         return self._last - self.floor
 
     def take(self) -> int:
@@ -96,7 +96,8 @@ class ClientSession(ABC):
         self._serials = Serials()
         self._window_waiters: deque[asyncio.Future[None]] = deque()
         self._woken = 0
-        """Number of writes that had to wait because of ``WINDOW``, were woken, and have not continued yet."""
+        """Number of writes that were woken in :meth:`_wait_for_window` but have not continued yet. Room in the window
+        is reserved for them."""
         self._acknowledged = 0
         """The highest sequence number up to which the cluster has been told that it may forget the results."""
         self._last_done: tuple[int, Any] | None = None
@@ -260,8 +261,8 @@ class ClientSession(ABC):
     # --- inside -----------------------------------------------------------------------------------------------------
 
     async def _wait_for_window(self, timeout: float) -> None:
-        """Wait until fewer than ``WINDOW`` writes have been started from the oldest unfinished write on. This keeps the
-        session below the number of results that the cluster remembers for it."""
+        """Wait until the next write may start: its sequence number must be at most ``WINDOW`` above
+        ``acknowledged_floor``. This keeps the session below the number of results that the cluster remembers for it."""
         if self._serials.ahead < WINDOW:
             return
         loop = asyncio.get_running_loop()
@@ -285,8 +286,7 @@ class ClientSession(ABC):
             self._woken -= 1
 
     def _wake(self) -> None:
-        """Wake as many waiting writes as the limit ``WINDOW`` allows to start, or all of them if the session has
-        ended."""
+        """Wake as many waiting writes as fit into ``WINDOW``, or all of them if the session has ended."""
         is_over = self._is_closed or self._ended is not None
         while self._window_waiters and (is_over or self._serials.ahead + self._woken < WINDOW):
             waiter = self._window_waiters.popleft()
@@ -301,8 +301,9 @@ class ClientSession(ABC):
         await asyncio.wait(tasks)
 
     def _done(self, serial: int, command: Any, floor: int) -> None:
-        """Record that the write ``serial`` got its result, and that it told the cluster to forget the results up to the
-        sequence number ``floor``. If the cluster still keeps too many results, schedule :meth:`_acknowledge`."""
+        """Record that the write ``serial`` got its result. That write told the cluster to forget the results up to the
+        sequence number ``floor``. If more than ``RESULTS_LEFT`` results remain unacknowledged, start
+        :meth:`_acknowledge`."""
         self._acknowledged = max(self._acknowledged, floor)
         if serial - self._acknowledged <= RESULTS_LEFT:
             self._last_done = None

@@ -118,8 +118,9 @@ class _Session:
 
 
 class _Step:
-    """A change to the remembered results that :meth:`Sessions.settle` carries out after the batch is applied: store the
-    result at ``position`` of the batch, or, if ``position`` is None, subtract the size of a forgotten result."""
+    """A pending change to the remembered results, which :meth:`Sessions.settle` carries out after the batch is applied.
+    If ``position`` is set, the step stores the result that has this position in the batch. If it is None, the step
+    subtracts the size of a forgotten result from the totals."""
 
     __slots__ = ("codec", "position", "remembered", "serial", "session", "session_id")
 
@@ -261,9 +262,12 @@ class Sessions:
     def give_up(
         self, log_id: LogId, session_id: int, serial: int, floor: int, codec: Callable[[Any], bytes]
     ) -> SessionFull | None:
-        """Make sure that the write with the sequence number ``serial`` is refused if it arrives later, because its
-        client has withdrawn it. The number is marked as used, with the result of the entry ``log_id``. The results up
-        to the sequence number ``floor`` are forgotten, because the client has acknowledged them."""
+        """Record that the client has withdrawn its write number ``serial``, so that the write is refused if it arrives
+        later. The number is marked as used, and the result of the entry ``log_id`` is remembered for it. Also forget
+        the results up to the sequence number ``floor``, which the client has acknowledged.
+
+        Returns ``SessionFull``, and changes nothing, if there is no room to remember another result.
+        """
         session = self._sessions.get(session_id)
         if session is None:
             return None
@@ -294,7 +298,8 @@ class Sessions:
         self._steps.append(_Step(session_id, session, serial, session.results[serial], None, None))
 
     def settle(self, results: Callable[[int], Any]) -> None:
-        """Store the results of a batch. Idempotent."""
+        """Store the results of the writes that were admitted since the last call. ``results(position)`` must return the
+        result at that position of the applied batch. Idempotent."""
         steps, self._steps = self._steps, []
         for step in steps:
             if step.position is None:

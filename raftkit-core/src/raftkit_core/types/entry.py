@@ -121,7 +121,7 @@ class Entries(Sequence[Entry]):
         )
 
     def log_ids(self) -> Iterable[tuple[LogId, LogId]]:
-        """First and last log id of each leader's entries."""
+        """One pair (first log id, last log id) for each leader that proposed some of these entries."""
         return ((self.first, self.last),)
 
     def __eq__(self, other: object) -> bool:

@@ -17,11 +17,11 @@ RUN_ENTRIES = 4096
 """Small batches are merged into one list (a run) only until it has this many entries, because removing entries from the
 front of a list shifts all the others."""
 SHARED_ENTRIES = 64
-"""Batches this large are stored without copying."""
+"""A batch of at least this many entries is stored without copying."""
 
 FRESH_BATCHES = 64
-"""Appended batches are first only collected. When this many are pending, they are merged into the log's compact
-lists."""
+"""Appended batches wait in a list before they are merged into runs. They are merged at the latest when this many are
+waiting."""
 FEW_BATCHES = 4
 """Up to this many pending batches are merged one by one, which is faster than in bulk."""
 _index = attrgetter("log_id.index")

@@ -21,13 +21,17 @@ refuse to open it."""
 class StoreIdentity(msgspec.Struct, frozen=True):
     """Records which node and cluster a store (one node's stored data) belongs to.
 
-    ``store_id`` is 32 random hex digits, by which peers notice if the node's data was replaced. ``cluster_id`` (32 hex
-    digits) is None until the node belongs to a cluster. ``largest_lease_ms`` is the largest lease this node ever
-    acknowledged: after a restart it grants no vote for that long. ``retired`` is the reason why no node may open the
-    store again, such as a migration. ``needs_rejoin`` is set while the store is empty but a cluster's membership
-    records another store id for this node: until it has joined, the node must not initialize a cluster. ``addresses``
-    are new member addresses set while the node was stopped; they replace the addresses in every membership up to
-    ``addresses.log_id``. ``needs_rejoin`` and ``addresses`` are omitted from the encoding if they are not set.
+    - ``store_id``: 32 random hex digits, by which peers notice if the node's data was replaced.
+    - ``cluster_id``: 32 hex digits; None until the node belongs to a cluster.
+    - ``largest_lease_ms``: the largest lease that this node ever acknowledged. After a restart it grants no vote for
+      that long.
+    - ``retired``: the reason why no node may open the store again, such as a migration.
+    - ``needs_rejoin``: set while the store is empty but a cluster's membership records another store id for this node.
+      Until it has joined, the node must not initialize a cluster.
+    - ``addresses``: new member addresses, set while the node was stopped. They replace the addresses in every
+      membership up to ``addresses.log_id``.
+
+    ``needs_rejoin`` and ``addresses`` are omitted from the encoding if they are not set.
     """
 
     node_id: NodeId
@@ -43,8 +47,8 @@ class StoreIdentity(msgspec.Struct, frozen=True):
     needs_rejoin: str | UnsetType = UNSET
     addresses: StoredMembership | UnsetType = UNSET
     levels: dict[str, StoredLevel] | UnsetType = UNSET
-    """For each state machine, the feature version and the types of the code that last worked with a quorum. They are
-    checked at a start, to detect code that cannot read the stored data."""
+    """For each state machine, its feature version and its command and state types, as they were when this node last
+    worked with a quorum. A start checks them, to detect code that cannot read the stored data."""
     skipped: tuple[LogId, ...] | UnsetType = UNSET
     """Log ids of commands that crash the state machine and that an operator has marked with ``raftkit storage skip``.
     They are refused instead of applied."""

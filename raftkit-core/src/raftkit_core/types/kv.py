@@ -15,7 +15,8 @@ MAX_KEY_BYTES = 4096
 MAX_TRANSACTION_COMMANDS = 128
 
 Key: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_KEY_BYTES)]
-"""The type as which keys are decoded. Its length limit counts characters; the limit in bytes is checked separately."""
+"""A key, with the length limits that decoders check. Decoders count characters, so the limit in bytes is checked
+separately."""
 Revision: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
 
 
@@ -58,8 +59,8 @@ class Transaction(msgspec.Struct, frozen=True, tag="transaction", array_like=Tru
 
 
 KV_NEW_IN = {2: [Transaction]}
-"""The ``new_in`` attribute (which commands each feature version added) of a ``kv/1`` state machine that supports
-transactions. A state machine without it never receives a transaction."""
+"""Says that feature version 2 added :class:`Transaction`. A ``kv/1`` state machine that supports transactions sets its
+attribute ``new_in`` to this value. Otherwise it never receives a transaction."""
 
 
 class Get(msgspec.Struct, frozen=True):
@@ -69,7 +70,8 @@ class Get(msgspec.Struct, frozen=True):
 
 
 class ListKeys(msgspec.Struct, frozen=True):
-    """Query for a list of :class:`KeyValue` with ``prefix``, after ``after``, ordered as UTF-8 bytes.
+    """Query for the keys that start with ``prefix`` and sort after ``after``. The result is a list of
+    :class:`KeyValue`, ordered by the keys' UTF-8 bytes.
 
     Stops after ``limit`` keys, or when keys and values reach ``max_bytes``.
     """

@@ -31,8 +31,8 @@ class CodeLevels(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StoredLevel(msgspec.Struct, frozen=True, array_like=True):
-    """The feature version of a state machine, and the types of the code that last used the stored data. ``places`` maps
-    field paths to their types. It is saved to detect incompatible code at a later start."""
+    """A state machine's feature version and its command and state types, saved with a node's data so that a later start
+    can detect incompatible code. ``places`` maps the path of each field to its type."""
 
     level: int
     places: dict[str, str]

@@ -131,7 +131,8 @@ class StoredMembership(msgspec.Struct, frozen=True):
         return self.log_id if is_same and self.log_id is not None else log_id
 
     def with_addresses(self, given: StoredMembership) -> StoredMembership:
-        """This membership with the addresses from ``given``, unless this one is newer."""
+        """Return this membership with the addresses from ``given``. If this membership is newer than ``given``, return
+        it unchanged."""
         if not log_id_le(self.log_id, given.log_id):
             return self
         nodes = {

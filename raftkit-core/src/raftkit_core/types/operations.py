@@ -196,8 +196,8 @@ class LevelsPrepared(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RequestLevel(msgspec.Struct, frozen=True, array_like=True, tag="request_level"):
-    """Ask the leader to enable the feature version that the encoded command ``body`` needs now, without the usual
-    delay. The command itself is not written. Result: :class:`LevelReached`, or ``LevelTooLow``, which is retryable
+    """Ask the leader to enable a feature version without the usual delay: the version that the encoded command ``body``
+    needs. The command itself is not written. Result: :class:`LevelReached`, or ``LevelTooLow``, which is retryable
     while the version is being enabled."""
 
     body: bytes
