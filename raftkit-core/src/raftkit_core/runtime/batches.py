@@ -84,7 +84,8 @@ class Batch:
     memberships: Mapping[int, Membership] = _NOTHING
     """Every membership entry of the batch, by index; ``membership`` is the last of them."""
     refused: Mapping[int, Any] = _NOTHING
-    """Results of entries that never reach the machine, by index."""
+    """Results of entries that the application's state machine never sees, by index. Despite the name, these are not
+    only refusals: it also has the results of system commands, and a :class:`Duplicate` for each retry."""
     positions: Mapping[int, int] = _NOTHING
     """Positions of commands in ``entries``, by log index."""
     is_sealed = False
@@ -117,8 +118,11 @@ class Batch:
         return self._system.seal()
 
     def settle(self, results: Sequence[Any]) -> None:
-        """Add the state machine's results to the running hash that nodes compare, and save those of session writes for
-        answering retries. Idempotent."""
+        """Record the state machine's ``results`` in the system machine. Idempotent.
+
+        This updates the running hash that nodes compare. It also saves the results of session writes, to answer
+        retries.
+        """
         system = self._system
         if system.hashes_outcomes and not self.outcomes:
             self.outcomes = packed(self._outcomes_of(results))
@@ -140,8 +144,8 @@ class MixedBatch(Batch):
         self.refused = self.refusals = dict[int, Any]()
         self.positions = self.positions_found = dict[int, int]()
         self.other_outcomes: dict[int, int] = {}
-        """The numbers that go into the hash of results for entries that the state machine does not apply, by index. An
-        entry that is not listed contributes 0."""
+        """The numbers to hash into ``outcomes`` for entries that the state machine does not apply, by index. An entry
+        that is not listed counts as 0."""
 
     def settle(self, results: Sequence[Any]) -> None:
         super().settle(results)
@@ -186,8 +190,8 @@ class BatchMaker:
     def prepare(self, entries: Entries, applied_index: int) -> Batch:
         """Decode the next batch from the front of ``entries``, which must directly follow ``applied_index``.
 
-        An unreadable command is refused, on every node alike, instead of stopping them all. An entry that raises a
-        feature version is a batch of its own. Raises: LevelMismatch.
+        Every node refuses an unreadable command in the same way, so such a command does not stop the cluster. An entry
+        that raises a feature version is a batch of its own. Raises: LevelMismatch.
         """
         if self._has_transactions and (length := batch_length(entries.payloads, entries.size_bytes)) < len(entries):
             entries = entries.part(0, length)

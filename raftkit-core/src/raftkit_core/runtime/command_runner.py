@@ -170,8 +170,8 @@ class CommandRunner:
     # --- the queue --------------------------------------------------------------------------------------------------
 
     def run(self, now: float) -> None:
-        """Run the engine's commands in order, and those that follow from them; set aside those that must wait for a log
-        write, until :meth:`release`."""
+        """Run the engine's commands in order, including those that it emits meanwhile. A command that must wait for a
+        log write is parked until :meth:`release` runs it."""
         commands, actions, engine = self._commands, self._actions, self._engine
         writer, worker = self._writer, self._worker
         self.is_running = True
@@ -198,8 +198,11 @@ class CommandRunner:
         self.is_running = False
 
     def must_wait(self, io_id: IoId) -> bool:
-        """Whether a command that needs the write ``io_id`` must be delayed, because that write is not durable or
-        earlier commands are still delayed. Queued writes are started first, since a storage may finish them at once."""
+        """Whether a command that depends on the log write ``io_id`` must be parked.
+
+        It must if that write is not durable yet. It may also have to wait behind commands that are parked already. This
+        call first starts the queued writes, because the storage may finish them at once.
+        """
         writer = self._writer
         if self._write_queue:
             writer.kick()
@@ -322,11 +325,12 @@ class CommandRunner:
         self._ask_for_votes(command.targets, command.request, is_pre_vote=True)
 
     def _ask_for_votes(self, targets: Sequence[NodeId], request: VoteRequest, *, is_pre_vote: bool) -> None:
-        """Call ``targets`` in parallel, with a timeout; only an explicit grant counts.
+        """Send a vote or pre-vote request to all ``targets`` in parallel, with a timeout. Only an explicit grant
+        counts.
 
-        A campaign opens new connections, because another process may have taken over a peer's address. Connections that
-        were renewed within the last two maximum election timeouts are kept, because a connection to a distant peer may
-        still be opening.
+        A campaign starts with new connections, because another process may have taken over a peer's address. But
+        connections are renewed at most once in two maximum election timeouts, so that one to a distant peer has time to
+        open.
         """
         begins = is_pre_vote or not (self._config.pre_vote or request.transfer_of)
         timeout = self._base_timeout if begins else self._vote_timeout

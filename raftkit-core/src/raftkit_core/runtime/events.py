@@ -33,7 +33,8 @@ _ROLE_WORDS = {
 class EventLog(Instrument):
     """The last 512 events of a node, and their counts for metrics.
 
-    Event numbers start at the wall clock's milliseconds, so that they also grow across restarts.
+    Events are numbered. The numbers start at the wall-clock time in milliseconds, so that they keep growing after a
+    restart.
     """
 
     def __init__(self, node_id: NodeId, clock: Clock, kept: int = EVENTS_KEPT) -> None:

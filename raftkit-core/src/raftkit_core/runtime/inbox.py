@@ -90,9 +90,11 @@ Request: TypeAlias = ClientWrite | Read | Call
 
 
 class Balancer:
-    """Divides the number of items that ``RaftCore`` processes in one go between incoming requests and effects (reports
-    of finished I/O and timers), so that neither starves the other. Whichever uses its whole share gets a larger share
-    next time."""
+    """Keeps requests and effects (reports of finished I/O and timers) from starving each other.
+
+    ``RaftCore`` processes a limited number of items in one pass over its queues. This class gives each kind a share of
+    that number. A kind that uses up its share gets a larger one next time.
+    """
 
     def __init__(self, total: int = 10000) -> None:
         self._total = total
@@ -239,7 +241,8 @@ class Inbox:
         return taken
 
     def _cut(self, write: ClientWrite, max_bytes: int) -> ClientWrite:
-        """Split joined writes at ``max_bytes``; return the first part, which is then the next request."""
+        """Split the first queued request, ``write``, in two at ``max_bytes``, and return the first part. Both parts
+        stay in the queue. A request from a single caller is returned whole."""
         if not write.is_joined or len(write.payloads) == 1:
             return write
         count = max(1, bisect_right(list(accumulate(map(len, write.payloads))), max_bytes))

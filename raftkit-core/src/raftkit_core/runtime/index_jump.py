@@ -1,9 +1,9 @@
-"""Lets the log of a restored or recovered cluster continue far ahead of the cluster that its data came from.
+"""Makes the log index jump far ahead when a cluster is restored or recovered, so that no index is used twice.
 
-The revisions that clients see are log indexes. The former cluster may have used indexes that this data lacks, and
-clients still use them in watches and in ``if_revision``, so they must not be assigned again. So the first node labels
-its state with an index derived from the wall clock, which no cluster has reached by writing. That index also tells
-every later leader when the cluster began.
+Clients see log indexes as revisions, and use them in watches and in ``if_revision``. The former cluster may have got
+further than the restored data, and clients may still hold its revisions. So the first node continues at an index
+derived from the wall clock, which is higher than any cluster gets by writing. Later leaders can also tell from the
+index when the cluster began.
 
 The index only ever jumps forward, and only on a node that is the sole voter.
 """
@@ -22,7 +22,8 @@ from raftkit_core.types.snapshot import SnapshotMeta
 INDEXES_PER_SECOND = 2**20
 """Log indexes for each second of wall time; more than any cluster writes in a second."""
 JUMP_MIN = 2**40
-"""Size of the jump if the index from the wall clock is behind the log. No cluster reaches this index by writing."""
+"""Size of the jump if the index derived from the wall clock is too low. No cluster writes this many entries, so an
+index of at least this value shows that the log has jumped."""
 CLOCK_INDEX_MAX = 3 * 2**50
 """The largest index taken from the wall clock. A lock's fencing token (a number that grows with each grant) is an index
 plus a base of at most 2**52, and must stay below 2**53 to be exact in JSON."""

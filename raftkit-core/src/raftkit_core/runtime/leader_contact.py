@@ -31,8 +31,11 @@ class LeaderContact:
         self._has_heard = False
 
     def tick(self, now: float) -> bool:
-        """Record whether a leader is heard. Returns True if waiting callers must be woken to call :meth:`check`, which
-        happens once per election timeout while no leader is heard or the storage hangs."""
+        """Record whether this node is in contact with a leader, and return whether to wake the waiting callers.
+
+        Woken callers call :meth:`check`. They are woken once per election timeout while no leader is heard or the
+        storage hangs.
+        """
         if self._engine.is_leader or self._engine.hears_leader(now):
             self._heard_at = now
             if not self._is_stalled(now):

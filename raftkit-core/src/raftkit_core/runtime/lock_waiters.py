@@ -31,7 +31,8 @@ class LockWaiters:
         self._is_closed = False
 
     def changed_at(self, name: str) -> int:
-        """An index after which the wait queue of ``name`` has not changed."""
+        """The index at which the wait queue of the lock ``name`` last changed. If that is no longer known, an upper
+        bound of it."""
         return self._changed_at.get(name, self._known_since)
 
     def feed(self) -> None:
@@ -69,10 +70,10 @@ class LockWaiters:
                 waiter.set_result(None)
 
     async def changed(self, key: str | int, timeout: float) -> None:
-        """Wait until the wait queue of a lock name, or a lock request of a session id, may have changed, at most
-        ``timeout`` seconds.
+        """Wait at most ``timeout`` seconds for a change. The caller must then check whether there was one.
 
-        Raises: Stopped.
+        If ``key`` is a lock name, wait for a change of its wait queue. If it is a session id, wait for a change of the
+        session's lock requests. Raises: Stopped.
         """
         if self._is_closed:
             raise Stopped("the node has stopped")

@@ -174,8 +174,8 @@ class LogWriter:
         self.durable_index = next_index - 1
 
     def attach(self, flushed: Callable[[IoId], None], failed: Callable[[BaseException], None]) -> None:
-        """Set the callbacks, before the first write: ``flushed`` for durable writes, ``failed`` for what stops the
-        node."""
+        """Set the callbacks, before the first write. ``flushed`` is told that a write is durable. ``failed`` gets an
+        error that must stop the node."""
         self._flushed = flushed
         self._failed = failed
 
@@ -212,8 +212,10 @@ class LogWriter:
         await store_write.done
 
     def save_committed(self, committed: LogId) -> None:
-        """Save the commit index with the next batch, or at close; the commit index never causes a write of its own
-        before that. Only durable entries may be saved as committed, because others could still be replaced."""
+        """Note the commit index, to be saved with the next batch or at close. This call starts no write.
+
+        The entry must be durable already, because otherwise it could still be replaced.
+        """
         assert committed.index <= self.durable_index, (
             f"committed {committed} is not durable; the log is up to {self.durable_index}"
         )

@@ -84,8 +84,9 @@ class WaitingClients:
         self._request_id = 0
         self._swept_at = float("-inf")
         self.hold: Callable[[asyncio.Future[Any], RaftError, float], None] | None = None
-        """A callback for refusals that may be caused by a fault of this node alone. It gets the caller's future, the
-        refusal and the caller's deadline, and withholds the refusal until a majority has confirmed it."""
+        """A callback that delays a write's error if the error may have occurred on this node only (``MAY_BE_LOCAL``).
+        The caller gets such an error only after a majority has confirmed it. The arguments are the caller's future, the
+        error and the caller's deadline."""
 
     def __len__(self) -> int:
         return sum(len(writers.futures) for queue in self.writers.values() for writers in queue)
@@ -160,8 +161,8 @@ class WaitingClients:
             self._answer(writers, log_id, response)
 
     def _take(self, first: int, last: int) -> list[_Writers]:
-        """Remove and return the writers that wait for indexes ``first`` to ``last``. Writers with lower indexes get the
-        error that a snapshot has replaced their entry."""
+        """Remove and return the writers that wait for indexes ``first`` to ``last``. Writers that still wait for lower
+        indexes get ``OutcomeUnknown``, because a snapshot has replaced their entries."""
         taken: list[_Writers] = []
         for leader_id, queue in list(self.writers.items()):
             while queue and queue[0].first <= last:
@@ -174,7 +175,8 @@ class WaitingClients:
         return taken
 
     def _answer(self, writers: _Writers, log_id: LogId, response: ClientWriteResponse | RaftError) -> None:
-        """Answer the one of ``writers`` that waits for the index at which ``log_id`` is committed."""
+        """Answer the caller in ``writers`` that waits for the index of the committed entry ``log_id``. It gets
+        ``NotApplied`` if that entry is not its own."""
         position = log_id.index - writers.first
         future, leader_id = writers.futures[position], writers.leader_id
         if future.done():
@@ -245,7 +247,8 @@ class WaitingClients:
                 self.writers[leader_id] = deque(left)
 
     def overdue(self, now: float) -> int:
-        """Number of callers that should have got their timeout before ``now`` and did not."""
+        """Count the callers that still wait although their deadline was before ``now``. Simulations use this to find
+        missed timeouts."""
         late = sum(due < now and not reply.done() for reply, due in self._requests.values())
         for queue in self.writers.values():
             for writers in queue:

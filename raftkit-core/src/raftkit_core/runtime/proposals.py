@@ -23,8 +23,9 @@ from raftkit_core.types.response import ClientWriteResponse
 LATE_SECONDS = 0.05
 """Check the deadlines of writes only if they have waited longer than this to be proposed."""
 AFTER_ONE_AT_ONCE = -1000
-"""The value that the counter ``_alone`` is set to when a write finishes synchronously. Until the counter has climbed
-back, writes are queued instead of being proposed at once, so that their caller yields to other asyncio tasks."""
+"""Makes about 1000 single writes go through the queue after one has finished synchronously, so that their caller yields
+to other asyncio tasks. ``_alone`` is set to this value, and must climb back before a write is proposed at once again. A
+write that does not arrive alone resets ``_alone`` to 0."""
 
 
 class ClientWrites:
@@ -152,7 +153,8 @@ def _without(write: ClientWrite, refused: list[bool], make_error: Callable[[], R
 
 
 def _parts(writes: Sequence[ClientWrite]) -> list[ClientWrite]:
-    """Split ``writes`` into requests that can be accepted one by one; empty if there is only one."""
+    """Split ``writes`` into one request per caller, so that each can be accepted or refused separately. Returns an
+    empty list if there is only one caller."""
     parts: list[ClientWrite] = []
     for write in writes:
         count = len(write.payloads)

@@ -418,8 +418,10 @@ class RaftCore:
                 raise
 
     def _take_effects(self, now: float, taken: int) -> int:
-        """Pass queued reports of finished I/O and timers to the engine, up to the balancer's limit. ``taken`` counts
-        those already processed by the current call of :meth:`_iterate`; the new count is returned."""
+        """Pass queued effects (reports of finished I/O and timers) to the engine, up to the balancer's limit.
+
+        ``taken`` is how many the current call of :meth:`_iterate` has passed so far. Returns the new total.
+        """
         share = self._balancer.effects
         effects = self._effects
         while effects and taken < share and self.fatal is None:

@@ -61,7 +61,7 @@ async def log_id_at(storage: RaftLogStorage, index: int) -> LogId:
 
 
 async def load_log_ids(storage: RaftLogStorage, log: LogState) -> LogIdList:
-    """Load the first log id of each leader by binary search, instead of reading the whole log."""
+    """Find the log id of each leader's first entry in the log. A binary search avoids reading the whole log."""
     first, last = next_index(log.last_purged), log.last_log_id
     if last is None or last.index < first:
         return LogIdList(log.last_purged)
@@ -79,8 +79,12 @@ async def load_log_ids(storage: RaftLogStorage, log: LogState) -> LogIdList:
 
 
 async def fit_log_to_snapshot(storage: RaftLogStorage, snapshot: SnapshotMeta | None, log: LogState) -> LogState:
-    """Finish an interrupted snapshot installation: the log must contain the snapshot's last log id, or be empty after
-    it. Compares log ids, because another leader may have used the same index."""
+    """Repair the log if a crash interrupted the installation of a snapshot, and return the log's state.
+
+    The log needs no repair if it contains the snapshot's last entry, or is purged at least that far. Otherwise its
+    uncommitted entries are dropped, and it is purged up to the snapshot. Whole log ids are compared, because another
+    leader may have used the same index.
+    """
     if snapshot is None or snapshot.last_log_id is None:
         return log
     last = snapshot.last_log_id
@@ -176,8 +180,8 @@ class _Replay:
 
 
 async def count_applied(storage: RaftLogStorage, worker: StateMachineWorker, log: LogState) -> LogSizes:
-    """Measure the applied part of the log, for the snapshot policy. For an in-memory state machine nothing is counted,
-    because its policy counts only the entries after the snapshot."""
+    """Measure the size of the applied entries in the log, which decides when the next snapshot is due. With an
+    in-memory state machine the result is empty, because only the entries after the snapshot count there."""
     if not worker.machine.durable:
         return LogSizes(worker.applied_index)
     log_sizes = LogSizes(index_of(log.last_purged))

@@ -63,11 +63,11 @@ class ReplayCheck:
             self._expected.popleft()
 
     def batch_stop(self, start: int, stop: int, batch_entries: int) -> int:
-        """The index before which the batch that begins at ``start`` must end; at most ``stop``.
+        """Return the index before which the batch that begins at ``start`` must end; at most ``stop``.
 
-        If an entry crashed the previous process, it is in the batch after the last index whose results were recorded.
-        The entries of that batch are applied one by one, and each index is recorded first, so that another crash
-        identifies the entry.
+        Batches are cut short to find an entry that crashed the previous process. Such an entry would be among the
+        ``batch_entries`` entries after the last receipt. These are applied one at a time, and each one's index is saved
+        first. If the node crashes again, the saved index names the entry.
         """
         if start > self._last_index:
             return stop
@@ -80,8 +80,10 @@ class ReplayCheck:
         return min(stop, self._suspects.start) if start < self._suspects.start else stop
 
     def applied(self, index: int, outcome_hash: int, history: OutcomeHistory) -> None:
-        """After a batch up to ``index`` is applied, compare the hash of its results with the hashes saved before the
-        restart, and save the new hash. This happens before callers get their results. Raises: ReplayDiffers."""
+        """Check the batch that was just applied against the receipts from before the restart, and save a new receipt.
+
+        The batch ends at ``index``. This runs before callers get their results. Raises: ReplayDiffers.
+        """
         while self._expected and self._expected[0].log_index <= index:
             receipt = self._expected.popleft()
             if history.hash_at(receipt.log_index) in (None, receipt.outcome_hash):

@@ -31,12 +31,12 @@ from raftkit_core.types.messages import AppendEntriesRequest, AppendEntriesRespo
 RETRY_SECONDS = 0.02
 """Minimum pause after a failure, so that a broken connection causes no busy loop."""
 HINT_LASTS = 10
-"""Number of successful requests after which a reduced limit of entries per request is lifted, so that larger requests
-are tried again. The limit comes from a peer's ``entries_hint`` or from repeatedly lost requests."""
+"""For how many successful requests a stream keeps its requests small, before it tries larger ones again. Requests are
+made smaller if the peer sends an ``entries_hint``, or if several of them were lost."""
 
 
 LOST_BEFORE_SHRINKING = 2
-"""Unanswered appends in a row before requests get smaller."""
+"""Requests get smaller when more than this many appends in a row are unanswered."""
 
 
 class Outgoing(msgspec.Struct, frozen=True, gc=False):

@@ -1,14 +1,15 @@
 """Expires the sessions of dead clients, on the leader, so that their locks are released. A session never expires before
 its time to live is over.
 
-A new leader gives every session its full time to live, from when its own first entry is applied. So does a leader whose
-lease (the time for which a quorum has recently confirmed it) was interrupted: a paused process cannot know which
-clients are alive. Sessions expire by a log entry, proposed only while the lease is valid. Until that entry is applied,
-keep-alives of its sessions wait.
+The leader expires sessions by proposing a log entry. It does so only while its lease is valid, that is, while a quorum
+has recently confirmed it. Keep-alives for these sessions wait until the entry is applied.
 
-A leadership transfer is the exception: the old leader sends the remaining times to the new leader. They are used only
-if the new leader's first entry directly follows the old leader's last entry at the time of sending. If the old leader
-renews a session afterwards, it first commits an entry, which invalidates the times that it sent.
+A new leader gives every session its full time to live, counted from when the leader's first entry is applied. A leader
+whose lease was interrupted also starts afresh, because a paused process cannot know which clients are alive.
+
+A leadership transfer is the exception: the old leader sends the sessions' remaining times to the new leader. The new
+leader uses them only if no entry was added between the transfer request and its own first entry. So if the old leader
+must renew a session after sending the times, it first commits an entry to invalidate them.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.messages import TransferLeaderRequest
 
 PASSED_ON_MAX = 240
-"""Limit of sessions whose remaining time a leadership transfer request carries, so that the request fits into a message
-of 4 KiB. The sessions that have used up the largest part of their time to live are chosen."""
+"""Maximum number of sessions whose remaining time to live is sent with a leadership transfer request. It keeps the
+request within 4 KiB. The sessions that have used up the largest part of their time to live are chosen."""
 EXPIRED_AT_ONCE = 1000
 """Maximum number of sessions in one expiry entry."""
 
@@ -57,8 +58,8 @@ class SessionKeeper:
         self._expiring: dict[int, LogId] = {}
         self._inherited: _Inherited | None = None
         self._passed_on = (0, -1)
-        """Identifies the last leadership transfer request that carried the sessions' remaining times to live: the
-        number of this node's period as leader, and its last log index at that time."""
+        """When this node last sent the sessions' remaining times to live to the target of a leadership transfer, as
+        ``(number of its period as leader, its last log index)``. See :meth:`has_passed_on`."""
         self._noted = 0
         """The number of the last period as leader in which this node wrote its wall-clock time into the log."""
 

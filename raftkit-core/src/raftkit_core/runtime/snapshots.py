@@ -29,8 +29,8 @@ from raftkit_core.types.snapshot import SnapshotMeta, SnapshotSource
 
 
 class SnapshotBuilder:
-    """Builds one snapshot at a time. Calls ``built(meta)``, with None if there was nothing to build, or
-    ``failed(error)``."""
+    """Builds one snapshot at a time. A build ends with a call of ``built(meta)`` or ``failed(error)``. ``meta`` is None
+    if there was nothing to build."""
 
     def __init__(
         self,

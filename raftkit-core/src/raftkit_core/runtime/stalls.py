@@ -132,7 +132,8 @@ class StallDetector:
         self._logged: dict[str, tuple[float, int]] = {}
         """Time of the last warning for each method, and the number skipped since."""
         self._has_reported = False
-        """Whether a blocking method was reported since the last time that a timer of the event loop fired late."""
+        """Whether a blocking plugin method was reported since the last late timer. If so, that method explains the next
+        late timer, and :meth:`loop_was_late` does not warn a second time."""
 
     def call(self, plugin: object, method: str, *arguments: Any) -> Any:
         """Call ``plugin.method(*arguments)``; if it returns a coroutine, that is timed too."""

@@ -37,8 +37,8 @@ APPLY_ENTRIES = 1024
 """The size limits of one batch for the state machine. While a backlog is applied, other asyncio tasks may run between
 two batches."""
 JOBS_KEPT = 64
-"""Maximum number of callers that wait for the state machine, so that a hanging machine does not fill the memory with
-them."""
+"""Limit of jobs queued for the state machine; at the limit, :meth:`between_batches` raises ``Overloaded``. Without it,
+waiting callers would fill the memory while the machine hangs."""
 
 Found = TypeVar("Found")
 
@@ -138,7 +138,11 @@ class StateMachineWorker:
         self._wait_number = 0
 
     def attach(self, listener: Listener, commands_of: Callable[[LogId, LogId], list[Any] | None]) -> None:
-        """End recovery: report to ``listener``, and get the commands of entries proposed here from ``commands_of``."""
+        """Connect the worker to the running node, once recovery is over.
+
+        From now on, finished work is reported to ``listener``. ``commands_of`` supplies the commands that were proposed
+        on this node, so that they need not be decoded again.
+        """
         self._listener = listener
         self._batches.commands_of = commands_of
 
@@ -193,11 +197,13 @@ class StateMachineWorker:
         await future
 
     async def between_batches(self, read: Callable[[], Found], *, after: int = -1) -> Found:
-        """Run ``read`` while no batch or restore is in progress, so that the machine's state is exactly that at
-        ``applied``. With ``after``, it runs right after that index is applied, unless a batch has passed the index
-        already; only one caller at a time may pass ``after``.
+        """Call ``read`` while no batch or restore is in progress, and return its result.
 
-        The caller bounds the time. Raises: Stopped, Overloaded, what ``read`` raises.
+        ``read`` thus sees the machine's state exactly as of the entry ``applied``. If ``after`` is given, ``read`` runs
+        right after that index is applied, or later if a batch has already gone past it. Only one caller at a time may
+        give ``after``.
+
+        There is no timeout; the caller must set one. Raises: Stopped, Overloaded, what ``read`` raises.
         """
         if self._dead:
             raise Stopped("the state machine has stopped")
@@ -458,7 +464,8 @@ class StateMachineWorker:
         return meta
 
     def place(self, applied: LogId | None, membership: StoredMembership) -> None:
-        """Set ``applied`` after the machine's state was replaced as a whole."""
+        """Make the worker continue after the entry ``applied``. Call this when the machine's state was loaded as a
+        whole, from a snapshot or from the machine's own storage."""
         self.applied = applied
         self.applied_index = index_of(applied)
         self.membership = membership

@@ -42,8 +42,8 @@ class Ticker:
         self._ticked()
 
     def _arm(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Set the timer to the next multiple of the period. The multiples are counted, because a timer that fires
-        slightly early would otherwise be set to the same one again."""
+        """Set the timer for the next tick. ``_point`` numbers the ticks, because the time alone would schedule the same
+        tick twice if the timer fired slightly early."""
         self._point = max(self._point, int((loop.time() - self._started_at) / self._period)) + 1
         self._due = self._started_at + self._point * self._period
         self._timer = loop.call_at(self._due, self._tick)

@@ -44,9 +44,13 @@ class RaiseLevel(msgspec.Struct, frozen=True, array_like=True, tag="level_raise"
 
 
 class Leave(msgspec.Struct, frozen=True, array_like=True, tag="place_leave"):
-    """Release or withdraw the session's lock request with the sequence number ``place``. If that request arrives later,
-    it is refused. ``floor`` is the sequence number up to which the client has received its results, so the cluster may
-    forget them. Safe to retry. Result: ``(existed, was_granted)``, or ``SessionFull`` if nothing was changed."""
+    """Release a lock, or withdraw a lock request that still waits. Safe to retry.
+
+    ``place`` is the request's sequence number in the session. If the request itself arrives only after this command, it
+    is refused. The client has received all results up to the sequence number ``floor``, so the cluster may forget them.
+
+    Result: ``(existed, was_granted)``, or ``SessionFull`` if nothing was changed.
+    """
 
     session: SessionId
     place: Serial
@@ -54,9 +58,11 @@ class Leave(msgspec.Struct, frozen=True, array_like=True, tag="place_leave"):
 
 
 class RaiseTokens(msgspec.Struct, frozen=True, array_like=True, tag="tokens_raise"):
-    """Make all later fencing tokens greater than those of any cluster that this state was restored from. A token is a
-    base plus a log index. A leader proposes this command if its ``cluster`` has not set the base yet, and derives
-    ``base`` from the wall clock. Result: the base now in use."""
+    """Raise the base of fencing tokens, so that a restored cluster's tokens are greater than the former cluster's.
+
+    A token is the base plus a log index. A leader proposes this command if the current base was not set by its own
+    cluster, whose id is ``cluster``. It derives ``base`` from the wall clock. Result: the base now in use.
+    """
 
     cluster: str
     base: Annotated[int, msgspec.Meta(ge=0, le=MAX_SERIAL)]

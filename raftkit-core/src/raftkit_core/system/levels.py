@@ -177,8 +177,11 @@ class ClusterLevels:
             raise BadCommand(error.message, hint=hint) from error
 
     def without_defaults(self, command: Any) -> Any:
-        """Return ``command`` without the fields that were added after feature version 1 and have their default value,
-        so that older and newer code encode it to the same bytes. A retried command is recognized by its bytes."""
+        """Return ``command`` without its newer fields that have their default value.
+
+        Newer fields are those added after feature version 1. Without them, older and newer code encode the command to
+        the same bytes. That matters because a retry is recognized by its bytes.
+        """
         if self._machine.newest == 1 or not self.is_typed:
             return command
         return self._machine.as_read_at(1, command)
@@ -186,8 +189,8 @@ class ClusterLevels:
     def check(self, command: Any) -> None:
         """Check that the cluster's feature version allows ``command``.
 
-        Raises: LevelTooLow. The error is retryable if no member is known to prevent the needed version of a built-in
-        state machine; in that case this call makes the cluster enable the version without the usual delay.
+        Raises: LevelTooLow. The error is retryable if the state machine is built in and no member is known to prevent
+        the needed version. This call then also asks for that version to be enabled without the usual delay.
         """
         levels = self._machine
         # This code never runs in a cluster below its oldest supported feature version, so assume at least that version,
@@ -209,11 +212,13 @@ class ClusterLevels:
             )
 
     def check_locks(self, level: int = LOCKS_LEVEL, *, must_be_reached: bool) -> None:
-        """Check that the cluster can use locks, or another feature that needs the version ``level`` of the built-in
-        system machine: no member may prevent that version. With ``must_be_reached``, the version must be enabled
-        already.
+        """Check that the cluster can use the feature version ``level`` of the system machine; by default, that for
+        locks.
 
-        Raises: LevelTooLow, which is retryable if no member is known to prevent that level.
+        The check passes if the version is enabled. Without ``must_be_reached``, it also passes if no member is known to
+        prevent the version.
+
+        Raises: LevelTooLow, which is retryable if no member is known to prevent the version.
         """
         reached = self._system.level(SYSTEM_MACHINE)
         behind = self._behind(SYSTEM_MACHINE, level, count_unheard=must_be_reached)
@@ -244,9 +249,11 @@ class ClusterLevels:
         return peer in self._heard and self._heard[peer].get(SYSTEM_MACHINE, OLDER).newest < level
 
     def is_at_fault(self, peer: NodeId) -> bool:
-        """Whether this node, rather than ``peer``, must stop because their feature versions conflict. That is so if
-        this node's code does not support the cluster's current version, or if a quorum works with the peer's code but
-        has never worked with this node's code."""
+        """Whether this node must stop because its feature versions conflict with those of ``peer``.
+
+        It must if its code does not support the cluster's current version. It also must if the two nodes define that
+        version differently, and only the peer's code has already worked with a quorum.
+        """
         return any(conflict.is_own_fault for conflict in self._conflicts(peer))
 
     def _conflicts(self, peer: NodeId) -> list[_Conflict]:

@@ -78,9 +78,11 @@ OUTCOMES_RECORD = b"outcomes"
 detect that their states differ."""
 
 TOKENS_APART = 2**10
-"""A fencing token is a base plus a log index. A restored cluster's base is at least this far above the base in its
-backup. The gap is small, so that the base derived from the wall clock is normally the greater one and is used.
-Otherwise two clusters made from one backup would get the same base."""
+"""Minimum amount by which a restored cluster raises the base of fencing tokens. A token is the base plus a log index.
+
+The new base is the old base plus this amount, or a base derived from the wall clock, whichever is greater. The amount
+is small so that the wall clock normally wins. Otherwise two clusters made from one backup would get the same base.
+"""
 
 
 class _SystemState(msgspec.Struct, frozen=True):

@@ -30,9 +30,9 @@ REFUSED = MASK
 machine, 0 is hashed."""
 
 MAY_BE_LOCAL = "this kind of error can depend on the host: a command must not do I/O or recurse deeply"
-"""The hint of an error that a command may have raised on this host only. The client gets an error with this hint only
-after a majority of the nodes has confirmed it. Sessions store hints, so the result of a retried write has the hint
-too."""
+"""The hint that marks a command's error as one that may have occurred on this host only. The client gets such an error
+only after a majority of the nodes has confirmed it. Sessions store the hint with the error, so the mark is still there
+when the write is retried."""
 
 HISTORY_ENTRIES = 128 * 1024
 

@@ -31,9 +31,12 @@ class CancelScope:
             self._soon = asyncio.get_running_loop().call_soon(self._cancel)
 
     def _cancel(self) -> None:
-        """Cancel the task, and cancel it again if the block undoes that with ``uncancel``. aiohttp does so if its own
-        timeout is due at the same moment, for example after the process was paused. A block that retries would then
-        continue without its lock or leadership."""
+        """Cancel the task, and keep checking that it stays cancelled.
+
+        Code in the block may undo the cancellation with ``uncancel``. aiohttp does so if its own timeout is due at the
+        same moment, for example after the process was paused. The task is then cancelled again. Otherwise a block that
+        retries would continue without the lock or leadership that it has lost.
+        """
         if self._soon is not None:
             self._soon.cancel()
         if not self._is_requested or self._task.cancelling() <= self._cancelled_before:

@@ -42,8 +42,8 @@ class Deadlines:
         self.timer_at = float("inf")
 
     def _fire(self) -> None:
-        """Set the timer again after calling ``expired`` for the overdue items. There may be none, if the item that the
-        timer was set for has finished meanwhile."""
+        """Call ``expired`` for the overdue items, then set the timer for the next deadline. Sometimes no item is
+        overdue, because the timer is not cancelled when an item finishes."""
         loop = asyncio.get_running_loop()
         self._timer = None
         self.timer_at = float("inf")

@@ -239,7 +239,7 @@ class LoopThread:
     @contextmanager
     def entered(self, make: Callable[[], AbstractAsyncContextManager[T]]) -> Iterator[T]:
         """The blocking form of ``async with make()``. One task in the event loop enters and leaves the context manager.
-        If the context manager fails early, its error is raised at the end of the caller's block."""
+        If that task fails while the caller's block runs, the error is raised when the block ends."""
         leaving = asyncio.Event()
 
         async def hold(entering: asyncio.Future[T]) -> None:
