@@ -60,9 +60,8 @@ class RedisKvStateMachine(KvMachineBase):
         self._lock = asyncio.Lock()
         self._generation = 0
         self._generations = {0}
-        """The generations that may exist in Redis. A generation is a numbered copy of the whole state; each snapshot
-        restore creates one. These are the current one, those that open snapshot readers use, and the one being
-        restored."""
+        """The numbers of the copies of the state ("generations") that may exist in Redis: the current copy, older ones
+        that open views still read, and the one that a snapshot restore is filling. Each restore creates a new copy."""
         self._loading: int | None = None
         self._free_slots = list(range(VIEWS_MAX))
         self._views: dict[int, int] = {}
@@ -184,9 +183,12 @@ class RedisKvStateMachine(KvMachineBase):
         return found
 
     async def _blobs(self, whole: int, keys: Sequence[bytes], generation: int | None = None) -> list[bytes] | None:
-        """Read the stored values of ``keys``: the first ``whole`` values completely, and of the others only the leading
-        bytes with the revision. Returns None if a snapshot restore has replaced ``generation``, the copy of the state
-        to read."""
+        """Read the stored values of ``keys``. The first ``whole`` keys are read completely; for the others, only the
+        leading bytes with the revision are read.
+
+        ``generation`` is the copy of the state to read (default: the current one). Returns None if a snapshot restore
+        has replaced that copy.
+        """
         generation = self._generation if generation is None else generation
         arguments: list[Argument] = [generation, whole, *keys]
         response = await self._ask(kv_scripts.CELLS, [self._opened().names.cells(generation)[0]], arguments)

@@ -6,15 +6,16 @@ snapshot restore creates one. *Records* are raftkit's own state, such as client 
 ``KEYS[1]`` is the meta hash, with the same fields for the holder as in ``scripts``. Its other fields:
 
 =========== ====================================================================================================
-applied     log id of the last applied entry, membership its membership: values of ``codec``, ``""`` for none
-membership
+applied     log id of the last applied entry, encoded by ``codec``; ``""`` for none
+membership  the membership as of that entry, encoded by ``codec``; ``""`` for none
 applied_at  index of ``applied`` as text, -1 for none
 generation  the current generation G: its cells are in the hash ``data:G``, its keys in the zset ``keys:G``
 generations every generation that may exist, separated by commas
 =========== ====================================================================================================
 
-A *view* shows one moment of a generation. It costs nothing until the first write: each write first saves the old cells
-of the keys it changes in a hash and a zset of the view (``""`` for a key that did not exist). A reader merges both.
+A *view* shows a generation as it was at one moment. Opening it copies nothing. Instead, before a write changes a key,
+it saves the old cell in the view's own hash and zset (``""`` for a key that did not exist). A reader of the view merges
+these saved cells with the current ones.
 """
 
 from __future__ import annotations

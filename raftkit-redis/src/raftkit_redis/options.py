@@ -28,14 +28,15 @@ class UrlOptions(msgspec.Struct, frozen=True):
 
     - ``prefix``: start of every key; by default ``raftkit:CLUSTER/GROUP/NODE``. A log and a ``redis-kv`` may share one.
     - ``durability``: ``strict`` refuses a server that may lose a confirmed write; ``relaxed`` accepts it, reports that
-    in
-      ``info()``, and still refuses replicas, Sentinel, Cluster and eviction.
+      in ``info()``, and still refuses replicas, Sentinel, Cluster and eviction.
     - ``takeover``: open the store although the process that has it open may still run. That process can then no
       longer write.
     - ``witness``: whether the local file that detects lost Redis writes is synced with every write (``sync``) or
       shortly after it (``async``); see ``high_water_mark``.
-    - ``timeout_ms``: maximum time for a response, and again to find out whether an unanswered write was made.
-    - ``loading_timeout_ms``: maximum time at open for a server that loads its data or writes its first AOF.
+    - ``timeout_ms``: how long to wait for a response. If a write gets none, the same time is allowed again to find
+      out whether it was made.
+    - ``loading_timeout_ms``: how long opening waits for a server that is loading its data or writing its first
+      append-only file.
     - ``password_env``, ``password_file``: source of the password, so that it is in no URL and no process list.
     - ``ca``, ``cert``, ``key``: files for ``rediss://``. The server's certificate is always checked.
     """
@@ -166,7 +167,8 @@ class RedisOptions:
         return self.password
 
     def read_certificates(self) -> str | None:
-        """The certificates of ``ca``, read again for every connection; None: those that the system trusts.
+        """Return the certificates in the file ``ca``, or None to use those that the system trusts. The file is read
+        again for every connection.
 
         Raises: ConnectionError if ``ca``, ``cert`` or ``key`` is unusable, perhaps because it is being replaced now.
         """

@@ -14,8 +14,10 @@ from raftkit_core.util.forks import close_in_children
 
 
 class ProcessLock:
-    """A lock on ``path``, which is created if needed. Taking it proves that the process which locked it before has
-    ended. A process that fails to take it is not kept out by that."""
+    """A lock on the file ``path``, which is created if needed. Taking it proves that its previous holder has ended.
+
+    It serves only as that proof: failing to take it does not by itself keep a process from opening the store.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path

@@ -66,8 +66,8 @@ end
 AT_LIMIT = """
 redis.call('PERSIST', KEYS[1])
 """
-# For scripts that must work at `maxmemory`. There Redis refuses a script at its first command that may need memory,
-# unless the script has written before. PERSIST counts as a write and changes nothing, because the keys never expire.
+# Lets a script write even when Redis has reached `maxmemory`. Redis then refuses a command that may need memory, unless
+# the script has already written something. PERSIST counts as a write, but changes nothing: the keys never expire.
 
 PEEK = Script(
     "peek",

@@ -27,11 +27,12 @@ _FILE_KEYS = ("appendonly", "appendfsync", "no-appendfsync-on-rewrite")
 _CONFIG_KEYS = (*_FILE_KEYS, "maxmemory-policy", "proto-max-bulk-len")
 
 _WAITAOF_SINCE = {("Redis", 7, 2): 0, ("Redis", 7, 4): 3, ("Valkey", 7, 2): 0}
-"""First patch release, by product and line, whose ``WAITAOF`` waits with ``appendfsync everysec``; Redis 8 and later
-always do. Redis 7.4.0 to 7.4.2 and Valkey since 8.0 answer before the flush (redis/redis#13793)."""
+"""The first patch release in which ``WAITAOF`` really waits for the flush under ``appendfsync everysec``, by (product,
+major, minor). Redis 8 and later always wait. Redis 7.4.0 to 7.4.2 and Valkey since 8.0 answer before the flush
+(redis/redis#13793)."""
 
 _MIN_BULK_BYTES = MAX_ENTRY_BYTES + 64 * 1024
-"""Maximum size of an encoded entry, which must fit into one argument."""
+"""The lowest acceptable ``proto-max-bulk-len``: the largest encoded entry must fit into one command argument."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,8 +123,9 @@ async def is_loading(link: RedisLink) -> bool:
 async def has_complete_file(link: RedisLink, facts: ServerFacts) -> bool:
     """Whether earlier writes of ``link`` are in the append-only file.
 
-    After ``CONFIG SET appendonly yes`` they are not until the first rewrite has ended, although ``INFO`` shows
-    ``aof_enabled:1`` at once. Servers without ``WAITAOF`` do not distinguish that rewrite from a later one.
+    After ``CONFIG SET appendonly yes``, ``INFO`` shows ``aof_enabled:1`` at once, but the file is complete only when
+    its first rewrite has ended. Without ``WAITAOF`` that rewrite looks like any later one, so the result is then False
+    while any rewrite runs or is scheduled.
     """
     if facts.has_waitaof:
         local, _ = await link.call("WAITAOF", 1, 0, 200)
@@ -170,8 +172,8 @@ def check_server(facts: ServerFacts, options: RedisOptions) -> None:
 
 
 def check_pauses(facts: ServerFacts, options: RedisOptions, *, is_new_store: bool) -> None:
-    """Check for a server that does not flush during background saves. Such a server is refused if the store is new. If
-    the store exists, only a warning is logged.
+    """With ``durability=strict``, object to a server that does not flush during background saves: refuse it for a new
+    store, and log a warning for an existing one.
 
     ``WAITAOF`` keeps writes safe on such a server, but a save that outlasts ``timeout_ms`` stops the node.
 

@@ -44,8 +44,8 @@ logger = logging.getLogger("raftkit.redis")
 _RECONNECT_PAUSE_S = 0.05
 
 _live_owners: set[str] = set()
-"""The random owner ids of the stores that this process has open. If Redis records this process as the user of a store,
-but with an id that is not in this set, a failed close left that record behind, and the store may be opened again."""
+"""The random owner ids of the stores that this process has open. They reveal a claim that a failed close left in Redis:
+it names this process, but its owner id is not in this set. Such a store may be opened again."""
 
 
 class Seen(NamedTuple):
@@ -327,10 +327,10 @@ class FencedSession:
     # --- Proof that a change is on disk -----------------------------------------------------------------------------
 
     def _proof(self) -> list[list[Argument]]:
-        """Commands sent after each change: read the settings for durability and, if the server supports it, wait for
-        the flush.
+        """Return the commands that follow each change to prove that it is on disk. Only ``durability=strict`` has any.
 
-        With ``appendfsync always`` neither waits; they only detect changed settings.
+        One reads the server's durability settings. The other, ``WAITAOF``, waits for the flush if the server supports
+        that. With ``appendfsync always`` the flush is already done, so the commands only detect changed settings.
         """
         if self.options.durability != "strict" or self.facts is None:
             return []
@@ -338,8 +338,10 @@ class FencedSession:
         return [self.facts.read_file_settings, *([wait] if self.facts.can_wait_for_fsync else [])]
 
     def _check_proof(self, responses: list[Any]) -> None:
-        """Raises: StorageError unless the change is on disk. WAITAOF also responds when it times out, so the number of
-        flushes in its response must be checked."""
+        """Check the responses to the commands of :meth:`_proof`. Raises: StorageError unless the change is on disk.
+
+        ``WAITAOF`` also responds when it times out, so the number of flushes in its response must be checked.
+        """
         if not responses or self.facts is None:
             return
         settings, *waited = responses

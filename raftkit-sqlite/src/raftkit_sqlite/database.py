@@ -1,10 +1,12 @@
 """Runs jobs (functions that take the connection) on one SQLite connection in aiosqlite's thread. A job needs only one
 thread switch, however many statements it runs.
 
-aiosqlite switches threads for each driver call, and a transaction with three switches takes up to 0.2 ms longer. So a
-job is queued first; then ``commit`` of our connection class, which aiosqlite calls in its thread, runs it. Tasks start
-in the order of creation, both queues are first in, first out, and nothing is awaited between queueing and ``commit``:
-so jobs run in the order of the calls, each completely or not at all.
+aiosqlite switches threads for each driver call, and a transaction with three switches takes up to 0.2 ms longer. To
+avoid that, this module queues the job and then calls aiosqlite's ``commit``. In its thread, aiosqlite calls
+:meth:`JobConnection.commit`, which runs the job instead of committing.
+
+Jobs run in the order of the calls, each completely or not at all. This holds because tasks start in the order of
+creation, our queue and aiosqlite's are first in, first out, and nothing is awaited between queueing and ``commit``.
 """
 
 from __future__ import annotations

@@ -146,8 +146,8 @@ class FileSession(ABC):
                     self.lock.expect_wal(True)
 
     def _empty_wal(self, connection: sqlite3.Connection) -> None:
-        """Move the whole write-ahead log into the database, so that it contains no parts of an interrupted
-        transaction."""
+        """Move the contents of the write-ahead log into the database and truncate the log. This removes any frames that
+        an interrupted transaction left in it. The log is not emptied while another program reads the file."""
         (busy, _, _) = connection.execute("PRAGMA wal_checkpoint(RESTART)").fetchone()
         if busy:
             return  # another program reads the file

@@ -223,7 +223,7 @@ def _service_of(pid: int) -> str | None:
 
 
 def service_in(cgroups: str) -> str | None:
-    """The system service in the text of ``/proc/PID/cgroup``."""
+    """Return the name of the systemd system service in ``cgroups``, the text of ``/proc/PID/cgroup``, or None."""
     found = _SERVICE.search(cgroups)
     return None if found is None else found[1]
 

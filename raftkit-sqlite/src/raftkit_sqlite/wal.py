@@ -51,9 +51,10 @@ class WalLength(msgspec.Struct, frozen=True):
 
 
 def damage_in(path: Path) -> str | None:
-    """The damage in the write-ahead log ``path``; None if SQLite will find every synced transaction.
+    """Describe the damage in the write-ahead log ``path``. Returns None if SQLite will find every synced transaction.
 
-    Every transaction in it must have been synced, and it must have been empty when its writer began. Raises: OSError.
+    The result is valid only if every transaction in the log was synced, and the log was empty when its writer began.
+    Raises: OSError.
     """
     try:
         with path.open("rb") as file:

@@ -19,7 +19,7 @@ from raftkit_core.types.snapshot import SnapshotMeta
 
 
 class Standing(msgspec.Struct, frozen=True):
-    """The last applied log id of a node's state, and the membership at that point."""
+    """How far a stopped node has applied its log: the last applied log id, and the membership at that point."""
 
     applied: LogId | None
     membership: StoredMembership

@@ -140,9 +140,9 @@ def plan_recovery(candidates: list[Candidate], *, random_hex: str) -> RecoveryPl
     assert last is not None, "a survivor has a log"
     term = max(last.term, 0 if survivor.vote is None else survivor.vote.term) + 1
     leader_id = LeaderId(term, survivor.node_id)
-    # The other nodes stay in the membership as learners, without the store id that would tie each of them to its old
-    # data. The survivor therefore contacts them, so they learn that their cluster exists and do not initialize a second
-    # cluster. Their old stores are refused because they have the old cluster id.
+    # The other nodes stay in the membership as learners, so that the survivor contacts them. They then learn that their
+    # cluster exists, and do not initialize a second one. Their store ids are dropped, because those would tie them to
+    # their old data. Their old stores are refused because they have the old cluster id.
     nodes = {node_id: Node(other.peer, other.client, None, other.tags) for node_id, other in before.nodes.items()}
     nodes[survivor.node_id] = Node(node.peer, node.client, survivor.store_id, node.tags)
     membership = Membership.of([(survivor.node_id,)], nodes)
@@ -167,9 +167,11 @@ def plan_recovery(candidates: list[Candidate], *, random_hex: str) -> RecoveryPl
 
 
 def _is_store_of_member(candidate: Candidate, membership: Membership) -> bool:
-    """Whether ``candidate`` has the data with which its node was a member. The membership records the random id of each
-    member's store; if none is recorded, any store is accepted. A store restored from a backup has another id, and may
-    lack acknowledged entries."""
+    """Whether ``candidate`` is the store that ``membership`` records for its node, rather than a replacement.
+
+    A store restored from a backup has another store id, and may lack acknowledged entries. If the member has no
+    recorded store id, any store is accepted.
+    """
     node = membership.nodes.get(candidate.node_id)
     return node is not None and node.store_id in (None, candidate.store_id)
 

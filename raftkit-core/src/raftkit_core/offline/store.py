@@ -87,13 +87,16 @@ async def open_target(
     shares_snapshots: bool = False,
     is_begun: bool = False,
 ) -> AsyncIterator[OfflineStore]:
-    """Open a store as the target of a copy. ``identity.retired`` must be set to a text that describes the unfinished
-    copy, so that no node can start on the store before :func:`~raftkit_core.offline.move.finish`. If a store with the
-    same text exists, it is opened, so that an interrupted copy can continue. Nothing is ever overwritten.
+    """Create the store that a copy will fill, or reopen it to continue an interrupted copy. Nothing is overwritten.
 
-    Raises: IdentityError if the location contains another store, or an old snapshot (unless ``shares_snapshots`` is
-    set). ``is_begun`` means that an earlier attempt has already filled a target. A missing store is then an
-    IdentityError too, because a node may have used that target since, which would make a second copy outdated.
+    ``identity.retired`` must be a text that describes the unfinished copy. It keeps nodes from starting on the store
+    until :func:`~raftkit_core.offline.move.finish`. An existing store is reopened only if it has the same text.
+
+    ``is_begun`` means that an earlier attempt has already filled the target. A missing store is then not created again:
+    a node may have used the first copy since, so a second one could be outdated.
+
+    Raises: IdentityError if the location contains another store, an old snapshot (unless ``shares_snapshots`` is set),
+    or no store although ``is_begun`` is set.
     """
     assert identity.retired, "no node may start on an unfinished store"
     async with AsyncExitStack() as stack:

@@ -1,10 +1,12 @@
-"""The receipts file in a node's data folder. A receipt records the index up to which the node applied entries, and a
-hash of their results. When the log is replayed after a restart, the new results are compared with the receipts.
+"""The receipts file in a node's data folder, used to detect that replaying the log after a restart gives other results.
 
-A receipt is written, without an fsync, before the clients get the results of a batch: it survives a killed process, but
-a power loss may lose the last ones. The file is a ring buffer of fixed-size records. The first record is special. After
-a crash, the node applies the entries that may have caused the crash one by one, and writes each entry's index to that
-record first. A record that is torn, or of another store or cluster, fails its checksum and is ignored.
+A receipt records the index up to which the node applied entries, and a hash of their results. It is written before the
+clients get those results, but without an fsync. So it survives a killed process, but a power loss may lose the last
+receipts.
+
+The file consists of fixed-size records. All but the first form a ring buffer of receipts. The first one identifies an
+entry that crashes the node: after a crash, the node applies the suspect entries one by one, and writes each one's index
+there beforehand. A record that is torn, or of another store or cluster, fails its checksum and is ignored.
 """
 
 from __future__ import annotations

@@ -86,7 +86,8 @@ def stored(members: Membership, at: LogId | None = None) -> StoredMembership:
 
 
 def log_ids(*ids: LogId, purged: LogId | None = None) -> LogIdList:
-    """Build a log from the id of each leader's first entry. The last of ``ids`` is the end of the log.
+    """Build the list of a log's ids. ``ids`` are the first entry of each leader, followed by the log's last entry if
+    that is a later one.
 
     Without ids, the log is empty after ``purged``.
     """
@@ -172,10 +173,10 @@ def grant(engine: Engine, voter: NodeId, asked: Vote, now: float = 0.0, *, pre_v
 
 
 def elect(engine: Engine, now: float = 0.0) -> list[Command]:
-    """Make ``engine`` win an election with the votes of all other voters. The write that saves its victory is *not*
-    reported as durable yet.
+    """Make ``engine`` win an election with the votes of all other voters.
 
-    Returns the commands that the engine emitted after its own candidacy became durable.
+    Returns the commands that the engine emitted after its vote for itself became durable. The write that saves its
+    victory is *not* reported as durable yet.
     """
     engine.handle_elect(now)
     others = [voter for voter in engine.effective.voter_ids if voter != engine.config.id]

@@ -1,9 +1,9 @@
-"""A file layer that drops what was not synced: power losses for stores written in Python.
+"""Simulates a power loss for stores written in Python, by discarding all file changes that were not synced.
 
-``os.fsync`` and ``os.fdatasync`` are patched while a folder is watched. What a file held when it was last synced
-survives, and so does the list of names a folder had when *it* was last synced: a rename or a new file whose folder was
-not synced is undone. That is the harshest reading of POSIX, so a store that survives here survives on every file
-system. Writers in C (SQLite) do not sync through Python and cannot be watched.
+``os.fsync`` and ``os.fdatasync`` are patched while a folder is watched. A file keeps the content that it had at its
+last sync. A folder keeps the names that it had at its own last sync, so a later rename or new file is undone. That is
+the harshest reading of POSIX, so a store that survives here survives on every file system. Writers in C (SQLite) do not
+sync through Python and cannot be watched.
 """
 
 from __future__ import annotations

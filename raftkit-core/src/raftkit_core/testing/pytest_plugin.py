@@ -1,9 +1,11 @@
-"""The pytest plugin ``raftkit`` (entry point ``pytest11``): runs the ``async def`` tests of the conformance kits, adds
-the violated contract clause to their failure reports, and gives tests a simulated cluster.
+"""The pytest plugin ``raftkit`` (entry point ``pytest11``). It runs ``async def`` tests, adds the violated contract
+clause to the failure report of a conformance kit, and offers a simulated cluster as the fixture ``raftkit_cluster``.
+
+It runs the ``async def`` tests that belong to a kit or use the fixture. With ``raftkit_async = true`` in a project's
+pytest settings, it runs all of them. Turn it off with ``-p no:raftkit``.
 
 Every pytest run in an environment with raftkit-core loads it, so it imports nothing until a kit or the fixture is
-found. It runs ``async def`` tests of the kits, and those that use ``raftkit_cluster``. It runs all ``async def`` tests
-of a project with ``raftkit_async = true`` in its pytest settings. Turn it off with ``-p no:raftkit``.
+found.
 """
 
 from __future__ import annotations

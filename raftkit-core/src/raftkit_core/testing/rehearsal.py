@@ -28,13 +28,15 @@ R = TypeVar("R", bound=Replicated)
 
 
 def rehearse(kind: type[R], *, step_ms: int = 1000, level: int | None = None) -> R:
-    """An object of the class ``kind`` for tests of its methods: ``rehearse(Inventory).add("bolt", 10).result()``.
+    """Return an object of the replicated class ``kind`` that runs without a cluster, for testing its methods:
+    ``rehearse(Inventory).add("bolt", 10).result()``.
 
-    There is no cluster. Each command runs on two copies of the state, with a timestamp ``step_ms`` later than that of
-    the previous command. AssertionError names the method if it reads the clock, draws random numbers, does I/O, or if
-    the copies differ, as they do if it depends on the order of a set. (This is not detected for set literals such as
-    ``{a, b}``.) ``level`` is the feature version that methods read from ``cluster_level``; it defaults to the newest
-    one that the class defines.
+    Each command runs on two copies of the state. It raises an AssertionError that names the method if it reads the
+    clock, draws random numbers or does I/O, or if the copies end up different. They differ if the method depends on the
+    order of a set; this is not detected for set literals such as ``{a, b}``.
+
+    Each command's timestamp is ``step_ms`` later than the previous one. ``level`` is the feature version that methods
+    read from ``cluster_level``; it defaults to the newest one that the class defines.
     """
     return kind(Rehearsal(kind, step_ms, level))
 

@@ -27,11 +27,13 @@ def check_upgrade(old: type[R], new: type[Replicated], commands: Callable[[R], o
 @overload
 def check_upgrade(old: Make, new: Make, commands: Iterable[Any]) -> None: ...
 def check_upgrade(old: Any, new: Any, commands: Any) -> None:
-    """Check that nodes running ``old`` and ``new`` keep equal states, and can restore each other's snapshots.
+    """Check that two releases of a state machine, ``old`` and ``new``, keep equal states and can restore each other's
+    snapshots.
 
-    ``commands`` are commands of ``old``, ideally one of every kind and some that are rejected. For replicated classes,
-    pass a function that calls the methods and takes their results. Call this from a plain test function, without a
-    running event loop. Raises: AssertionError, naming what differs.
+    ``commands`` are commands of ``old``, ideally one of every kind and some that are rejected. For a replicated class,
+    pass a function instead. It gets an object of ``old``, and must call its methods and take their results.
+
+    Call this from a plain test function, without a running event loop. Raises: AssertionError, naming what differs.
     """
     if callable(commands):
         rehearsal = Rehearsal(old)

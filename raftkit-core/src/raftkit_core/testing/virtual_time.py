@@ -29,8 +29,8 @@ never end, because the clock advances only when all tasks wait."""
 
 
 class VirtualDeadlock(RuntimeError):
-    """Every task waits and no timer is left, or time stands still while tasks run: the message names each task and the
-    line where it waits."""
+    """A program in virtual time cannot finish: all tasks wait and no timer is left, tasks stay busy so that time stands
+    still, or the loop's ``ends_at`` has passed. The message names each task and the line where it waits."""
 
 
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
@@ -52,9 +52,8 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
     # --- pausing one simulated process -------------------------------------------------------------------------------
 
     def freeze(self, owner: str) -> None:
-        """Stop everything whose context has :data:`OWNER` ``owner``, as SIGSTOP stops a process: no callback and no
-        timer of it runs until :meth:`thaw`. A callback that is already running finishes first.
-        """
+        """Pause the simulated process ``owner``, as SIGSTOP would. Callbacks and timers whose :data:`OWNER` is
+        ``owner`` do not run until :meth:`thaw`. A callback that is already running finishes first."""
         if owner in self._frozen:
             return
         kept = self._frozen[owner] = []

@@ -1,7 +1,7 @@
-"""The base of all conformance kits, the test suites that check an adapter against the numbered clauses of its
-interface. It gives each test case a folder, looks up the clauses, and detects cases that a subclass overrides.
+"""The base of all conformance kits. A kit is a test suite that checks an adapter against its contract.
 
-It gives each test case a folder, looks up the clauses of the contract, and detects cases that a subclass overrides.
+This module gives each test case a folder, looks up the numbered clauses of the contract, and detects cases that a
+subclass overrides.
 """
 
 from __future__ import annotations

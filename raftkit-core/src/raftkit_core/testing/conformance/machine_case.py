@@ -27,8 +27,11 @@ Record: TypeAlias = tuple[bytes, bytes | None]
 
 
 class MadeBatch:
-    """A test double for ``ApplyBatch``. A durable machine passes its results to :meth:`seal` to get the records that it
-    must store with them; ``sealed`` lists the results of each such call."""
+    """A test double for ``ApplyBatch``, the entries that a state machine applies in one call.
+
+    A durable machine calls :meth:`seal` with the results of the commands, and must store the ``records`` that it gets
+    back. ``sealed`` keeps the results of each such call, for the test to check.
+    """
 
     def __init__(
         self,

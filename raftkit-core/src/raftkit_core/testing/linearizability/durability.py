@@ -41,8 +41,10 @@ def _lost(operations: Sequence[Operation], durable: Sequence[DurableWrite]) -> l
 
 
 def _missing(operations: Sequence[Operation], durable: Sequence[DurableWrite]) -> list[Finding]:
-    """Find completed writes that reported no log index, such as writes whose condition failed, for which the log has no
-    matching entry."""
+    """Find lost writes among those whose response has no log index, such as writes whose condition failed.
+
+    Each of them needs a log entry of its own with the same kind, key and value.
+    """
     answered = [o for o in operations if o.kind != "get" and o.outcome in ("ok", "refused")]
     named = {o.revision for o in answered if o.revision is not UNSET and o.changed}
     left = Counter(signature(entry) for entry in durable if entry.index not in named)

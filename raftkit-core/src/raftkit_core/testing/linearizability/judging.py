@@ -15,7 +15,7 @@ from raftkit_core.testing.linearizability.witness import check_witness
 from raftkit_core.testing.linearizability.zones import can_decide, check_zones
 
 SECOND_OPINION = 5_000
-"""Step limit of the search that double-checks a key which the order of the log has already proved linearizable."""
+"""Step limit for a search that is only a double check, because the log's order has proved the key linearizable."""
 
 
 def judge(

@@ -100,10 +100,12 @@ def _has_log_index(operation: Operation) -> bool:
 
 
 def _agrees_with_time(versions: list[_Version], of_absence: list[Operation]) -> bool:
-    """Whether the order of ``versions`` fits real time, with each change at its earliest possible moment.
+    """Whether the key can have gone through ``versions`` in this order, given when each operation was called and
+    returned. Each change is placed at its earliest possible moment.
 
-    ``of_absence`` are the reads that found the key absent. Each of them is assigned to the first version in which the
-    key is absent, provided that the read was called before any operation on a later version returned.
+    ``of_absence`` are the reads that found the key absent. The key may be absent several times, so these reads must be
+    assigned to a version. A read gets the first absent version for which no operation on a later version had returned
+    before the read was called.
     """
     limits = [INFINITY] * (len(versions) + 1)
     """For each version, the earliest return time of an operation on it or on a later version."""

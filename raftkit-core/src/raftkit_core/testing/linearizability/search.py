@@ -331,9 +331,10 @@ def _first_return(followers: list[int], is_return: list[bool], entry: int, moves
 def _unknown_chains(
     unknown: list[Move], fits: frozenset[int], version: int, used: int, limit: float
 ) -> list[tuple[int, int]]:
-    """Find sequences of unused writes of unknown outcome that turn ``version`` into one of the versions in ``fits``.
+    """Find the ways in which writes of unknown outcome can take the key from ``version`` to one of the versions in
+    ``fits``. Returns the version reached and the new value of ``used`` for each way.
 
-    Only writes that were called by the time ``limit`` are considered.
+    A way may use only writes that are not in the bit set ``used``, and that were called by the time ``limit``.
     """
     ways = []
     for number, move in enumerate(unknown):

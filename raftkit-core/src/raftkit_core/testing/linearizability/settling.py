@@ -22,9 +22,12 @@ Signature = tuple[str, str, str | UnsetType]
 def settle(operations: Iterable[Operation], durable: Sequence[DurableWrite] | None = None) -> list[Operation]:
     """Return the operations that a search must put in order. Among them, only writes can have an unknown outcome.
 
-    If the final log is given, a write of unknown outcome that is not in the log is dropped. A put or cas that alone
-    matches exactly one log entry gets the index of that entry as its revision. If it is an unconditional put and a
-    client has seen that revision or a later one, it becomes ``ok`` and counts as finished by the time of that response.
+    The final log ``durable``, if given, tells more about a write of unknown outcome:
+
+    - If no log entry can be that write, it is dropped.
+    - A put or cas gets an entry's index as its revision, if the two match only each other.
+    - If that write is an unconditional put, and a response showed its revision or a later one, it becomes ``ok``. It
+      counts as finished by the time of that response.
     """
     kept = [
         operation

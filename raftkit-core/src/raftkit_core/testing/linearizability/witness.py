@@ -46,7 +46,8 @@ def _same_index(changes: list[Operation]) -> list[Finding]:
 
 
 def _against_real_time(operations: Sequence[Operation], changes: list[Operation]) -> list[Finding]:
-    """Check that a write which started after a response reported the log index i has an index above i."""
+    """Find changes whose log index contradicts real time. Once a response has reported index i, every change that
+    starts later must get an index above i."""
     told = sorted(
         (o for o in operations if o.outcome == "ok" and o.revision is not UNSET and o.consistency != "stale"),
         key=lambda o: o.returned,
