@@ -25,7 +25,8 @@ def start_token(pid: int) -> str | None:
     """
     stat = _linux_stat(pid)
     if stat is not None:
-        # Field 22 is the start time, counted from boot. The boot id tells apart processes of different boots.
+        # The list begins at field 3 of /proc/PID/stat, so this is field 22: the start time, counted from boot.
+        # The boot id tells apart processes of different boots.
         return f"{stat[19]}@{_boot_id()}"
     if Path("/proc/self/stat").exists() or os.name != "posix":
         return None

@@ -131,7 +131,7 @@ def _in_time(write: ClientWrite, now: float) -> ClientWrite | None:
     if not any(late):
         return write
     if not write.is_joined and not all(late):
-        return write  # one request, accepted or refused as a whole
+        return write  # these writes are one caller's request, so they are refused only if all of them are late
     return _without(write, late, lambda: Overloaded("the write was still queued at its deadline; nothing was written"))
 
 

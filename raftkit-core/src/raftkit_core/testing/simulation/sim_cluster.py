@@ -296,10 +296,11 @@ class SimCopies:
             raise
 
     async def settle(self, node_id: NodeId) -> bool:
-        """Wait until either the node or its copy has stopped, and keep the other one. S32: one of them must stop.
+        """End the fault in which a second process runs under the node's id, on a copy of the node's disk.
 
-        Returns False if the cluster has rejected the node's data for good, because the survivor lacks acknowledged
-        entries. The node then has an empty disk and must rejoin. Returns True otherwise.
+        Safety rule S32 says that one of the two processes must stop, since both could vote as the same node. Wait for
+        that, let the other process go on as the node, and return True. If that process lacks entries that the node had
+        acknowledged, the cluster rejects it too. Then wipe the node's disk and return False: the node must rejoin.
         """
         sim, copy = self._sim, copy_of(node_id)
         config = sim.config
