@@ -21,7 +21,7 @@ ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "docs" / "examples"
 FENCE = re.compile(r"^(?P<indent> *)```(?P<language>\w*)\n(?P<body>.*?)^(?P=indent)```$", re.DOTALL | re.MULTILINE)
 NOT_RUN = re.compile(r"\*Not run by the tests: .+\*\s*\Z")
-SAVED = re.compile(r"[Ss]ave this as `(\w+\.py)`:\s*\Z")
+SAVED = re.compile(r"[Ss]ave\s+this\s+as\s+`(\w+\.py)`:\s*\Z")
 
 
 def pages() -> list[Path]:

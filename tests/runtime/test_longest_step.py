@@ -16,7 +16,7 @@ from raftkit_core.locks.state import MAX_LOCK_REQUESTS, LockRecord
 from raftkit_core.node.raft import Raft
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.inside import Inside
-from raftkit_core.types.kv import ListKeys, Put
+from raftkit_core.types.kv import , ListKeys, Put, WriteResult
 
 pytestmark = pytest.mark.virtual_time
 
@@ -99,6 +99,7 @@ def all_of(call: Callable[[Put], Awaitable[Any]], count: int = 2_000) -> Awaitab
 OPERATIONS: dict[str, Callable[[Raft], Awaitable[Any]]] = {
     "status": lambda raft: raft.status(digest=True),
     "read": lambda raft: raft.read(ListKeys(limit=KEYS)),
+    "query": lambda raft: raft.query(ListKeys(limit=KEYS), ),
     "list_places": list_places,
     "list_sessions": list_sessions,
     "kv_list": lambda raft: raft.kv_list(limit=KEYS),
@@ -108,6 +109,10 @@ OPERATIONS: dict[str, Callable[[Raft], Awaitable[Any]]] = {
     "watch": watch,
     "watch_query": lambda raft: asyncio.gather(*(raft.watch_query(ListKeys(limit=1_000)).take() for _ in range(100))),
     "write": lambda raft: all_of(raft.write),
+    "execute": lambda raft: all_of(lambda put: raft.execute(put, WriteResult)),
+    "kv_put": lambda raft: all_of(lambda put: raft.kv_put(put.key, b"")),
+    "kv_cas": lambda raft: all_of(lambda put: raft.kv_cas(put.key, None, b"")),
+    "kv_delete": lambda raft: all_of(lambda put: raft.kv_delete(put.key)),
     "client_write": lambda raft: all_of(raft.client_write),
     # All of these calls run in one step of the caller's task.
     "client_write_ff": lambda raft: all_of(raft.client_write_ff, 1_500),
@@ -120,6 +125,7 @@ OPERATIONS: dict[str, Callable[[Raft], Awaitable[Any]]] = {
 
 CONSTANT = {
     "add_learner",
+    "admin",
     "append_entries",
     "call",
     "change_membership",
@@ -151,6 +157,7 @@ CONSTANT = {
     "is_pristine",
     "is_stopping",
     "is_storage_stalled",
+    "kv_get",
     "leadership",
     "line",
     "metrics",
@@ -164,6 +171,7 @@ CONSTANT = {
     "set_members",
     "shutdown",
     "start",
+    "stats",
     "stopped",
     "store_id",
     "supervise",
