@@ -16,7 +16,7 @@ from raftkit_core.locks.state import MAX_LOCK_REQUESTS, LockRecord
 from raftkit_core.node.raft import Raft
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.inside import Inside
-from raftkit_core.types.kv import , ListKeys, Put, WriteResult
+from raftkit_core.types.kv import KeyValue, ListKeys, Put, WriteResult
 
 pytestmark = pytest.mark.virtual_time
 
@@ -99,7 +99,7 @@ def all_of(call: Callable[[Put], Awaitable[Any]], count: int = 2_000) -> Awaitab
 OPERATIONS: dict[str, Callable[[Raft], Awaitable[Any]]] = {
     "status": lambda raft: raft.status(digest=True),
     "read": lambda raft: raft.read(ListKeys(limit=KEYS)),
-    "query": lambda raft: raft.query(ListKeys(limit=KEYS), ),
+    "query": lambda raft: raft.query(ListKeys(limit=KEYS), list[KeyValue]),
     "list_places": list_places,
     "list_sessions": list_sessions,
     "kv_list": lambda raft: raft.kv_list(limit=KEYS),
