@@ -1,7 +1,8 @@
 """CPU time per write of this checkout against earlier commits: three nodes in one process, in turns.
 
-``python -m benchmarks.bench_against_commit [--class] COMMIT…``. It writes to ``kv``, which every release has; with
-``--class`` to a dict of a replicated class.
+``python -m benchmarks.bench_against_commit [--class] [--durable] COMMIT…``. It writes to ``kv``, which every release
+has; with ``--class`` to a dict of a replicated class. The log is in memory, which shows small differences best; with
+``--durable`` it is in SQLite.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from raftkit_core import Node, open_raft
 from raftkit_core.types.kv import Put
 
 ROOT = Path(__file__).resolve().parents[2]
-SOURCE = "raftkit-core/src"
+SOURCES = ("raftkit-core/src", "raftkit-sqlite/src")
+FLAGS = ("--class", "--durable")
 TURNS = 20
 """Each has new processes, because their speed depends a little on their hash seed and addresses."""
 SLICES = 10
@@ -44,7 +46,7 @@ def dict_class() -> type:
     return Table
 
 
-async def serve(callers: int, machine: str | type, folder: str) -> None:
+async def serve(callers: int, machine: str | type, storage: str, folder: str) -> None:
     """For each line of input, run a slice and print the microseconds per write."""
     lines = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
@@ -53,7 +55,7 @@ async def serve(callers: int, machine: str | type, folder: str) -> None:
         leader, *followers = [
             await stack.enter_async_context(
                 open_raft(
-                    name, storage="memory:", network="memory:bench", state_machine=machine, data_dir=Path(folder, name)
+                    name, storage=storage, network="memory:bench", state_machine=machine, data_dir=Path(folder, name)
                 )
             )
             for name in members
@@ -90,8 +92,8 @@ def turn(trees: list[Path], callers: int, flags: list[str]) -> list[float]:
         command = [sys.executable, __file__, "--serve", str(callers), *flags]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
         processes = [
-            stack.enter_context(subprocess.Popen(command, env=os.environ | {"PYTHONPATH": str(tree / SOURCE)}, **pipes))
-            for tree in trees
+            stack.enter_context(subprocess.Popen(command, env=os.environ | {"PYTHONPATH": path}, **pipes))
+            for path in (os.pathsep.join(str(tree / source) for source in SOURCES) for tree in trees)
         ]
         _warm_up, *slices = [[ask(process) for process in processes] for _ in range(SLICES + 1)]
     return [statistics.mean(times) for times in zip(*slices, strict=True)]
@@ -101,7 +103,7 @@ def main(commits: list[str], flags: list[str]) -> None:
     with tempfile.TemporaryDirectory() as folder:
         trees = [Path(folder, str(number)) for number in range(len(commits))]
         for commit, tree in zip(commits, trees, strict=True):
-            archive = subprocess.check_output(["git", "archive", commit, SOURCE], cwd=ROOT)
+            archive = subprocess.check_output(["git", "archive", commit, *SOURCES], cwd=ROOT)
             with tarfile.open(fileobj=BytesIO(archive)) as files:
                 files.extraction_filter = getattr(tarfile, "data_filter", None)
                 files.extractall(tree)
@@ -114,9 +116,10 @@ def main(commits: list[str], flags: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    flags = ["--class"] * ("--class" in sys.argv)
+    flags = [flag for flag in FLAGS if flag in sys.argv]
     if sys.argv[1:2] == ["--serve"]:
         with tempfile.TemporaryDirectory() as data:
-            asyncio.run(serve(int(sys.argv[2]), dict_class() if flags else "kv", data))
+            machine = dict_class() if "--class" in flags else "kv"
+            asyncio.run(serve(int(sys.argv[2]), machine, "sqlite:raft.db" if "--durable" in flags else "memory:", data))
     else:
         main([word for word in sys.argv[1:] if word not in flags], flags)

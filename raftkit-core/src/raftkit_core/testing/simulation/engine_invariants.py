@@ -145,7 +145,10 @@ class HarnessInvariants(Invariants):
         assert engine is not None
         vote = request.vote
         memberships = engine.state.membership
-        if not any(each.membership.is_voter(node.id) for each in (memberships.effective, memberships.committed)):
+        is_voter = any(each.membership.is_voter(node.id) for each in (memberships.effective, memberships.committed))
+        # The request waits for the flush of the node's own vote. Meanwhile a leader may have ended the campaign and
+        # removed the node. Only a leader changes a node's memberships, so they are unchanged while the vote is.
+        if not is_voter and engine.state.vote == vote:
             self.broken("S19", node, f"campaigns with {vote}, but is no voter of {engine.effective.configs}")
         if not vote_ge(node.disk.vote, vote, self._single_term):
             self.broken("S15", node, f"asks for {vote}, its disk holds {node.disk.vote}")
