@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftkit_core.testing.simulation import engine_run
 from raftkit_core.testing.simulation.runtime_run import run_seed
 
 
@@ -11,3 +12,7 @@ def test_retiring_a_copied_store_whose_stopped_original_lacked_entries_is_no_vio
 
 def test_an_old_release_may_refuse_a_level_that_only_its_own_node_committed() -> None:
     assert run_seed(912247, "upgrades").violation is None
+
+
+def test_a_vote_request_may_leave_after_its_sender_has_learned_of_its_removal() -> None:
+    assert engine_run.run_seed(28124586).violation is None
