@@ -10,6 +10,7 @@ from io import BytesIO
 from pathlib import Path
 
 import clean_commands
+from archives import extract
 
 ROOT = Path(__file__).resolve().parents[2]
 RELEASES = {
@@ -40,7 +41,7 @@ def install(folder: Path, commit: str) -> Path:
         ["git", "archive", commit, *PACKAGES], cwd=ROOT, capture_output=True, check=True, timeout=STEP_S
     )
     with tarfile.open(fileobj=BytesIO(archive.stdout)) as files:
-        files.extractall(source, filter="data")
+        extract(files, source)
     python = environment / "bin" / "python"
     clean_commands.run("uv", "venv", "-q", "--python", sys.executable, environment, cwd=folder, seconds=STEP_S)
     clean_commands.run(

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import clean_commands
 import pytest
+from archives import extract
 from page_programs import run_as_described
 
 from raftkit_core.testing.ports import free_ports
@@ -30,7 +31,7 @@ def programs(release: str) -> list[str]:
 
 def unpack(release: str, place: Path) -> Path:
     with tarfile.open(HERE / release / "programs.tar.gz") as files:
-        files.extractall(place, filter="data")
+        extract(files, place)
     return place
 
 

@@ -17,6 +17,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from archives import extract
 from click.testing import CliRunner
 from inventory import AddTimes, Reserve
 from lending import Lending, NoCopyLeft
@@ -43,7 +44,7 @@ def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Unpack a copy of all archived stores, and make it the working directory."""
     for name in ("stores", "raised", "0.1.13/stores"):
         with tarfile.open(HERE / f"{name}.tar.gz") as archive:
-            archive.extractall(tmp_path, filter="data")
+            extract(archive, tmp_path)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("RAFTKIT_CONFIG_DIR", str(tmp_path / "config"))
     return tmp_path

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
@@ -48,11 +49,13 @@ def counted(monkeypatch: pytest.MonkeyPatch) -> Iterator[Steps]:
 
     with monkeypatch.context() as patch:
         patch.setattr(asyncio.Handle, "_run", counting)
+        gc.disable()  # before 3.11.3 the collector can crash Python while a profiler is set (CPython issue 101975)
         sys.setprofile(count)
         try:
             yield steps
         finally:
             sys.setprofile(None)
+            gc.enable()
 
 
 async def snapshot(raft: Raft) -> None:

@@ -97,8 +97,10 @@ async def record(
                 group.create_task(run.stop_in_time())
                 for name, client in clients:
                     group.create_task(run.run_client(name, client))
-        except* HOPELESS as errors:
-            raise errors.exceptions[0] from None
+        except ExceptionGroup as errors:  # in `except*`, Python before 3.11.4 wraps what is raised in a new group
+            if all(isinstance(error, HOPELESS) for error in errors.exceptions):
+                raise errors.exceptions[0] from None
+            raise
         await run.read_everything(clients)
     return history
 
