@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
-import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -18,6 +16,7 @@ from raftkit_core.node.raft import Raft
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.inside import Inside
 from raftkit_core.types.kv import KeyValue, ListKeys, Put, WriteResult
+from raftkit_core.util.profiling import profiled
 
 pytestmark = pytest.mark.virtual_time
 
@@ -49,13 +48,8 @@ def counted(monkeypatch: pytest.MonkeyPatch) -> Iterator[Steps]:
 
     with monkeypatch.context() as patch:
         patch.setattr(asyncio.Handle, "_run", counting)
-        gc.disable()  # before 3.11.3 the collector can crash Python while a profiler is set (CPython issue 101975)
-        sys.setprofile(count)
-        try:
+        with profiled(count):
             yield steps
-        finally:
-            sys.setprofile(None)
-            gc.enable()
 
 
 async def snapshot(raft: Raft) -> None:

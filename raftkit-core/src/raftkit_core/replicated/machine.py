@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import logging
-import sys
 from collections.abc import AsyncIterator, Callable, Iterator, MappingView, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -35,6 +34,7 @@ from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.checkpoint import with_checkpoints
 from raftkit_core.util.digest import digest_of
 from raftkit_core.util.escaping import escape_traceback, escaped
+from raftkit_core.util.profiling import profiled
 
 log = logging.getLogger("raftkit")
 log.addFilter(escape_traceback)
@@ -136,16 +136,14 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
             elif event == "return" and code in _COPYING:
                 state.losses.remember_copy(frame.f_locals[code.co_varnames[0]], result)
 
-        sys.setprofile(remember_records if state.losses.is_unsure else None)
         try:
-            state.begin(True)
-            command = self.codec.decode_command(body)
-            method = self._methods[type(command)]
-            result = self._plain(method, method.run(state.instance, command))
-            sys.setprofile(None)
+            with profiled(remember_records if state.losses.is_unsure else None):
+                state.begin(True)
+                command = self.codec.decode_command(body)
+                method = self._methods[type(command)]
+                result = self._plain(method, method.run(state.instance, command))
             return result, state.commit()
         except BaseException as error:
-            sys.setprofile(None)
             state.roll_back()
             return error
 

@@ -23,6 +23,7 @@ from raftkit_core.replicated.shapes import Shape
 from raftkit_core.replicated.state import State
 from raftkit_core.replicated.values import attributes_of, canonical, encode, record_type, set_attribute
 from raftkit_core.state_machine.levels import Levels
+from raftkit_core.util.profiling import profiled
 
 R = TypeVar("R", bound=Replicated)
 
@@ -159,12 +160,8 @@ def _watched(method: Any) -> Iterator[list[str]]:
             if line is not None:
                 seen.append(f"{verdict} ({called.__name__}, line {line})")
 
-    before = sys.getprofile()
-    sys.setprofile(on_call)
-    try:
+    with profiled(on_call):
         yield seen
-    finally:
-        sys.setprofile(before)
 
 
 _HARMLESS = frozenset(("importlib", "logging", "msgspec", "raftkit_core"))
