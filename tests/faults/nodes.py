@@ -57,6 +57,8 @@ class RealNode:
         self.prefix = prefix
         self.python = sys.executable
         """The interpreter, and so the raftkit version, that the node runs from its next start on."""
+        self.own_settings: Path | None = None
+        """A settings file that this node reads instead of the cluster's."""
         self.log = folder.parent / f"{folder.name}.log"
         self._log_bytes = 0
         """Size of the log file when the process started."""
@@ -75,7 +77,7 @@ class RealNode:
             self.process = subprocess.Popen(
                 [
                     *self.prefix,
-                    *(self.python, "-m", "raftkit_cli", "node", "run", "-c", str(settings)),
+                    *(self.python, "-m", "raftkit_cli", "node", "run", "-c", str(self.own_settings or settings)),
                     *("--id", self.id, "--cluster", "faults", "--data-dir", str(self.folder)),
                     *("--storage", self.storage, "--state-machine", self.machine),
                     *("--network", network),

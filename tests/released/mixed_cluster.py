@@ -42,11 +42,13 @@ class Release(NamedTuple):
 
     python: str
     machine: str = "kv"
+    holds_levels: bool = False
+    """Whether the node starts with ``hold_levels``, so that older releases can join a cluster that it begins."""
 
 
 def start(cluster: RealCluster, node_id: str, release: Release) -> None:
     node = cluster.nodes[node_id]
-    node.python, node.machine = release
+    node.python, node.machine = release.python, release.machine
     cluster.start(node_id)
 
 
@@ -56,7 +58,10 @@ def started(folder: Path, *releases: Release, founders: Collection[str] | None =
     with pytest.MonkeyPatch.context() as environment, RealCluster(folder, len(releases), settings=SETTINGS) as cluster:
         environment.setenv("PYTHONPATH", str(Path(__file__).parent))  # where nodes find inventory.py
         for node, release in zip(cluster.nodes.values(), releases, strict=True):
-            node.python, node.machine = release
+            node.python, node.machine = release.python, release.machine
+            if release.holds_levels:
+                node.own_settings = folder / "holding.toml"
+                node.own_settings.write_text(f"{SETTINGS}hold_levels = true\n")
         cluster.start(founders=founders)
         yield cluster
 

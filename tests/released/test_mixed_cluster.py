@@ -177,7 +177,8 @@ async def test_members_of_the_other_version_are_added_and_removed(
     leads: str, released_python: str, tmp_path: Path
 ) -> None:
     first, second = (released_python, TODAY) if leads == "released" else (TODAY, released_python)
-    with started(tmp_path, Release(first), Release(second), Release(second), founders=["n1"]) as cluster:
+    founder = Release(first, holds_levels=leads == "today")
+    with started(tmp_path, founder, Release(second), Release(second), founders=["n1"]) as cluster:
         await cluster.serving()
         async with cluster.client(timeout=30) as client:
             for name in ("n2", "n3"):
