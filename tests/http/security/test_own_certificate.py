@@ -56,6 +56,7 @@ def issue(authority: Any, tmp_path: Path) -> Issue:
             .not_valid_after(end)
             .add_extension(x509.SubjectAlternativeName(names), critical=True)
             .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
+            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(ca.public_key()), critical=False)
             .sign(ca_key, hashes.SHA256())  # type: ignore[arg-type]
         )
         cert_file, key_file = tmp_path / "own.pem", tmp_path / "own.key"
