@@ -2,9 +2,10 @@
 
 import asyncio
 import re
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import dataclass
 from decimal import Decimal
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -14,6 +15,7 @@ from moody import Account, variant
 from raftkit_cli.main import cli
 from raftkit_core import Config, Node, command, open_raft
 from raftkit_core.errors import CommandRejected, Fatal, OutcomeUnknown, ReplayDiffers
+from raftkit_core.runtime.replay_check import ReplayCheck
 from raftkit_core.storage import receipts
 from raftkit_core.types.operations import OpenSession
 from raftkit_core.types.session import SessionSerial
@@ -198,3 +200,13 @@ async def test_a_skipped_command_is_refused_on_all_nodes_and_nothing_else_is_los
             await nodes[0].write(crash, session=serials[1])
     async with opened(tmp_path, name="n3") as n3:
         assert await Account(n3, policy="stale").left() == 97, "it has saved what it learned"
+
+
+def test_an_entry_is_blamed_only_once_it_has_been_read_and_begun(tmp_path):
+    identity = SimpleNamespace(group="default", store_id="s", cluster_id="c", skipped=None)
+    with closing(receipts.ReceiptFile(tmp_path, lambda: identity)) as file:
+        check = ReplayCheck("n1", file, None, accepted="", last_index=9)
+        assert check.batch_stop(4, 10, 100) == 5
+        assert file.read() == ([], None)
+        check.begin(4)
+        assert file.read() == ([], 4)

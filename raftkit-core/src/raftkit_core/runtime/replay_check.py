@@ -75,9 +75,14 @@ class ReplayCheck:
             first = max(start, self._receipted + 1)
             self._suspects = range(first, first + batch_entries)
         if start in self._suspects:
-            self._file.begin(start)
             return start + 1
         return min(stop, self._suspects.start) if start < self._suspects.start else stop
+
+    def begin(self, start: int) -> None:
+        """Save the index of an entry that is applied alone, as :meth:`batch_stop` describes. Call it only once the
+        entry has been read, or a node that is stopped during the read would blame an entry that it never ran."""
+        if start <= self._last_index and self._suspects is not None and start in self._suspects:
+            self._file.begin(start)
 
     def applied(self, index: int, outcome_hash: int, history: OutcomeHistory) -> None:
         """Check the batch that was just applied against the receipts from before the restart, and save a new receipt.

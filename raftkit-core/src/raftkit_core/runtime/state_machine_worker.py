@@ -300,6 +300,8 @@ class StateMachineWorker:
         entries = self._writer.tail.read(start, stop, APPLY_BYTES)
         if entries is None:
             return self._apply_from_storage(start, stop)
+        if self.replay_check is not None:
+            self.replay_check.begin(start)
         batch = self._prepare(entries, self.applied_index)
         results = self._apply(batch)
         if type(results) is not list and not isinstance(results, Sequence):
@@ -326,6 +328,8 @@ class StateMachineWorker:
     async def replay(self, entries: Sequence[Entry]) -> None:
         """Apply one batch that starts with the first of ``entries``, and wait until the machine has finished it."""
         count = self._batch_stop(entries[-1].index + 1) - entries[0].index
+        if self.replay_check is not None:
+            self.replay_check.begin(entries[0].index)
         batch = self._prepare(entries_of(entries[:count]), self.applied_index)
         results = self._apply(batch)
         if not isinstance(results, Sequence):
