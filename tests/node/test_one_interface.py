@@ -270,6 +270,7 @@ async def locks_and_admin_program(handle: Any) -> None:
     added = await done(handle.admin.add_learner("n2", changed.members[1].node))
     await done(handle.admin.change_membership(["n1", "n2"], if_membership=added.membership_id))
     assert await done(handle.admin.transfer_leader("n2")) == "n2"
+    await done(handle.kv_put("any", b""))  # a new leader changes no membership before it has committed an entry
     await done(handle.admin.change_membership(["n2"], retain=True))
     assert [each.id for each in (await done(handle.admin.remove_nodes(["n1"]))).members] == ["n2"]
 
