@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import datetime
+import gc
 import io
 import json
 import logging
@@ -148,6 +149,22 @@ def test_a_nondeterministic_method_is_reported_by_name(call: Any, message: str) 
     careless.tag(names=["a", "b", "c"]).result()
     with pytest.raises(AssertionError, match=message):
         call.__get__(careless, Careless)().result()
+
+
+def test_what_the_garbage_collector_calls_is_not_blamed_on_the_method() -> None:
+    class Grid(Replicated):
+        @command
+        def count(self) -> int:
+            return len([[number] for number in range(20_000)])
+
+    def read_the_clock(phase: str, info: Any) -> None:
+        time.perf_counter()
+
+    gc.callbacks.append(read_the_clock)
+    try:
+        assert rehearse(Grid).count().result() == 20_000
+    finally:
+        gc.callbacks.remove(read_the_clock)
 
 
 def test_dependence_on_set_order_is_detected_for_any_item_hashes() -> None:

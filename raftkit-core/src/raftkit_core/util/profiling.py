@@ -9,16 +9,16 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any
 
-_COLLECTOR_MAY_CRASH = sys.version_info < (3, 11, 3)
-"""Whether the garbage collector can read freed memory while a hook is set (CPython issue 101975)."""
-
 
 @contextmanager
 def profiled(hook: Callable[[FrameType, str, Any], object] | None) -> Iterator[None]:
-    """Set ``hook`` as this thread's profiler for the block. On Pythons where that is unsafe, such as Debian 12's, the
-    garbage collector is paused meanwhile."""
+    """Set ``hook`` as this thread's profiler for the block, and pause the garbage collector meanwhile.
+
+    The hook would take the collector's callbacks and finalizers for calls of the block. And before Python 3.11.3, the
+    collector can read freed memory while a hook is set (CPython issue 101975).
+    """
     before = sys.getprofile()
-    pauses = hook is not None and _COLLECTOR_MAY_CRASH and gc.isenabled()
+    pauses = hook is not None and gc.isenabled()
     if pauses:
         gc.disable()
     sys.setprofile(hook)
