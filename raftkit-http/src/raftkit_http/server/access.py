@@ -10,6 +10,7 @@ from __future__ import annotations
 import ipaddress
 import logging
 from collections import OrderedDict
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Literal
 from urllib.parse import urlsplit
@@ -74,6 +75,12 @@ NOBODY = Caller("nobody", "read")
 """Stands for a caller without a valid token, who may use only the routes that require no role."""
 
 
+def bearer_secret(header: str) -> str:
+    """Return the token in the header ``Authorization: Bearer TOKEN``; "" if the header has another form."""
+    kind, _, secret = header.partition(" ")
+    return secret.strip() if kind.lower() == "bearer" else ""
+
+
 class Access:
     """The access rules of one node. ``names`` are its host names."""
 
@@ -110,31 +117,53 @@ class Access:
         self._stamp = stamp
         return True
 
-    def identify(self, request: web.Request, role: RouteRole, now: float, *, any_host: bool = False) -> Caller:
-        """Check ``Origin``, token and ``Host``, and return the caller. ``any_host`` skips ``Host``. Raises:
-        AccessDenied."""
+    def identify(
+        self,
+        request: web.Request,
+        role: RouteRole,
+        now: float,
+        *,
+        any_host: bool = False,
+        secret_of: Callable[[str], str] = bearer_secret,
+    ) -> Caller:
+        """Check ``Origin``, token and ``Host``, and return the caller. ``any_host`` skips ``Host``. ``secret_of``
+        extracts the token from the header ``Authorization``. Raises: AccessDenied."""
         self._check_origin(request)
-        caller = self._caller(request, role, now)
+        caller = self._caller(request, role, now, secret_of)
         if not caller.by_token and not any_host:
             # Prevent DNS rebinding, by which an attacker's web page reaches this node under the attacker's host name.
             # Such a page has no token, so only requests without a token need the check.
             self._check_host(request)
         return caller
 
-    def _caller(self, request: web.Request, role: RouteRole, now: float) -> Caller:
+    @property
+    def has_tokens(self) -> bool:
+        """Whether clients need a token."""
+        return self._table is not None
+
+    def check_secret(self, secret: str, address: str, now: float) -> None:
+        """Check a token that came in a request body. Raises: AccessDenied unless it is valid."""
+        if self._table is None or self._table.find(secret) is None:
+            raise self._refusal(address, now, is_wrong=True)
+
+    def _caller(self, request: web.Request, role: RouteRole, now: float, secret_of: Callable[[str], str]) -> Caller:
         table = self._table
         if table is None:
             return ANYONE
         given = request.headers.getall(hdrs.AUTHORIZATION, ())
         # Two Authorization headers are refused, because a proxy may have checked one while this node uses the other.
-        kind, _, secret = (given[0] if len(given) == 1 else "").partition(" ")
-        if kind.lower() == "bearer" and (token := table.find(secret.strip())) is not None:
+        header = given[0] if len(given) == 1 else ""
+        if (secret := secret_of(header)) and (token := table.find(secret)) is not None:
             return Caller(token.name, token.role, token)
         if role == "open":
             return NOBODY
-        if secret and not self.failures.take(request.remote or "", now):
-            raise TooManyFailures("too many wrong tokens", hint="wait a second", retryable=True)
-        raise Unauthenticated("a valid token is needed", hint="name its file: --token-file FILE")
+        raise self._refusal(request.remote or "", now, is_wrong=bool(header))
+
+    def _refusal(self, address: str, now: float, *, is_wrong: bool) -> AccessDenied:
+        """The error for a missing token, or for a wrong one, which also counts as a failure of ``address``."""
+        if is_wrong and not self.failures.take(address, now):
+            return TooManyFailures("too many wrong tokens", hint="wait a second", retryable=True)
+        return Unauthenticated("a valid token is needed", hint="name its file: --token-file FILE")
 
     def require_current(self, caller: Caller) -> None:
         """Raises: AccessDenied if the caller's token has been revoked. Call it for each request on a WebSocket or
