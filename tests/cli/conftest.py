@@ -28,6 +28,7 @@ from raftkit_core.admin.status import (
 from raftkit_core.offline.seed import inspect as inspect_snapshot
 from raftkit_core.types.kv import KeyValue, KvEvent, Put, WriteResult
 from raftkit_core.types.membership import Node
+from raftkit_core.types.methods import MethodInfo, MethodList, ParameterInfo
 from raftkit_core.types.metrics import NodeEvent
 
 
@@ -259,6 +260,16 @@ class FakeClient(ClusterClient):
 
     async def write(self, command: Any) -> Any:
         raise AssertionError("no verb uses it")
+
+    async def list_methods(self) -> MethodList:
+        self._called("list_methods")
+        count = ParameterInfo(name="count", type="int", required=True, schema={"type": "integer"})
+        add = MethodInfo(name="add", kind="command", doc="", parameters=[count], result_type="int", result_schema={})
+        return MethodList(machine="Counter/1", methods=[add])
+
+    async def call_command(self, name: str, arguments: Mapping[str, Any]) -> Any:
+        self._called("call_command", (name, arguments))
+        return arguments["count"]
 
     async def kv_get(self, key: str, *, consistency: Consistency = "linearizable") -> KeyValue | None:
         # Yield to the event loop as a real client does, so that a caller in an endless loop cannot starve other tasks.

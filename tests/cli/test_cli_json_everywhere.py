@@ -53,6 +53,7 @@ SUCCESS = {
     "kv cas": ["known", "value", "other"],
     "kv list": [],
     "kv watch": ["--limit", "1"],
+    "call": ["add", "count=3"],
     "lock": ["report", "true"],
     "elect": ["report", "true"],
     "session list": [],
@@ -97,7 +98,7 @@ SUCCESS = {
 }
 """Arguments that succeed against the fake cluster. The subcommands of NEED_PROCESSES succeed in test_cli_processes."""
 
-ASK_A_CLUSTER = ("status", "health", "ui", "cluster", "member", "leader", "kv", "bench")
+ASK_A_CLUSTER = ("status", "health", "ui", "cluster", "member", "leader", "kv", "call", "bench")
 
 BEFORE = {
     "config": ["node", "init", "n1=10.0.0.1"],
@@ -156,7 +157,7 @@ def test_success_is_one_document(verb: str, raftkit: Any, tmp_path: Path, keeper
     [
         verb
         for verb in SUCCESS
-        if verb.split()[0] in ("status", "health", "member", "leader", "kv")
+        if verb.split()[0] in ("status", "health", "member", "leader", "kv", "call")
         or verb in ("snapshot create", "snapshot save")
     ],
 )

@@ -15,14 +15,29 @@ from pathlib import Path
 import aiohttp
 from yarl import URL
 
-from raftkit_core import open_raft
+from raftkit_core import Node, Replicated, command, open_raft, query
 from raftkit_core.testing.ports import free_urls
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "api.md"
 BLOCK = re.compile(r"^```console\n(.*?)^```", re.DOTALL | re.MULTILINE)
 NODES = {"n1": 7401, "n4": 7404}
 """The port that the page uses for each node."""
+CLASS_PORT = 7501
+"""The port that the page uses for a cluster that runs :class:`Inventory`."""
 STREAM_EVENTS = 3
+
+
+class Inventory(Replicated):
+    stock: dict[str, int]
+
+    @command
+    def add(self, item: str, count: int) -> int:
+        self.stock[item] = self.stock.get(item, 0) + count
+        return self.stock[item]
+
+    @query
+    def count(self, item: str) -> int:
+        return self.stock.get(item, 0)
 
 
 class Example:
@@ -83,6 +98,11 @@ async def nodes() -> AsyncIterator[dict[int, str]]:
         for node_id, port in NODES.items():
             (urls[port],) = free_urls(1)
             await stack.enter_async_context(open_raft(node_id, storage="memory:", network=urls[port]))
+        (urls[CLASS_PORT],) = free_urls(1)
+        raft = await stack.enter_async_context(
+            open_raft("n1", storage="memory:", network=urls[CLASS_PORT], state_machine=Inventory)
+        )
+        await raft.initialize({"n1": Node(urls[CLASS_PORT])})
         yield urls
 
 

@@ -1,4 +1,4 @@
-"""Shell completion for names of nodes, members and keys.
+"""Shell completion for names of nodes, members, keys and methods.
 
 If the cluster does not respond within 1 s, no completions are offered. No function in this module raises.
 """
@@ -63,6 +63,25 @@ def keys(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[s
         return [item.key for item in found]
 
     return _asked(ctx, ask)
+
+
+def methods(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
+    """Complete the name of a method of the cluster's replicated class."""
+
+    async def ask(client: ClusterClient) -> list[str]:
+        return [method.name for method in (await client.list_methods()).methods]
+
+    return _beginning(_asked(ctx, ask), incomplete)
+
+
+def parameters(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
+    """Complete ``NAME=`` for a parameter of the method that the command line names."""
+
+    async def ask(client: ClusterClient) -> list[str]:
+        named = (method for method in (await client.list_methods()).methods if method.name == ctx.params.get("method"))
+        return [f"{parameter.name}=" for method in named for parameter in method.parameters]
+
+    return _beginning(_asked(ctx, ask), incomplete)
 
 
 def _asked(ctx: click.Context, ask: Callable[[ClusterClient], Awaitable[list[str]]]) -> list[str]:

@@ -69,6 +69,13 @@ class Invocation:
 
 
 pass_invocation = click.make_pass_decorator(Invocation)
+consistency_option = click.option(
+    "--consistency",
+    type=click.Choice(["linearizable", "lease", "stale"]),
+    default="linearizable",
+    show_default=True,
+    help="stale answers from the node that is asked, also without a leader.",
+)
 
 
 class Duration(_DurationType):
@@ -260,8 +267,8 @@ class Subcommand(click.Command):
     def invoke(self, ctx: click.Context) -> Any:
         invocation = ctx.ensure_object(Invocation)
         invocation.verb = subcommand_name(ctx)
-        # Kv arguments are user data, which may look like a URL with a password.
-        if not invocation.verb.startswith("kv."):
+        # The arguments of kv and call are user data, which may look like a URL with a password.
+        if invocation.verb.partition(".")[0] not in ("kv", "call"):
             self._refuse_secrets(ctx)
         return super().invoke(ctx)
 

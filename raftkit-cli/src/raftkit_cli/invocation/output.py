@@ -71,6 +71,14 @@ class Output:
         """Print a line of the result."""
         self._echo(text, sys.stdout)
 
+    def raw(self, content: bytes) -> None:
+        """Print the result byte for byte. Only a terminal gets a line break after it."""
+        stdout = sys.stdout.buffer
+        stdout.write(content)
+        if is_terminal(sys.stdout) and not content.endswith(b"\n"):
+            stdout.write(b"\n")
+        stdout.flush()
+
     def _echo(self, text: str, stream: TextIO) -> None:
         # click would remove colours in a pipe even with FORCE_COLOR or --color always.
         click.echo(text, file=stream, color=self.is_coloured(stream))

@@ -9,7 +9,7 @@ import click
 
 from raftkit_cli.completion import keys
 from raftkit_cli.invocation.failures import CliError
-from raftkit_cli.invocation.options import Invocation, SubcommandGroup, pass_invocation
+from raftkit_cli.invocation.options import Invocation, SubcommandGroup, consistency_option, pass_invocation
 from raftkit_cli.invocation.output import bytes_fields, is_terminal, printable
 from raftkit_cli.invocation.words import split_words
 from raftkit_cli.remote.client import with_client
@@ -52,13 +52,6 @@ _if_revision = click.option(
     metavar="N",
     help="Only if the key's revision is N (0: only if it does not exist).",
 )
-_consistency = click.option(
-    "--consistency",
-    type=click.Choice(["linearizable", "lease", "stale"]),
-    default="linearizable",
-    show_default=True,
-    help="stale answers from the node that is asked, also without a leader.",
-)
 
 
 @kv.command("put")
@@ -74,7 +67,7 @@ def put(invocation: Invocation, key: str, value: str, if_revision: int | None) -
 
 @kv.command("get")
 @click.argument("key", type=_Text(), shell_complete=keys)
-@_consistency
+@consistency_option
 @pass_invocation
 def get(invocation: Invocation, key: str, consistency: Consistency) -> None:
     """Print the value of KEY, byte for byte. Exit 3 if there is none."""
@@ -87,14 +80,7 @@ def get(invocation: Invocation, key: str, consistency: Consistency) -> None:
     if found is None:
         raise NotFound(f"there is no key {key!r}", hint="raftkit kv list shows the keys there are")
 
-    def human() -> None:
-        stdout = sys.stdout.buffer
-        stdout.write(found.value)
-        if is_terminal(sys.stdout) and not found.value.endswith(b"\n"):
-            stdout.write(b"\n")
-        stdout.flush()
-
-    invocation.out.result("kv.get", _fields(found), human)
+    invocation.out.result("kv.get", _fields(found), lambda: invocation.out.raw(found.value))
 
 
 @kv.command("delete")
@@ -187,7 +173,7 @@ def _command_of(line: str) -> KvCommand:
 @click.option("--limit", type=click.IntRange(min=1), default=None, metavar="N", help="At most N keys. [default: all]")
 @click.option("--after", metavar="KEY", help="Only keys after KEY.")
 @click.option("--keys-only", is_flag=True, help="Keys without values.")
-@_consistency
+@consistency_option
 @pass_invocation
 def list_keys(
     invocation: Invocation,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from typing import Any, ClassVar, Literal
 
 from raftkit_core.admin.status import (
@@ -18,6 +18,7 @@ from raftkit_core.errors import ConfigError, Fatal, NeedsRejoin, QuorumNotEnough
 from raftkit_core.locks.api import LockClient
 from raftkit_core.types.kv import KeyList, KeyValue, KvCommand, KvEvent, WriteResult
 from raftkit_core.types.membership import Node
+from raftkit_core.types.methods import MethodList
 
 Consistency = Literal["linearizable", "lease", "stale"]
 
@@ -126,6 +127,25 @@ class ClusterClient(LockClient, ABC):
     async def write(self, command: Any) -> Any:
         """Write a command of the cluster's state machine, given as JSON-like data; returns its result in the same
         form."""
+
+    async def list_methods(self) -> MethodList:
+        """Describe the commands and queries of the replicated class that the cluster runs. Any other state machine has
+        none."""
+        raise ConfigError(f"{type(self).__name__} cannot list methods", hint="talk to the cluster over http")
+
+    async def call_command(self, name: str, arguments: Mapping[str, Any]) -> Any:
+        """Call a command of the cluster's replicated class by name, without importing the class. The node converts the
+        JSON-like ``arguments`` to the declared types. The result consists of built-in types.
+
+        Raises: NotFound if there is no such command; BadCommand for wrong arguments; CommandRejected if it raises.
+        """
+        raise ConfigError(f"{type(self).__name__} cannot call methods", hint="talk to the cluster over http")
+
+    async def call_query(
+        self, name: str, arguments: Mapping[str, Any], *, consistency: Consistency = "linearizable"
+    ) -> Any:
+        """As :meth:`call_command`, for a query."""
+        raise ConfigError(f"{type(self).__name__} cannot call methods", hint="talk to the cluster over http")
 
     @abstractmethod
     async def kv_get(self, key: str, *, consistency: Consistency = "linearizable") -> KeyValue | None: ...

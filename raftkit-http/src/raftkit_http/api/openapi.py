@@ -9,12 +9,14 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
+from urllib.parse import quote
 
 import msgspec
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.services.status import toolkit_version
 from raftkit_core.types.log_id import LOG_ID_PATTERN
+from raftkit_core.types.methods import DEFINITIONS, MethodInfo, MethodList
 from raftkit_http.api.envelope import ERROR_SCHEMA, ErrorBody
 from raftkit_http.api.middleware import Route
 from raftkit_http.protocol.lock_schema import MAX_WAIT_MS
@@ -100,6 +102,10 @@ HEADERS: dict[str, str] = {
 }
 
 _REF = "#/components/schemas/{name}"
+_OF_THE_CLASS = "app."
+"""The prefix of the schemas of a replicated class, which keeps their names apart from those of raftkit."""
+_METHOD_ROUTES = {"command": ("/v1/commands/{method}", "WriteAnswer"), "query": ("/v1/queries/{method}", "QueryResult")}
+"""For each kind of method, the route that calls it, and the schema of that route's ``data``."""
 
 
 def document(routes: Sequence[Route]) -> Json:
@@ -124,6 +130,62 @@ def document(routes: Sequence[Route]) -> Json:
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
     }
+
+
+def with_methods(general: Json, listed: MethodList | None) -> Json:
+    """Return the document ``general`` with an operation for each method of a replicated class."""
+    if listed is None or not listed.methods:
+        return general
+    paths = {
+        _METHOD_ROUTES[method.kind][0].format(method=quote(method.name)): {"post": _method_operation(general, method)}
+        for method in listed.methods
+    }
+    schemas = {_OF_THE_CLASS + name: _as_component(schema) for name, schema in listed.definitions.items()}
+    return {
+        **general,
+        "info": {**general["info"], "title": f"{general['info']['title']} of {listed.machine}"},
+        "paths": general["paths"] | paths,
+        "components": {**general["components"], "schemas": general["components"]["schemas"] | schemas},
+    }
+
+
+def _method_operation(general: Json, method: MethodInfo) -> Json:
+    """Specialise the operation that calls any command, or any query, for the parameters and result of ``method``."""
+    path, data_name = _METHOD_ROUTES[method.kind]
+    operation = general["paths"][path]["post"]
+    arguments = {
+        "type": "object",
+        "properties": {parameter.name: _as_component(parameter.schema) for parameter in method.parameters},
+        "required": [parameter.name for parameter in method.parameters if parameter.required],
+        "additionalProperties": False,
+    }
+    data = general["components"]["schemas"][data_name]
+    data = {
+        "type": "object",
+        "properties": data["properties"] | {"result": _as_component(method.result_schema)},
+        "required": data["required"],
+    }
+    envelope = operation["responses"]["200"]["content"][JSON_TYPE]["schema"]
+    envelope = envelope | {"properties": envelope["properties"] | {"data": data}}
+    return {
+        **operation,
+        "operationId": f"call_{method.name}",
+        "summary": " ".join(method.doc.partition("\n\n")[0].split()) or f"Call the {method.kind} {method.name}",
+        "description": f"{method.doc}\n\n{operation['description']}".strip(),
+        "parameters": [parameter for parameter in operation["parameters"] if parameter["in"] != "path"],
+        "requestBody": {"content": {JSON_TYPE: {"schema": arguments}}, "required": True},
+        "responses": operation["responses"]
+        | {"200": {"description": "Done.", "content": {JSON_TYPE: {"schema": envelope}}}},
+    }
+
+
+def _as_component(schema: Any) -> Any:
+    """Make the references in a schema of a replicated class point to the document's components."""
+    if isinstance(schema, dict):
+        return _with_patterns_of_javascript({name: _as_component(value) for name, value in schema.items()})
+    if isinstance(schema, str) and schema.startswith(DEFINITIONS):
+        return _REF.format(name=_OF_THE_CLASS + schema.removeprefix(DEFINITIONS))
+    return [_as_component(item) for item in schema] if isinstance(schema, list) else schema
 
 
 def _with_patterns_of_javascript(schema: Any) -> Any:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import aclosing, contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar, overload
@@ -20,7 +20,7 @@ import msgspec
 from raftkit_core.admin.client import LINES_SHOWN, SESSIONS_SHOWN, ClusterClient
 from raftkit_core.admin.status import MembershipResult, NodeReport, NodeStatus, PlacesStatus, SessionsStatus
 from raftkit_core.client.calls import ClusterAdmin, ReadCalls, WriteCalls, check_text, kv_result
-from raftkit_core.config import AnyReadPolicy, ReadPolicy, chosen_policy
+from raftkit_core.config import AnyReadPolicy, ReadPolicy, chosen_policy, read_policy
 from raftkit_core.errors import (
     BadCommand,
     BadRequest,
@@ -28,6 +28,7 @@ from raftkit_core.errors import (
     LevelTooLow,
     NotFound,
     RaftError,
+    RPCTimeout,
     UnknownOption,
 )
 from raftkit_core.kv.codec import KvCodec
@@ -45,6 +46,7 @@ from raftkit_core.types.kv import (
     WriteResult,
 )
 from raftkit_core.types.membership import Node
+from raftkit_core.types.methods import MethodList
 from raftkit_core.util.lasting_watch import LastingWatch
 from raftkit_http.client.download import download_snapshot
 from raftkit_http.client.endpoints import Endpoints
@@ -113,11 +115,15 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
         self._tls = ca_context(None if ca is None else Path(ca)) if self._endpoints.need_tls else None
         self._session: aiohttp.ClientSession | None = None
         self._discovering: asyncio.Task[None] | None = None
+        self._machine: str | None = None
+        """The name of the cluster's state machine, once a call of a replicated class has made the client ask for it."""
+        self._asking_machine = asyncio.Lock()
 
     async def __aenter__(self) -> HttpClusterClient:
         if self._session is not None:
             raise ConfigError("this client is open already")
         self._session = make_session(self._token, self._tls, group=self._group)
+        self._machine, self._asking_machine = None, asyncio.Lock()
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
@@ -285,6 +291,8 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
 
         Raises: OutcomeUnknown if it was sent and its response was lost. After any other error it had no effect.
         """
+        if self._is_unchecked(command):
+            timeout = await self._check_machine(command, timeout)
         return self._untyped_result(command, await self._write(command, timeout))
 
     async def _execute(self, command: Any, timeout: float | None) -> Any:
@@ -433,6 +441,8 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
         # Imported here because the module is slow to import, and kv queries do not need it.
         from raftkit_core.replicated.schema import query_as_json
 
+        if self._is_unchecked(query):
+            timeout = await self._check_machine(query, timeout, BadRequest)
         outgoing = json_post("/v1/read", {"query": query_as_json(query), "consistency": consistency})
         decode = exact_result if is_typed else _decoder_for(query)
         return decode(await self._call(outgoing, QueryResult, timeout=timeout))
@@ -450,7 +460,67 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
             text = _encoder.encode(query_as_json(query)).decode()
             return self._follow({"query": text, "consistency": chosen_policy(consistency, policy).value}, None)
 
-        return LastingWatch(lambda: follower().results(_decoder_for(query)))
+        async def results() -> AsyncGenerator[Sequence[Any], None]:
+            if self._is_unchecked(query):
+                await self._check_machine(query, None, BadRequest)
+            async with aclosing(follower().results(_decoder_for(query))) as batches:
+                async for batch in batches:
+                    yield batch
+
+        return LastingWatch(results)
+
+    # --- Methods of a replicated class ------------------------------------------------------------------------------
+
+    async def list_methods(self) -> MethodList:
+        with _older_node_errors("list the methods of a class"):
+            return await self._call(Outgoing(method="GET", path="/v1/methods"), MethodList)
+
+    async def call_command(self, name: str, arguments: Mapping[str, Any], *, timeout: float | None = None) -> Any:
+        outgoing = json_post(f"/v1/commands/{quote(name, safe='')}", dict(arguments))
+        with _older_node_errors("call methods by name"):
+            return exact_result(await self._call(outgoing, WriteAnswer, changes=True, timeout=timeout))
+
+    async def call_query(
+        self,
+        name: str,
+        arguments: Mapping[str, Any],
+        *,
+        consistency: AnyReadPolicy = ReadPolicy.READ_INDEX,
+        timeout: float | None = None,
+    ) -> Any:
+        path = f"/v1/queries/{quote(name, safe='')}?consistency={read_policy(consistency).value}"
+        with _older_node_errors("call methods by name"):
+            return exact_result(await self._call(json_post(path, dict(arguments)), QueryResult, timeout=timeout))
+
+    def _is_unchecked(self, request: Any) -> bool:
+        """Whether ``request`` is a call of a replicated class that the cluster is not known to run."""
+        return getattr(request, "__machine__", None) not in (None, self._machine)
+
+    async def _check_machine(self, call: Any, timeout: float | None, refusal: type[RaftError] = BadCommand) -> float:
+        """Ask which state machine the cluster runs, and return the rest of ``timeout``. Without this check, another
+        class with a method of the same name would run the call. Concurrent calls share one request.
+
+        Raises: ``refusal`` if the cluster does not run the class of ``call``.
+        """
+        now = asyncio.get_running_loop().time
+        deadline = now() + (self._timeout if timeout is None else timeout)
+        try:
+            async with asyncio.timeout_at(deadline):
+                await self._asking_machine.acquire()
+        except TimeoutError:
+            raise RPCTimeout("no node has responded in time; nothing was sent", outcome="not_applied") from None
+        try:
+            if self._is_unchecked(call):
+                status = await self._call(_get_status(False), NodeStatus, timeout=max(deadline - now(), 0.001))
+                self._machine = status.state_machine
+        finally:
+            self._asking_machine.release()
+        if self._is_unchecked(call):
+            raise refusal(
+                f"the cluster runs {self._machine}, not {call.__machine__}; nothing was sent",
+                hint="connect to another cluster, or start the nodes with this class as their state machine",
+            )
+        return max(deadline - now(), 0.001)
 
     # --- Sending ----------------------------------------------------------------------------------------------------
 

@@ -1,13 +1,16 @@
-"""The routes for applications, each with its required role: writes, reads, sessions, locks, keys and watches."""
+"""The routes for applications, with their roles: writes, reads, methods, sessions, locks, keys and watches."""
 
 from __future__ import annotations
 
+from typing import Any
+
 from raftkit_core.admin.status import SessionsStatus
+from raftkit_core.types.methods import MethodList
 from raftkit_http.api.middleware import Route
 from raftkit_http.protocol import lock_schema as lock_schema
 from raftkit_http.protocol import schema
 from raftkit_http.protocol.schema import MSGPACK_TYPE
-from raftkit_http.routes import kv, locks, sessions, watch, websocket, write
+from raftkit_http.routes import kv, locks, methods, sessions, watch, websocket, write
 
 ONCE_HEADERS = ("Raftkit-Session", "Raftkit-Serial", "Raftkit-Acknowledged-Floor")
 SESSION_EXAMPLE = "00112233445566778899aabbccddeeff-42"
@@ -54,6 +57,42 @@ def data_routes() -> list[Route]:
             answers={"kv-item": schema.KeyValueAnswer, "kv-list": schema.ListAnswer, "query": schema.QueryResult},
             about="Exactly one of get, list and query. Unlike in a path, any key can be asked for, whatever is in it."
             " `query` is for other state machines than kv, in the form that the machine defines.",
+        ),
+        Route(
+            "GET",
+            "/v1/methods",
+            "read",
+            "List the methods of the replicated class",
+            methods.get_methods,
+            light=True,
+            answers={"methods": MethodList},
+            about="With the JSON Schema of each parameter and result. Other state machines have no methods.",
+        ),
+        Route(
+            "POST",
+            "/v1/commands/{method}",
+            "write",
+            "Call a command of the replicated class",
+            methods.post_command,
+            body=dict[str, Any],
+            example={"item": "bolt", "count": 3},
+            path_example="/v1/commands/add",
+            headers=ONCE_HEADERS,
+            answers={"write": schema.WriteAnswer},
+            about="The body has the arguments by name. If the method raises, the error is COMMAND_REJECTED.",
+        ),
+        Route(
+            "POST",
+            "/v1/queries/{method}",
+            "read",
+            "Call a query of the replicated class",
+            methods.post_query,
+            query=("consistency",),
+            body=dict[str, Any],
+            example={"item": "bolt"},
+            path_example="/v1/queries/count",
+            answers={"query": schema.QueryResult},
+            about="The body has the arguments by name. If the method raises, the error is COMMAND_REJECTED.",
         ),
         Route(
             "POST",

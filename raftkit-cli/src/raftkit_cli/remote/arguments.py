@@ -1,0 +1,165 @@
+"""Converts the words ``NAME=VALUE`` of ``raftkit call`` to the JSON arguments of a method, by its declared types.
+
+Only the kind of JSON value is chosen here. The node checks the value against the exact type.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, NoReturn
+
+from raftkit_cli.invocation.failures import CliError
+from raftkit_core.types.methods import DEFINITIONS, MethodInfo, ParameterInfo
+from raftkit_core.types.units import parse_duration_s
+
+Schema = Mapping[str, Any]
+
+_JSON_TYPES: dict[type, str] = {
+    type(None): "null",
+    bool: "boolean",
+    int: "integer",
+    float: "number",
+    str: "string",
+    list: "array",
+    dict: "object",
+}
+_CONSTANTS = {"true": True, "false": False, "null": None, "none": None}
+_EXAMPLES = {"array": "'[…]'", "object": "'{…}'"}
+
+
+def signature(method: MethodInfo) -> str:
+    """The name and the parameters of a method, as in Python: ``add(item: str, count: int = 1)``."""
+    return f"{method.name}({', '.join(map(_declaration, method.parameters))})"
+
+
+def _declaration(parameter: ParameterInfo) -> str:
+    if parameter.required:
+        return f"{parameter.name}: {parameter.type}"
+    default = json.dumps(parameter.schema["default"], ensure_ascii=False) if "default" in parameter.schema else "…"
+    return f"{parameter.name}: {parameter.type} = {default}"
+
+
+def parse_arguments(method: MethodInfo, words: Sequence[str], definitions: Mapping[str, Schema]) -> dict[str, Any]:
+    """Return the arguments that ``words`` give, by name. ``NAME:=VALUE`` gives JSON, whatever the declared type.
+
+    Raises: CliError.
+    """
+    parameters = {parameter.name: parameter for parameter in method.parameters}
+    arguments: dict[str, Any] = {}
+
+    def refuse(problem: str) -> NoReturn:
+        raise CliError("USAGE", problem, hint=f"give NAME=VALUE for {signature(method)}")
+
+    for word in words:
+        left, equals, text = word.partition("=")
+        name = left.removesuffix(":")
+        if not equals:
+            refuse(f"the argument {word[:60]!r} has no name")
+        if name not in parameters:
+            refuse(f"{method.name}() has no parameter {name[:60]!r}")
+        if name in arguments:
+            refuse(f"{name} is given twice")
+        choices = list(_choices(parameters[name].schema, definitions))
+        if "str" in parameters[name].type.split(" | "):  # the word null is text here
+            choices = [choice for choice in choices if choice.get("type") != "null"]
+        try:
+            arguments[name] = _json(text) if left != name else _value(text, choices)
+        except ValueError as error:
+            detail = f": {error}" if str(error) else ""
+            refuse(f"{name} must be {parameters[name].type}, not {text[:60]!r}{detail}")
+    if missing := [name for name, parameter in parameters.items() if parameter.required and name not in arguments]:
+        refuse(f"{method.name}() needs {', '.join(missing)}")
+    return arguments
+
+
+def _choices(schema: Schema, definitions: Mapping[str, Schema]) -> Iterator[Schema]:
+    """Yield the alternatives of a union, with references resolved. Each has a ``type``, unless it allows any value."""
+    if "$ref" in schema:
+        yield from _choices(definitions[schema["$ref"].removeprefix(DEFINITIONS)], definitions)
+    elif members := schema.get("anyOf") or schema.get("oneOf"):
+        for member in members:
+            yield from _choices(member, definitions)
+    elif "enum" in schema or "const" in schema:
+        for value in schema.get("enum") or [schema.get("const")]:
+            yield {"type": _JSON_TYPES[type(value)], "const": value}
+    else:
+        yield schema
+
+
+def _value(text: str, choices: Sequence[Schema]) -> Any:
+    """Convert ``text`` to a value of one of ``choices``. If both text and another type fit, the other type wins.
+    Raises: ValueError."""
+    if any("type" not in choice for choice in choices):
+        with suppress(ValueError):
+            return _json(text)
+        return _text(text, {})
+    kinds = {choice["type"] for choice in choices}
+    texts = [choice for choice in choices if choice["type"] == "string" and choice.get("const", text) == text]
+    with suppress(ValueError):
+        value = _scalar(text)
+        kind = _JSON_TYPES[type(value)]
+        fits = any(
+            choice["type"] in (kind, "number" if kind == "integer" else kind) and choice.get("const", value) == value
+            for choice in choices
+        )
+        if fits:
+            return value
+    if kinds & _EXAMPLES.keys() and text.lstrip().startswith(("[", "{")):
+        return _json(text)
+    if texts:
+        return _text(text, texts[0])
+    if constants := [str(choice["const"]) for choice in choices if "const" in choice]:
+        raise ValueError(f"choose one of {', '.join(constants)}")
+    if examples := [example for kind, example in _EXAMPLES.items() if kind in kinds]:
+        raise ValueError(f"write it as JSON, {' or '.join(examples)}")
+    raise ValueError("write true or false" if "boolean" in kinds else "")
+
+
+def _scalar(text: str) -> Any:
+    """Parse a number, a truth value or null. Raises: ValueError."""
+    if text.lower() in _CONSTANTS:
+        return _CONSTANTS[text.lower()]
+    with suppress(ValueError):
+        return int(text)
+    return _finite(text)
+
+
+def _finite(text: str) -> float:
+    if not math.isfinite(number := float(text)):
+        raise ValueError(f"JSON has no {text}")
+    return number
+
+
+def _text(text: str, schema: Schema) -> str:
+    """Return the JSON string for ``text``. JSON has bytes in base64, and durations in ISO 8601. Raises: ValueError."""
+    if schema.get("contentEncoding") == "base64":
+        return base64.b64encode(text.encode("utf-8", "surrogateescape")).decode()
+    if schema.get("format") == "duration":
+        with suppress(ValueError):
+            return f"PT{parse_duration_s(text):f}S"
+    return _utf8(text)
+
+
+def _utf8(text: str) -> str:
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        raise ValueError("it is not UTF-8") from None
+    return text
+
+
+def _json(text: str) -> Any:
+    try:
+        return json.loads(_utf8(text), parse_constant=_finite, parse_float=_finite, object_pairs_hook=_unique)
+    except (json.JSONDecodeError, RecursionError) as error:
+        raise ValueError(f"it is not valid JSON ({error})") from None
+
+
+def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    if len(found := dict(pairs)) < len(pairs):
+        raise ValueError("an object names a field twice")
+    return found

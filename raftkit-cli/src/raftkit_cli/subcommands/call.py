@@ -1,0 +1,161 @@
+"""``raftkit call``: lists and calls the methods of the replicated class that a cluster runs."""
+
+from __future__ import annotations
+
+import base64
+import difflib
+import json
+import math
+import sys
+import textwrap
+from collections.abc import Mapping
+from shutil import get_terminal_size
+from typing import TYPE_CHECKING, Any
+
+import click
+import msgspec
+
+from raftkit_cli.completion import methods, parameters
+from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.options import Invocation, Subcommand, consistency_option, pass_invocation
+from raftkit_cli.invocation.output import Output, is_terminal, printable
+from raftkit_cli.remote.arguments import parse_arguments, signature
+from raftkit_cli.remote.client import with_client
+from raftkit_core.types.kv import KV_MACHINE
+from raftkit_core.types.methods import DEFINITIONS, MethodInfo, MethodList
+
+if TYPE_CHECKING:
+    from raftkit_core.admin.client import Consistency
+
+
+@click.command("call", cls=Subcommand)
+@click.argument("method", required=False, shell_complete=methods)
+@click.argument("words", nargs=-1, metavar="[NAME=VALUE]...", shell_complete=parameters)
+@click.option("--machine", metavar="NAME", help="Only if the cluster runs this state machine, such as Inventory/1.")
+@consistency_option
+@pass_invocation
+def call(
+    invocation: Invocation, method: str | None, words: tuple[str, ...], machine: str | None, consistency: Consistency
+) -> None:
+    """List and call the methods of a replicated class.
+
+    METHOD is a command or query of the class that the cluster runs. Without it, all of them are listed.
+
+    \b
+    raftkit call add item=bolt count=3
+    raftkit call jobs.put item='{"url": "/a"}'
+
+    Each VALUE is converted to the declared type of its parameter. Write lists, dicts and records as JSON. NAME:=VALUE
+    always takes JSON, as in note:=null. Exit 8 if the method raises an exception.
+    """
+    listed = with_client(invocation, lambda client: client.list_methods())
+    if machine is not None and listed.machine not in (machine, f"{machine}/1"):
+        raise CliError(
+            "CONFIG", f"the cluster runs {listed.machine}, not {machine}", hint="name another cluster: -e URL"
+        )
+    if method is None:
+        invocation.out.result("call", msgspec.to_builtins(listed), lambda: _show_methods(invocation.out, listed))
+        return
+    found = _find(listed, method)
+    arguments = parse_arguments(found, words, listed.definitions)
+    if found.kind == "query":
+        result = with_client(invocation, lambda client: client.call_query(method, arguments, consistency=consistency))
+    else:
+        result = with_client(
+            invocation,
+            lambda client: client.call_command(method, arguments),
+            changes=f"{method}()",
+            hint="read the state with a query before you repeat it: raftkit call",
+        )
+    data = {"machine": listed.machine, "method": method, "result": _as_json(result)}
+    invocation.out.result("call", data, lambda: _show_result(invocation.out, found, result))
+
+
+def _find(listed: MethodList, name: str) -> MethodInfo:
+    """Raises: CliError if there is no method ``name``."""
+    known = {method.name: method for method in listed.methods}
+    if name in known:
+        return known[name]
+    if not known:
+        hint = _no_class_hint(listed)
+    elif near := [each for each in known if each.endswith(f".{name}")] or difflib.get_close_matches(name, known, n=1):
+        hint = f"did you mean {' or '.join(near)}? raftkit call lists the methods"
+    else:
+        hint = "raftkit call lists the methods"
+    raise CliError("NOT_FOUND", f"the cluster runs {listed.machine}, which has no method {name!r}", hint=hint)
+
+
+def _no_class_hint(listed: MethodList) -> str:
+    keys = "for keys use raftkit kv; " if listed.machine == KV_MACHINE else ""
+    return f"{keys}nodes run your class with --state-machine import:MODULE:CLASS"
+
+
+def _show_result(out: Output, method: MethodInfo, result: Any) -> None:
+    """Print text and bytes as they are, and any other result as JSON."""
+    if result is None and method.result_type == "None":
+        out.line("ok")
+    elif isinstance(result, str | bytes):
+        out.raw(result if isinstance(result, bytes) else f"{result}\n".encode())
+    else:
+        out.line(json.dumps(_as_json(result), ensure_ascii=False, indent=2 if is_terminal(sys.stdout) else None))
+
+
+def _as_json(value: Any) -> Any:
+    """Replace what JSON cannot hold by text: bytes by base64, and NaN, infinities and dict keys by their notation."""
+    if isinstance(value, bytes):
+        return base64.b64encode(value).decode()
+    if isinstance(value, float) and not math.isfinite(value):
+        return json.dumps(value)
+    if isinstance(value, dict):
+        keys = (key if isinstance(key, str) else json.dumps(key) for key in map(_as_json, value))
+        return dict(zip(keys, map(_as_json, value.values()), strict=True))
+    return list(map(_as_json, value)) if isinstance(value, list | tuple) else value
+
+
+def _show_methods(out: Output, listed: MethodList) -> None:
+    if not listed.methods:
+        out.line(f"The cluster runs {listed.machine}, which is no replicated class and has no methods.")
+        out.note(f"Try: {_no_class_hint(listed)}")
+        return
+    width = min(get_terminal_size().columns, 100) if is_terminal(sys.stdout) else sys.maxsize
+
+    def show(text: str, first: int, further: int) -> None:
+        indents = {"initial_indent": " " * first, "subsequent_indent": " " * further}
+        for line in textwrap.TextWrapper(width, break_on_hyphens=False, **indents).wrap(printable(text)):  # type: ignore[arg-type]
+            out.line(line)
+
+    out.line(printable(listed.machine))
+    for kind, title in (("command", "Commands:"), ("query", "Queries:")):
+        if chosen := [method for method in listed.methods if method.kind == kind]:
+            out.line(f"\n{title}")
+        for method in chosen:
+            show(f"{signature(method)} -> {method.result_type}", 2, 10)
+            show(" ".join(method.doc.partition("\n\n")[0].split()), 6, 6)
+    if listed.definitions:
+        out.line("\nTypes as JSON (? marks an optional field):")
+    for name, schema in listed.definitions.items():
+        show(f"{name} = {_outline(schema)}", 2, 10)
+
+
+def _outline(schema: Mapping[str, Any]) -> str:
+    """Summarise a JSON Schema in one line, such as ``{"url": string, "tries"?: integer}``."""
+    if "$ref" in schema:
+        return str(schema["$ref"]).removeprefix(DEFINITIONS)
+    if members := schema.get("anyOf") or schema.get("oneOf"):
+        return " | ".join(map(_outline, members))
+    if "enum" in schema or "const" in schema:
+        return " | ".join(json.dumps(each, ensure_ascii=False) for each in schema.get("enum") or [schema.get("const")])
+    if "properties" in schema:
+        required = schema.get("required", ())
+        fields = (
+            f'"{name}"{"" if name in required else "?"}: {_outline(each)}'
+            for name, each in schema["properties"].items()
+        )
+        return f"{{{', '.join(fields)}}}"
+    if "prefixItems" in schema:
+        return f"[{', '.join(map(_outline, schema['prefixItems']))}]"
+    if isinstance(schema.get("items"), dict):
+        return f"[{_outline(schema['items'])}, ...]"
+    if isinstance(schema.get("additionalProperties"), dict):
+        return f"{{string: {_outline(schema['additionalProperties'])}, ...}}"
+    return str(schema.get("contentEncoding") or schema.get("format") or schema.get("type", "any"))

@@ -1,0 +1,167 @@
+"""Describes the methods of a replicated class, and builds their calls from JSON, for callers that cannot import it."""
+
+from __future__ import annotations
+
+import difflib
+import inspect
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import cache
+from types import NoneType, UnionType
+from typing import Annotated, Any, Literal, Union, get_args, get_origin
+
+import msgspec
+from msgspec.structs import FieldInfo, fields
+
+from raftkit_core.errors import BadCommand, NotFound
+from raftkit_core.replicated.losses import unknown_field
+from raftkit_core.replicated.machine import ReplicatedMachine
+from raftkit_core.replicated.refusals import refusal_of
+from raftkit_core.replicated.schema import Method, MethodCall, Schema
+from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.types.methods import DEFINITIONS, MethodInfo, MethodList, ParameterInfo
+
+_LIST_HINT = "raftkit call and GET /v1/methods list the methods"
+
+
+def describe_methods(machine: RaftStateMachine) -> MethodList:
+    """Describe the commands and queries of ``machine``. The list is empty unless it runs a replicated class."""
+    if isinstance(machine, ReplicatedMachine):
+        return _describe(machine.schema)
+    return MethodList(machine=machine.name, methods=[])
+
+
+def call_from_json(
+    machine: RaftStateMachine, kind: Literal["command", "query"], name: str, arguments: Mapping[str, Any]
+) -> MethodCall:
+    """Return the call of the method ``name``, for ``Raft.write`` or ``Raft.read``. ``arguments`` are decoded JSON, and
+    are converted to the declared types of the parameters.
+
+    Raises: NotFound if there is no such method; BadCommand if an argument is unknown, missing or of another type.
+    """
+    if not isinstance(machine, ReplicatedMachine):
+        raise NotFound(
+            f"this cluster runs {machine.name}, which is no replicated class and has no method {name[:80]!r}",
+            hint="start the nodes with your class as their state machine, or ask another cluster",
+        )
+    method = _find(machine.schema, kind, name)
+    parameters = {field.name: field for field in fields(method.call_type)}
+    hint = f"it takes {_signature(method)}"
+    if unknown := [each for each in arguments if each not in parameters]:
+        raise BadCommand(f"{name}() has no parameter {unknown[0][:80]!r}", hint=hint)
+    if missing := [each for each, field in parameters.items() if field.required and each not in arguments]:
+        raise BadCommand(f"{name}() needs {', '.join(missing)}", hint=hint)
+    converted = {}
+    for each, data in arguments.items():
+        try:
+            converted[each] = _convert(data, parameters[each].type)
+        except ValueError as error:
+            wanted = _annotation(parameters[each].type)
+            raise BadCommand(f"{name}(): {each} must be {wanted}: {error}", hint=hint) from error
+    call: MethodCall = method.sent_type(**converted)
+    return call
+
+
+def _callable_methods(schema: Schema) -> dict[str, Method]:
+    return {name: each for name, each in schema.methods.items() if not name.rpartition(".")[2].startswith("_")}
+
+
+def _kind_of(schema: Schema, name: str) -> Literal["command", "query"]:
+    return "query" if name in schema.queries else "command"
+
+
+def _find(schema: Schema, kind: str, name: str) -> Method:
+    methods = _callable_methods(schema)
+    if name not in methods:
+        near = difflib.get_close_matches(name[:80], methods, n=1)
+        raise NotFound(
+            f"this cluster runs {schema.name}, which has no method {name[:80]!r}",
+            hint=f"did you mean {near[0]}? {_LIST_HINT}" if near else _LIST_HINT,
+        )
+    if _kind_of(schema, name) != kind:
+        raise NotFound(f"{name}() of {schema.name} is a {_kind_of(schema, name)}, not a {kind}", hint=_LIST_HINT)
+    return methods[name]
+
+
+def _convert(data: Any, type_: Any) -> Any:
+    """Convert decoded JSON to ``type_``. Raises: ValueError, also if the conversion would drop a field."""
+    try:
+        value = msgspec.convert(data, type_, str_keys=True)
+    except msgspec.ValidationError as error:
+        raise ValueError(error) from error
+    except Exception as error:  # from the __post_init__ of a record
+        raise ValueError(refusal_of(error).message) from error
+    if (unknown := unknown_field(data, value)) is not None:
+        raise ValueError(f"it has no field {unknown!r}")
+    return value
+
+
+@cache
+def _describe(schema: Schema) -> MethodList:
+    methods = _callable_methods(schema)
+    parameters = {name: fields(method.call_type) for name, method in methods.items()}
+    types = [field.type for each in parameters.values() for field in each]
+    types += [method.result_type for method in methods.values()]
+    # All types are converted together, so that two records with the same name get different definitions.
+    found, definitions = msgspec.json.schema_components(map(_for_json, types), ref_template=DEFINITIONS + "{name}")
+    schemas = iter(found)
+    described = {name: [_parameter(field, next(schemas)) for field in each] for name, each in parameters.items()}
+    return MethodList(
+        machine=schema.name,
+        methods=[
+            MethodInfo(
+                name=name,
+                kind=_kind_of(schema, name),
+                doc=inspect.getdoc(method.function) or "",
+                parameters=described[name],
+                result_type=_annotation(method.result_type),
+                result_schema=next(schemas),
+            )
+            for name, method in methods.items()
+        ],
+        definitions=definitions,
+    )
+
+
+def _for_json(type_: Any) -> Any:
+    """Return ``type_``, or ``Any`` if JSON Schema cannot describe it."""
+    try:
+        msgspec.json.schema(type_)
+    except TypeError:
+        return Any
+    return type_
+
+
+def _parameter(field: FieldInfo, schema: dict[str, Any]) -> ParameterInfo:
+    if not field.required:
+        default = field.default_factory() if field.default is msgspec.NODEFAULT else field.default
+        with suppress(TypeError):  # JSON cannot hold every default, such as a dict with tuples as keys
+            schema = {**schema, "default": msgspec.json.decode(msgspec.json.encode(default))}
+    return ParameterInfo(name=field.name, type=_annotation(field.type), required=field.required, schema=schema)
+
+
+def _signature(method: Method) -> str:
+    parameters = (
+        f"{field.name}: {_annotation(field.type)}{'' if field.required else ' (optional)'}"
+        for field in fields(method.call_type)
+    )
+    return ", ".join(parameters) or "no arguments"
+
+
+def _annotation(type_: Any) -> str:
+    """Format a type as it is written in an annotation, without the names of modules."""
+    origin, arguments = get_origin(type_), get_args(type_)
+    if origin is Annotated:
+        return _annotation(arguments[0])
+    if origin is Literal:
+        return " | ".join(map(repr, arguments))
+    if origin in (Union, UnionType):
+        return " | ".join(map(_annotation, arguments))
+    if origin is not None and arguments:
+        return f"{_annotation(origin)}[{', '.join(map(_annotation, arguments))}]"
+    if type_ is None or type_ is NoneType:
+        return "None"
+    return "..." if type_ is Ellipsis else getattr(type_, "__name__", str(type_))
+
+
+__all__ = ["call_from_json", "describe_methods"]

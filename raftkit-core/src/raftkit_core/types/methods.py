@@ -1,0 +1,43 @@
+"""The description of a replicated class, for callers that cannot import the class."""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+import msgspec
+
+DEFINITIONS = "#/$defs/"
+"""The prefix of a reference from a JSON Schema to one of ``MethodList.definitions``."""
+
+
+class ParameterInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A parameter of a method. ``type`` is its Python annotation, and ``schema`` the JSON Schema of its values, which
+    also has the default."""
+
+    name: str
+    type: str
+    required: bool
+    schema: dict[str, Any]
+
+
+class MethodInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A command or query. The name of a part's method begins with the part's attribute, as in ``jobs.put``."""
+
+    name: str
+    kind: Literal["command", "query"]
+    doc: str
+    parameters: list[ParameterInfo]
+    result_type: str
+    result_schema: dict[str, Any]
+
+
+class MethodList(msgspec.Struct, frozen=True, kw_only=True):
+    """The name of a cluster's state machine, and its methods. Only a replicated class has methods."""
+
+    machine: str
+    methods: list[MethodInfo]
+    definitions: dict[str, dict[str, Any]] = msgspec.field(name="$defs", default_factory=dict)
+    """The JSON Schema of each record and enum that the methods use, by name."""
+
+
+__all__ = ["DEFINITIONS", "MethodInfo", "MethodList", "ParameterInfo"]

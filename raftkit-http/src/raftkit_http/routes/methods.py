@@ -1,0 +1,48 @@
+"""``/v1/methods``, ``/v1/commands`` and ``/v1/queries``: the methods of a replicated class, called with JSON."""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+from aiohttp import web
+
+from raftkit_core.replicated.description import call_from_json, describe_methods
+from raftkit_core.replicated.schema import MethodCall
+from raftkit_core.types.methods import MethodList
+from raftkit_http.api.envelope import success
+from raftkit_http.api.middleware import Call
+from raftkit_http.protocol.results import not_json
+from raftkit_http.routes.query import ask
+from raftkit_http.routes.write import once_of_headers, propose
+from raftkit_http.server.access import NOBODY
+
+
+async def get_methods(call: Call) -> web.Response:
+    return success(call.request, "methods", describe_methods(call.raft.machine))
+
+
+def visible_methods(call: Call) -> MethodList | None:
+    """The methods that a route without a role may show. None if the node has tokens and the caller has none."""
+    return None if call.caller is NOBODY else describe_methods(call.raft.machine)
+
+
+async def post_command(call: Call) -> web.Response:
+    once = once_of_headers(call.request)
+    written = await propose(call, await _method_call(call, "command"), once)
+    try:
+        return success(call.request, "write", written)
+    except TypeError as error:
+        raise not_json(error, is_write=True) from error
+
+
+async def post_query(call: Call) -> web.Response:
+    result = await ask(call, await _method_call(call, "query"), call.query.consistency())
+    try:
+        return success(call.request, "query", result)
+    except TypeError as error:
+        raise not_json(error) from error
+
+
+async def _method_call(call: Call, kind: Literal["command", "query"]) -> MethodCall:
+    arguments = await call.json(dict[str, Any], limit_bytes=call.command_limit_bytes)
+    return call_from_json(call.raft.machine, kind, call.request.match_info["method"], arguments)
