@@ -45,6 +45,7 @@ from raftkit_http.server.access import (
     TooManyFailures,
     Unauthenticated,
     audit,
+    bearer_secret,
 )
 from raftkit_http.server.connection import CONNECTION
 
@@ -135,6 +136,10 @@ class Route(msgspec.Struct, frozen=True):
     status: int = 200
     headers: tuple[str, ...] = ()
     about: str = ""
+    failure: Callable[..., web.Response] = failure
+    """Makes the response to an error. It has the arguments of :func:`raftkit_http.api.envelope.failure`."""
+    secret_of: Callable[[str], str] = bearer_secret
+    """Extracts the token from the header ``Authorization``."""
 
 
 class Call:
@@ -347,10 +352,12 @@ class ClientApi:
             caller = NOBODY
             response: web.StreamResponse | None = None
             try:
-                caller = self.access.identify(request, route.role, self._now(), any_host=route.any_host)
+                caller = self.access.identify(
+                    request, route.role, self._now(), any_host=route.any_host, secret_of=route.secret_of
+                )
                 caller.require(route.role)
             except errors.AccessDenied as error:
-                response = _refused(request, error)
+                response = _refused(route, request, error)
             if response is None:
                 response = await self._respond(route, request, caller)
             if self.closing or self.raft.is_stopping or is_surplus(request):
@@ -401,22 +408,24 @@ class ClientApi:
                 finally:
                     self.received.release(call.host, size)
         except BodyTooSlow as error:
-            return failure(request, error, caller=caller, status=408)
+            return route.failure(request, error, caller=caller, status=408)
         except UnsupportedBody as error:
-            return failure(request, error, caller=caller, status=415)
+            return route.failure(request, error, caller=caller, status=415)
         except errors.PreconditionFailed as error:
-            return failure(request, error, caller=caller, status=412 if has_precondition_header(request) else None)
+            return route.failure(
+                request, error, caller=caller, status=412 if has_precondition_header(request) else None
+            )
         except errors.RaftError as error:
             log.debug("%s %s for %s: %s: %s", route.method, route.path, caller.name, error.code, error.message)
-            response = failure(request, error, caller=caller)
+            response = route.failure(request, error, caller=caller)
             if isinstance(error, errors.QuorumNotEnough | errors.Diverged) and can_fail_over.get():
                 response.force_close()  # a load balancer may give the next connection to another node
             return response
         except TimeoutError:
-            return failure(request, self._timeout_error(call), caller=caller)
+            return route.failure(request, self._timeout_error(call), caller=caller)
         except Exception as error:
             log.exception("%s %s failed", route.method, route.path)
-            return failure(request, error, caller=caller, status=status_of(error))
+            return route.failure(request, error, caller=caller, status=status_of(error))
 
     async def _stream(self, route: Route, call: Call) -> web.StreamResponse:
         """Run a long-lived handler. If it fails after the header was sent, close the connection: an error document
@@ -516,11 +525,11 @@ def is_surplus(request: web.Request) -> bool:
     return connection is not None and connection.is_surplus
 
 
-def _refused(request: web.Request, error: errors.AccessDenied) -> web.Response:
+def _refused(route: Route, request: web.Request, error: errors.AccessDenied) -> web.Response:
     """Respond with 401 if there is no valid token, 403 if the role is too low, or 429 after too many wrong tokens. The
     request body is not read."""
     status = 401 if isinstance(error, Unauthenticated) else 429 if isinstance(error, TooManyFailures) else 403
-    response = failure(request, error, status=status)
+    response = route.failure(request, error, status=status)
     if status == 401:
         response.headers["WWW-Authenticate"] = "Bearer"
     if status == 429:
