@@ -209,6 +209,19 @@ class PreconditionFailed(CommandRejected):
     code = "PRECONDITION_FAILED"
 
 
+class LeaseNotFound(CommandRejected):
+    """The lease has expired, was revoked, or never existed."""
+
+    code = "LEASE_NOT_FOUND"
+    default_hint = "grant a new lease, and put its keys again"
+
+
+class TooManyKeys(CommandRejected):
+    """The command would touch more keys or bytes than one log entry may, or attach more to a lease than it may hold."""
+
+    code = "TOO_MANY_KEYS"
+
+
 class Compacted(RaftError):
     """The requested changes are no longer kept on this node; a watch can start from ``oldest``."""
 
@@ -656,6 +669,7 @@ __all__ = [
     "InitializeError",
     "LeadershipLost",
     "LearnerNotFound",
+    "LeaseNotFound",
     "LevelMismatch",
     "LevelTooLow",
     "LockHeld",
@@ -696,6 +710,7 @@ __all__ = [
     "StoreIdChange",
     "StoreInUse",
     "StoreLostWrites",
+    "TooManyKeys",
     "TooManyPlaces",
     "TooManySessions",
     "TransferFailed",

@@ -26,6 +26,7 @@ from raftkit_core.system.machine import (
 from raftkit_core.system.outcomes import OUTCOMES_LEVEL
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.ids import NodeId
+from raftkit_core.types.keys import KV_LEVELS
 from raftkit_core.types.kv import KV_NEW_IN, CompareAndSet, Delete, Put
 from raftkit_core.types.levels import CodeLevels, StoredLevel
 
@@ -86,7 +87,8 @@ class ClusterLevels:
             for levels in self._codes.values()
         }
         self._state_machine = machine
-        self.built_in = (SYSTEM_MACHINE, machine.name) if machine.new_in == KV_NEW_IN else (SYSTEM_MACHINE,)
+        is_kv = machine.new_in in (KV_NEW_IN, KV_LEVELS)
+        self.built_in = (SYSTEM_MACHINE, machine.name) if is_kv else (SYSTEM_MACHINE,)
         """The state machines whose feature versions raftkit itself defines. The cluster enables a new version of these
         only a minute after all members support it, or earlier if a caller needs it."""
         self.needed: set[str] = set()

@@ -16,6 +16,7 @@ from zlib import crc32
 
 from raftkit_core.kv.memory import Overwritten
 from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.types.keys import DeleteResult, IfResult, RangeResult
 from raftkit_core.types.kv import KV_MACHINE, WriteResult
 
 OUTCOMES_LEVEL = 4
@@ -85,6 +86,12 @@ def _kv_outcomes(results: Sequence[Any]) -> Sequence[int]:
 def _kv_outcome(result: Any) -> int:
     if isinstance(result, tuple | list):
         return crc32(packed(_kv_outcomes(result)))
+    if isinstance(result, IfResult):
+        return crc32(packed([result.succeeded, *_kv_outcomes(result.results)]))
+    if isinstance(result, DeleteResult):
+        return result.deleted
+    if isinstance(result, RangeResult):
+        return result.count
     return REFUSED if isinstance(result, Exception) else getattr(result, "previous_revision", 0)
 
 
