@@ -44,14 +44,16 @@ _LOG_TABLES = (
 
 
 class FileForm(msgspec.Struct, frozen=True):
-    """A kind of database file. ``application_id`` identifies it to other programs, ``format`` is PRAGMA
-    user_version."""
+    """A kind of database file. ``application_id`` identifies it to other programs, ``format`` is the
+    PRAGMA user_version of a new file."""
 
     application_id: int
     format: int
     tables: tuple[str, ...]
     example: str
     """An example URL for such a file."""
+    newest_format: int = 1
+    """The highest format that this version reads. A file moves on to it only when its content requires that."""
 
 
 LOG = FileForm(0x72667431, 1, _LOG_TABLES, "sqlite:n1.db")
@@ -129,9 +131,10 @@ def check_header(path: Path, form: FileForm = LOG) -> bool:
 
 def check_format(path: Path, found: int, form: FileForm = LOG) -> None:
     """Raises: IdentityError for a format this version does not know."""
-    if found > form.format:
+    if found > form.newest_format:
         raise IdentityError(
-            f"{path} has format {found}, this raftkit-sqlite knows up to {form.format}: a newer version wrote it",
+            f"{path} has format {found}, this raftkit-sqlite knows up to {form.newest_format}: "
+            "a newer version wrote it",
             hint="install the version of raftkit that wrote it, or a newer one",
         )
     if found < 1:
