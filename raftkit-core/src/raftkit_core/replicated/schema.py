@@ -35,6 +35,8 @@ class MethodCall(msgspec.Struct, frozen=True):
     __levels__: ClassVar[Callable[[], Levels] | None] = None
     """A function that returns the ``Levels`` of the replicated class, which tell what each version of the class added.
     :func:`for_older_nodes` uses them to omit unused new parameters and fields. None if the class has no ``new_in``."""
+    __machine__: ClassVar[str | None] = None
+    """The name of the state machine that the call is for. A remote client compares it with the cluster's."""
 
     @classmethod
     def name_in_new_in(cls, parameter: str | None) -> str:
@@ -203,6 +205,8 @@ class Schema:
         self.result_type: Any = msgspec.defstruct("results", results, bases=(_Attributes,))
         self.given_new_in = new_in
         self.new_in = {level: list(self._additions(parts)) for level, parts in new_in.items()}
+        for method in self.methods.values():
+            method.call_type.__machine__ = method.sent_type.__machine__ = name
         for method in self.methods.values() if new_in else ():
             method.call_type.__levels__ = method.sent_type.__levels__ = lambda: self._levels
         self.has_post_init = any(each.shape.has_post_init for each in self.attributes.values())

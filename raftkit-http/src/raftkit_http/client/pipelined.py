@@ -298,6 +298,8 @@ class HttpSession(WriteCalls, ClientSession):
     async def write(
         self, command: Any, *, timeout: float = WRITE_TIMEOUT, on_serial: Callable[[int], None] | None = None
     ) -> Any:
+        if self._client._is_unchecked(command):
+            timeout = await self._client._check_machine(command, timeout)
         done = await super().write(command, timeout=timeout, on_serial=on_serial)
         return self._client._untyped_result(command, done) if isinstance(done, WriteAnswer) else done
 

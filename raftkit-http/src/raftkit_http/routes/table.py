@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from aiohttp import hdrs, web
@@ -13,11 +13,11 @@ from raftkit_core.types.ids import DEFAULT_GROUP
 from raftkit_http.api.envelope import failure, success
 from raftkit_http.api.groups import GroupApis
 from raftkit_http.api.middleware import ApiLimits, Call, ClientApi, Route
-from raftkit_http.api.openapi import document, path_of
+from raftkit_http.api.openapi import document, path_of, with_methods
 from raftkit_http.protocol import schema
 from raftkit_http.protocol.printable import quoted
 from raftkit_http.protocol.schema import JSON_TYPE, IndexAnswer, RouteAnswer
-from raftkit_http.routes import health, ui
+from raftkit_http.routes import health, methods, ui
 from raftkit_http.routes.cluster_routes import cluster_routes
 from raftkit_http.routes.data_routes import data_routes
 from raftkit_http.server.access import Access
@@ -76,7 +76,7 @@ def routes() -> list[Route]:
             get_openapi,
             light=True,
             media=JSON_TYPE,
-            about="This document.",
+            about="This document. It has the methods of a replicated class only for callers with the role read.",
         ),
     ]
 
@@ -90,8 +90,9 @@ async def get_index(call: Call) -> web.Response:
 
 
 async def get_openapi(call: Call) -> web.Response:
+    described = with_methods(_openapi(), methods.visible_methods(call))
     return web.Response(
-        body=_openapi(),
+        body=msgspec.json.format(msgspec.json.encode(described), indent=1),
         content_type=JSON_TYPE,
         charset="utf-8",
         headers={"Cache-Control": "no-cache", "X-Content-Type-Options": "nosniff"},
@@ -99,8 +100,8 @@ async def get_openapi(call: Call) -> web.Response:
 
 
 @cache
-def _openapi() -> bytes:
-    return msgspec.json.format(msgspec.json.encode(document(routes())), indent=1)
+def _openapi() -> dict[str, Any]:
+    return document(routes())
 
 
 async def no_such_route(call: Call) -> web.Response:
