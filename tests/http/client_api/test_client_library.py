@@ -38,6 +38,21 @@ async def test_a_client_that_knows_one_follower_finds_the_leader(tmp_path: Path)
         assert await client.write(encode(Add(0))) == nodes.rafts[await nodes.leader()].machine.value
 
 
+async def test_a_client_looks_up_the_leader_once_in_each_term(tmp_path: Path) -> None:
+    async def write_until_it_follows(leader: str) -> None:
+        async with asyncio.timeout(20):
+            while client._endpoints.order()[0] != nodes.urls[leader] or client._endpoints.leader_term is None:
+                await client.write(encode(Add(1)))
+
+    async with cluster(tmp_path, 3) as nodes, Client([nodes.urls[nodes.followers[0]]]) as client:
+        await write_until_it_follows(await nodes.leader())
+        data = client._data()
+        data._sought_at = long_ago = float("-inf")
+        await client.write_many([encode(Add(1))] * 50)
+        assert data._sought_at == long_ago
+        await write_until_it_follows(await client.admin.transfer_leader())
+
+
 async def test_a_write_that_was_sent_without_a_session_has_an_unknown_outcome_if_its_answer_is_lost(
     tmp_path: Path,
 ) -> None:

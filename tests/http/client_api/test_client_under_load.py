@@ -18,7 +18,7 @@ from raftkit_http.client import pipeline
 from raftkit_http.client import retry as attempt
 from raftkit_http.client.endpoints import Endpoints
 from raftkit_http.client.exchange import NotSent, QueueTimeout, Turns
-from raftkit_http.client.queue import Pending, WaitingRequests
+from raftkit_http.client.queue import Deadlines, Pending, WaitingRequests
 
 
 async def test_writes_of_many_sessions_share_frames(tmp_path: Path) -> None:
@@ -107,8 +107,12 @@ async def test_slots_are_granted_in_order_and_cancelled_waiters_pass_them_on() -
     await turns.acquire(0.0)
 
 
+def _now() -> float:
+    return asyncio.get_running_loop().time()
+
+
 def _pending(group: str | None = None, size: int = 1, timeout: float = 9.0) -> Pending:
-    return Pending("writes", group, None, size, timeout, 1.0)
+    return Pending(asyncio.get_running_loop(), "writes", group, None, size, timeout, 1.0)
 
 
 async def test_groups_are_served_round_robin_within_the_frame_limits() -> None:
@@ -117,12 +121,12 @@ async def test_groups_are_served_round_robin_within_the_frame_limits() -> None:
     for request in requests:
         waiting.add(request)
     requests[4].answer.cancel()
-    assert waiting.take(2, 4) == [requests[0], requests[2]]
-    assert waiting.take(2, 4) == [requests[1]]
-    assert waiting.take(2, 4) == [], "the next one is too large, and keeps its place"
-    assert waiting.take(0, 99) == []
-    assert waiting.take(2, 9) == [requests[5]]
-    assert waiting.take(2, 9) == [requests[3]]
+    assert waiting.take(2, 4, _now()) == [requests[0], requests[2]]
+    assert waiting.take(2, 4, _now()) == [requests[1]]
+    assert waiting.take(2, 4, _now()) == [], "the next one is too large, and keeps its place"
+    assert waiting.take(0, 99, _now()) == []
+    assert waiting.take(2, 9, _now()) == [requests[5]]
+    assert waiting.take(2, 9, _now()) == [requests[3]]
     assert not waiting
 
 
@@ -134,7 +138,7 @@ async def test_a_queued_write_too_close_to_its_deadline_is_not_sent() -> None:
     for request in (late, patient, new):
         waiting.add(request)
     waiting.answered(2.0)
-    assert waiting.take(9, 99) == [patient, new]
+    assert waiting.take(9, 99, _now()) == [patient, new]
     assert isinstance(late.answer.exception(), QueueTimeout)
     assert waiting.timeout_for(patient) == 6.0, "a node that is slow is not silent"
     waiting.add(fresh := _pending())
@@ -142,3 +146,19 @@ async def test_a_queued_write_too_close_to_its_deadline_is_not_sent() -> None:
     assert not fresh.answer.done()
     waiting.give_up(6.0)
     assert isinstance(fresh.answer.exception(), NotSent)
+
+
+@pytest.mark.virtual_time
+async def test_one_timer_fails_each_request_at_its_own_deadline() -> None:
+    loop, late = asyncio.get_running_loop(), []
+    began = loop.time()
+    deadlines = Deadlines(loop, lambda pending: late.append((pending.item, round(loop.time() - began, 3))))
+    requests = {
+        name: Pending(loop, "writes", None, name, 0, seconds, seconds)
+        for name, seconds in {"long": 9.0, "answered": 1.0, "short": 2.0, "equal": 2.0}.items()
+    }
+    for pending in requests.values():
+        deadlines.add(pending)
+    deadlines.remove(requests["answered"])
+    await asyncio.sleep(20)
+    assert late == [("short", 2.0), ("equal", 2.0), ("long", 9.0)]

@@ -39,8 +39,12 @@ class Endpoints:
             self.checked(endpoint)
         self._preferred: str | None = None
         self._leader: str | None = None
+        self.leader_term: int | None = None
+        """The term for which the leader was looked up. None after a node has failed: it must be looked up again."""
         self._failed: set[str] = set()
         self._answered: dict[str, float] = {}
+        self._order: list[str] | None = None
+        """The result of :meth:`order`; None after a change that may affect it."""
         self.discover: Callable[[str], None] | None = None
         """A callback that fetches the list of members. It is called with the endpoint that has just responded, once the
         time ``discover_at`` has been reached."""
@@ -58,21 +62,26 @@ class Endpoints:
         return endpoint
 
     def order(self) -> list[str]:
-        """All endpoints, best first. Those that have failed are at the end."""
-        return sorted(
-            self._known(),
-            key=lambda endpoint: (endpoint in self._failed, endpoint != self._leader, endpoint != self._preferred),
-        )
+        """All endpoints, best first. Those that have failed are at the end. The caller must not change the list."""
+        if self._order is None:
+            self._order = sorted(
+                self._known(),
+                key=lambda endpoint: (endpoint in self._failed, endpoint != self._leader, endpoint != self._preferred),
+            )
+        return self._order
 
     def answered(self, endpoint: str, now: float) -> None:
-        self._preferred = endpoint
-        self._failed.discard(endpoint)
+        if endpoint != self._preferred or endpoint in self._failed:
+            self._preferred = endpoint
+            self._failed.discard(endpoint)
+            self._order = None
         self._answered[endpoint] = now
         if now >= self.discover_at and self.discover is not None:
             self.discover(endpoint)
 
     def failed(self, endpoint: str) -> None:
         self._failed.add(endpoint)
+        self._order = self.leader_term = None
         if endpoint == self._leader:
             self._leader = None
         self._answered.pop(endpoint, None)
@@ -81,6 +90,7 @@ class Endpoints:
         """Record that ``endpoint`` responds but knows no leader. All other endpoints are now asked before it, even
         those that failed earlier. Otherwise a node that is not a member yet would always be asked first."""
         self._failed = {endpoint}
+        self._order = self.leader_term = None
 
     def is_warm(self, endpoint: str, now: float) -> bool:
         """Whether ``endpoint`` has responded within the last ``WARM_SECONDS``."""
@@ -92,6 +102,7 @@ class Endpoints:
             if self._fixed and endpoint not in self._configured:
                 continue
             self._preferred = self._leader = endpoint
+            self._order = None
             self._failed.discard(endpoint)
             if endpoint not in self._learned:
                 self._learned = [endpoint, *self._learned][:MAX_LEARNED]
@@ -112,6 +123,7 @@ class Endpoints:
         learned = self._addresses(addresses)
         if learned:
             self._learned = learned[:MAX_LEARNED]
+            self._order = None
             known = set(self._known())
             self._failed &= known
             self._answered = {endpoint: at for endpoint, at in self._answered.items() if endpoint in known}

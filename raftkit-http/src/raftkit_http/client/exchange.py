@@ -80,12 +80,11 @@ class Envelope(msgspec.Struct, frozen=True):
     error: ErrorInfo | None = None
 
 
-class Answer(Generic[T]):
+class Answer(msgspec.Struct, Generic[T]):
     """The response of a node: ``data`` or an error."""
 
-    def __init__(self, data: T | None, error: RaftError | None) -> None:
-        self.data = data
-        self.error = error
+    data: T | None
+    error: RaftError | None
 
 
 _envelopes = msgspec.json.Decoder(Envelope, strict=True)

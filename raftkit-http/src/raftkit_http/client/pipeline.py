@@ -13,7 +13,7 @@ by the clock, so that a busy client does not mistake its own delay for a silent 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 import aiohttp
@@ -36,7 +36,7 @@ from raftkit_http.client.exchange import (
     exchange,
     reason_of,
 )
-from raftkit_http.client.queue import KINDS, Kind, Pending, WaitingRequests
+from raftkit_http.client.queue import KINDS, Deadlines, Kind, Pending, WaitingRequests
 from raftkit_http.client.request_frames import PROBE_FRAME, PostItem, Reply, answers_of, decode_reply, encode_frame
 from raftkit_http.protocol.schema import ConsistencyName, KeyValueAnswer, WriteAnswer
 
@@ -84,7 +84,9 @@ class Pipeline:
         self._session = session
         self._endpoint = endpoint
         self._path = path
+        self._loop = asyncio.get_running_loop()
         self._waiting = {kind: WaitingRequests() for kind in KINDS}
+        self._deadlines = Deadlines(self._loop, self._late)
         self._connection: _Connection | None = None
         self._replaced: list[_Connection] = []
         """Earlier connections on which requests still wait for a response."""
@@ -99,30 +101,32 @@ class Pipeline:
         """Whether a request with ``content`` fits into a frame."""
         return len(content) + REQUEST_BYTES <= MAX_FRAME_BYTES
 
-    async def write(
+    def write(
         self, command: bytes, once: SessionSerial | None, timeout: float, attempt_timeout: float
-    ) -> Answer[WriteAnswer]:
+    ) -> Awaitable[Answer[WriteAnswer]]:
         """Send a write. Raises: NotSent, Lost. After NoUpgrade, a subclass of NotSent, the caller must use POST."""
         session, serial, floor = None, 0, 0
         if once is not None:
             session, serial, floor = once.session.token, once.serial, once.acknowledged_floor
         size = len(command) + REQUEST_BYTES
-        return await self._ask(Pending("writes", session, (serial, floor, command), size, timeout, attempt_timeout))
+        return self._ask(
+            Pending(self._loop, "writes", session, (serial, floor, command), size, timeout, attempt_timeout)
+        )
 
-    async def read(
+    def read(
         self, key: str, consistency: ConsistencyName, timeout: float, attempt_timeout: float
-    ) -> Answer[KeyValueAnswer]:
+    ) -> Awaitable[Answer[KeyValueAnswer]]:
         """Read a key. The response is ``RequestTooLarge`` if the values of all keys in the frame do not fit into one
         response.
 
         Raises: NotSent, Lost. After NoUpgrade, a subclass of NotSent, the caller must use POST.
         """
         size = len(key.encode()) + REQUEST_BYTES
-        return await self._ask(Pending("reads", consistency, key, size, timeout, attempt_timeout))
+        return self._ask(Pending(self._loop, "reads", consistency, key, size, timeout, attempt_timeout))
 
-    async def post(self, post: Post, into: type[T], timeout: float, attempt_timeout: float) -> Answer[T]:
+    def post(self, post: Post, into: type[T], timeout: float, attempt_timeout: float) -> Awaitable[Answer[T]]:
         """Send ``post`` over the WebSocket. Raises: NotSent, Lost. After NoUpgrade the caller must use HTTP instead."""
-        return await self._ask(Pending("posts", None, PostItem(post, into), POST_BYTES, timeout, attempt_timeout))
+        return self._ask(Pending(self._loop, "posts", None, PostItem(post, into), POST_BYTES, timeout, attempt_timeout))
 
     async def _ask(self, pending: Pending) -> Answer[Any]:
         if self._is_closed:
@@ -131,17 +135,14 @@ class Pipeline:
             raise NoUpgrade("it takes no WebSocket")
         self._waiting[pending.kind].add(pending)
         self._send_waiting()
-        loop = asyncio.get_running_loop()
-        # ``call_soon`` lets asyncio process pending I/O once more before the request fails, so that a response that
-        # arrived while this process was busy is read first.
-        deadline = loop.call_at(pending.deadline, loop.call_soon, self._late, pending)
+        self._deadlines.add(pending)
         try:
             answer = await pending.answer
-            if isinstance(answer.error, QuorumNotEnough | Diverged):
-                self._reconnect(loop.time())
+            if answer.error is not None and isinstance(answer.error, QuorumNotEnough | Diverged):
+                self._reconnect(self._loop.time())
             return answer
         finally:
-            deadline.cancel()
+            self._deadlines.remove(pending)
             pending.answer.cancel()  # so that an abandoned request is not sent
             for connection in self._replaced:
                 connection.end_if_unused()
@@ -163,7 +164,7 @@ class Pipeline:
         if self._ticking is None:
             if self._idling is not None:
                 self._idling.cancel()
-            self._ticking = asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick)
+            self._ticking = self._loop.call_later(TICK_SECONDS, self._tick)
 
     def _tick(self) -> None:
         self._ticking = None
@@ -177,9 +178,9 @@ class Pipeline:
         if self._ticking is not None:
             return  # a new connection has already restarted the timer
         if any(connection.expects_response for connection in connections) or any(self._waiting.values()):
-            self._ticking = asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick)
+            self._ticking = self._loop.call_later(TICK_SECONDS, self._tick)
         else:
-            self._idling = asyncio.get_running_loop().call_later(IDLE_SECONDS, self._close_idle)
+            self._idling = self._loop.call_later(IDLE_SECONDS, self._close_idle)
 
     def _close_idle(self) -> None:
         if self._connection is not None:
@@ -211,7 +212,7 @@ class Pipeline:
     def _ended(self, connection: _Connection, error: NotSent) -> None:
         """A connection has ended: fail the requests that were queued for it."""
         if isinstance(error, NoUpgrade):
-            self._refused_until = asyncio.get_running_loop().time() + REFUSED_SECONDS
+            self._refused_until = self._loop.time() + REFUSED_SECONDS
         if connection is self._connection:
             self._connection = None
             for waiting in self._waiting.values():
@@ -228,17 +229,21 @@ class Pipeline:
             connection.task.cancel()
         if connections:
             await asyncio.wait([connection.task for connection in connections])
+        for waiting in self._waiting.values():  # a connection that was cancelled before it began has not failed them
+            waiting.end(NotSent("the client is closed"))
+        self._deadlines.close()
 
 
 class _Flight:
     """A frame that was sent and has no response yet. ``age`` is the seconds since it was sent, counted in timer ticks.
     ``is_due`` means that a prompt response is expected; it is False for a long poll."""
 
-    __slots__ = ("age", "is_due", "requests", "sent_at")
+    __slots__ = ("age", "is_due", "requests", "sent_at", "size")
 
-    def __init__(self, requests: list[Pending]) -> None:
+    def __init__(self, requests: list[Pending], sent_at: float) -> None:
         self.requests = requests
-        self.sent_at = asyncio.get_running_loop().time()
+        self.sent_at = sent_at
+        self.size = 0
         self.age = 0.0
         self.is_due = requests[0].kind != "posts" or not requests[0].item.post.waits
 
@@ -418,27 +423,28 @@ class _Connection:
         size_bytes = MAX_FRAME_BYTES
         if self._in_flight:
             size_bytes = min(size_bytes, WINDOW_BYTES - self._bytes_in_flight)
+        room, now = self._window - self._in_flight, self._now()
         for kind in tuple(self._kinds):
             waiting = self._waiting[kind]
-            if waiting and (flight := waiting.take(min(self._most[kind], self._window - self._in_flight), size_bytes)):
+            if waiting and (flight := waiting.take(min(self._most[kind], room), size_bytes, now)):
                 self._kinds.remove(kind)
                 self._kinds.append(kind)
-                return self._frame_of(flight)
+                return self._frame_of(flight, now)
         return None
 
-    def _frame_of(self, flight: list[Pending]) -> bytes:
+    def _frame_of(self, flight: list[Pending], now: float) -> bytes:
         kind = flight[0].kind
         self._frame_id += 1
         self._in_flight += len(flight)
-        self._bytes_in_flight += sum(pending.size for pending in flight)
         if not self.expects_response:
             self.silence = 0.0
-        self._flights[self._frame_id] = sent = _Flight(flight)
+        self._flights[self._frame_id] = sent = _Flight(flight, now)
         seconds = 0.0
         for pending in flight:
             pending.is_sent = True
-            left = pending.deadline - sent.sent_at
-            seconds = max(seconds, min(left, self._waiting[kind].timeout_for(pending)))
+            sent.size += pending.size
+            seconds = max(seconds, min(pending.deadline - now, self._waiting[kind].timeout_for(pending)))
+        self._bytes_in_flight += sent.size
         # The node gets a slightly shorter deadline, because its error is more informative than a local timeout.
         timeout_ms = max(1, int(seconds * 900))
         return encode_frame(self._frame_id, flight, timeout_ms)
@@ -465,7 +471,7 @@ class _Connection:
             return
         flight = sent.requests
         self._in_flight -= len(flight)
-        self._bytes_in_flight -= sum(pending.size for pending in flight)
+        self._bytes_in_flight -= sent.size
         try:
             answers = answers_of(reply, flight)
         except (msgspec.MsgspecError, ValueError, RecursionError):
@@ -477,7 +483,7 @@ class _Connection:
             most = len(flight) // 2 if is_too_large else self._most["reads"] + 1
             self._most["reads"] = max(1, min(most, MAX_FRAME_REQUESTS))
         if sent.is_due and any(answer.data is not None for answer in answers):
-            seconds = asyncio.get_running_loop().time() - sent.sent_at
+            seconds = self._heard_at - sent.sent_at
             self._waiting[flight[0].kind].answered(seconds)
             if seconds < QUICK_SECONDS:
                 self._window = min(WINDOW, self._window + len(flight))

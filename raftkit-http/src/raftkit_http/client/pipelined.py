@@ -22,10 +22,8 @@ from raftkit_core.sessions.client import WRITE_TIMEOUT, ClientSession, OpeningSe
 from raftkit_core.sessions.retry import Attempts
 from raftkit_core.types.kv import (
     MAX_KEY_BYTES,
-    CompareAndSet,
-    Delete,
     KeyValue,
-    Put,
+    KvCommand,
     Transaction,
 )
 from raftkit_core.types.locks import Enter, Entered
@@ -259,7 +257,8 @@ class Client(HttpClusterClient):
     ) -> T:
         """Call ``send`` for one node after the other. If this client has too many calls of ``kind`` in flight, first
         wait for one to end. Raises: Overloaded if that wait takes too long."""
-        slots, now = self._data().slots[kind], asyncio.get_running_loop().time
+        data = self._data()
+        slots, now = data.slots[kind], data.now
         timeout = self._timeout if timeout is None else timeout
         until = now() + timeout
         try:
@@ -337,4 +336,4 @@ def _encoded(command: Any) -> bytes | None:
         return command
     if isinstance(command, MethodCall):
         return encode_call(command)
-    return kv_codec.encode_command(command) if isinstance(command, Put | Delete | CompareAndSet) else None
+    return kv_codec.encode_command(command) if isinstance(command, KvCommand) else None

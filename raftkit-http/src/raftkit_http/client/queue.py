@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import OrderedDict, deque
+from collections.abc import Callable
 from typing import Any, Literal
 
 from raftkit_http.client.exchange import Answer, NotSent, QueueTimeout
@@ -16,6 +18,8 @@ SLOW_ANSWERS = 3.0
 FADING = 0.9
 """After each response, the remembered longest response time is multiplied by this factor, so that old delays are
 gradually forgotten."""
+DEADLINE_STEP_SECONDS = 0.002
+"""Minimum time between two searches for requests whose deadline has passed."""
 
 
 class Pending:
@@ -27,9 +31,15 @@ class Pending:
     __slots__ = ("answer", "attempt_timeout", "deadline", "group", "is_sent", "item", "kind", "size", "started")
 
     def __init__(
-        self, kind: Kind, group: str | None, item: Any, size: int, timeout: float, attempt_timeout: float
+        self,
+        loop: asyncio.AbstractEventLoop,
+        kind: Kind,
+        group: str | None,
+        item: Any,
+        size: int,
+        timeout: float,
+        attempt_timeout: float,
     ) -> None:
-        loop = asyncio.get_running_loop()
         self.kind = kind
         self.group = group
         self.item = item
@@ -43,6 +53,48 @@ class Pending:
     def fail(self, error: Exception) -> None:
         if not self.answer.done():
             self.answer.set_exception(error)
+
+
+class Deadlines:
+    """Calls ``late`` for each request whose deadline passes. One timer serves all requests, because nearly all of them
+    get their response long before."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, late: Callable[[Pending], None]) -> None:
+        self._loop = loop
+        self._late = late
+        self._requests: dict[Pending, None] = {}
+        """An ordered set, so that requests with equal deadlines fail in the order in which they were made."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = math.inf
+
+    def add(self, pending: Pending) -> None:
+        self._requests[pending] = None
+        if pending.deadline < self._timer_at:
+            self._set_timer(pending.deadline)
+
+    def remove(self, pending: Pending) -> None:
+        self._requests.pop(pending, None)
+
+    def close(self) -> None:
+        """Cancel the timer."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._timer_at = None, math.inf
+
+    def _set_timer(self, when: float) -> None:
+        self.close()
+        self._timer, self._timer_at = self._loop.call_at(when, self._find_late), when
+
+    def _find_late(self) -> None:
+        now = max(self._loop.time(), self._timer_at)
+        self.close()
+        for pending in [pending for pending in self._requests if pending.deadline <= now]:
+            del self._requests[pending]
+            # ``call_soon`` lets asyncio process pending I/O once more before the request fails, so that a response that
+            # arrived while this process was busy is read first.
+            self._loop.call_soon(self._late, pending)
+        if self._requests:
+            self._set_timer(max(min(pending.deadline for pending in self._requests), now + DEADLINE_STEP_SECONDS))
 
 
 class WaitingRequests:
@@ -69,10 +121,9 @@ class WaitingRequests:
             group = self._groups[pending.group] = deque()
         group.append(pending)
 
-    def take(self, count: int, size_bytes: int) -> list[Pending]:
+    def take(self, count: int, size_bytes: int, now: float) -> list[Pending]:
         """Remove the next requests for a frame: at most ``count``, of ``size_bytes`` together."""
         taken: list[Pending] = []
-        now = asyncio.get_running_loop().time()
         while self._groups and not taken:
             name, group = next(iter(self._groups.items()))
             while group and len(taken) < count:
@@ -100,7 +151,7 @@ class WaitingRequests:
         too late.
         """
         left, whole = pending.deadline - now, pending.deadline - pending.started
-        if left < max(0.2 * whole, min(0.5 * whole, 2 * self._answer_seconds)):
+        if left < 0.5 * whole and left < max(0.2 * whole, 2 * self._answer_seconds):
             pending.fail(QueueTimeout("earlier requests of this client took all the time"))
         return pending.answer.done()
 

@@ -38,6 +38,7 @@ PROBE_FRAME = _encoder.encode((0, "reads", ("stale", [""])))
 """A request without effect that every node answers at once, possibly with an error. No other frame uses its id, 0."""
 _replies = msgspec.msgpack.Decoder(Reply)
 _outcomes = msgspec.msgpack.Decoder(list[_Outcome])
+_all_written = msgspec.msgpack.Decoder(list[tuple[bool, WriteAnswer]])
 _answers = msgspec.msgpack.Decoder(WriteAnswer)
 _found = msgspec.msgpack.Decoder(list[KeyValueBody | None])
 _errors = msgspec.msgpack.Decoder(ErrorInfo)
@@ -67,10 +68,17 @@ def answers_of(reply: Reply, requests: Sequence[Pending]) -> list[Answer[Any]]:
     elif requests[0].kind == "reads":
         answers = [Answer(KeyValueAnswer(item=item), None) for item in _found.decode(reply.data)]
     else:
-        answers = [_answer(outcome.ok, outcome.data) for outcome in _outcomes.decode(reply.data)]
+        answers = _write_answers(reply.data)
     if len(answers) != len(requests):
         raise ValueError("another number of answers")
     return answers
+
+
+def _write_answers(data: msgspec.Raw) -> list[Answer[WriteAnswer]]:
+    try:
+        return [Answer(written, None) for _, written in _all_written.decode(data)]
+    except msgspec.ValidationError:  # some write has failed: an error lacks the fields of a WriteAnswer
+        return [_answer(outcome.ok, outcome.data) for outcome in _outcomes.decode(data)]
 
 
 def _answer(ok: bool, data: Any) -> Answer[WriteAnswer]:

@@ -43,6 +43,9 @@ class DataPath:
     def __init__(self, session: aiohttp.ClientSession, endpoints: Endpoints) -> None:
         self._session = session
         self._endpoints = endpoints
+        self._loop = asyncio.get_running_loop()
+        self.now = self._loop.time
+        _reuse_receive_buffers()
         self._pipelines: dict[tuple[str, str], Pipeline] = {}
         self.slots: dict[Kind, Turns] = {kind: Turns(WINDOW) for kind in ("writes", "reads")}
         self._seeking: asyncio.Task[None] | None = None
@@ -67,17 +70,18 @@ class DataPath:
         pipeline = self._pipeline(endpoint)
         if not Pipeline.takes(command):
             return await self._post(endpoint, command, once, timeout, attempt_timeout)
-        self.seek_leader()
-        now = asyncio.get_running_loop().time
-        until = now() + timeout
+        until = self.now() + timeout
         try:
-            return await pipeline.write(command, once, timeout, attempt_timeout)
+            answer = await pipeline.write(command, once, timeout, attempt_timeout)
         except NoUpgrade:
-            return await self._post(endpoint, command, once, max(until - now(), 0.001), attempt_timeout)
+            answer = await self._post(endpoint, command, once, max(until - self.now(), 0.001), attempt_timeout)
         except (NotSent, Lost) as error:
             if not isinstance(error, QueueTimeout):
                 self._writes = SEEK_WRITES  # the leader may have changed, so allow a lookup at once
             raise
+        if answer.data is None or answer.data.term != self._endpoints.leader_term:
+            self.seek_leader()
+        return answer
 
     async def _post(
         self, endpoint: str, command: bytes, once: SessionSerial | None, timeout: float, attempt_timeout: float
@@ -91,26 +95,24 @@ class DataPath:
         self, endpoint: str, key: str, consistency: ConsistencyName, timeout: float, attempt_timeout: float
     ) -> Answer[KeyValueAnswer]:
         """Read a key from ``endpoint``. Raises: NotSent, Lost, ConfigError."""
-        now = asyncio.get_running_loop().time
-        until = now() + timeout
+        until = self.now() + timeout
         try:
             answer = await self._pipeline(endpoint).read(key, consistency, timeout, attempt_timeout)
             if not isinstance(answer.error, RequestTooLarge):
                 return answer
         except NoUpgrade:
             pass
-        left = max(until - now(), 0.001)
+        left = max(until - self.now(), 0.001)
         return await exchange(self._session, endpoint, get_of(key, consistency), KeyValueAnswer, left, attempt_timeout)
 
     async def post(self, endpoint: str, post: Post, into: type[T], timeout: float, attempt_timeout: float) -> Answer[T]:
         """Send ``post`` over the WebSocket for lock requests and keep-alives, or by HTTP if no WebSocket is allowed.
         Raises: NotSent, Lost, ConfigError."""
-        now = asyncio.get_running_loop().time
-        until = now() + timeout
+        until = self.now() + timeout
         try:
             return await self._pipeline(endpoint, SESSION_SOCKET).post(post, into, timeout, attempt_timeout)
         except NoUpgrade:
-            left = max(until - now(), 0.001)
+            left = max(until - self.now(), 0.001)
             return await exchange(self._session, endpoint, post, into, left, attempt_timeout)
 
     def _pipeline(self, endpoint: str, path: str = DATA_SOCKET) -> Pipeline:
@@ -125,14 +127,13 @@ class DataPath:
         """Count ``writes`` that may have gone through a follower. After ``SEEK_WRITES`` of them, look up the leader in
         the background."""
         self._writes += writes
-        loop = asyncio.get_running_loop()
-        if self._writes < SEEK_WRITES or loop.time() - self._sought_at < SEEK_SECONDS:
+        if self._writes < SEEK_WRITES or self.now() - self._sought_at < SEEK_SECONDS:
             return
         if self.is_closing or (self._seeking is not None and not self._seeking.done()):
             return
-        self._sought_at = loop.time()
+        self._sought_at = self.now()
         self._writes = 0
-        self._seeking = loop.create_task(self._find_leader())
+        self._seeking = self._loop.create_task(self._find_leader())
 
     async def _find_leader(self) -> None:
         for endpoint in self._endpoints.order():
@@ -143,7 +144,17 @@ class DataPath:
                 continue
             if answer.data is not None and answer.data.node is not None:
                 self._endpoints.prefer(answer.data.node.client_address)
+                self._endpoints.leader_term = answer.data.term
                 return
+
+
+def _reuse_receive_buffers() -> None:
+    """Keep glibc from mapping and unmapping memory for every response.
+
+    asyncio allocates 256 KiB for each read from a socket. glibc maps blocks of that size anew, at three system calls
+    and two page faults each, until the process has once freed a larger block: see M_MMAP_THRESHOLD in mallopt(3).
+    """
+    bytes(1024 * 1024)
 
 
 def _post_of(command: bytes, once: SessionSerial | None) -> Outgoing:
