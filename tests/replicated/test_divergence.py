@@ -142,7 +142,7 @@ async def test_equal_nodes_raise_no_alarm_and_write_nothing(monkeypatch):
         await cluster.restart("n3")
         await asyncio.sleep(10)
         assert (await judged(cluster))[0] == "healthy"
-        ((index, time_ms),) = {await Account(raft).clock() for raft in cluster.rafts.values()}
+        ((index, time_ms),) = {await Account(raft, consistency="stale").clock() for raft in cluster.rafts.values()}
         assert index == 61
         assert time_ms > 5000, "a restored node knows the time"
 

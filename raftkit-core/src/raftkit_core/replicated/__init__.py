@@ -1,8 +1,9 @@
 """Replicated classes: methods are commands and queries, annotated attributes are the state.
 
-- What applications see: ``base`` (the class), ``methods`` and ``attributes`` (its descriptors), ``calls``.
+- What applications see: ``base`` (the class), ``context`` (what its methods inherit), ``methods`` and ``attributes``
+  (its descriptors), ``calls``.
 - Types and values: ``schema`` (of a class), ``shapes`` (of an attribute), ``values``, ``losses``.
-- Running it: ``machine`` with ``codec``, ``refusals`` and ``frames`` (snapshots). ``state`` makes each call a
-  transaction over ``containers``. ``legacy`` keeps the rules of releases up to 0.1.13. It replaces ``state`` until the
-  cluster has raised raftkit's built-in system machine to feature level (version) 4.
+- Running it: ``machine`` with ``codec``, ``refusals``, ``timers`` and ``frames`` (snapshots). ``state`` makes each call
+  a transaction over ``containers``. ``legacy`` keeps the rules of releases up to 0.1.13. It replaces ``state`` until
+  the cluster has raised raftkit's built-in system machine to feature level (version) 4.
 """

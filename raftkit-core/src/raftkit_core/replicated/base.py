@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from raftkit_core.config import AnyReadPolicy, chosen_policy
 from raftkit_core.errors import ConfigError
 from raftkit_core.replicated.calls import Connection, Reach
+from raftkit_core.replicated.context import NEWER_NAMES, Context
 from raftkit_core.replicated.methods import MarkedMethod
 from raftkit_core.replicated.schema import Schema
 
 
-class Replicated:
+class Replicated(Context):
     """An object whose state is replicated to every node of a cluster.
 
     Annotated attributes are the state: they begin empty, or with the value given. Methods marked with ``@command``
@@ -64,7 +65,7 @@ class Replicated:
             _evaluate_annotations(cls)
         methods, taken = _methods_of(cls), inspect.get_annotations(cls)
         for each in (*taken, "log_index", "time_ms", "cluster_level"):
-            if each in methods or (each in taken and hasattr(Replicated, each)):
+            if each in methods or (each in taken and hasattr(Replicated, each) and each not in NEWER_NAMES):
                 raise ConfigError(f"{cls.__name__}.{each} has two meanings", hint="choose another name")
         before = getattr(cls, "__raftkit__", None)
         cls.__raftkit__ = schema = Schema(
@@ -130,26 +131,6 @@ class Replicated:
             vars(self).pop(name, None)  # the node may have cleared the cached value already
         else:
             super().__delattr__(name)
-
-    # --- for commands -----------------------------------------------------------------------------------------------
-
-    @property
-    def log_index(self) -> int:
-        """The log index of the running command. It grows with every command, so it can serve as an id."""
-        return int(vars(self)["_raftkit"].machine.log_index)
-
-    @property
-    def time_ms(self) -> int:
-        """The cluster time of the running command in milliseconds. It is the same on every node and never decreases,
-        but it is not wall-clock time."""
-        return int(vars(self)["_raftkit"].machine.time_ms)
-
-    @property
-    def cluster_level(self) -> int:
-        """The cluster's feature level during the running command: the version of this class that all nodes currently
-        follow. If a release changes what a command does, the command must check this level, so that old and new nodes
-        compute the same state."""
-        return int(vars(self)["_raftkit"].machine.cluster_level)
 
 
 def _evaluate_annotations(cls: type) -> None:

@@ -6,12 +6,14 @@ import asyncio
 import inspect
 import warnings
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Generator, Iterator, Mapping, Sequence
+from contextlib import aclosing, closing
+from math import inf
 from typing import Any, Generic, Protocol, TypeVar, cast
 
 import msgspec
 
 from raftkit_core.config import ReadPolicy
-from raftkit_core.errors import BadCommand, BadRequest, CommandRejected, ConfigError, RaftError
+from raftkit_core.errors import BadCommand, BadRequest, CommandRejected, ConfigError, RaftError, Stopped, WaitTimeout
 from raftkit_core.replicated.attributes import Unguarded
 from raftkit_core.replicated.schema import Method, MethodCall, Schema
 from raftkit_core.types.response import ClientWriteResponse
@@ -37,7 +39,7 @@ class Reach(Unguarded):
 
     def __init__(self, schema: Schema, connection: Connection, policy: ReadPolicy, timeout: float | None) -> None:
         self._schema = schema
-        self._connection = connection
+        self.connection = connection
         self._policy = policy
         self._more = {} if timeout is None else {"timeout": timeout}
         self.is_blocking = not inspect.iscoroutinefunction(connection.write)
@@ -47,7 +49,7 @@ class Reach(Unguarded):
 
     @property
     def machine(self) -> Any:
-        raise AttributeError("log_index, time_ms and cluster_level are known only in a method of the class")
+        raise AttributeError("log_index, time_ms, cluster_level, ids and timers exist only in a method of the class")
 
     def get(self, name: str) -> Any:
         owner = self._schema.owner.__name__
@@ -64,7 +66,7 @@ class Reach(Unguarded):
         return kind(self, method, method.call(args, kwargs))
 
     def write(self, call: MethodCall) -> Any:
-        return self._connection.write(call, **self._more)
+        return self.connection.write(call, **self._more)
 
     def read(self, call: MethodCall) -> Any:
         return self._method("read")(call, self._policy, **self._more)
@@ -74,9 +76,9 @@ class Reach(Unguarded):
 
     def _method(self, name: str) -> Callable[..., Any]:
         """Raises: ConfigError if the connection has no such method."""
-        found: Callable[..., Any] | None = getattr(self._connection, name, None)
+        found: Callable[..., Any] | None = getattr(self.connection, name, None)
         if found is None:
-            raise ConfigError(f"a {type(self._connection).__name__} has no {name}()", hint="use a node or a client")
+            raise ConfigError(f"a {type(self.connection).__name__} has no {name}()", hint="use a node or a client")
         return found
 
     def result_of(self, method: Method, done: Any) -> Any:
@@ -109,6 +111,9 @@ class Reach(Unguarded):
 
 class Call(Coroutine[Any, Any, T_co]):
     """A pending call of a command. ``await`` it, or call :meth:`result` in code without an event loop."""
+
+    _is_reported = False
+    """Whether an error has told the caller that the call was not sent, so that no warning is needed."""
 
     def __init__(self, reach: Reach, method: Method, call: MethodCall) -> None:
         self._reach = reach
@@ -176,8 +181,15 @@ class Call(Coroutine[Any, Any, T_co]):
         if self._running is not None:
             self._running.close()
 
+    def __bool__(self) -> bool:
+        if self._is_begun:
+            return True
+        self._is_reported = True
+        remedy = "add .result()" if self._reach.is_blocking else "await it"
+        raise TypeError(f"{self._method.name}() has not been sent, so it is neither true nor false: {remedy}")
+
     def __del__(self) -> None:
-        if not self._is_begun:
+        if not self._is_begun and not self._is_reported:
             missing = "lacks .result()" if self._reach.is_blocking else "was never awaited"
             warnings.warn(f"{self._method.name}() {missing}, so nothing was sent", RuntimeWarning, stacklevel=2)
 
@@ -194,6 +206,69 @@ class Query(Call[T_co]):
         never follows a newer one."""
         self._is_begun = True
         return Answers(self._reach, self._method, self._reach.watch(self._call))
+
+    def until(self, condition: Callable[[T_co], object] = bool, *, timeout: float | None = None) -> Call[T_co]:
+        """Wait until the query's result meets ``condition``, and return that result:
+        ``await inventory.count("bolt").until(lambda count: count >= 10, timeout=5)``. By default, wait until the result
+        is true. This watches the query, so a result that lasts only for a moment may be missed.
+
+        Raises: WaitTimeout after ``timeout`` seconds; ConfigError for a negative timeout; what the watch or
+        ``condition`` raises.
+        """
+        self._is_begun = True
+        if not callable(condition):
+            raise ConfigError(f"{condition!r} is no condition", hint="write until(lambda result: …, timeout=…)")
+        if timeout is not None and not timeout >= 0:
+            raise ConfigError(f"the timeout cannot be {timeout}", hint="give seconds, or None to wait without limit")
+        return _Until(self, condition, timeout)
+
+
+class _Until(Call[T]):
+    """A wait for a query's result to meet a condition."""
+
+    def __init__(self, query: Query[T], condition: Callable[[T], object], timeout: float | None) -> None:
+        super().__init__(query._reach, query._method, query._call)
+        self._query = query
+        self._condition = condition
+        self._timeout = None if timeout == inf else timeout
+
+    async def _run(self) -> T:
+        if self._timeout == 0:  # a watch could not even deliver the current result
+            if self._condition(result := await self._query._run()):
+                return result
+            raise self._timed_out()
+        answers = self._query.watch()
+        if self._reach.is_blocking:
+            with closing(answers):
+                return self._wait_blocking(answers)
+        async with aclosing(answers):
+            return await self._wait(answers)
+
+    async def _wait(self, answers: Answers[T]) -> T:
+        try:
+            async with asyncio.timeout(self._timeout) as limit:
+                async for result in answers:
+                    if self._condition(result):
+                        return result
+        except TimeoutError:
+            if limit.expired():
+                raise self._timed_out() from None
+            raise
+        raise self._ended()
+
+    def _wait_blocking(self, answers: Answers[T]) -> T:
+        if self._timeout is not None:
+            answers._found.end_after(self._timeout)
+        for result in answers:
+            if self._condition(result):
+                return result
+        raise self._timed_out() if answers._found.has_timed_out else self._ended()
+
+    def _timed_out(self) -> WaitTimeout:
+        return WaitTimeout(f"{self._method.name}() did not meet its condition within {self._timeout} s")
+
+    def _ended(self) -> Stopped:
+        return Stopped(f"the watch of {self._method.name}() was closed", outcome="not_applied")
 
 
 class Answers(Generic[T_co]):
@@ -246,6 +321,27 @@ class Done(Call[T]):
 
     async def _run(self) -> T:
         return self._value
+
+    def __bool__(self) -> bool:
+        return bool(self._value)
+
+
+class LegacyDone(Done[T]):
+    """A finished call under the rules of releases up to 0.1.13, in which it is true whatever its result."""
+
+    def __bool__(self) -> bool:
+        return True
+
+
+class Scheduled(Call[T]):
+    """A call that ``after(…)`` has scheduled. It runs later, and nobody gets its result."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._is_begun = True
+
+    def result(self, timeout: float | None = None) -> T:
+        raise TypeError(f"{self._name}() is scheduled and runs later, so it has no result")
 
 
 __all__ = ["Answers", "Call", "Query"]

@@ -11,6 +11,7 @@ from raftkit_core.errors import BadCommand
 from raftkit_core.replicated.losses import ENCODING_ERRORS, unknown_field
 from raftkit_core.replicated.refusals import may_be_local, refusal_of
 from raftkit_core.replicated.schema import MethodCall, Schema, encode_call
+from raftkit_core.replicated.timers import Fire
 from raftkit_core.replicated.values import encode
 from raftkit_core.state_machine.interface import MsgspecCodec
 from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, is_deeper, with_stack_headroom
@@ -33,6 +34,8 @@ class CallCodec(MsgspecCodec):
         no additions by later releases (``new_in``)."""
 
     def encode_checked(self, command: Any) -> tuple[bytes, Any]:
+        if type(command) is Fire:
+            return encode(command), command
         if type(command) in self._simple:
             body, decoded = self._encode_and_decode(command)
         else:
@@ -51,13 +54,24 @@ class CallCodec(MsgspecCodec):
         try:
             return super().decode_command(body)
         except Exception as error:
+            if (fire := _as_fire(body)) is not None:
+                return fire
             if isinstance(error, BadCommand) or may_be_local(error):
                 raise
             raise BadCommand(f"the command cannot be decoded: {refusal_of(error)}") from error
 
     def decode_request(self, body: bytes) -> Any:
         """Decode a command that is not in the log yet. Raises: BadCommand, also for an unknown parameter."""
-        return self._whole(body, self.decode_command(body))
+        command = self.decode_command(body)
+        if type(command) is Fire:
+            raise BadCommand(f"this is no command of {self._schema.name}: only the leader fires timers")
+        return self._whole(body, command)
+
+    def decode_skipped(self, body: bytes) -> Fire | None:
+        """Return the command to apply in place of an entry that an operator has skipped. The timer that a skipped entry
+        fired must be removed, or it would fire again."""
+        fire = _as_fire(body)
+        return None if fire is None else Fire(fire.key, is_skipped=True)
 
     def decode_query(self, query: Any) -> Any:
         """Return ``query`` as a call whose arguments were encoded and decoded, like those of a command.
@@ -95,3 +109,18 @@ class CallCodec(MsgspecCodec):
                 " nothing was done",
                 hint="pass only what the class declares; if a newer release adds it, upgrade all nodes first",
             )
+
+
+class _Other(msgspec.Struct, tag="<other>"):
+    """Makes the decoder below require the tag, as it does only for a union."""
+
+
+_decode_fire = msgspec.msgpack.Decoder(Fire | _Other).decode
+
+
+def _as_fire(body: bytes) -> Fire | None:
+    try:
+        found = _decode_fire(body)
+    except (*ENCODING_ERRORS, RecursionError):
+        return None
+    return found if type(found) is Fire else None

@@ -8,22 +8,25 @@ from collections.abc import AsyncIterator, Callable, Iterator, MappingView, Sequ
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
-from functools import cache
+from functools import cache, partial
+from itertools import chain
 from types import FrameType
-from typing import Any, ClassVar, NoReturn, TypeAlias, TypeVar
+from typing import Any, ClassVar, NamedTuple, NoReturn, TypeAlias, TypeVar
+from zlib import crc32
 
 import msgspec
 
-from raftkit_core.errors import CommandRejected, RaftError, StorageCorrupt
+from raftkit_core.errors import BadCommand, CommandRejected, RaftError, StorageCorrupt
 from raftkit_core.replicated.base import Replicated
 from raftkit_core.replicated.codec import CallCodec
 from raftkit_core.replicated.frames import chunks_of, read_frames
 from raftkit_core.replicated.legacy import LegacyState
 from raftkit_core.replicated.losses import ENCODING_ERRORS
 from raftkit_core.replicated.refusals import may_be_local, refusal_of
-from raftkit_core.replicated.schema import Method, Schema
+from raftkit_core.replicated.schema import Method, MethodCall, Schema
 from raftkit_core.replicated.state import State
-from raftkit_core.replicated.values import PLAIN, POST_INIT, encode
+from raftkit_core.replicated.timers import Fire, Timer, Timers
+from raftkit_core.replicated.values import PLAIN, POST_INIT, canonical, encode
 from raftkit_core.state_machine.interface import ApplyBatch, RaftStateMachine, commands_of
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.state_machine.nesting import with_stack_headroom
@@ -45,6 +48,16 @@ _MISTAKES = (AttributeError, NameError, TypeError, AssertionError, LookupError, 
 _COPYING = (copy.copy.__code__, copy.deepcopy.__code__)
 
 
+class Fired(NamedTuple):
+    """What an entry that fires a timer did."""
+
+    timer: Timer | None
+    """None if no timer was due."""
+    refusal: RaftError | None
+    change: int
+    """The amount by which the state's hash has changed."""
+
+
 class ReplicatedMachine(SimpleStateMachine, HashingMachine):
     """Base class of the state machines of replicated classes. :func:`machine_type` creates one subclass per class."""
 
@@ -55,7 +68,10 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         self._state_class = state_class
         self._levels = Levels.of(self)
         self._mistakes: set[tuple[str, type[BaseException]]] = set()
+        self._failed_timers: set[tuple[str, str | None]] = set()
+        self._added_fields = self._levels.newer_fields(1)
         self._methods = {method.call_type: method for method in self.schema.methods.values()}
+        self._freeing = {name for name, method in self.schema.commands.items() if method.frees_space}
         self.reset()
 
     @property
@@ -71,7 +87,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         return self._apply(command)[0]
 
     def frees_space(self, command: Any) -> bool:
-        return self._methods[type(command)].frees_space
+        return command.key is not None if type(command) is Fire else self._methods[type(command)].frees_space
 
     def _apply_batch(self, batch: ApplyBatch) -> Sequence[Any]:
         results: list[Any] = []
@@ -88,6 +104,8 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
     def _apply(self, command: Any) -> tuple[Any, int]:
         """Run a command. Return its result, and the amount by which it changed the state's hash, which is a sum over
         all values."""
+        if type(command) is Fire:
+            return None, self.fire(command).change
         method, state = self._methods[type(command)], self._state
         if isinstance(state, LegacyState):
             return state.apply(method, command, self._log), 0
@@ -97,9 +115,12 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         try:
             state.begin(True)
             result = method.run(state.instance, command)
-            return result if type(result) in PLAIN else self._plain(method, result), state.commit()
+            if type(result) not in PLAIN:
+                result = self._plain(method, result)
+            return result, state.commit() + self.timers.commit() if self.timers.has_changes else state.commit()
         except BaseException as raised:
             state.roll_back()
+            self.timers.roll_back()
             error = raised
         if isinstance(error, RecursionError) or not isinstance(error, Exception) or state.losses.is_unsure:
             again = _in_new_thread(self._run_again, state, body or encode(command))
@@ -142,16 +163,25 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
                 command = self.codec.decode_command(body)
                 method = self._methods[type(command)]
                 result = self._plain(method, method.run(state.instance, command))
-            return result, state.commit()
+            return result, state.commit() + self.timers.commit()
         except BaseException as error:
             state.roll_back()
+            self.timers.roll_back()
             return error
 
     def query(self, query: Any) -> Any:
         """Run a query. Raises: BadCommand if ``query`` is not a query of this class; CommandRejected if the method
         raises."""
-        query = self.codec.decode_query(query)
+        return self._answer(self.codec.decode_query(query))
+
+    def prepare_query(self, query: Any) -> Callable[[], Any]:
+        decoded = self.codec.decode_query(query)
+        # A method may change its mutable arguments, so those are decoded for each run.
+        return partial(self._answer if self._methods[type(decoded)].is_immutable else self.query, decoded)
+
+    def _answer(self, query: MethodCall) -> Any:
         method = self._methods[type(query)]
+        self.has_read_time = False
         result = self._run_query(method, query)
         if not isinstance(result, BaseException):
             return result
@@ -200,6 +230,83 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
                 return msgspec.to_builtins(result, builtin_types=(bytes,), order="deterministic")
         return msgspec.to_builtins(result, builtin_types=(bytes,), enc_hook=_refuse_result)
 
+    # --- timers and ids ---------------------------------------------------------------------------------------------
+
+    def new_id(self) -> int:
+        return self.timers.new_id(self._transaction("new_id"), self.log_index)
+
+    def schedule(self, name: str, call: MethodCall, delay_ms: int, key: Any) -> None:
+        """Add a timer for ``call``, a call of the command ``name``. Raises: CommandRejected; TypeError if an argument
+        does not have its declared type."""
+        state = self._transaction("after")
+        try:
+            body, call = self.codec.encode_checked(state.in_order(call))
+        except BadCommand as error:
+            raise TypeError(f"{name}() cannot be scheduled: {error.message}") from error
+        if self.cluster_level < self._levels.newest and (needed := self._levels.needed(call)) > self.cluster_level:
+            raise CommandRejected(
+                f"{name}() needs level {needed} of {self.name}, the cluster is at {self.cluster_level}",
+                hint="check self.cluster_level before scheduling it",
+            )
+        number = self.timers.new_id(state, self.log_index)
+        encoded_key = encode(number) if key is None else self._encoded_key(key)
+        call_hash = crc32(self._canonical(call))
+        self.timers.add(state, Timer(encoded_key, self.time_ms + delay_ms, number, name, body, call_hash))
+
+    def cancel_timer(self, key: Any) -> bool:
+        return self.timers.cancel(self._transaction("cancel_timer"), self._encoded_key(key))
+
+    def timer_due_ms(self, key: Any) -> int | None:
+        timer = self.timers.get(self._encoded_key(key))
+        return None if timer is None else timer.due_ms
+
+    def _encoded_key(self, key: Any) -> bytes:
+        hash(key)
+        return self._canonical(key)
+
+    def _canonical(self, value: Any) -> bytes:
+        """Encode ``value`` to bytes that are the same on every node, and at every feature level of the class."""
+        return with_stack_headroom(lambda value: encode(canonical(value, self._added_fields)), value)
+
+    def _transaction(self, name: str) -> State:
+        """Return the state for a change by the method ``name`` of ``Context``. Raises: ConfigError outside a command;
+        CommandRejected while the cluster follows the rules of older releases, which have no such method."""
+        state = self._state
+        if isinstance(state, LegacyState):
+            raise CommandRejected(
+                f"{name}() needs level {OUTCOMES_LEVEL} of system/1, the cluster is at {self.system_level}",
+                hint="the level rises a minute after every member runs the newer raftkit: raftkit status",
+            )
+        if not state.is_command:
+            state.refuse_change()
+        return state
+
+    def next_due_ms(self) -> int | None:
+        timer = self.timers.earliest()
+        return None if timer is None else timer.due_ms
+
+    def due_commands(self, time_ms: int, limit: int, has_space: bool) -> Sequence[Any]:
+        return self.timers.due(time_ms, limit, has_space)
+
+    def fire(self, fire: Fire) -> Fired:
+        """Remove a timer that is due, and run its command. The timer stays removed if the command fails."""
+        timer = self.timers.take(fire, self.time_ms)
+        if timer is None:
+            return Fired(None, None, 0)
+        removed = -timer.hashed()
+        if fire.is_skipped:
+            log.warning("%s: the timer for %s() is dropped, because its entry was skipped", self.name, timer.method)
+            return Fired(timer, None, removed + REFUSED)
+        try:
+            return Fired(timer, None, removed + self._apply(self.codec.decode_command(timer.body))[1])
+        except (CommandRejected, BadCommand) as refusal:
+            # No caller learns of this failure, so log the first one of each kind.
+            kind = timer.method, getattr(refusal, "raised", None)
+            level = logging.DEBUG if kind in self._failed_timers else logging.WARNING
+            self._failed_timers.add(kind)
+            log.log(level, "%s: the timer for %s() failed: %s", self.name, timer.method, escaped(refusal.message))
+            return Fired(timer, refusal, removed + REFUSED)
+
     # --- state ------------------------------------------------------------------------------------------------------
 
     def _empty_state(self) -> State | LegacyState:
@@ -208,7 +315,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         return self._state_class(self.schema, self, self._levels.newer_fields(self.cluster_level))
 
     def reset(self) -> None:
-        self._state = self._empty_state()
+        self._state, self.timers = self._empty_state(), Timers(self._freeing)
         for name in self.schema.attributes:
             self._state.load_first(name)
 
@@ -226,7 +333,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         self._state = loaded
 
     def snapshot(self) -> AsyncIterator[bytes]:
-        return with_checkpoints(chunks_of(self._state.frames()))
+        return with_checkpoints(chunks_of(chain(self._state.frames(), self.timers.frames())))
 
     async def restore(self, meta: SnapshotMeta, chunks: AsyncIterator[bytes]) -> None:
         """See :meth:`RaftStateMachine.restore`. Raises: StorageCorrupt; the state is then unchanged."""
@@ -234,7 +341,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         self.log_index, self.time_ms = max(index_of(meta.last_log_id), 0), meta.time_ms
 
     async def _load(self, chunks: AsyncIterator[bytes]) -> None:
-        state, attributes = self._empty_state(), self.schema.attributes
+        state, timers, attributes = self._empty_state(), Timers(self._freeing), self.schema.attributes
         misfits: dict[str, str | None] = {}
 
         def take(name: str, encoded: msgspec.Raw) -> None:
@@ -242,6 +349,8 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
                 part, misfit = attributes[name].shape.decode(encoded)
                 state.load(name, part)
                 misfits[name] = misfits.get(name) or misfit
+            else:
+                timers.load(name, encoded)
 
         try:
             await read_frames(chunks, take)
@@ -263,10 +372,10 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
                     " must make it fit",
                     *(self.name, name, misfits[name]),
                 )
-        self._state = state
+        self._state, self.timers = state, timers
 
     def _digested(self) -> Iterator[bytes]:
-        return self._state.digested()
+        return chain(self._state.digested(), [self.timers.digested()])
 
 
 def _in_new_thread(function: Callable[..., T], *args: Any) -> T:

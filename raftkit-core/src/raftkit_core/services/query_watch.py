@@ -6,15 +6,12 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-import msgspec
-
 from raftkit_core.config import ReadPolicy
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
+from raftkit_core.services.watched_queries import PAUSE_SECONDS, Watched, WatchedQueries, comparable
 from raftkit_core.types.response import QueryAnswer
 from raftkit_core.util.checkpoint import checkpoint
 
-PAUSE_SECONDS = 0.05
-"""Minimum pause between two runs of the query, in seconds."""
 CHECK_SECONDS = 1.0
 """An idle watch checks this often that its node still hears a leader."""
 
@@ -34,22 +31,25 @@ class QueryWatch:
         policy: ReadPolicy,
         from_revision: int = 0,
         check_contact: Callable[[], None] = lambda: None,
+        shared: tuple[WatchedQueries, Any] | None = None,
     ) -> None:
+        """``shared`` is the object that checks the node's watched queries together, and this watch's query. Without it,
+        the watch runs its query after every applied batch."""
         self._ask = ask
         self._check_contact = None if policy is ReadPolicy.STALE else check_contact
         self._worker = worker
         self._policy = policy
         """Read policy for the next execution of the query: the caller's the first time, then ``STALE``, which reads
         local state without asking the leader."""
-        self._next = from_revision
-        self._last: bytes | None = None
+        self._queries = None if shared is None else shared[0]
+        self._watched = Watched(None if shared is None else shared[1], policy, from_revision)
         self._pause_until = 0.0
         self._is_closed = False
 
     @property
     def position(self) -> int:
         """The log index up to which the last returned result is known to be current."""
-        return max(self._next - 1, 0)
+        return max(self._watched.next_index - 1, 0)
 
     def __aiter__(self) -> QueryWatch:
         return self
@@ -67,7 +67,7 @@ class QueryWatch:
     async def take(self, limit: int = 1, *, timeout: float | None = None) -> list[QueryAnswer]:
         """Return the next changed result in a list, which is empty if nothing changes within ``timeout`` seconds.
         Raises the same errors as iterating."""
-        loop = asyncio.get_running_loop()
+        loop, watched = asyncio.get_running_loop(), self._watched
         deadline = None if timeout is None else loop.time() + timeout
         while True:
             left = None if deadline is None else deadline - loop.time()
@@ -79,7 +79,10 @@ class QueryWatch:
                 continue
             try:
                 async with asyncio.timeout(CHECK_SECONDS if left is None else min(left, CHECK_SECONDS)):
-                    await self._worker.wait_applied(self._next)
+                    if self._queries is None or watched.last is None:
+                        await self._worker.wait_applied(watched.next_index)
+                    else:
+                        await self._queries.changed(watched)
             except TimeoutError:
                 if self._check_contact is not None:
                     self._check_contact()
@@ -88,19 +91,12 @@ class QueryWatch:
             await checkpoint(line="watches")
             applied = self._worker.applied_index
             result = await self._ask(self._policy)
-            self._policy, self._next = ReadPolicy.STALE, applied + 1
+            self._policy, watched.next_index, watched.run = ReadPolicy.STALE, applied + 1, None
             self._pause_until = loop.time() + PAUSE_SECONDS
-            encoded = _comparable(result)
-            if encoded != self._last:
-                self._last = encoded
+            encoded = comparable(result)
+            if encoded != watched.last:
+                watched.last = encoded
                 return [QueryAnswer(revision=applied, result=result)]
-
-
-def _comparable(result: Any) -> bytes:
-    try:
-        return msgspec.msgpack.encode(result, order="deterministic")
-    except TypeError:  # The result has dict keys that are not strings, which msgspec cannot sort.
-        return msgspec.msgpack.encode(result)
 
 
 __all__ = ["QueryWatch"]

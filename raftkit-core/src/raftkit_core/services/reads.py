@@ -8,12 +8,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import ForwardToLeader, QuorumNotEnough, RaftError, RPCError, RPCTimeout, Stopped, WaitTimeout
 from raftkit_core.runtime.pending import WaitingClients
 from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.cluster_time import CURRENT_MS, ClusterTime
 from raftkit_core.services.forwarding import OVERDUE_SECONDS
+from raftkit_core.system.outcomes import HashingMachine
 from raftkit_core.types.ids import RequestId
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.messages import ReadIndexRequest, ReadIndexResponse
@@ -89,6 +93,9 @@ class SharedReadIndex:
 
 READ_INDEX_TIMEOUT = 2.0
 RETRY_SECONDS = 0.05
+WITH_TIME = "read_index_and_time"
+"""The policy in a follower's request if the reader also needs a current cluster time. Older leaders take it for
+``read_index``."""
 
 
 class LinearizableReads:
@@ -98,10 +105,14 @@ class LinearizableReads:
         self._core = core
         hurry = core.engine.config.heartbeat_interval
         self._shared = SharedReadIndex(core.waiting, core.stalls.now, self._ask_read_index, hurry)
+        ask_with_time = partial(self._ask_read_index, with_time=True)
+        self._shared_with_time = SharedReadIndex(core.waiting, core.stalls.now, ask_with_time, hurry)
+        self.time = ClusterTime(core)
 
     async def close(self) -> None:
         """Cancel the calls to the leader."""
         await self._shared.close()
+        await self._shared_with_time.close()
 
     async def read_log_id(self, policy: ReadPolicy, timeout: float) -> tuple[LogId, LogId | None]:
         """Leader only: the log id after which a read is linearizable, and the last applied one.
@@ -138,7 +149,25 @@ class LinearizableReads:
                 f"{log_id} was not applied here within {timeout} s; applied is {self._core.worker.applied}"
             ) from None
 
-    async def confirm(self, policy: ReadPolicy, timeout: float) -> None:
+    async def query(self, machine: HashingMachine, query: Any, policy: ReadPolicy, deadline: float) -> Any:
+        """Run a query of a replicated class, after the caller has confirmed the read. If the query reads the time, make
+        that current, and run the query again. Raises: as :meth:`confirm`; what the query raises."""
+        core = self._core
+        run = machine.prepare_query(query)
+        try:
+            result = core.stalls.timed(machine, "query", run)
+            if not machine.has_read_time:
+                return result
+        except RaftError:
+            if not machine.has_read_time:
+                raise
+        await self.confirm(policy, max(deadline - asyncio.get_running_loop().time(), 0.001), with_time=True)
+        core.check_readable()
+        return core.stalls.timed(machine, "query", run)
+
+    async def confirm(self, policy: ReadPolicy, timeout: float, *, with_time: bool = False) -> None:
+        """Return once a local read is linearizable, on any node. With ``with_time``, the applied cluster time is then
+        at most ``CURRENT_MS`` older than the call. Raises: QuorumNotEnough, ForwardToLeader, WaitTimeout."""
         loop = asyncio.get_running_loop()
         began = self._core.stalls.now()
         deadline = loop.time() + timeout
@@ -149,10 +178,13 @@ class LinearizableReads:
             left = max(deadline - loop.time(), 0.001)
             try:
                 if self._core.engine.is_leader:
+                    if with_time:
+                        await self.time.refresh(CURRENT_MS, left)
+                        left = max(deadline - loop.time(), 0.001)
                     await self.ensure(policy, left)
                     error = None
                 else:
-                    found = await self._shared.position(policy, left)
+                    found = await (self._shared_with_time if with_time else self._shared).position(policy, left)
                     error = found if isinstance(found, RaftError) else None
                     if not isinstance(found, RaftError):
                         await self.wait_applied(found, max(deadline - loop.time(), 0.001))
@@ -179,7 +211,7 @@ class LinearizableReads:
             " status",
         )
 
-    async def _ask_read_index(self, policy: ReadPolicy) -> LogId | None:
+    async def _ask_read_index(self, policy: ReadPolicy, with_time: bool = False) -> LogId | None:
         """Ask the leader once for all waiting reads. Raises: ForwardToLeader; RPCError; as read_log_id."""
         leader = self._core.engine.known_leader
         node = None if leader is None else self._core.engine.effective.nodes.get(leader)
@@ -187,7 +219,7 @@ class LinearizableReads:
             raise ForwardToLeader(f"{self._core.engine.config.id} knows no leader")
         client = self._core.peers.get(leader, node)
         timeout = READ_INDEX_TIMEOUT
-        request = ReadIndexRequest(policy.value, int(timeout * 1000))
+        request = ReadIndexRequest(WITH_TIME if with_time else policy.value, int(timeout * 1000))
         try:
             asked: Awaitable[ReadIndexResponse] = self._core.stalls.call(client, "read_index", request, timeout)
             response = await within(asked, timeout + OVERDUE_SECONDS, f"a call to {leader}")
@@ -197,6 +229,8 @@ class LinearizableReads:
 
     async def serve_read_index(self, request: ReadIndexRequest) -> ReadIndexResponse:
         policy = ReadPolicy.LEASE if request.policy == ReadPolicy.LEASE.value else ReadPolicy.READ_INDEX
+        if request.policy == WITH_TIME:
+            await self.time.refresh(CURRENT_MS, request.timeout_ms / 1000)
         read_log_id, _ = await self.read_log_id(policy, request.timeout_ms / 1000)
         if policy is ReadPolicy.LEASE:  # a lease read sends no heartbeats, so send the follower the commit index now
             self._core.notify(self._core.engine.handle_tell_committed)

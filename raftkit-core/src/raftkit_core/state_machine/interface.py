@@ -33,6 +33,7 @@ class Codec(Protocol):
       that body. The decoded command must not change later. This saves the leader from decoding its own proposals.
     - ``decode_request(body)``: as ``decode_command``, for a command that is not in the log yet. It may be stricter.
     - ``decode_query(data)``: makes a query from the JSON data of another process. It raises BadCommand.
+    - ``decode_skipped(body)``: the command to apply in place of an entry that an operator has skipped, or None.
     - ``optional_types``: command types that the codec can encode, but that are accepted only if the machine's
       ``new_in`` lists them.
     """
@@ -311,6 +312,23 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
         """Whether ``command`` only removes data. Such a command is accepted even while other commands are refused with
         ``NoSpace``."""
         return False
+
+    def next_due_ms(self) -> int | None:
+        """For a machine with timers: the cluster time at which the earliest one is due; None if there is none.
+
+        The machine keeps its timers in its own state. The leader calls this method between batches, many times a
+        second, so it must be cheap. While it returns a time, the leader writes at least one entry a second.
+        """
+        return None
+
+    def due_commands(self, time_ms: int, limit: int, has_space: bool) -> Sequence[Any]:
+        """Return at most ``limit`` commands that fire the timers that are due at the cluster time ``time_ms``.
+
+        The leader proposes them, and their entries have at least that time. Another command may be applied first, and a
+        new leader may propose them again. So ``apply`` must check that the timer still exists and is due, and remove
+        it. If ``has_space`` is false, only commands that pass :meth:`frees_space` are accepted.
+        """
+        return ()
 
     async def measure_state_bytes(self) -> int | None:
         """Return the approximate size of the state in bytes; None if unknown. The node calls this every second while

@@ -54,6 +54,12 @@ class HashingMachine(ABC):
     numbers."""
     log_index = time_ms = 0
     """Index and cluster time of the last applied entry; the node updates them after each batch, for queries."""
+    has_read_time = False
+    """Whether the last query has read ``time_ms``, so that its result may change without a command."""
+
+    @abstractmethod
+    def prepare_query(self, query: Any) -> Callable[[], Any]:
+        """Return a function that runs ``query``, for callers that run it many times. Raises: BadCommand."""
 
     @abstractmethod
     def reset(self) -> None:

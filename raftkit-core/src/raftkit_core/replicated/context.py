@@ -1,0 +1,128 @@
+"""What a method of a replicated class can ask about the running call, and how it schedules later commands."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Hashable
+from math import ceil
+from typing import Any, Self, cast
+
+from raftkit_core.errors import CommandRejected
+from raftkit_core.replicated.calls import Scheduled
+
+MAX_DELAY_MS = 100 * 365 * 86_400_000
+
+NEWER_NAMES = ("after", "cancel_timer", "timer_due_ms", "new_id")
+"""The names that raftkit added after its first release with replicated classes. A class may use them for itself."""
+
+
+class Context:
+    """The members that every replicated class inherits for use in its methods."""
+
+    def __init_subclass__(cls, **more: Any) -> None:
+        super().__init_subclass__(**more)
+        yield_names(cls)
+
+    @property
+    def log_index(self) -> int:
+        """The log index of the running command. It grows with every command."""
+        return int(_machine_of(self).log_index)
+
+    @property
+    def time_ms(self) -> int:
+        """The cluster time in milliseconds. It is the same on every node and never decreases, but it is not wall-clock
+        time. A command sees the time of its log entry. A query sees a time that is at most 100 ms old; a ``stale`` one
+        sees the time of the last applied entry."""
+        machine = _machine_of(self)
+        machine.has_read_time = True
+        return int(machine.time_ms)
+
+    @property
+    def cluster_level(self) -> int:
+        """The cluster's feature level during the running command: the version of this class that all nodes currently
+        follow. If a release changes what a command does, the command must check this level, so that old and new nodes
+        compute the same state."""
+        return int(_machine_of(self).cluster_level)
+
+    def new_id(self) -> int:
+        """Return a number that is greater than all that earlier calls returned, also within one command. Only commands
+        may call this."""
+        return int(_machine_of(self).new_id())
+
+    def after(self, *, seconds: float = 0, ms: float = 0, key: Hashable = None) -> Self:
+        """Schedule a command of this object: ``self.after(seconds=30, key=job).retry(job)``. Only commands may call
+        this.
+
+        The command runs once, when the delay has passed in cluster time. ``key`` names the timer for
+        :meth:`cancel_timer`, and the timer replaces an earlier one with that key.
+
+        Raises: CommandRejected beyond a limit, or while the cluster has members of release 0.1.13 or older.
+        """
+        delay_ms = round(seconds * 1000 + ms, 6)
+        if not delay_ms <= MAX_DELAY_MS:  # also true for NaN
+            raise CommandRejected(f"a timer cannot wait for {delay_ms} ms, MAX_DELAY_MS is {MAX_DELAY_MS} (100 years)")
+        return cast(Self, _Later(_machine_of(self), _prefix_of(self), ceil(max(delay_ms, 1)), _scoped(self, key)))
+
+    def cancel_timer(self, key: Hashable) -> bool:
+        """Cancel the timer that was scheduled with ``key``; return whether there was one. Only commands may call
+        this."""
+        return bool(_machine_of(self).cancel_timer(_scoped(self, key)))
+
+    def timer_due_ms(self, key: Hashable) -> int | None:
+        """Return the cluster time at which the timer with ``key`` is due; None if there is no such timer."""
+        due_ms: int | None = _machine_of(self).timer_due_ms(_scoped(self, key))
+        return due_ms
+
+
+def yield_names(cls: type) -> None:
+    """Let the attributes and methods of ``cls`` and of its other base classes win over the newer names of
+    :class:`Context`."""
+    others = [part for part in cls.__mro__ if part is not Context]
+    for name in NEWER_NAMES:
+        if inspect.getattr_static(cls, name) is not vars(Context)[name]:
+            continue
+        if definers := [part for part in others if name in vars(part)]:
+            setattr(cls, name, vars(definers[0])[name])
+        elif any(name in _annotated_names(part) for part in others):
+            setattr(cls, name, inspect.Parameter.empty)  # an attribute without a first value
+
+
+def _annotated_names(cls: type) -> Any:
+    try:
+        return inspect.get_annotations(cls)
+    except (NameError, TypeError):  # from Python 3.14 on, this evaluates the annotations
+        import annotationlib  # type: ignore[import-not-found, unused-ignore]
+
+        return annotationlib.get_annotations(cls, format=annotationlib.Format.STRING)
+
+
+def _machine_of(instance: Context) -> Any:
+    return vars(instance)["_raftkit"].machine
+
+
+def _prefix_of(instance: Context) -> str:
+    """The text that precedes the names of the methods of ``instance``, if it is a part of another object."""
+    return getattr(vars(instance)["_raftkit"], "prefix", "")
+
+
+def _scoped(instance: Context, key: Hashable) -> tuple[str, Hashable] | None:
+    return None if key is None else (_prefix_of(instance), key)
+
+
+class _Later:
+    """The result of ``after(…)``: calling one of its commands schedules that command."""
+
+    __slots__ = ("__delay_ms", "__key", "__machine", "__path")
+
+    def __init__(self, machine: Any, path: str, delay_ms: int, key: tuple[str, Hashable] | None) -> None:
+        self.__machine, self.__path, self.__delay_ms, self.__key = machine, path, delay_ms, key
+
+    def __getattr__(self, name: str) -> _Later:
+        return _Later(self.__machine, f"{self.__path}{name}.", self.__delay_ms, self.__key)
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Scheduled[Any]:
+        name, schema = self.__path.removesuffix("."), self.__machine.schema
+        if name not in schema.commands:
+            raise TypeError(f"{schema.owner.__name__}.{name} is not marked @command, so it cannot be scheduled")
+        self.__machine.schedule(name, schema.commands[name].call(args, kwargs), self.__delay_ms, self.__key)
+        return Scheduled(name)

@@ -1,0 +1,137 @@
+"""Finds out which watched queries of a replicated class have a new result, in one task for all watches of a node.
+
+A watch whose result stays the same is not woken, so a waiting client costs one call of its method for each check.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from raftkit_core.config import ReadPolicy
+from raftkit_core.errors import RaftError
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.cluster_time import TICK_SECONDS
+from raftkit_core.services.reads import LinearizableReads
+from raftkit_core.system.outcomes import HashingMachine
+from raftkit_core.util.checkpoint import checkpoint
+
+PAUSE_SECONDS = 0.05
+"""Minimum pause between two runs of a watched query, in seconds."""
+STEP_SECONDS = 0.001
+PAUSE_PER_SECOND = 9
+"""The pause after a check of all queries is at least this many times as long as the check, so that checks take at most
+a tenth of the node's time."""
+
+
+class Watched:
+    """What is known about the result of one watched query."""
+
+    def __init__(self, query: Any, policy: ReadPolicy, next_index: int) -> None:
+        self.query = query
+        self.is_stale = policy is ReadPolicy.STALE
+        self.next_index = next_index
+        """The first log index that may have changed the result."""
+        self.last: bytes | None = None
+        """The last returned result, encoded by :func:`comparable`."""
+        self.reads_time = False
+        self.run: Callable[[], Any] | None = None
+
+
+class WatchedQueries:
+    """The watches on one node that wait for a new result."""
+
+    def __init__(self, core: RaftCore, machine: HashingMachine, reads: LinearizableReads) -> None:
+        self._core = core
+        self._machine = machine
+        self._reads = reads
+        self._waiting: dict[Watched, asyncio.Future[None]] = {}
+        self._task: asyncio.Task[None] | None = None
+        self._next_index = 0
+        """The first log index that the last check did not cover."""
+        self._pause_until = self._tick_at = 0.0
+
+    async def changed(self, watched: Watched) -> None:
+        """Return when the query has another result than ``watched.last``, or raises, or the node has stopped. The
+        caller bounds the time."""
+        if (watched.run is None or watched.next_index < self._next_index) and self._has_changed(watched):
+            return
+        woken = self._waiting[watched] = asyncio.get_running_loop().create_future()
+        if self._task is None or self._task.done():
+            self._task = asyncio.ensure_future(self._run())
+        try:
+            await woken
+        finally:
+            self._waiting.pop(watched, None)
+            if not self._waiting and self._task is not None:
+                self._task.cancel()
+                self._task = None
+
+    async def _run(self) -> None:
+        loop = asyncio.get_running_loop()
+        try:
+            while True:
+                await asyncio.sleep(self._pause_until - loop.time())
+                await self._wait_for_entry()
+                self._tick_at = loop.time() + TICK_SECONDS
+                seconds = await self._check_all()
+                self._pause_until = loop.time() + max(PAUSE_SECONDS, PAUSE_PER_SECOND * seconds)
+        except RaftError:  # the node has stopped; each watch gets that error when it runs its query
+            for watched in self._waiting:
+                self._wake(watched)
+
+    async def _wait_for_entry(self) -> None:
+        """Wait until a new entry is applied. If a watch reads the time, ask the leader for an entry once a second."""
+        loop = asyncio.get_running_loop()
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(self._tick_at):
+                    return await self._core.worker.wait_applied(self._next_index)
+            self._tick_at = loop.time() + TICK_SECONDS
+            if any(each.reads_time and not each.is_stale for each in self._waiting):
+                with suppress(RaftError):  # the watches find out by themselves that the node has lost its leader
+                    await self._reads.confirm(ReadPolicy.READ_INDEX, TICK_SECONDS, with_time=True)
+
+    async def _check_all(self) -> float:
+        """Wake the watches whose result has changed. Returns the seconds that the queries took."""
+        now = self._core.clock.monotonic
+        self._next_index = self._core.worker.applied_index + 1
+        total, began = 0.0, now()
+        for watched in list(self._waiting):
+            if watched.next_index < self._next_index and self._has_changed(watched):
+                self._wake(watched)
+            if (seconds := now() - began) > STEP_SECONDS:
+                await checkpoint(line="watches")
+                total, began = total + seconds, now()
+        return total + now() - began
+
+    def _has_changed(self, watched: Watched) -> bool:
+        core, machine = self._core, self._machine
+        if core.fatal is not None or core.isolated is not None:
+            return True
+        try:
+            if watched.run is None:
+                watched.run = machine.prepare_query(watched.query)
+            if comparable(watched.run()) != watched.last:
+                return True
+        except Exception:
+            return True
+        watched.next_index, watched.reads_time = core.worker.applied_index + 1, machine.has_read_time
+        return False
+
+    def _wake(self, watched: Watched) -> None:
+        woken = self._waiting.get(watched)
+        if woken is not None and not woken.done():
+            woken.set_result(None)
+
+
+def comparable(result: Any) -> bytes:
+    """Encode ``result`` so that equal results give equal bytes."""
+    try:
+        return msgspec.msgpack.encode(result, order="deterministic")
+    except TypeError:  # The result has dict keys that are not strings, which msgspec cannot sort.
+        return msgspec.msgpack.encode(result)
