@@ -141,6 +141,11 @@ class Engine:
         """The first entry of this leadership; None if this node does not lead."""
         return None if self._parts.leader is None else self._parts.leader.noop_log_id
 
+    def cluster_time_ms(self, now: float) -> int | None:
+        """The timestamp that a new entry would get; None if this node does not lead."""
+        leader = self._parts.leader
+        return None if leader is None else leader.time_ms(now, self._parts.state.last_time_ms)
+
     def hears_leader(self, now: float) -> bool:
         """Whether a leader is active. That is so if this node leads and a quorum has responded recently, or if the
         lease that this node granted to another leader has not expired."""

@@ -40,11 +40,14 @@ from raftkit_core.services.query_watch import QueryWatch
 from raftkit_core.services.reads import LinearizableReads
 from raftkit_core.services.sessions import SessionService
 from raftkit_core.services.status import SURVEY_SECONDS, StatusCollector
+from raftkit_core.services.timers import TimerService, has_timers
 from raftkit_core.services.watch_resume import skip_unchanged
+from raftkit_core.services.watched_queries import WatchedQueries
 from raftkit_core.services.writes import Envelopes, HeldSessions, Session, Writes
 from raftkit_core.sessions.client import WRITE_TIMEOUT, ClientSession, OpeningSession
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
+from raftkit_core.system.outcomes import HashingMachine
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.condition import WriteCondition
 from raftkit_core.types.ids import DEFAULT_GROUP, NodeId, is_node_id
@@ -70,6 +73,8 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         core, identity, levels = self._core, self._identity, self._levels
         self.data_dir = data_dir
         self._reads = LinearizableReads(core)
+        hashing = self._hashing = self.machine if isinstance(self.machine, HashingMachine) else None
+        self._watched_queries = None if hashing is None else WatchedQueries(core, hashing, self._reads)
         self._sessions = SessionService(core, self._reads, lambda: identity.current.cluster_id)
         envelopes = self._envelopes = Envelopes(
             self.machine, levels, self._sessions, max_entry_bytes=core.config.max_entry_bytes
@@ -175,6 +180,8 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         raft._raising.start()
         raft._comparison.start()
         raft._space.start(raft._forwarder)
+        if has_timers(state_machine):
+            raft.run_beside(TimerService(raft._core, raft._reads.time, raft._writes).run(), f"timers-{node_id}")
         raft._client_address.announce(client_address)
         return raft
 
@@ -398,6 +405,8 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         self._core.check_readable()
         if callable(fn_or_query):
             found = self._core.stalls.run(fn_or_query, self.machine)
+        elif self._hashing is not None and policy is not ReadPolicy.STALE:
+            return await self._reads.query(self._hashing, fn_or_query, policy, deadline)
         else:
             found = self._core.stalls.timed(self.machine, "query", self.machine.query_in_steps, fn_or_query)
         if not isinstance(found, Awaitable):
@@ -494,6 +503,7 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
             chosen_policy(consistency, policy),
             from_revision,
             self._core.contact.check_once_joined,
+            None if self._watched_queries is None or callable(query) else (self._watched_queries, query),
         )
 
     # --- locks, elections, registries (see LockClient) --------------------------------------------------------------

@@ -24,7 +24,7 @@ from msgspec import inspect
 
 from raftkit_core.errors import CommandRejected, ConfigError
 from raftkit_core.replicated.attributes import Unguarded
-from raftkit_core.replicated.calls import Done
+from raftkit_core.replicated.calls import Done, LegacyDone
 from raftkit_core.replicated.frames import frame, frames_of
 from raftkit_core.replicated.schema import Method, Schema
 from raftkit_core.replicated.shapes import types_in
@@ -546,7 +546,7 @@ class LegacyState(Unguarded):
             self._held[name] = value
 
     def call(self, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Done[Any]:
-        return Done(function(self.instance, *args, **kwargs))
+        return LegacyDone(function(self.instance, *args, **kwargs))
 
     def apply(self, method: Method, command: Any, log: Callable[[Method, Exception], None]) -> Any:
         """Run a command and return its result. Raises: CommandRejected if the method raises. An error that may occur

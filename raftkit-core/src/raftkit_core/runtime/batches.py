@@ -282,7 +282,11 @@ class BatchMaker:
         """Decode a command, or return ``_SKIPPED`` if an operator excluded the entry with ``raftkit storage skip``
         because it crashed the node. Such an entry is not even decoded, since the application's decoder may be what
         crashed. Raises: BadCommand."""
-        return _SKIPPED if entry.log_id in self._skipped() else self._machine.codec.decode_command(envelope.body)
+        codec = self._machine.codec
+        if entry.log_id not in self._skipped():
+            return codec.decode_command(envelope.body)
+        substitute = codec.decode_skipped(envelope.body) if hasattr(codec, "decode_skipped") else None
+        return _SKIPPED if substitute is None else substitute
 
     def _add_command(self, batch: MixedBatch, entry: Entry, command: Any) -> None:
         if command is _SKIPPED:

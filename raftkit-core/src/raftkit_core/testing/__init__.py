@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from raftkit_core.testing.conformance.state_machine import StateMachineConformance
     from raftkit_core.testing.power import UnsyncedFiles
     from raftkit_core.testing.recording_service import BytesSource, RecordingService
-    from raftkit_core.testing.rehearsal import rehearse
+    from raftkit_core.testing.rehearsal import advance, rehearse
     from raftkit_core.testing.simulation.invariants import InvariantBroken
     from raftkit_core.testing.simulation.simulation import Simulation
     from raftkit_core.testing.upgrades import check_upgrade
@@ -34,6 +34,7 @@ __all__ = [
     "StateMachineConformance",
     "UnsyncedFiles",
     "VirtualTimeLoop",
+    "advance",
     "check_upgrade",
     "rehearse",
     "run_virtual",
@@ -51,6 +52,7 @@ _HOMES = {
     "UnsyncedFiles": "power",
     "VirtualTimeLoop": "virtual_time",
     "check_upgrade": "upgrades",
+    "advance": "rehearsal",
     "rehearse": "rehearsal",
     "run_virtual": "virtual_time",
 }

@@ -7,13 +7,15 @@ import random
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
+from math import inf
 from types import FrameType
 from typing import Any, ClassVar, TypeVar
 
 import msgspec
 
 from raftkit_core.config import ReadPolicy
-from raftkit_core.errors import CommandRejected
+from raftkit_core.errors import CommandRejected, ConfigError
 from raftkit_core.replicated.base import Replicated
 from raftkit_core.replicated.containers import StateSet
 from raftkit_core.replicated.losses import ENCODING_ERRORS
@@ -21,8 +23,10 @@ from raftkit_core.replicated.machine import ReplicatedMachine, machine_type
 from raftkit_core.replicated.schema import MethodCall
 from raftkit_core.replicated.shapes import Shape
 from raftkit_core.replicated.state import State
+from raftkit_core.replicated.timers import Fire
 from raftkit_core.replicated.values import attributes_of, canonical, encode, record_type, set_attribute
 from raftkit_core.state_machine.levels import Levels
+from raftkit_core.testing.rehearsed_watch import RehearsedWatch
 from raftkit_core.util.profiling import profiled
 
 R = TypeVar("R", bound=Replicated)
@@ -36,10 +40,25 @@ def rehearse(kind: type[R], *, step_ms: int = 1000, level: int | None = None) ->
     clock, draws random numbers or does I/O, or if the copies end up different. They differ if the method depends on the
     order of a set; this is not detected for set literals such as ``{a, b}``.
 
-    Each command's timestamp is ``step_ms`` later than the previous one. ``level`` is the feature version that methods
-    read from ``cluster_level``; it defaults to the newest one that the class defines.
+    Each command's timestamp is ``step_ms`` later than the previous one, and timers that become due meanwhile fire
+    first. :func:`advance` and ``until`` also move the clock. ``level`` is the feature version that methods read from
+    ``cluster_level``; it defaults to the newest one that the class defines.
     """
     return kind(Rehearsal(kind, step_ms, level))
+
+
+def advance(app: Replicated, *, seconds: float = 0, ms: float = 0) -> None:
+    """Move the clock of an object from :func:`rehearse` forward without sleeping, and fire the timers that become due.
+
+    Each timer's command sees its own due time, and is checked like any other command. Raises: AssertionError, also if
+    such a command raises; ConfigError.
+    """
+    rehearsal = vars(app)["_raftkit"].connection
+    if not isinstance(rehearsal, Rehearsal):
+        raise ConfigError("advance() needs an object from rehearse()", hint="a cluster in virtual time can just sleep")
+    if not 0 <= (delay_ms := seconds * 1000 + ms) < inf:
+        raise ConfigError(f"the clock cannot advance by {delay_ms} ms")
+    rehearsal.advance_to(rehearsal.machine.time_ms + round(delay_ms))
 
 
 class Rehearsal:
@@ -61,10 +80,33 @@ class Rehearsal:
         """Run ``command`` on both copies of the state and return its result. Raises: CommandRejected,
         AssertionError.
         """
-        name = f"{self._name}.{type(command).__name__}()"
         body = self.machine.codec.encode_command(command)
+        self.advance_to(self.machine.time_ms + self._step_ms)
         self.commands.append(command)
-        function = self.machine.schema.methods[type(command).__name__].function
+        result = self._run_twice(type(command).__name__, body)
+        if isinstance(result, CommandRejected):
+            raise result
+        return result
+
+    def advance_to(self, time_ms: int) -> None:
+        """Set the clock to ``time_ms``, and fire the timers that are due until then. Raises: AssertionError."""
+        while (timer := self.machine.timers.earliest()) is not None and timer.due_ms <= time_ms:
+            self.machine.time_ms = timer.due_ms
+            refusal = self._run_twice(timer.method, self.machine.codec.encode_command(Fire()))
+            if refusal is not None:
+                message = f"the timer for {self._name}.{timer.method}() failed: {refusal.message}"
+                raise AssertionError(message) from refusal.__context__
+        self.machine.time_ms = time_ms
+
+    def watch_query(self, query: MethodCall, policy: ReadPolicy = ReadPolicy.READ_INDEX) -> RehearsedWatch:
+        """Return an iterator over the results of ``query``, which moves the clock instead of waiting."""
+        return RehearsedWatch(self.machine, partial(self.read, query), self.advance_to)
+
+    def _run_twice(self, method: str, body: bytes) -> Any:
+        """Run the encoded command ``body`` on both copies of the state, and return its result or its refusal."""
+        name, function = f"{self._name}.{method}()", self.machine.schema.methods[method].function
+        self.machine.log_index += 1
+        self._other.log_index, self._other.time_ms = self.machine.log_index, self.machine.time_ms
         with _sets_as(_Forwards, function), _watched(function) as seen:
             result = self._apply(self.machine, body)
         assert not seen, f"{name} {seen[0]}: nodes would differ"
@@ -74,8 +116,6 @@ class Rehearsal:
         other, self._other = self._other, self._copy()
         is_alike = self.machine.digest() == other.digest() and _keys(self.machine) == _keys(other)
         assert is_alike, f"{name} leaves another state on another node"
-        if isinstance(result, CommandRejected):
-            raise result
         return result
 
     def read(self, query: MethodCall, policy: ReadPolicy = ReadPolicy.READ_INDEX, *, timeout: float = 0.0) -> Any:
@@ -87,10 +127,9 @@ class Rehearsal:
             raise AssertionError(f"{name} changes the state: mark it with @command") from None
 
     def _apply(self, machine: ReplicatedMachine, body: bytes) -> Any:
-        machine.log_index = len(self.commands)
-        machine.time_ms = len(self.commands) * self._step_ms
         try:
-            return machine.apply(machine.codec.decode_command(body))
+            command = machine.codec.decode_command(body)
+            return machine.fire(command).refusal if type(command) is Fire else machine.apply(command)
         except CommandRejected as refusal:
             return refusal
 
@@ -99,6 +138,7 @@ class Rehearsal:
         other = type(self.machine)(_Reversed)
         other.cluster_level = self.machine.cluster_level
         other.set_state(self.machine.get_state())
+        other.timers = self.machine.timers.copy()
         return other
 
 

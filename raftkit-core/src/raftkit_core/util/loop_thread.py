@@ -343,12 +343,28 @@ class BlockingIterator(Generator[T, None, None]):
         self._items: AsyncIterator[T] | None = None
         self._ready: list[T] = []
         self._is_closed = False
+        self._seconds: float | None = None
+        self._deadline: float | None = None
+        self.has_timed_out = False
+
+    def end_after(self, seconds: float) -> None:
+        """Make the iteration end if it still waits for an item ``seconds`` after it began. ``has_timed_out`` is then
+        true. Call this before the first item is read."""
+        self._seconds = seconds
 
     async def _read(self, client: object) -> None:
         if self._items is None:
             self._items = self._make(client)
+            if self._seconds is not None:
+                self._deadline = asyncio.get_running_loop().time() + self._seconds
         if not self._ready:
-            self._ready.append(await anext(self._items))
+            try:
+                async with asyncio.timeout_at(self._deadline) as limit:
+                    self._ready.append(await anext(self._items))
+            except TimeoutError:
+                if not limit.expired():
+                    raise
+                self.has_timed_out = True
 
     def send(self, value: None) -> T:
         if not self._is_closed:
