@@ -151,6 +151,7 @@ CONSTANT = {
     "initialize",
     "install_full_snapshot",
     "is_initialized",
+    "is_leader",
     "is_pristine",
     "is_stopping",
     "is_storage_stalled",

@@ -114,6 +114,7 @@ class FakeRaft:
         self.changes = ChangeRing()
         self.is_storage_stalled = False
         self.is_stopping = False
+        self.is_leader = True
         self.session_count = 2
         self.measured = NodeStats()
         self.measured.flush.observe(0.003)
@@ -214,6 +215,9 @@ class FakeRaft:
         if isinstance(result, RaftError):
             raise result
         return Written(LogId(LeaderId(1, self.id), self.index), result)
+
+    def client_write_ff(self, command: Any, *, timeout: float = 5.0) -> asyncio.Future[Written]:
+        return asyncio.ensure_future(self.write(command, timeout=timeout))
 
     async def write_many(
         self, commands: Sequence[Any], serials: Sequence[SessionSerial] | None = None, *, timeout: float = 5.0

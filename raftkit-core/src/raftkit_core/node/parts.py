@@ -36,6 +36,7 @@ from raftkit_core.services.reads import LinearizableReads
 from raftkit_core.services.store_identity import Identity
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
+from raftkit_core.storage.memory import MemoryLogStorage
 from raftkit_core.storage.receipts import ReceiptFile
 from raftkit_core.system.levels import ClusterLevels, check_stored_levels
 from raftkit_core.system.machine import SystemMachine
@@ -252,7 +253,7 @@ async def assemble(
     writer = LogWriter(storage, live_identity.save_lease, stalls)
     system = SystemMachine()
     replay_check = None
-    if data_dir is not None:
+    if data_dir is not None and not isinstance(storage, MemoryLogStorage):  # no other process replays such a log
         replay_check = ReplayCheck(
             identity.node_id,
             ReceiptFile(data_dir, lambda: live_identity.current),

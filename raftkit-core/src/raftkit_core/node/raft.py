@@ -575,6 +575,12 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         self._adapters.network.reload()
 
     @property
+    def is_leader(self) -> bool:
+        """Whether this node believes that it leads. That may be outdated, so use it only as a hint; for work that only
+        one node may do, use :meth:`leadership`."""
+        return self._core.engine.is_leader
+
+    @property
     def is_stopping(self) -> bool:
         """Whether a shutdown has begun: running requests are finished, and no new ones should be sent here."""
         return self._closing is not None
