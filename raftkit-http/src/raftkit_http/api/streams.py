@@ -1,0 +1,77 @@
+"""The response of a watch: a stream that counts towards ``max_watches``, and that ends if its client does not read."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+
+from aiohttp import web
+
+from raftkit_core.errors import Overloaded, Stopped
+from raftkit_http.api.middleware import Call
+from raftkit_http.protocol.frames import abort
+
+STREAM_HEADERS = {
+    "Cache-Control": "no-store",
+    "X-Content-Type-Options": "nosniff",
+    "X-Accel-Buffering": "no",  # else nginx buffers events
+}
+POLL_SECONDS = 1.0
+"""Seconds between checks whether the client of an idle watch is still connected."""
+WRITE_BYTES = 64 * 1024
+"""Events are gathered into writes of about this size."""
+
+
+def require_watch_slot(call: Call) -> None:
+    """Raises: Stopped or Overloaded if this node cannot serve another watch."""
+    api = call.api
+    if api.closing:
+        raise Stopped(f"{call.raft.id} is shutting down", hint="watch at another node", retryable=True)
+    if len(api.watches) >= api.limits.max_watches:
+        raise Overloaded(f"{call.raft.id} serves {api.limits.max_watches} watches already", hint="ask another node")
+
+
+class Stream:
+    """A response of unknown length."""
+
+    def __init__(self, call: Call, headers: Mapping[str, str]) -> None:
+        self._call = call
+        self._response = web.StreamResponse(headers=headers)
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether the client has disconnected."""
+        transport = self._call.request.transport
+        return transport is None or transport.is_closing()
+
+    async def send(self, data: bytes) -> None:
+        """Send ``data`` as one chunk. Raises: ConnectionError, or TimeoutError if the client does not read."""
+        async with asyncio.timeout(self._call.api.limits.watch_write_seconds):
+            await self._response.write(data)
+
+    async def serve(self, produce: Callable[[], Awaitable[None]]) -> web.StreamResponse:
+        """Send the header, then run ``produce`` until it returns, the client disconnects, or the API is closed."""
+        watches = self._call.api.watches
+        await self._response.prepare(self._call.request)
+        self._call.begun = self._response
+        # Use a separate task, so that closing the API can cancel it without cancelling the connection.
+        task = asyncio.get_running_loop().create_task(self._run(produce))
+        watches.add(task)
+        try:
+            await asyncio.wait([task])
+        finally:
+            task.cancel()
+            await asyncio.wait([task])
+            watches.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            raise error
+        return self._response
+
+    async def _run(self, produce: Callable[[], Awaitable[None]]) -> None:
+        try:
+            await produce()
+            async with asyncio.timeout(self._call.api.limits.watch_write_seconds):
+                await self._response.write_eof()
+        except (ConnectionError, TimeoutError):  # the client has gone or does not read; it can continue later
+            if (transport := self._call.request.transport) is not None:
+                abort(transport)
