@@ -1,4 +1,4 @@
-"""An idle cluster writes nothing to disk."""
+"""An idle cluster writes nothing to disk, and costs less with slower heartbeats."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from raftkit_core import Config
+from raftkit_core.services.forwarding import Forwarder
 from raftkit_core.services.level_raising import SETTLING_SECONDS
 from raftkit_core.storage.interface import LogBatch
 from raftkit_core.storage.memory import MemoryLogStorage
@@ -49,3 +51,29 @@ async def test_an_idle_cluster_writes_nothing_to_disk() -> None:
         assert leader.metrics().value.current_term == term, "it was idle, not broken"
         await leader.write(Put("k", b"w"))
         assert writes, "the storage counts"
+
+
+async def test_with_slow_heartbeats_an_idle_cluster_checks_its_members_as_much_less_often(monkeypatch) -> None:
+    asked: list[str] = []
+    ask = Forwarder.ask
+
+    def counted(self, node, operation, *arguments):
+        asked.append(type(operation).__name__)
+        return ask(self, node, operation, *arguments)
+
+    monkeypatch.setattr(Forwarder, "ask", counted)
+    usual = Config()
+    timers = ("heartbeat_interval_ms", "leader_lease_ms", "election_timeout_min_ms", "election_timeout_max_ms")
+    config = Config(max_state_bytes=10**9, **{name: getattr(usual, name) * 20 for name in timers})
+    async with memory_cluster(3, config=config) as cluster:
+        leader = await cluster.leader(timeout=100)
+        await asyncio.sleep(10)
+        asked.clear()
+        await asyncio.sleep(200)
+        assert 2 * 9 <= asked.count("CompareState") <= 2 * 11, "two followers, every 20 s"
+        assert 2 <= asked.count("MeasureSpace") <= 2 * 3, "two followers, every 100 s"
+        for _ in range(3):
+            asked.clear()
+            await leader.write(Put("k", b"v"))
+            await asyncio.sleep(1.5)
+            assert {"CompareState", "MeasureSpace"} <= set(asked)

@@ -28,8 +28,10 @@ from raftkit_core.util.timeouts import cancelled, forget, seconds_for_bytes, wit
 log = logging.getLogger("raftkit.runtime")
 
 PAUSE_SECONDS = 1.0
-IDLE_PAUSES = 5
-"""An idle node with enough space measures it only every ``IDLE_PAUSES * PAUSE_SECONDS`` seconds."""
+IDLE_SECONDS = 5.0
+IDLE_HEARTBEATS = 50
+"""An idle node with enough space measures it after ``IDLE_SECONDS``, or after this many heartbeat intervals if that is
+longer. So a longer heartbeat interval lowers the whole cost of an idle node."""
 PAUSE_SECONDS_MIN = 0.02
 """Shortest pause between two measurements, used while writes fill the reported space quickly."""
 MEASURE_SECONDS = 0.5
@@ -196,7 +198,8 @@ class SpaceMonitor:
 
     async def _pause(self, seen: LogId | None) -> None:
         await asyncio.sleep(PAUSE_SECONDS_MIN)
-        for _ in range(IDLE_PAUSES):
+        idle_seconds = max(IDLE_SECONDS, IDLE_HEARTBEATS * self._core.engine.config.heartbeat_interval)
+        for _ in range(round(idle_seconds / PAUSE_SECONDS)):
             with suppress(TimeoutError):
                 async with asyncio.timeout(PAUSE_SECONDS):
                     await self._is_wanted.wait()

@@ -25,6 +25,9 @@ from raftkit_core.types.operations import CompareState, StateReport
 from raftkit_core.util.timeouts import cancelled
 
 PAUSE_SECONDS = 1.0
+IDLE_HEARTBEATS = 10
+"""While nothing is applied, at least this many heartbeat intervals pass between two comparisons. So a longer heartbeat
+interval lowers the whole cost of an idle cluster."""
 ASK_SECONDS = 1.0
 SEARCH_SECONDS = 0.5
 """Time limit in seconds for finding the first entry whose result differs between two nodes."""
@@ -43,6 +46,9 @@ class Comparison:
         """For each node, the last log index at which the hash of its whole state raised no alarm. A later divergence
         must have begun after that index."""
         self._needs_digest = False
+        self._agreed_index: int | None = None
+        """The log index at which the last comparison found all members in contact equal; None if it did not."""
+        self._idle_until = 0.0
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -74,7 +80,7 @@ class Comparison:
             while core.fatal is None:
                 self._member.announce()
                 await asyncio.sleep(PAUSE_SECONDS if core.isolated is None else core.engine.config.heartbeat_interval)
-                if core.engine.is_leader and core.worker.system.hashes_outcomes:
+                if core.engine.is_leader and core.worker.system.hashes_outcomes and not self._is_idle():
                     await self._compare()
                     if core.isolated is not None:
                         await self._transfer_leadership()
@@ -83,6 +89,9 @@ class Comparison:
         except Exception as error:
             core.fail(error)
 
+    def _is_idle(self) -> bool:
+        return self._core.worker.applied_index == self._agreed_index and self._core.clock.monotonic() < self._idle_until
+
     async def _compare(self) -> None:
         engine, nodes = self._core.engine, self._core.in_contact()
         if len(nodes) == 1 and not self._member.alarms:
@@ -90,13 +99,16 @@ class Comparison:
         # No node has applied entries beyond the leader's last one, so every node can still hash its state at exactly
         # that index.
         digest_index = engine.state.log.last_index if self._member.is_digest_due or self._needs_digest else None
-        reports = await self._ask_all(nodes, CompareState(self._core.worker.applied_index, digest_index))
+        index = self._core.worker.applied_index
+        self._idle_until = self._core.clock.monotonic() + IDLE_HEARTBEATS * engine.config.heartbeat_interval
+        reports = await self._ask_all(nodes, CompareState(index, digest_index))
         # Start from the known alarms: all those of this leader, and those that each node reports about itself, which an
         # earlier leader may have raised.
         known = [each for node, report in reports.items() for each in report.alarms if node in (self._id, each.node)]
         alarms = {(each.node, each.check): each for each in known if each.node in engine.effective.nodes}
         alarms = self._judge_digests(await self._judge_outcomes(alarms, reports), reports)
         verdict = [alarms[key] for key in sorted(alarms)]
+        self._agreed_index = index if not verdict and len(_hashes_at(index, reports)) == len(nodes) else None
         if engine.is_leader:
             outdated = [node for node, report in reports.items() if report.alarms != verdict]
             await self._ask_all(outdated, CompareState(-1, alarms=verdict))
