@@ -19,6 +19,7 @@ def pretend(monkeypatch: pytest.MonkeyPatch) -> Any:
 
     def install(name: str, version: str) -> None:
         monkeypatch.setattr(metadata, "version", lambda asked: version if asked == name else real(asked))
+        check_dependencies.cache_clear()
 
     return install
 

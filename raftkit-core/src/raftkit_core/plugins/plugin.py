@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cache
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -190,7 +191,8 @@ def from_entry_point(entry_point: EntryPoint) -> Plugin:
     distribution, version = "unknown", None
     try:
         if entry_point.dist is not None:
-            distribution, version = entry_point.dist.name or "unknown", entry_point.dist.version
+            fields = entry_point.dist.metadata
+            distribution, version = fields["Name"] or "unknown", fields["Version"]
     except Exception as error:  # damaged metadata of one distribution must not hide the others
         log.debug("no metadata for the plugin %s: %s", entry_point.name, error)
 
@@ -201,8 +203,12 @@ def from_entry_point(entry_point: EntryPoint) -> Plugin:
     return Plugin(entry_point.name, distribution, version, entry_point.value, load)
 
 
+@cache
 def check_dependencies(distribution: str) -> None:
     """Check that the dependencies of a package of raftkit's own are new enough; pip only warns about an old one.
+
+    A check that has passed is not repeated, because reading the metadata would block the event loop at each start of a
+    node. The modules that were then imported stay the same anyway.
 
     Raises: ImportError for a dependency that is too old.
     """

@@ -55,12 +55,15 @@ class FileSnapshotStorage(RaftSnapshotStorage):
         self._sources: set[_FileSource] = set()
         self._is_open = False
         self._owner = self._group = ""
+        self._real_folder = self.folder
+        """The folder without symbolic links, as it was when the storage was opened."""
 
     async def open(self, context: AdapterContext) -> None:
         """Remove leftovers of a crash, and check the whole published snapshot. Raises: StorageCorrupt, StorageError;
         StorageLocked if another Raft group of the node uses the folder."""
+        self._real_folder = self.folder.resolve()
         for other in _open_storages:
-            is_same_node = other._owner == context.node_id and other.folder.resolve() == self.folder.resolve()
+            is_same_node = other._owner == context.node_id and other._real_folder == self._real_folder
             if is_same_node and other._group != context.group:
                 raise StorageLocked(
                     f"{self.folder} has the snapshots of group {other._group!r}",
