@@ -13,6 +13,7 @@ from typing import cast
 from aiohttp import StreamReader, web
 
 from raftkit_http.protocol.frames import abort, bytes_unsent
+from raftkit_http.server.grpc_refusal import HTTP2_PREFACE, GrpcRefusal
 
 HEADER_DEADLINE = 5.0
 """Seconds from the first byte of a request to the end of its header."""
@@ -83,7 +84,7 @@ class GuardedConnection(asyncio.Protocol):
                 self._transport.pause_reading()
                 return
             if not self._header_bytes:
-                self._header_began()
+                self._header_began(data)
             self._header_bytes += len(data)
         self._http.data_received(data)
 
@@ -156,11 +157,13 @@ class GuardedConnection(asyncio.Protocol):
     def _waits_for_header(self) -> bool:
         return self._waiting_since is not None and (self._body is None or self._body.is_eof())
 
-    def _header_began(self) -> None:
+    def _header_began(self, data: bytes) -> None:
         self._waiting_since = self._loop.time()
         if self._first_timer is not None:
             self._first_timer.cancel()
             self._first_timer = None
+            if data.startswith(HTTP2_PREFACE) and self._transport is not None:
+                self._http = GrpcRefusal(self._transport, self._http)
         if self._header_timer is None:
             self._header_timer = self._loop.call_later(HEADER_DEADLINE, self._check_header)
 
