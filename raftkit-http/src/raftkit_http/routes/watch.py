@@ -21,14 +21,14 @@ continue at the oldest available change.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
 from aiohttp import hdrs, web
 
 from raftkit_core.config import ReadPolicy
-from raftkit_core.errors import BadRequest, Compacted, Fatal, Overloaded, QuorumNotEnough, RaftError, Stopped
+from raftkit_core.errors import BadRequest, Compacted, Fatal, QuorumNotEnough, RaftError
 from raftkit_core.kv.watch import KvWatch
 from raftkit_core.runtime.leader_contact import can_fail_over
 from raftkit_core.services.query_watch import QueryWatch
@@ -39,7 +39,7 @@ from raftkit_http.api.decode import decode_json, one_header
 from raftkit_http.api.envelope import ErrorBody
 from raftkit_http.api.middleware import Call
 from raftkit_http.api.redact import info_for
-from raftkit_http.protocol.frames import abort
+from raftkit_http.api.streams import POLL_SECONDS, STREAM_HEADERS, WRITE_BYTES, Stream, require_watch_slot
 from raftkit_http.protocol.printable import quoted
 from raftkit_http.protocol.results import accepts_msgpack, not_json, result_fields
 from raftkit_http.protocol.schema import MAX_SAFE_INT, PROGRESS_HEADER, KvEventBody, QueryEventBody
@@ -47,18 +47,10 @@ from raftkit_http.routes.query import query_of
 from raftkit_http.routes.write import require_kv
 
 EVENT_STREAM = "text/event-stream"
-HEADERS = {
-    "Content-Type": EVENT_STREAM,
-    "Cache-Control": "no-store",
-    "X-Content-Type-Options": "nosniff",
-    "X-Accel-Buffering": "no",  # else nginx buffers events
-}
-POLL_SECONDS = 1.0
-"""Seconds between checks whether the client of an idle watch is still connected."""
+HEADERS = STREAM_HEADERS | {"Content-Type": EVENT_STREAM}
 FAILOVER_PROGRESS_SECONDS = 2.0
 """Seconds between progress events, which show that an idle watch is alive, for a client that can fail over. The
 interval is short so that such a client soon notices a dead node."""
-WRITE_BYTES = 64 * 1024
 
 _json = msgspec.json.Encoder()
 
@@ -71,37 +63,18 @@ async def get_watch(call: Call) -> web.StreamResponse:
         if not may_come_back or EVENT_STREAM not in call.request.headers.get(hdrs.ACCEPT, ""):
             raise
         return web.Response(body=_end(call, refusal), headers=HEADERS)
-    api = call.api
-    response = web.StreamResponse(headers=HEADERS | {PROGRESS_HEADER: str(int(_progress_seconds(call) * 1000))})
-    response.content_length = None
-    await response.prepare(call.request)
-    call.begun = response
-    # The stream runs in a separate task, so that closing the API can cancel it without cancelling the connection.
-    stream = asyncio.get_running_loop().create_task(WatchStream(call, watch, response).run())
-    api.watches.add(stream)
-    try:
-        await asyncio.wait([stream])
-    finally:
-        stream.cancel()
-        await asyncio.wait([stream])
-        api.watches.discard(stream)
-    if not stream.cancelled() and (error := stream.exception()) is not None:
-        raise error
-    return response
+    stream = Stream(call, HEADERS | {PROGRESS_HEADER: str(int(_progress_seconds(call) * 1000))})
+    return await stream.serve(WatchStream(call, watch, stream).run)
 
 
 async def _open(call: Call) -> KvWatch | QueryWatch:
     """Check the request and the limits, and start a watch of keys or of a query. Raises: Compacted, Stopped,
     Overloaded; BadRequest, NotFound."""
     call.require_slot()
-    api = call.api
     asked = call.query.text("query")
     if asked is None:
         require_kv(call.raft)
-    if api.closing:
-        raise Stopped(f"{call.raft.id} is shutting down", hint="watch at another node", retryable=True)
-    if len(api.watches) >= api.limits.max_watches:
-        raise Overloaded(f"{call.raft.id} serves {api.limits.max_watches} watches already", hint="ask another node")
+    require_watch_slot(call)
     _check_contact(call)
     if asked is None:
         prefix, start = call.query.text("prefix") or "", _start(call)
@@ -137,11 +110,10 @@ class WatchStream:
     """Sends changes to one client. While nothing changes, it sends progress events, which report the current revision
     and show that the node is alive."""
 
-    def __init__(self, call: Call, watch: KvWatch | QueryWatch, response: web.StreamResponse) -> None:
+    def __init__(self, call: Call, watch: KvWatch | QueryWatch, stream: Stream) -> None:
         self._call = call
-        self._limits = call.api.limits
         self._watch = watch
-        self._response = response
+        self._stream = stream
         self._sent = 0
         """The last revision that was sent to the client."""
         headers = call.request.headers
@@ -154,11 +126,9 @@ class WatchStream:
     async def run(self) -> None:
         """Run until the watch ends, the client disconnects, or the API is closed."""
         try:
-            await self._send(self._progress())
-            while not self._is_gone():
+            await self._stream.send(self._progress())
+            while not self._stream.is_gone:
                 await self._forward()
-        except (ConnectionError, TimeoutError):
-            self._abort()  # the client has gone or does not read; it can continue later
         except RaftError as error:
             await self._end(error)
 
@@ -167,10 +137,10 @@ class WatchStream:
         instead."""
         loop = asyncio.get_running_loop()
         until = loop.time() + _progress_seconds(self._call)
-        while not self._is_gone():
+        while not self._stream.is_gone:
             left = until - loop.time()
             if left <= 0:
-                await self._send(self._progress())
+                await self._stream.send(self._progress())
                 return
             events = await self._watch.take(256, timeout=min(left, POLL_SECONDS))
             self._call.api.access.require_current(self._call.caller)
@@ -189,7 +159,7 @@ class WatchStream:
             if isinstance(event, QueryAnswer):
                 pending += self._result_frame(event)
             elif event.more and self._is_older_client:
-                await self._send(bytes(pending))
+                await self._stream.send(bytes(pending))
                 raise BadRequest(
                     f"revision {event.revision} is a transaction, and this client takes one change for each revision",
                     hint="upgrade raftkit-http in this program; with aiohttp alone, send a User-Agent of your own",
@@ -198,10 +168,10 @@ class WatchStream:
                 body = KvEventBody.of(event)
                 pending += _frame(body.type, body, None if event.more else event.revision)
             if len(pending) >= WRITE_BYTES:
-                await self._send(bytes(pending))
+                await self._stream.send(bytes(pending))
                 pending.clear()
         if pending:
-            await self._send(bytes(pending))
+            await self._stream.send(bytes(pending))
 
     def _result_frame(self, event: QueryAnswer) -> bytes:
         """Encode a query result as an ``answer`` event. Raises: RaftError if the client accepts only JSON, and JSON
@@ -217,28 +187,10 @@ class WatchStream:
         return _frame("progress", {"revision": position}, position)
 
     async def _end(self, error: RaftError) -> None:
-        try:
-            # After these errors, every change up to the watch's position has been sent. A last progress event lets the
-            # client resume from that position.
-            is_ahead = isinstance(error, Fatal | QuorumNotEnough) and self._watch.position > self._sent
-            await self._send((self._progress() if is_ahead else b"") + _end(self._call, error))
-            await self._response.write_eof()
-        except (ConnectionError, TimeoutError):
-            self._abort()
-
-    async def _send(self, data: bytes) -> None:
-        async with asyncio.timeout(self._limits.watch_write_seconds):
-            writing: Awaitable[Any] = self._response.write(data)
-            await writing
-
-    def _is_gone(self) -> bool:
-        transport = self._call.request.transport
-        return transport is None or transport.is_closing()
-
-    def _abort(self) -> None:
-        transport = self._call.request.transport
-        if transport is not None:
-            abort(transport)
+        # After these errors, every change up to the watch's position has been sent. A last progress event lets the
+        # client resume from that position.
+        is_ahead = isinstance(error, Fatal | QuorumNotEnough) and self._watch.position > self._sent
+        await self._stream.send((self._progress() if is_ahead else b"") + _end(self._call, error))
 
 
 def _end(call: Call, error: RaftError) -> bytes:
