@@ -38,6 +38,7 @@ PAGES = {
         "raftkit_core.config",
         "raftkit_core.sessions.client",
         "raftkit_core.types.kv",
+        "raftkit_core.types.keys",
         "raftkit_core.types.response",
         "raftkit_core.types.session",
         "raftkit_core.types.security",

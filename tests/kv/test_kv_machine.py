@@ -319,8 +319,7 @@ async def test_a_snapshot_is_unaffected_by_later_commands(seed: int) -> None:
     under_way: list[tuple[Any, bytes, list[bytes]]] = []
 
     def now() -> bytes:
-        rows = [(key, value, revision) for key, (value, revision) in sorted(machine._cells.items())]
-        return b"".join(encode_rows(iter(rows)))
+        return b"".join(encode_rows((each.key, each.value, each.revision) for each in machine.query(ListKeys())))
 
     for _ in range(random.randrange(5, 60)):
         match random.randrange(8):
@@ -349,7 +348,7 @@ async def test_a_snapshot_is_unaffected_by_later_commands(seed: int) -> None:
     gc.collect()
     for _ in range(5):
         await asyncio.sleep(0)  # let the event loop finalize the abandoned snapshot streams
-    assert machine._views == [], "nothing is kept for snapshots that are written or given up"
+    assert not machine._contents._key_views, "nothing is kept for snapshots that are written or given up"
 
 
 @given(

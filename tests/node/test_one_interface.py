@@ -42,7 +42,7 @@ SESSIONS = (Session, SyncNodeSession, HttpSession, SyncSession)
 ADMINS = (ClusterAdmin, ForwardingAdmin, SyncAdmin, Client)
 each_handle = pytest.mark.parametrize("kind", HANDLES, ids=lambda kind: kind.__name__)
 
-WRITES = "execute write kv_put kv_delete kv_cas kv_transaction"
+WRITES = "execute write kv_put kv_delete kv_cas kv_transaction kv_delete_range kv_if lease_grant lease_revoke"
 CALLS = f"""{WRITES} write_many query read kv_get kv_list watch list_and_watch watch_query open_session lock semaphore
     elect elected register members watch_members status survey list_places list_sessions evict_session initialize"""
 EXTRAS = {

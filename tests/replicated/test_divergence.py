@@ -12,6 +12,7 @@ from raftkit_core.state_machine.simple import SimpleStateMachine
 from raftkit_core.system import outcomes
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.inside import Inside
+from raftkit_core.types.keys import KeyRecord
 from raftkit_core.types.kv import Get, Put
 
 pytestmark = pytest.mark.virtual_time
@@ -84,7 +85,7 @@ async def test_a_value_that_changes_without_a_command_is_noticed_under_writes():
         revision = (await leader.write(Put("key", b"right"))).log_id.index
         await asyncio.sleep(10)
         watch = odd.watch("key")
-        odd.machine._cells["key"] = (b"wrong", revision)
+        odd.machine._contents.by_key["key"] = KeyRecord("key", b"wrong", revision, revision)
         for _ in range(500):
             await leader.write(Put("other", b""))
             await asyncio.sleep(0.01)

@@ -15,6 +15,7 @@ from raftkit_core.locks.state import MAX_LOCK_REQUESTS, LockRecord
 from raftkit_core.node.raft import Raft
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.inside import Inside
+from raftkit_core.types.keys import ALL_KEYS, Compare, Range
 from raftkit_core.types.kv import KeyValue, ListKeys, Put, WriteResult
 from raftkit_core.util.profiling import profiled
 
@@ -100,6 +101,10 @@ OPERATIONS: dict[str, Callable[[Raft], Awaitable[Any]]] = {
     "list_places": list_places,
     "list_sessions": list_sessions,
     "kv_list": lambda raft: raft.kv_list(limit=KEYS),
+    "kv_range": lambda raft: asyncio.gather(raft.kv_range(), raft.kv_range(Range(limit=10, sort_by="revision"))),
+    "kv_delete_range": lambda raft: asyncio.gather(*(raft.kv_delete_range(ALL_KEYS, limit=500) for _ in range(20))),
+    "kv_if": lambda raft: all_of(lambda put: raft.kv_if([Compare(put.key, "version", "<", 9)], [put])),
+    "lease_grant": lambda raft: all_of(lambda _: raft.lease_grant(60)),
     "list_and_watch": lambda raft: raft.list_and_watch(),
     "resume_watch": resume_watch,
     "trigger": snapshot,
@@ -157,11 +162,16 @@ CONSTANT = {
     "is_storage_stalled",
     "kv_get",
     "leadership",
+    "lease_keep_alive",
+    "lease_list",
+    "lease_revoke",
+    "lease_status",
     "line",
     "metrics",
     "pre_vote",
     "reload",
     "report",
+    "resume_watch_range",
     "run_beside",
     "runtime_config",
     "server_metrics",
@@ -174,6 +184,7 @@ CONSTANT = {
     "store_id",
     "supervise",
     "survey",
+    "watch_range",
     "transfer_leader",
     "vote",
     "wait",

@@ -211,7 +211,7 @@ async def test_kv_knows_the_size_of_its_snapshot():
         await leader.write_many([Put("é", b"12345"), Put("c", b"")])
         await leader.write(Transaction([Delete("c"), Put("d", b"45"), CompareAndSet("é", b"12345", b"1")]))
         chunks = [chunk async for chunk in leader.machine.snapshot()]
-        assert await leader.machine.measure_state_bytes() == sum(map(len, chunks)) == 2 * 16 + 3 + 3
+        assert await leader.machine.measure_state_bytes() == sum(map(len, chunks)) == 2 * 16 + 32 + 3 + 3
         leader.trigger().snapshot()
         await asyncio.sleep(1)
         assert await (await cluster.restart("n1")).machine.measure_state_bytes() == 38

@@ -117,6 +117,8 @@ MOVED = {
     "raftkit_core.admin.holders:places_status": "raftkit_core.admin.holders:locks_status",
     "raftkit_core.engine.handlers.transfer:HandOverHandler": "raftkit_core.engine.handlers.transfer:TransferHandler",
     "raftkit_core.kv.rules:digest_of": "raftkit_core.util.digest:digest_of",
+    "raftkit_core.kv.view:Cells": "raftkit_core.kv.rules:Cells",
+    "raftkit_core.kv.watch:event_of": "raftkit_core.kv.changes:event_of",
     "raftkit_core.locks.client:LOOK_SECONDS": "raftkit_core.locks.client:POLL_SECONDS",
     "raftkit_core.locks.client:PlaceCalls": "raftkit_core.locks.client:LockCalls",
     "raftkit_core.locks.client:PlaceKeeper": "raftkit_core.locks.client:LockKeeper",

@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
-from raftkit_core.client.calls import ClusterAdmin, ReadCalls, WriteCalls
+from raftkit_core.client.calls import ClusterAdmin, KeyCalls, ReadCalls, WriteCalls
 from raftkit_core.locks.blocking import SyncLockClient
 from raftkit_core.sessions.client import WRITE_TIMEOUT, ClientSession
 from raftkit_core.util.loop_thread import LoopEnded, LoopThread
@@ -45,12 +45,20 @@ class SyncWriteCalls(Blocking):
     kv_delete = blocking(WriteCalls.kv_delete)
     kv_cas = blocking(WriteCalls.kv_cas)
     kv_transaction = blocking(WriteCalls.kv_transaction)
+    kv_delete_range = blocking(WriteCalls.kv_delete_range)
+    kv_if = blocking(WriteCalls.kv_if)
+    lease_grant = blocking(WriteCalls.lease_grant)
+    lease_revoke = blocking(WriteCalls.lease_revoke)
 
 
 class SyncCalls(SyncWriteCalls, SyncLockClient):
     """The calls that ``SyncRaft`` and ``SyncClient`` share."""
 
     query = blocking(ReadCalls.query)
+    kv_range = blocking(KeyCalls.kv_range)
+    lease_keep_alive = blocking(KeyCalls.lease_keep_alive)
+    lease_status = blocking(KeyCalls.lease_status)
+    lease_list = blocking(KeyCalls.lease_list)
 
     @property
     def admin(self) -> SyncAdmin:

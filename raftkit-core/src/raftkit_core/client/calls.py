@@ -11,6 +11,25 @@ import msgspec
 from raftkit_core.admin.status import MembershipResult
 from raftkit_core.config import AnyReadPolicy, ReadPolicy, read_policy
 from raftkit_core.errors import BadCommand, BadRequest, ConfigError, OutcomeUnknown, RaftError
+from raftkit_core.kv.checks import ttl_ms_of
+from raftkit_core.types.keys import (
+    ALL_KEYS,
+    Compare,
+    DeleteRange,
+    DeleteResult,
+    Grant,
+    If,
+    IfOperation,
+    IfResult,
+    Keys,
+    Lease,
+    LeaseStatus,
+    PutRecord,
+    PutResult,
+    Range,
+    RangeResult,
+    Revoke,
+)
 from raftkit_core.types.kv import CompareAndSet, Delete, KvCommand, Put, Transaction, WriteResult
 from raftkit_core.types.membership import Node
 
@@ -41,13 +60,33 @@ class WriteCalls:
             raise RaftError(message, hint=_TYPE_HINT, outcome="applied") from error
 
     async def kv_put(
-        self, key: str, value: bytes, *, if_revision: int | None = None, timeout: float | None = None
+        self,
+        key: str,
+        value: bytes,
+        *,
+        if_revision: int | None = None,
+        ttl: float | None = None,
+        lease: int | None = None,
+        timeout: float | None = None,
     ) -> WriteResult:
         """Set a key. ``if_revision`` (if given) must equal the key's revision; 0 means that the key must not exist.
-        Raises: PreconditionFailed."""
+
+        The key is deleted ``ttl`` seconds after this put, or when ``lease`` ends. With neither, it does not expire,
+        even if it did before.
+
+        Raises: PreconditionFailed, LeaseNotFound; LevelTooLow while a member does not support leases.
+        """
         if isinstance(value, str):  # type: ignore[unreachable, unused-ignore]
             raise BadCommand("a value must be bytes, not str", hint="pass value.encode()")
-        return kv_result(await self._execute(Put(key, value, if_revision), timeout), WriteResult)
+        if ttl is None and lease is None:
+            return kv_result(await self._execute(Put(key, value, if_revision), timeout), WriteResult)
+        if value is None:  # PutRecord would keep the old value
+            raise BadCommand("a value must be bytes, not None")
+        command = PutRecord(
+            key, value, 0 if lease is None else lease, 0 if ttl is None else ttl_ms_of(ttl), if_revision
+        )
+        done = kv_result(await self._execute(command, timeout), PutResult)
+        return WriteResult(done.revision, done.previous_revision)
 
     async def kv_delete(self, key: str, *, if_revision: int | None = None, timeout: float | None = None) -> WriteResult:
         """Remove a key, if it exists. ``if_revision`` (if given) must equal the key's revision. Raises:
@@ -68,6 +107,78 @@ class WriteCalls:
         Raises: PreconditionFailed; LevelTooLow while a member does not support transactions.
         """
         return kv_result(await self._execute(Transaction(commands), timeout), list[WriteResult])
+
+    async def kv_delete_range(
+        self, keys: Keys, *, previous: bool = False, limit: int | None = None, timeout: float | None = None
+    ) -> DeleteResult:
+        """Delete a key or a :class:`KeyRange` at once. ``previous`` asks for the deleted records.
+
+        With a ``limit``, only the first keys are deleted, as many as it and the bounds of one command allow. Repeat the
+        call while the result has ``more``.
+
+        Raises: TooManyKeys, without a ``limit``; LevelTooLow while a member does not support ranges.
+        """
+        return kv_result(await self._execute(DeleteRange(keys, previous, limit), timeout), DeleteResult)
+
+    async def kv_if(
+        self,
+        compares: Sequence[Compare],
+        then: Sequence[IfOperation] = (),
+        otherwise: Sequence[IfOperation] = (),
+        *,
+        timeout: float | None = None,
+    ) -> IfResult:
+        """Run the operations ``then`` if all ``compares`` hold, and ``otherwise`` if not, as one atomic change. See
+        :class:`If`.
+
+        Raises: LeaseNotFound, PreconditionFailed or TooManyKeys if an operation is refused, and then nothing has
+        changed; LevelTooLow while a member does not support this.
+        """
+        return kv_result(await self._execute(If(compares, then, otherwise), timeout), IfResult)
+
+    async def lease_grant(self, ttl: float, *, timeout: float | None = None) -> Lease:
+        """Create a lease that ends ``ttl`` seconds after this call or its last keep-alive, never earlier. Raises:
+        LevelTooLow while a member does not support leases."""
+        return kv_result(await self._execute(Grant(ttl_ms_of(ttl)), timeout), Lease)
+
+    async def lease_revoke(self, lease: int, *, timeout: float | None = None) -> DeleteResult:
+        """End the lease with the id ``lease`` now, and delete its keys. Raises: LeaseNotFound."""
+        return kv_result(await self._execute(Revoke(lease), timeout), DeleteResult)
+
+
+class KeyCalls:
+    """The calls for ranges and leases that write no log entry. Nodes and clients implement them."""
+
+    async def kv_range(
+        self,
+        query: Range | Keys = ALL_KEYS,
+        *,
+        consistency: AnyReadPolicy = ReadPolicy.READ_INDEX,
+        timeout: float | None = None,
+    ) -> RangeResult:
+        """Read the records of a key, a :class:`KeyRange`, or a :class:`Range` with options. The records, their count
+        and the result's ``revision`` are all of one state. Raises: BadRequest, TooManyKeys; as ``read``."""
+        raise NotImplementedError
+
+    async def lease_keep_alive(self, lease: int, *, timeout: float | None = None) -> LeaseStatus:
+        """Restart the time to live of the lease with the id ``lease``. Count that time from the start of this call.
+        Raises: LeaseNotFound, QuorumNotEnough."""
+        raise NotImplementedError
+
+    async def lease_status(self, lease: int, *, keys: bool = False, timeout: float | None = None) -> LeaseStatus:
+        """Return how long a lease has left, and with ``keys`` also its keys. Raises: LeaseNotFound, QuorumNotEnough."""
+        raise NotImplementedError
+
+    async def lease_list(
+        self,
+        *,
+        after: int = 0,
+        limit: int = 1000,
+        consistency: AnyReadPolicy = ReadPolicy.READ_INDEX,
+        timeout: float | None = None,
+    ) -> list[Lease]:
+        """Return the first ``limit`` leases whose id is above ``after``. Raises: BadRequest; as ``read``."""
+        raise NotImplementedError
 
 
 class ReadCalls:
@@ -147,4 +258,4 @@ def _converted(result: Any, result_type: type[T]) -> T:
     return msgspec.convert(msgspec.to_builtins(result, builtin_types=(bytes,)), result_type, str_keys=True)
 
 
-__all__ = ["ClusterAdmin", "ReadCalls", "WriteCalls", "check_text", "kv_result"]
+__all__ = ["ClusterAdmin", "KeyCalls", "ReadCalls", "WriteCalls", "check_text", "kv_result"]

@@ -9,7 +9,24 @@ from typing import Any
 import msgspec
 
 from raftkit_core.errors import BadCommand
+from raftkit_core.kv.checks import check_key, check_record_command
+from raftkit_core.kv.rules import named_keys, parts_of
 from raftkit_core.state_machine.interface import MsgspecCodec
+from raftkit_core.types.decoding import DECODE_ERRORS
+from raftkit_core.types.entry import decode_envelope
+from raftkit_core.types.keys import (
+    KV_LEVELS,
+    RECORDS_LEVEL,
+    DeleteResult,
+    ExpireLeases,
+    IfResult,
+    KeyRange,
+    Lease,
+    PutRecord,
+    PutResult,
+    RecordCommand,
+    Revoke,
+)
 from raftkit_core.types.kv import (
     MAX_KEY_BYTES,
     MAX_TRANSACTION_COMMANDS,
@@ -24,8 +41,15 @@ from raftkit_core.types.kv import (
 _CERTAINLY_SHORT = MAX_KEY_BYTES // 4
 """A key with at most this many characters cannot exceed ``MAX_KEY_BYTES`` in UTF-8, so its size needs no check."""
 _TRANSACTION_TAG = msgspec.msgpack.encode(Transaction.__struct_config__.tag)
+_MULTI_KEY_TAG = b"multi_key/"
+"""The start of the tags of the commands of level 3 that may touch many keys."""
+_TAGGED_RESULT = msgspec.msgpack.encode("type")
+"""What follows the first byte of a result of level 3."""
 _SHORTEST_BYTES = len(msgspec.msgpack.encode(Put("k", b"")))
-BATCH_COMMANDS = 4096
+_SINGLE = frozenset((Put, Delete, CompareAndSet))
+_PART_COST = 4
+"""How many plain commands one comparison or operation of level 3 counts for in a batch."""
+BATCH_COMMANDS = 2048
 """Maximum number of commands applied in one batch, including those inside transactions. The limit bounds how long one
 batch blocks the event loop."""
 
@@ -34,21 +58,22 @@ class KvCodec(MsgspecCodec):
     """Codec of all implementations of the key-value state machine ``kv/1``. A rejected command reaches its client as an
     error, so this codec never encodes a rejection as a result.
 
-    The field types let decoding check everything except the byte length of a long key, and repeated keys.
+    Decoding checks the field types, and then :func:`check_command` checks what the types cannot express.
     """
 
-    optional_types = (Transaction,)
+    optional_types = (Transaction, *KV_LEVELS[RECORDS_LEVEL])
 
     def __init__(self) -> None:
-        super().__init__(KvCommand | Transaction, WriteResult)
+        super().__init__(KvCommand | Transaction | RecordCommand, WriteResult)
         self._result = msgspec.msgpack.Decoder(WriteResult | tuple[WriteResult, ...])
+        self._decode_tagged = msgspec.msgpack.Decoder(PutResult | DeleteResult | IfResult | Lease).decode
         self._encode = self._encoder.encode
         self._decode_single = msgspec.msgpack.Decoder(KvCommand).decode
 
     def encode_command(self, command: Any) -> bytes:
         return self.encode_checked(command)[0]
 
-    def encode_checked(self, command: Any) -> tuple[bytes, KvCommand | Transaction]:
+    def encode_checked(self, command: Any) -> tuple[bytes, KvCommand | Transaction | RecordCommand]:
         """Return the body and the command it decodes to. Raises: BadCommand."""
         if type(command) is Put and type(command.value) is bytes and command.if_revision is None:
             key = command.key
@@ -67,6 +92,8 @@ class KvCodec(MsgspecCodec):
                 check_command(command)  # raises a clearer error than the decoder, if it finds the cause
             elif isinstance(command, Transaction):
                 _check_count(command)
+            elif isinstance(command, PutRecord) and isinstance(command.key, str):
+                check_key(command.key)
             raise
         check_command(decoded)
         return body, decoded
@@ -76,7 +103,7 @@ class KvCodec(MsgspecCodec):
             command = self._command.decode(body)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise BadCommand(f"the command cannot be decoded: {error}") from error
-        if type(command) is Transaction or len(command.key) > _CERTAINLY_SHORT:
+        if type(command) not in _SINGLE or len(command.key) > _CERTAINLY_SHORT:
             check_command(command)
         return command
 
@@ -84,7 +111,7 @@ class KvCodec(MsgspecCodec):
         """Decode each body as ``decode_command`` does. Raises: BadCommand."""
         try:
             commands = list(map(self._decode_single, bodies))
-        except (msgspec.MsgspecError, ValueError, RecursionError):  # a transaction, or a bad command
+        except (msgspec.MsgspecError, ValueError, RecursionError):  # a command of a later level, or a bad one
             return [KvCodec.decode_command(self, body) for body in bodies]
         if max(map(len, bodies), default=0) > _CERTAINLY_SHORT:
             for command in commands:
@@ -92,37 +119,59 @@ class KvCodec(MsgspecCodec):
                     check_command(command)
         return commands
 
+    def decode_result(self, body: bytes) -> Any:
+        return self._decode_tagged(body) if body.startswith(_TAGGED_RESULT, 1) else super().decode_result(body)
+
+
+_decode_unchecked = msgspec.msgpack.Decoder(RecordCommand).decode
+
 
 def batch_length(payloads: Sequence[bytes], size_bytes: int) -> int:
-    """Return how many of the first ``payloads`` fit into one batch. Transactions must not take the batch beyond
-    ``BATCH_COMMANDS`` commands.
+    """Return how many of the first ``payloads`` fit into one batch.
 
-    Nothing is decoded, so the number of commands in a transaction is estimated, and never too low.
+    Transactions must not take the batch beyond ``BATCH_COMMANDS`` commands. They are not decoded, so their size is
+    estimated, and never too low. A command on a range or a lease may touch more keys than that, so it ends the batch.
     """
-    if size_bytes > BATCH_COMMANDS * _SHORTEST_BYTES and _TRANSACTION_TAG in b"".join(payloads):
+    if len(payloads) == 1:
+        return 1
+    joined = b"".join(payloads)
+    if _MULTI_KEY_TAG in joined or (size_bytes > BATCH_COMMANDS * _SHORTEST_BYTES and _TRANSACTION_TAG in joined):
         commands = 0
         for position, payload in enumerate(payloads):
-            most = MAX_TRANSACTION_COMMANDS if _TRANSACTION_TAG in payload else 1
-            commands += min(most, len(payload) // _SHORTEST_BYTES)
+            if _MULTI_KEY_TAG in payload and (count := _cost_of(payload)) != 0:
+                if count is None:
+                    return position + 1
+                commands += count
+            else:
+                most = MAX_TRANSACTION_COMMANDS if _TRANSACTION_TAG in payload else 1
+                commands += min(most, len(payload) // _SHORTEST_BYTES)
             if commands > BATCH_COMMANDS:
                 return position
     return len(payloads)
 
 
-def check_command(command: KvCommand | Transaction) -> None:
-    """Raises: BadCommand if a key is empty, too long or repeated in a transaction, or if ``if_revision`` is
-    negative."""
+def _cost_of(payload: bytes) -> int | None:
+    """Return how many plain commands a command of level 3 counts for; None if that depends on the state, and 0 if
+    ``payload`` has no such command."""
+    try:
+        parts = list(parts_of(_decode_unchecked(decode_envelope(payload).body)))
+    except DECODE_ERRORS:
+        return 0
+    if any(isinstance(part, Revoke | ExpireLeases) or isinstance(named_keys(part), KeyRange) for part in parts):
+        return None
+    return min(_PART_COST * len(parts), BATCH_COMMANDS)
+
+
+def check_command(command: KvCommand | Transaction | RecordCommand) -> None:
+    """Raises: BadCommand if a key is empty, too long or repeated in a transaction, if ``if_revision`` is negative, or
+    if a command of level 3 exceeds a limit."""
     if isinstance(command, Transaction):
         _check_keys(command)
         return
-    try:
-        size = len(command.key.encode())
-    except UnicodeEncodeError as error:
-        raise BadCommand(f"the key is not valid Unicode: {error}") from error
-    if size == 0:
-        raise BadCommand("the key is empty", hint="give a key of at least one character")
-    if size > MAX_KEY_BYTES:
-        raise BadCommand(f"the key has {size} bytes, at most {MAX_KEY_BYTES} are allowed", hint="use a shorter key")
+    if not isinstance(command, Put | Delete | CompareAndSet):
+        check_record_command(command)
+        return
+    check_key(command.key)
     if not isinstance(command, CompareAndSet) and command.if_revision is not None and command.if_revision < 0:
         raise BadCommand(
             f"if_revision is {command.if_revision}", hint="give the key's revision, or 0 if it must not exist"

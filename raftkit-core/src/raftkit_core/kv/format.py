@@ -1,8 +1,16 @@
 """The byte format of ``kv/1`` state in snapshots and digests.
 
-Each row is ``key length (4 bytes), value length (4), revision (8), key (UTF-8), value``, big endian, in ascending order
-of keys. The stream may be split anywhere. Memory, SQLite and Redis machines produce the same bytes for the same state,
-so each can restore the others' snapshots. The digest is the sha256 over the stream.
+A row is ``key length (4 bytes), value length (4), revision (8), key (UTF-8), value``, big endian. Rows are in ascending
+order of keys. Level 3 adds two kinds of rows with the key length 0, which older releases refuse:
+
+- A lease is ``0 (4), 1 (4), id (8), time to live (8), key count (4), size (4), is implicit (1)``. Leases come before
+  all keys, in ascending order of ids.
+- ``0 (4), 2 (4), create revision (8), version (8), lease (8)`` precedes the row of a key that is not at version 1 or
+  has a lease.
+
+So the stream depends only on the state, and a state below level 3 has the bytes that older releases give it. The stream
+may be split anywhere. Memory, SQLite and Redis machines produce the same bytes for the same state, so each can restore
+the others' snapshots. The digest is the sha256 over the stream.
 """
 
 from __future__ import annotations
@@ -11,7 +19,10 @@ import struct
 from collections.abc import Iterable, Iterator
 
 from raftkit_core.errors import StorageCorrupt
+from raftkit_core.kv.rules import check_revision
+from raftkit_core.kv.store import size_of
 from raftkit_core.types.ids import MAX_ENTRY_BYTES
+from raftkit_core.types.keys import MAX_BYTES_AT_ONCE, MAX_KEYS_AT_ONCE, MAX_LEASE_TTL_MS, KeyRecord, Lease
 from raftkit_core.types.kv import MAX_KEY_BYTES
 
 STREAM_CHUNK_BYTES = 256 * 1024
@@ -24,16 +35,40 @@ Row = tuple[str, bytes, int]
 _HEAD = struct.Struct(">IIQ")
 ROW_BYTES = _HEAD.size
 """Size of a row's header in bytes."""
+_LEASE_KIND, _DETAILS_KIND = 1, 2
+_LEASE = struct.Struct(">IIQQII?")
+_DETAILS = struct.Struct(">IIQQQ")
+LEASE_BYTES = _LEASE.size
+DETAILS_BYTES = _DETAILS.size
 
 
-def encode_rows(rows: Iterable[Row]) -> Iterator[bytes]:
-    """``rows``, in ascending order of keys, as chunks of at most 256 KiB."""
+def is_plain(record: KeyRecord) -> bool:
+    """Whether ``record`` is fully described by its key, value and revision, as all records are below level 3."""
+    return record.version == 1 and not record.lease
+
+
+def encoded_size(record: KeyRecord) -> int:
+    """Return the number of bytes that ``record`` takes in the stream."""
+    return ROW_BYTES + size_of(record) + (0 if is_plain(record) else DETAILS_BYTES)
+
+
+def encode_state(items: Iterable[Lease | KeyRecord]) -> Iterator[bytes]:
+    """``items`` as chunks of at most 256 KiB. They must be leases in ascending order of ids, and then records in
+    ascending order of keys. A state may be encoded in several calls."""
     pending: list[bytes] = []
     size = 0
-    for key, value, revision in rows:
-        encoded = key.encode()
-        pending += (_HEAD.pack(len(encoded), len(value), revision), encoded, value)
-        size += _HEAD.size + len(encoded) + len(value)
+    for item in items:
+        if type(item) is KeyRecord:
+            if item.version != 1 or item.lease:
+                pending.append(_DETAILS.pack(0, _DETAILS_KIND, item.create_revision, item.version, item.lease))
+                size += DETAILS_BYTES
+            encoded, value = item.key.encode(), item.value
+            pending += (_HEAD.pack(len(encoded), len(value), item.revision), encoded, value)
+            size += ROW_BYTES + len(encoded) + len(value)
+        elif isinstance(item, Lease):
+            totals = item.key_count, item.size_bytes
+            pending.append(_LEASE.pack(0, _LEASE_KIND, item.id, item.ttl_ms, *totals, item.is_implicit))
+            size += LEASE_BYTES
         if size >= STREAM_CHUNK_BYTES:
             joined = b"".join(pending)
             whole = size - size % STREAM_CHUNK_BYTES
@@ -44,32 +79,42 @@ def encode_rows(rows: Iterable[Row]) -> Iterator[bytes]:
         yield b"".join(pending)
 
 
-class RowDecoder:
-    """Decodes rows from a stream's chunks, however it is split. Raises StorageCorrupt for anything unexpected."""
+def encode_rows(rows: Iterable[Row]) -> Iterator[bytes]:
+    """``rows``, in ascending order of keys, as chunks of at most 256 KiB. For machines below level 3."""
+    return encode_state(KeyRecord(key, value, revision, revision) for key, value, revision in rows)
+
+
+class _Decoder:
+    """Splits a stream into rows. A subclass says what to do with those of level 3."""
 
     def __init__(self) -> None:
         self._buffer = b""
         self._last_key: bytes | None = None
 
-    def feed(self, chunk: bytes) -> Iterator[Row]:
-        """Yield the rows that ``chunk`` completes. Exhaust the iterator before the next call. Raises:
-        StorageCorrupt."""
+    def _split(self, chunk: bytes) -> Iterator[Row | bytes]:
+        """Yield the rows that ``chunk`` completes; one with the key length 0 as its bytes."""
         data = self._buffer + chunk
         position = 0
-        while len(data) - position >= _HEAD.size:
+        while len(data) - position >= ROW_BYTES:
             key_size, value_size, revision = _HEAD.unpack_from(data, position)
-            if not 0 < key_size <= MAX_KEY_BYTES or value_size > MAX_ENTRY_BYTES:
+            start = position + ROW_BYTES
+            if not key_size and value_size in (_LEASE_KIND, _DETAILS_KIND):
+                end = position + (LEASE_BYTES if value_size == _LEASE_KIND else DETAILS_BYTES)
+            elif 0 < key_size <= MAX_KEY_BYTES and value_size <= MAX_ENTRY_BYTES:
+                end = start + key_size + value_size
+            else:
                 raise _corrupt(f"a row with a key of {key_size} and a value of {value_size} bytes")
-            start = position + _HEAD.size
-            end = start + key_size + value_size
             if end > len(data):
                 break
-            yield self._key(data[start : start + key_size]), data[start + key_size : end], revision
+            if key_size:
+                yield self._key(data[start : start + key_size]), data[start + key_size : end], revision
+            else:
+                yield data[position:end]
             position = end
         self._buffer = data[position:]
 
     def finish(self) -> None:
-        """Check that the stream ended after a row. Raises: StorageCorrupt."""
+        """Check that the stream is complete. Raises: StorageCorrupt."""
         if self._buffer:
             raise _corrupt("it ends inside a row")
 
@@ -83,8 +128,85 @@ class RowDecoder:
             raise _corrupt("a key is not UTF-8") from error
 
 
+class RowDecoder(_Decoder):
+    """Decodes a state below level 3 from a stream's chunks, however it is split. Raises StorageCorrupt for anything
+    unexpected."""
+
+    def feed(self, chunk: bytes) -> Iterator[Row]:
+        """Yield the rows that ``chunk`` completes. Exhaust the iterator before the next call. Raises:
+        StorageCorrupt."""
+        for row in self._split(chunk):
+            if isinstance(row, bytes):
+                raise _corrupt("a row with a key of 0 bytes; such rows need a machine that supports level 3")
+            yield row
+
+
+class StateDecoder(_Decoder):
+    """Decodes a state of any level from a stream's chunks, however it is split. ``last_index`` is the last log index of
+    the snapshot. Raises StorageCorrupt for anything unexpected."""
+
+    def __init__(self, last_index: int) -> None:
+        super().__init__()
+        self._last_index = last_index
+        self._last_lease = 0
+        self._missing: dict[int, tuple[int, int]] = {}
+        """For each lease whose keys have not all been read, their number and size."""
+        self._details: tuple[int, int, int] | None = None
+        """Create revision, version and lease of the next key."""
+
+    def feed(self, chunk: bytes) -> Iterator[Lease | KeyRecord]:
+        """Yield the leases and records that ``chunk`` completes. Exhaust the iterator before the next call. Raises:
+        StorageCorrupt."""
+        for row in self._split(chunk):
+            if not isinstance(row, bytes):
+                key, value, revision = row
+                check_revision(revision, self._last_index)
+                details, self._details = self._details, None
+                if details is None:
+                    yield KeyRecord(key, value, revision, revision)
+                else:
+                    yield self._checked(KeyRecord(key, value, revision, *details))
+            elif self._details is not None:
+                raise _corrupt("the details of a key are not followed by the key")
+            elif len(row) == DETAILS_BYTES:
+                self._details = _DETAILS.unpack(row)[2:]
+            else:
+                yield self._checked_lease(Lease(*_LEASE.unpack(row)[2:]))
+
+    def _checked(self, record: KeyRecord) -> KeyRecord:
+        changes_since = record.revision - record.create_revision
+        is_possible = record.create_revision > 0 and min(changes_since, 1) < record.version <= changes_since + 1
+        if changes_since < 0 or not is_possible or is_plain(record):
+            raise _corrupt(f"version {record.version} at revision {record.revision}, since {record.create_revision}")
+        if record.lease:
+            count, size_bytes = self._missing.pop(record.lease, (0, 0))
+            if not count:
+                raise _corrupt(f"the lease {record.lease} of a key is missing or has fewer keys")
+            if (count, size_bytes) != (1, size_of(record)):
+                self._missing[record.lease] = count - 1, size_bytes - size_of(record)
+        return record
+
+    def _checked_lease(self, lease: Lease) -> Lease:
+        if self._last_key is not None or not self._last_lease < lease.id <= self._last_index:
+            raise _corrupt(f"the lease {lease.id} is out of order")
+        is_bounded = lease.key_count <= MAX_KEYS_AT_ONCE and lease.size_bytes <= MAX_BYTES_AT_ONCE
+        if not (is_bounded and 0 < lease.ttl_ms <= MAX_LEASE_TTL_MS):
+            raise _corrupt(f"an impossible {lease}")
+        self._last_lease = lease.id
+        if lease.key_count or lease.size_bytes:
+            self._missing[lease.id] = lease.key_count, lease.size_bytes
+        return lease
+
+    def finish(self) -> None:
+        super().finish()
+        if self._details is not None:
+            raise _corrupt("it ends inside a row")
+        if self._missing:
+            raise _corrupt(f"the keys of the lease {min(self._missing)} do not match its totals")
+
+
 def _corrupt(what: str) -> StorageCorrupt:
     return StorageCorrupt(f"damaged kv/1 state: {what}", subject="state machine", verb="restore")
 
 
-__all__ = ["Row", "RowDecoder", "encode_rows"]
+__all__ = ["Row", "RowDecoder", "StateDecoder", "encode_rows", "encode_state", "is_plain"]

@@ -4,38 +4,22 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import AsyncIterator, Awaitable, Iterable, Iterator, Sequence
-from itertools import count, islice, takewhile
-from typing import Any, overload
-from weakref import ref
+from itertools import islice, takewhile
+from typing import Any
 
+from raftkit_core.kv.apply import apply_commands, indexes_and_commands
 from raftkit_core.kv.base import KvMachineBase
+from raftkit_core.kv.changes import KvResults, Overwritten
 from raftkit_core.kv.codec import KvCodec
-from raftkit_core.kv.format import ROW_BYTES, RowDecoder, encode_rows
-from raftkit_core.kv.ordered_keys import OrderedKeys
-from raftkit_core.kv.rules import (
-    Cell,
-    KvResult,
-    TransactionResult,
-    check_query,
-    check_revision,
-    commands_in,
-    cut,
-    decide,
-    decide_all,
-    wanted,
-)
-from raftkit_core.kv.view import Cells, KvView
-from raftkit_core.state_machine.interface import AppliedEntries, AppliedEntry, ApplyBatch, NoneRefused
-from raftkit_core.types.kv import (
-    KV_NEW_IN,
-    Get,
-    KeyValue,
-    KvCommand,
-    ListKeys,
-    Put,
-    Transaction,
-    WriteResult,
-)
+from raftkit_core.kv.format import StateDecoder, encode_state
+from raftkit_core.kv.memory_state import MemoryState, StateView
+from raftkit_core.kv.queries import RECORD_QUERIES, answer, checked, keys_needed, read_range
+from raftkit_core.kv.ranges import text_bounds
+from raftkit_core.kv.rules import check_query, cut, wanted
+from raftkit_core.kv.store import run_now
+from raftkit_core.state_machine.interface import ApplyBatch
+from raftkit_core.types.keys import KV_LEVELS, KeyRecord, Range
+from raftkit_core.types.kv import Get, KeyValue, ListKeys, WriteResult
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.checkpoint import checkpoint, with_checkpoints
@@ -45,227 +29,115 @@ STEP_KEYS = 1000
 """Number of keys that a listing reads before it yields to the event loop."""
 
 
-class Overwritten(NoneRefused[WriteResult]):
-    """Results of commands that each replaced a key's value. A result is created only on access, because followers
-    usually never read the results."""
-
-    __slots__ = ("_first", "revisions")
-
-    def __init__(self, first: int, revisions: Sequence[int]) -> None:
-        self._first = first
-        self.revisions = tuple(revisions)  # unlike a list, a tuple of ints is soon ignored by the garbage collector
-
-    def __len__(self) -> int:
-        return len(self.revisions)
-
-    def __iter__(self) -> Iterator[WriteResult]:
-        return map(WriteResult, count(self._first), self.revisions)
-
-    @overload
-    def __getitem__(self, at: int) -> WriteResult: ...
-
-    @overload
-    def __getitem__(self, at: slice) -> Sequence[WriteResult]: ...
-
-    def __getitem__(self, at: int | slice) -> WriteResult | Sequence[WriteResult]:
-        if isinstance(at, slice):
-            return list(self)[at]
-        return WriteResult(range(self._first, self._first + len(self.revisions))[at], self.revisions[at])
-
-    def __eq__(self, other: object) -> bool:
-        return list(self) == list(other) if isinstance(other, Overwritten | list) else NotImplemented
-
-    __hash__ = None  # type: ignore[assignment]
-
-    def __repr__(self) -> str:
-        return repr(list(self))
-
-
 class KvStateMachine(KvMachineBase):
     """Keys are non-empty strings of at most 4096 UTF-8 bytes, values are bytes; a revision is the log index of the last
     change. A failed precondition is returned as ``PreconditionFailed`` and changes nothing."""
 
-    new_in = KV_NEW_IN
+    new_in = KV_LEVELS
 
     def __init__(self) -> None:
         self.codec = KvCodec()
-        self._cells: Cells = {}
-        self._keys = OrderedKeys()
-        self._rows_bytes = 0
-        self._views: list[ref[KvView]] = []
-        """Weak references to the point-in-time views of the state that are being read, for example to write a
-        snapshot."""
+        self._contents = MemoryState()
+        self._last_index = 0
 
     def __len__(self) -> int:
-        return len(self._cells)
+        return len(self._contents.by_key)
 
     def apply(self, batch: ApplyBatch) -> Sequence[Any]:
-        cells = self._cells
-        held = cells.get
-        results: list[KvResult | TransactionResult] = []
-        give = results.append
-        entries = batch.entries
-        if self._views:
-            self._keep(entries)
-        commands: Iterable[tuple[int, Any]]
-        if type(entries) is AppliedEntries:
-            first, listed = entries.first_index, entries.commands
-            if len(listed) > 1:
-                before_all = self._overwrite(listed, first)
-                done = len(before_all)
-                if done == len(listed):
-                    return Overwritten(first, before_all)
-                results += Overwritten(first, before_all)
-                first, listed = first + done, listed[done:]
-            commands = enumerate(listed, first)
-        else:
-            commands = [(entry.log_id.index, entry.command) for entry in entries]
-        for index, command in commands:
-            if type(command) is Transaction:
-                give(self._transact(command, index))
-                continue
-            key = command.key
-            before = held(key)
-            result, after = decide(command, index, before)
-            give(result)
-            if after is not before:
-                self._replace_cell(key, before, after)
+        state, level = self._contents, self.cluster_level
+        indexes, commands = indexes_and_commands(batch.entries)
+        if commands:
+            self._last_index = indexes[-1]
+        revisions, effects = state.put_all(indexes, commands, level)
+        done = len(revisions)
+        if done == len(commands) > 1 and type(indexes) is range:
+            return Overwritten(indexes[0], revisions, effects)
+        results = KvResults(map(WriteResult, indexes, revisions))
+        results.effects = effects
+        if done < len(commands):
+            update = run_now(apply_commands(state, indexes[done:], commands[done:], level))
+            state.store(update)
+            results += update.results
+            results.effects = update.results.effects
+            results.effects.by_entry[:0] = effects.by_entry
+            results.effects.replaced_bytes += effects.replaced_bytes
         return results
-
-    def _replace_cell(self, key: str, before: Cell | None, after: Cell | None) -> None:
-        if before is None:
-            self._keys.add(key)
-            self._rows_bytes += len(key.encode()) + ROW_BYTES
-        else:
-            self._rows_bytes -= len(before[0])
-        if after is None:
-            del self._cells[key]
-            self._keys.remove(key)
-            self._rows_bytes -= len(key.encode()) + ROW_BYTES
-        else:
-            self._cells[key] = after
-            self._rows_bytes += len(after[0])
-
-    def _transact(self, transaction: Transaction, index: int) -> TransactionResult:
-        cells = self._cells
-        result, changed = decide_all(transaction, index, cells)
-        for key, cell in changed.items():
-            self._replace_cell(key, cells.get(key), cell)
-        return result
-
-    def _overwrite(self, commands: Sequence[KvCommand], first: int) -> Sequence[int]:
-        """Apply the usual kind of command, an unconditional put to an existing key, faster than :func:`decide` does.
-
-        Stop at the first command of another kind. ``first`` is the log index of ``commands[0]``. Return the revision
-        that each applied put has replaced.
-        """
-        cells = self._cells
-        held = cells.get
-        revisions: list[int] = []
-        note = revisions.append
-        grown_bytes = 0
-        for index, command in enumerate(commands, first):
-            if type(command) is not Put or command.if_revision is not None:
-                break
-            key = command.key
-            before = held(key)
-            if before is None:
-                break
-            value = command.value
-            cells[key] = (value, index)
-            grown_bytes += len(value) - len(before[0])
-            note(before[1])
-        self._rows_bytes += grown_bytes
-        return revisions
 
     async def measure_state_bytes(self) -> int:
         """Return the size that a snapshot of the current state would have."""
-        return self._rows_bytes
+        return self._contents.size_bytes
 
     def query(self, query: Any) -> Any:
-        """Return a :class:`KeyValue` or None for :class:`Get`, a list for :class:`ListKeys`. Raises:
-        CommandRejected."""
+        """Answer :class:`Get`, :class:`ListKeys`, :class:`Range`, :class:`GetLease` or :class:`ListLeases`. Raises:
+        CommandRejected, BadRequest."""
+        if isinstance(query, RECORD_QUERIES):
+            return run_now(answer(self._contents, query, self._last_index))
         question = check_query(query)
         return self._get(question.key) if isinstance(question, Get) else self._list(question)
 
     def _get(self, key: str) -> KeyValue | None:
-        cell = self._cells.get(key)
-        return None if cell is None else KeyValue(key=key, value=cell[0], revision=cell[1])
+        record = self._contents.by_key.get(key)
+        return None if record is None else KeyValue(key=key, value=record.value, revision=record.revision)
 
     def _list(self, query: ListKeys) -> list[KeyValue]:
-        prefix = query.prefix
-        is_after = query.after is not None and query.after >= prefix
-        start = query.after if is_after and query.after is not None else prefix
-        cells = self._cells
-        keys = takewhile(lambda key: key.startswith(prefix), self._keys.iterate_from(start, inclusive=not is_after))
-        return cut((KeyValue(key=key, value=cells[key][0], revision=cells[key][1]) for key in keys), query)
+        state = self._contents
+        return cut(_listed(map(state.by_key.__getitem__, state.keys.iterate_from(_start_of(query))), query), query)
 
     def query_in_steps(self, query: Any) -> Any:
         """Answer a query like :meth:`query`. A listing that may be long is returned as an awaitable that lets other
         tasks run while it reads keys."""
-        is_long = isinstance(query, ListKeys) and query.limit > STEP_KEYS
-        if is_long and type(self).query is KvStateMachine.query:
-            return _list_in_steps(self._view(), query)
+        if type(query) is not Get and type(self).query is KvStateMachine.query:
+            if isinstance(query, ListKeys) and query.limit > STEP_KEYS:
+                return _list_in_steps(self._contents.view(), query)
+            if isinstance(query, Range) and self._is_long(query := checked(query)):
+                return read_range(self._contents.view(), query, self._last_index)
         return self.query(query)
+
+    def _is_long(self, query: Range) -> bool:
+        count = self._contents.keys.count_between(*text_bounds(query.keys))
+        return not query.count_only and min(count, keys_needed(query) or count) > STEP_KEYS + 1
 
     def snapshot(self) -> AsyncIterator[bytes]:
         """Stream the state as it is at the time of this call, without copying keys or values."""
-        return with_checkpoints(encode_rows(self._view().rows()))
-
-    def _view(self) -> KvView:
-        """Return a read-only view that keeps showing the current state while later commands are applied. As long as the
-        view is referenced, the machine saves old values in it before changing them."""
-        view = KvView(self._cells, self._keys.parts())
-        self._views.append(ref(view, self._views.remove))
-        return view
-
-    def _keep(self, entries: Sequence[AppliedEntry]) -> None:
-        """Keep the views that are still being read from seeing the changes of ``entries``. Each view saves the current
-        values of the keys that may change."""
-        commands = entries.commands if type(entries) is AppliedEntries else [entry.command for entry in entries]
-        for reference in self._views:
-            view = reference()
-            if view is not None:
-                view.keep(self._cells, [each.key for command in commands for each in commands_in(command)])
+        return with_checkpoints(encode_state(self._contents.view().items()))
 
     async def restore(self, meta: SnapshotMeta, chunks: AsyncIterator[bytes]) -> None:
         """See :meth:`RaftStateMachine.restore`. Raises: StorageCorrupt; the state is then unchanged."""
-        decoder = RowDecoder()
-        cells: Cells = {}
         last_index = index_of(meta.last_log_id)
-        size_bytes = 0
+        decoder, state = StateDecoder(last_index), MemoryState()
         async for chunk in chunks:
             await checkpoint()
-            size_bytes += len(chunk)
-            for key, value, revision in decoder.feed(chunk):
-                check_revision(revision, last_index)
-                cells[key] = (value, revision)
+            state.extend(decoder.feed(chunk))
         decoder.finish()
-        self._cells, self._keys = cells, OrderedKeys(cells)  # snapshot rows are sorted, as OrderedKeys requires
-        self._rows_bytes = size_bytes
+        self._contents, self._last_index = state, max(last_index, 0)
 
     def digest(self) -> str:
         """sha256 over the snapshot stream."""
         digest = hashlib.sha256()
-        cells = self._cells
-        for chunk in encode_rows((key, *cells[key]) for key in self._keys.iterate_from("")):
+        for chunk in encode_state(self._contents.items()):
             digest.update(chunk)
         return digest.hexdigest()
 
     def digest_in_steps(self) -> str | Awaitable[str | None] | None:
         """See :meth:`RaftStateMachine.digest_in_steps`."""
-        return (
-            digest_of(with_checkpoints(encode_rows(self._view().rows())))
-            if type(self).digest is KvStateMachine.digest
-            else self.digest()
-        )
+        if type(self).digest is not KvStateMachine.digest:
+            return self.digest()
+        return digest_of(with_checkpoints(encode_state(self._contents.view().items())))
 
 
-async def _list_in_steps(view: KvView, query: ListKeys) -> list[KeyValue]:
-    rows = takewhile(lambda row: row[0].startswith(query.prefix), view.rows(max(query.prefix, query.after or "")))
-    items = wanted(
-        (KeyValue(key=key, value=value, revision=at) for key, value, at in rows if key != query.after), query
-    )
+def _start_of(query: ListKeys) -> str:
+    return max(query.prefix, query.after or "")
+
+
+def _listed(records: Iterable[KeyRecord], query: ListKeys) -> Iterator[KeyValue]:
+    """Yield those of ``records`` that ``query`` lists. They must begin at :func:`_start_of` the query."""
+    for each in takewhile(lambda record: record.key.startswith(query.prefix), records):
+        if each.key != query.after:
+            yield KeyValue(key=each.key, value=each.value, revision=each.revision)
+
+
+async def _list_in_steps(view: StateView, query: ListKeys) -> list[KeyValue]:
+    items = wanted(_listed(view.by_key.values(_start_of(query)), query), query)
     found: list[KeyValue] = []
     while True:
         await checkpoint()

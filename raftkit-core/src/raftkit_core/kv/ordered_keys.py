@@ -1,4 +1,4 @@
-"""A sorted set of strings, so that listing keys by prefix needs no sort of all keys.
+"""A sorted set of strings or numbers, so that listing keys by prefix needs no sort of all keys.
 
 Keys are stored in short sorted lists, found by bisection over their first keys. Python orders strings as their UTF-8
 bytes.
@@ -8,24 +8,36 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Iterator
+from itertools import chain, islice
+from operator import itemgetter
+from typing import Generic, TypeVar
 
 _SPLIT_COUNT = 2048
 
+K = TypeVar("K", str, int)
 
-class OrderedKeys:
-    """A sorted set of strings. With up to a million keys, adding or removing one takes about a microsecond. The key
+
+class OrderedKeys(Generic[K]):
+    """A sorted set of keys. With up to a million keys, adding or removing one takes about a microsecond. The key
     passed to ``add`` must not be in the set yet."""
 
-    def __init__(self, ascending: Iterable[str] = ()) -> None:
-        keys = list(ascending)
-        half = _SPLIT_COUNT // 2
-        self._lists = [keys[start : start + half] for start in range(0, len(keys), half)]
-        self._firsts = [part[0] for part in self._lists]
+    def __init__(self, ascending: Iterable[K] = ()) -> None:
+        self._lists: list[list[K]] = []
+        self._firsts: list[K] = []
         """A lower bound for each list: its first key, or a smaller key that has since been removed from it."""
-        self._is_shared = [False] * len(self._lists)
+        self._is_shared: list[bool] = []
         """For each list, whether :meth:`parts` has handed it out. Such a list is copied before it is changed."""
+        self.extend(list(ascending))
 
-    def add(self, key: str) -> None:
+    def extend(self, ascending: list[K]) -> None:
+        """Add sorted keys that are greater than all keys in the set."""
+        half = _SPLIT_COUNT // 2
+        for start in range(0, len(ascending), half):
+            self._lists.append(ascending[start : start + half])
+            self._firsts.append(ascending[start])
+            self._is_shared.append(False)
+
+    def add(self, key: K) -> None:
         if not self._lists:
             self._lists.append([key])
             self._firsts.append(key)
@@ -43,7 +55,7 @@ class OrderedKeys:
             self._is_shared.insert(at + 1, False)
             del part[half:]
 
-    def remove(self, key: str) -> None:
+    def remove(self, key: K) -> None:
         """Remove ``key``. Raises: KeyError if the key is absent."""
         at = bisect_right(self._firsts, key) - 1
         if at >= 0:
@@ -56,14 +68,14 @@ class OrderedKeys:
                 return
         raise KeyError(key)
 
-    def _own(self, at: int) -> list[str]:
+    def _own(self, at: int) -> list[K]:
         """Return the list at ``at`` for changes; copy it first if it is shared."""
         if self._is_shared[at]:
             self._lists[at] = self._lists[at].copy()
             self._is_shared[at] = False
         return self._lists[at]
 
-    def iterate_from(self, start: str, *, inclusive: bool = True) -> Iterator[str]:
+    def iterate_from(self, start: K, *, inclusive: bool = True) -> Iterator[K]:
         """Keys from ``start`` on, in order. The set must not change meanwhile."""
         at = max(bisect_right(self._firsts, start) - 1, 0)
         bisect = bisect_left if inclusive else bisect_right
@@ -71,8 +83,30 @@ class OrderedKeys:
             part = self._lists[index]
             yield from part[bisect(part, start) :] if index == at else part
 
-    def parts(self) -> list[list[str]]:
+    def count_between(self, low: K, high: K) -> int:
+        """Return the number of keys from ``low`` on that are less than ``high``."""
+        return count_between(self._lists, low, high)
+
+    def parts(self) -> list[list[K]]:
         """Return the current keys as consecutive sorted lists. Later changes to the set do not affect these lists, and
         the caller must not change them."""
         self._is_shared = [True] * len(self._lists)
         return self._lists.copy()
+
+
+def keys_from(parts: list[list[K]], start: K) -> Iterator[K]:
+    """Return the keys from ``start`` on of ``parts``, the result of :meth:`OrderedKeys.parts`."""
+    at, position = _locate(parts, start)
+    return islice(chain.from_iterable(parts[at:]), position, None)
+
+
+def count_between(parts: list[list[K]], low: K, high: K) -> int:
+    """Return the number of keys in ``parts`` from ``low`` on that are less than ``high``."""
+    (first, skipped), (last, taken) = _locate(parts, low), _locate(parts, high)
+    return sum(map(len, parts[first:last])) - skipped + taken if low < high else 0
+
+
+def _locate(parts: list[list[K]], key: K) -> tuple[int, int]:
+    """Return the list and the position in it of the first key that is not less than ``key``."""
+    at = bisect_left(parts, key, key=itemgetter(-1))
+    return at, bisect_left(parts[at], key) if at < len(parts) else 0

@@ -1,17 +1,18 @@
-"""The rules of ``kv/1`` commands, shared by all machines that store its keys.
+"""The rules of the ``kv/1`` commands of levels 1 and 2, on cells (the value and revision of a key).
 
-The memory, SQLite and Redis machines store cells (the value and revision of a key) in different places, but must give
-the same results on every node, down to the error messages. So they look up cells, call this module, and store what it
-returns.
+All machines must give the same results, down to the error messages. A machine that stores only cells looks them up,
+calls this module, and stores what it returns. A machine that supports level 3 calls :mod:`raftkit_core.kv.apply`, which
+builds on this module.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from raftkit_core.errors import CommandRejected, PreconditionFailed, StorageCorrupt
 from raftkit_core.state_machine.interface import AppliedEntry
+from raftkit_core.types.keys import Compare, DeleteRange, If, Keys, PutRecord, Range
 from raftkit_core.types.kv import (
     KV_MACHINE,
     CompareAndSet,
@@ -27,6 +28,8 @@ from raftkit_core.types.kv import (
 
 Cell: TypeAlias = tuple[bytes, int]
 """Value and revision of a key that exists."""
+Cells: TypeAlias = dict[str, Cell | None]
+"""Cells by key; None for a key that does not exist."""
 
 KvResult: TypeAlias = WriteResult | PreconditionFailed
 TransactionResult: TypeAlias = tuple[WriteResult, ...] | PreconditionFailed
@@ -60,11 +63,11 @@ def decide(command: KvCommand, index: int, cell: Cell | None) -> tuple[KvResult,
 
 def decide_all(
     transaction: Transaction, index: int, cells: Mapping[str, Cell | None]
-) -> tuple[TransactionResult, dict[str, Cell | None]]:
+) -> tuple[TransactionResult, Cells]:
     """Return the result of ``transaction``, and the new value and revision of every key that it changes (None:
     deleted)."""
     results: list[WriteResult] = []
-    changed: dict[str, Cell | None] = {}
+    changed: Cells = {}
     for number, command in enumerate(transaction.commands, start=1):
         before = cells.get(command.key)
         result, after = decide(command, index, before)
@@ -82,6 +85,24 @@ def commands_in(command: KvCommand | Transaction) -> Sequence[KvCommand]:
     return command.commands if isinstance(command, Transaction) else (command,)
 
 
+def parts_of(command: Any) -> Iterator[Any]:
+    """Yield ``command`` and all commands, comparisons and operations in it, whether or not they will run."""
+    yield command
+    if isinstance(command, Transaction):
+        yield from command.commands
+    elif isinstance(command, If):
+        yield from command.compares
+        for operation in (*command.then, *command.otherwise):
+            yield from parts_of(operation)
+
+
+def named_keys(part: Any) -> Keys | None:
+    """Return the key or range that one of the :func:`parts_of` a command names itself; None if it names none."""
+    if isinstance(part, Put | Delete | CompareAndSet | PutRecord):
+        return part.key
+    return part.keys if isinstance(part, DeleteRange | Range | Compare) else None
+
+
 def keys_of(entries: Iterable[AppliedEntry]) -> dict[str, bool]:
     """Map each key that ``entries`` touch to whether its stored value is needed (True) or only its revision (False)."""
     keys: dict[str, bool] = {}
@@ -91,15 +112,13 @@ def keys_of(entries: Iterable[AppliedEntry]) -> dict[str, bool]:
     return keys
 
 
-def apply_to_cells(
-    entries: Iterable[AppliedEntry], cells: dict[str, Cell | None]
-) -> tuple[list[KvResult | TransactionResult], dict[str, Cell | None]]:
+def apply_to_cells(entries: Iterable[AppliedEntry], cells: Cells) -> tuple[list[KvResult | TransactionResult], Cells]:
     """Return the results of ``entries``, and the new value and revision of every changed key (None: deleted).
 
     ``cells`` must contain every key that :func:`keys_of` returns for ``entries``. It is updated in place.
     """
     results: list[KvResult | TransactionResult] = []
-    changed: dict[str, Cell | None] = {}
+    changed: Cells = {}
     for entry in entries:
         if type(entry.command) is Transaction:
             outcome, changes = decide_all(entry.command, entry.log_id.index, cells)
@@ -174,10 +193,10 @@ def check_revision(revision: int, last_index: int) -> None:
 
 
 def _refused(key: str, what: str) -> PreconditionFailed:
-    return PreconditionFailed(f"key {_shown(key)} {what}")
+    return PreconditionFailed(f"key {shown(key)} {what}")
 
 
-def _shown(key: str) -> str:
+def shown(key: str) -> str:
     """Quote and shorten ``key`` for an error message. Unlike ``repr``, ``ascii`` gives the same text on every node,
     whatever its Unicode version."""
     return ascii(key if len(key) <= 60 else key[:60] + "...")

@@ -14,11 +14,8 @@ from raftkit_core.types.keys import KeyRange, KeyRecord, Lease
 T = TypeVar("T")
 
 
-class KvReader(Protocol):
-    """Reads one state of a ``kv/1`` machine, which must not change while the reader is in use."""
-
-    async def records(self, keys: Sequence[str]) -> Sequence[KeyRecord | None]:
-        """Return the record of each of ``keys``; None for a key that does not exist."""
+class RangeReader(Protocol):
+    """The part of a :class:`KvReader` that reads ranges."""
 
     async def scan(self, keys: KeyRange, limit: int) -> Sequence[KeyRecord]:
         """Return the first records in ``keys``, in ascending order: at most ``limit``, and none only if the range has
@@ -26,6 +23,13 @@ class KvReader(Protocol):
 
     async def count(self, keys: KeyRange) -> int:
         """Return the number of records in ``keys``. Only queries call this."""
+
+
+class KvReader(RangeReader, Protocol):
+    """Reads one state of a ``kv/1`` machine, which must not change while the reader is in use."""
+
+    async def records(self, keys: Sequence[str]) -> Sequence[KeyRecord | None]:
+        """Return the record of each of ``keys``; None for a key that does not exist."""
 
     async def leases(self, ids: Sequence[int]) -> Sequence[Lease | None]:
         """Return the lease with each of ``ids``; None for a lease that does not exist."""
@@ -53,4 +57,4 @@ def size_of(record: KeyRecord) -> int:
     return len(record.key.encode()) + len(record.value)
 
 
-__all__ = ["KvReader", "run_now"]
+__all__ = ["KvReader", "RangeReader", "run_now"]

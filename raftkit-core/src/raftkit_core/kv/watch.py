@@ -8,27 +8,54 @@ The buffer has only applied entries, so every node gives the same events in the 
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
-from typing import Any
+from operator import attrgetter
+from typing import Any, Generic, Self, TypeVar
 
-from msgspec.structs import replace
+from raftkit_core.errors import Compacted, Stopped
+from raftkit_core.kv.changes import Effects, KvPart
+from raftkit_core.kv.ranges import text_bounds
+from raftkit_core.types.entry import Entries
+from raftkit_core.types.keys import KeyChange, KeyRange, Keys, Lease
+from raftkit_core.types.kv import KvEvent
 
-from raftkit_core.errors import Compacted, RaftError, Stopped
-from raftkit_core.kv.changes import KvPart
-from raftkit_core.types.entry import Entries, indexes_of
-from raftkit_core.types.kv import Delete, KvCommand, KvEvent, Transaction, WriteResult
+Event = TypeVar("Event", KvEvent, KeyChange)
 
 RING_ENTRIES = 16_384
 RING_BYTES = 16 * 1024 * 1024
-"""Maximum payload bytes in the ring buffer. The newest batch is kept whatever its size, so that an up-to-date reader
-never misses a change."""
+"""Maximum payload bytes in the ring buffer, and also the maximum size of the previous values in it. The newest batch is
+kept whatever its size, so that an up-to-date reader never misses a change."""
 DECODED_BATCHES = 16
-"""Number of batches whose decoded commands are cached for other readers."""
+"""Number of batches whose changes are cached for other readers."""
 SCAN_ENTRIES = 1024
-"""A watcher lets other asyncio tasks run each time it has scanned this many log entries."""
+"""A watcher lets other asyncio tasks run each time it has scanned this many changes."""
+
+_revision = attrgetter("revision")
+
+
+class _Changes:
+    """The changes of one batch, in log order."""
+
+    def __init__(self, part: KvPart) -> None:
+        self.all = part.key_changes()
+        self._by_key: list[int] = []
+        """The positions in ``all``, sorted by key. Computed when it is first needed."""
+
+    def between(self, start: int, stop: int, low: str, high: str) -> list[KeyChange]:
+        """Return those of ``all[start:stop]`` whose key is at least ``low`` and less than ``high``."""
+        changes = self.all
+        if stop - start <= 2 * SCAN_ENTRIES:
+            return [change for change in changes[start:stop] if low <= change.key < high]
+        # One entry has changed thousands of keys. Search them, so that not every watcher must look at all of them.
+        self._by_key = self._by_key or sorted(range(len(changes)), key=self._key_at)
+        first, last = (bisect_left(self._by_key, bound, key=self._key_at) for bound in (low, high))
+        return [changes[at] for at in sorted(self._by_key[first:last]) if start <= at < stop]
+
+    def _key_at(self, position: int) -> str:
+        return self.all[position].key
 
 
 class ChangeRing:
@@ -40,8 +67,11 @@ class ChangeRing:
         self._parts: deque[KvPart] = deque()
         self._entries = 0
         self._bytes = 0
+        self._replaced_bytes = 0
         self._waiters: list[asyncio.Future[None]] = []
-        self.commands_of = lru_cache(DECODED_BATCHES)(KvPart.commands)
+        self.changes_of = lru_cache(DECODED_BATCHES)(_Changes)
+        self.on_leases: Callable[[Mapping[int, Lease | None]], None] | None = None
+        """Called with the leases that a batch has changed, by id; None for one that has ended."""
         self.is_closed = False
         self.oldest = 1
         self.position = 0
@@ -53,31 +83,39 @@ class ChangeRing:
         self.position = position = log.last.index
         if commands is not None:
             changes = len(commands.payloads)
-            if type(results) is list:
-                for result in results:
-                    if type(result) is tuple:
-                        changes += len(result) - 1
-            self._parts.append(KvPart(position, commands, results, log.size_bytes, changes))
+            effects: Effects | None = getattr(results, "effects", None)
+            if effects is None:
+                changes += sum([len(result) - 1 for result in results if type(result) is tuple])
+                part = KvPart(position, commands, results, log.size_bytes, 0, changes)
+            else:
+                changes += effects.further_changes
+                part = KvPart(position, commands, effects, log.size_bytes, effects.replaced_bytes, changes)
+                self._replaced_bytes += effects.replaced_bytes
+                if effects.leases and self.on_leases is not None:
+                    self.on_leases(effects.leases)
+            self._parts.append(part)
             self._entries += changes
             self._bytes += log.size_bytes
-            if self._entries > self._max_entries or self._bytes > self._max_bytes:
-                self._drop_oldest()
+            self._drop_oldest()
         if self._waiters:
             self.wake()
 
     def _drop_oldest(self) -> None:
         """Remove old batches until the limits are met; the newest one stays."""
-        parts = self._parts
-        while (self._entries > self._max_entries or self._bytes > self._max_bytes) and len(parts) > 1:
+        parts, most = self._parts, self._max_bytes
+        while (self._entries > self._max_entries or self._bytes > most or self._replaced_bytes > most) and len(
+            parts
+        ) > 1:
             dropped = parts.popleft()
             self._entries -= dropped.changes
             self._bytes -= dropped.size_bytes
+            self._replaced_bytes -= dropped.replaced_bytes
             self.oldest = dropped.last + 1
 
     def continue_after(self, index: int) -> None:
         """Discard all buffered changes and continue after ``index``. Called when the machine's state was replaced."""
         self._parts.clear()
-        self._entries = self._bytes = 0
+        self._entries = self._bytes = self._replaced_bytes = 0
         self.position = index
         self.oldest = index + 1
         self.wake()
@@ -112,19 +150,13 @@ class ChangeRing:
                 waiter.set_result(None)
 
 
-class KvWatch:
-    """Changes of the keys with a prefix, in log order and without gaps: ``async for event in watch``.
-
-    The iteration ends with an exception. ``Stopped`` or ``Fatal`` means that the node has stopped. ``Compacted`` means
-    that this node no longer keeps the next change, and its ``oldest`` is the lowest revision a watch can start from. In
-    that case list the keys again, or continue at another node. ``QuorumNotEnough`` means that the node has lost contact
-    with its cluster; iterate again to continue. A watch needs no closing.
-    """
+class _Watch(Generic[Event]):
+    """Reads the changes of ``keys`` from the ring buffer."""
 
     def __init__(
         self,
         ring: ChangeRing,
-        prefix: str = "",
+        keys: Keys,
         from_revision: int | None = None,
         check_running: Callable[[], None] = lambda: None,
         check_contact: Callable[[], None] = lambda: None,
@@ -132,9 +164,9 @@ class KvWatch:
         self._ring = ring
         self._check_running = check_running
         self._check_contact = check_contact
-        self._prefix = prefix
+        self._bounds = text_bounds(keys)
         self._next = ring.position + 1 if from_revision is None else from_revision
-        self._ready: deque[KvEvent] = deque()
+        self._ready: deque[Event] = deque()
         self._is_closed = False
         self._check()
 
@@ -143,10 +175,10 @@ class KvWatch:
         """The revision up to which all changes have been returned. To resume, start a new watch at ``position + 1``."""
         return self._ready[0].revision - 1 if self._ready else self._next - 1
 
-    def __aiter__(self) -> KvWatch:
+    def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> KvEvent:
+    async def __anext__(self) -> Event:
         if self._is_closed:
             raise StopAsyncIteration
         if not self._ready:
@@ -157,21 +189,18 @@ class KvWatch:
         """End the iteration. This method exists so that local and remote watches have the same interface."""
         self._is_closed = True
 
-    async def take(self, limit: int = 256, *, timeout: float | None = None) -> list[KvEvent]:
-        """Return 1 to ``limit`` events; none if there is no change within ``timeout`` seconds.
+    async def take(self, limit: int = 256, *, timeout: float | None = None) -> list[Event]:
+        raise NotImplementedError
 
-        Raises: the same errors as iteration.
-        """
-        if self._ready:
-            return [self._ready.popleft() for _ in range(min(limit, len(self._ready)))]
+    async def _wait(self, limit: int, timeout: float | None) -> list[KeyChange]:
+        """Return the changes of the next revisions that have any, about ``limit``; none after ``timeout``."""
         try:
             async with asyncio.timeout(timeout):
                 while True:
                     self._check()
                     found, is_at_end = self._scan(limit)
                     if found:
-                        self._ready.extend(found[limit:])  # a transaction may exceed the limit; keep its other events
-                        return found[:limit]
+                        return found
                     if is_at_end:
                         self._check_contact()
                     await (self._ring.changed() if is_at_end else asyncio.sleep(0))
@@ -190,48 +219,89 @@ class KvWatch:
                 oldest=oldest,
             )
 
-    def _scan(self, limit: int) -> tuple[list[KvEvent], bool]:
-        """Return the next events, and whether the end of the buffer was reached."""
-        found: list[KvEvent] = []
+    def _scan(self, limit: int) -> tuple[list[KeyChange], bool]:
+        """Return the next changes, and whether the end of the buffer was reached. A revision is never split."""
+        found: list[KeyChange] = []
         scanned = 0
         for part in self._ring.parts_from(self._next):
-            commands: Sequence[Any] = self._ring.commands_of(part)
-            indexes = indexes_of(part.entries)
-            for at in range(bisect_left(indexes, self._next), len(indexes)):
-                command, index = commands[at], indexes[at]
-                self._next = index + 1
-                scanned += 1
-                if type(command) is Transaction:
-                    scanned += len(command.commands)
-                    found += _events_of(command, index, part.results[at], self._prefix)
-                elif command.key.startswith(self._prefix):
-                    event = event_of(command, index, part.results[at])
-                    if event is not None:
-                        found.append(event)
-                if len(found) >= limit or scanned >= SCAN_ENTRIES:
-                    return found, False
+            changes = self._ring.changes_of(part)
+            start = bisect_left(changes.all, self._next, key=_revision)
+            stop = _end_of_revision(changes.all, start + SCAN_ENTRIES - scanned)
+            found += changes.between(start, stop, *self._bounds)
+            if len(found) >= limit:
+                del found[_end_of_revision(found, limit) :]
+                self._next = found[-1].revision + 1
+                return found, False
+            self._next = changes.all[stop].revision if stop < len(changes.all) else part.last + 1
+            scanned += max(stop - start, len(part.entries.payloads))
+            if stop < len(changes.all) or scanned >= SCAN_ENTRIES:
+                return found, False
         self._next = max(self._next, self._ring.position + 1)
         return found, True
 
 
-def event_of(command: KvCommand, index: int, result: Any) -> KvEvent | None:
-    """Return the event for ``command``, applied at ``index``; None if the command changed nothing."""
-    if isinstance(result, RaftError) or not isinstance(result, WriteResult) or not result.changed:
-        return None
-    value = None if isinstance(command, Delete) else command.value
-    return KvEvent(key=command.key, value=value, revision=index, previous_revision=result.previous_revision)
+def _end_of_revision(changes: Sequence[KeyChange], count: int) -> int:
+    """Return ``count``, increased so that the first ``count`` of ``changes`` end with a whole revision."""
+    if count >= len(changes):
+        return len(changes)
+    return bisect_right(changes, changes[count - 1].revision, count, key=_revision)
 
 
-def _events_of(transaction: Transaction, index: int, results: Any, prefix: str) -> list[KvEvent]:
-    """Return the events of a transaction for the keys with ``prefix``. ``more`` is set on all events but the last."""
-    if isinstance(results, RaftError):
-        return []
-    events = [
-        event
-        for command, result in zip(transaction.commands, results, strict=True)
-        if command.key.startswith(prefix) and (event := event_of(command, index, result)) is not None
-    ]
-    return [replace(event, more=True) for event in events[:-1]] + events[-1:]
+class KvWatch(_Watch[KvEvent]):
+    """Changes of the keys with a prefix, in log order and without gaps: ``async for event in watch``.
+
+    The iteration ends with an exception. ``Stopped`` or ``Fatal`` means that the node has stopped. ``Compacted`` means
+    that this node no longer keeps the next change, and its ``oldest`` is the lowest revision a watch can start from. In
+    that case list the keys again, or continue at another node. ``QuorumNotEnough`` means that the node has lost contact
+    with its cluster; iterate again to continue. A watch needs no closing.
+    """
+
+    def __init__(
+        self,
+        ring: ChangeRing,
+        prefix: str = "",
+        from_revision: int | None = None,
+        check_running: Callable[[], None] = lambda: None,
+        check_contact: Callable[[], None] = lambda: None,
+    ) -> None:
+        super().__init__(ring, KeyRange.of_prefix(prefix), from_revision, check_running, check_contact)
+
+    async def take(self, limit: int = 256, *, timeout: float | None = None) -> list[KvEvent]:
+        """Return 1 to ``limit`` events; none if there is no change within ``timeout`` seconds.
+
+        Raises: the same errors as iteration.
+        """
+        if not self._ready:
+            changes = await self._wait(max(limit, 1), timeout)
+            later = [*map(_revision, changes[1:]), None]
+            self._ready.extend(map(_plain_event, changes, later))  # a revision may exceed the limit; keep the rest
+        return [self._ready.popleft() for _ in range(min(limit, len(self._ready)))]
 
 
-__all__ = ["KvWatch"]
+def _plain_event(change: KeyChange, next_revision: int | None) -> KvEvent:
+    return KvEvent(
+        key=change.key,
+        value=None if change.record is None else change.record.value,
+        revision=change.revision,
+        previous_revision=0 if change.previous is None else change.previous.revision,
+        more=next_revision == change.revision,
+    )
+
+
+class RangeWatch(_Watch[KeyChange]):
+    """Changes of a key or a range of keys with their new and previous records: ``async for change in watch``. Order
+    and errors are those of :class:`KvWatch`."""
+
+    async def take(self, limit: int = 256, *, timeout: float | None = None) -> list[KeyChange]:
+        """Return the next changes; none if there is no change within ``timeout`` seconds. They end with a whole
+        revision, and exceed ``limit`` only for that.
+
+        Raises: the same errors as iteration.
+        """
+        if not self._ready:
+            return await self._wait(max(limit, 1), timeout)
+        count = _end_of_revision(list(self._ready), max(limit, 1))
+        return [self._ready.popleft() for _ in range(count)]
+
+
+__all__ = ["KvWatch", "RangeWatch"]

@@ -25,6 +25,7 @@ from raftkit_core.locks.client import SESSION_SECONDS, LockKeeper, check_lock_tt
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.node.admin import RaftAdmin
 from raftkit_core.node.cluster_admin import ForwardingAdmin
+from raftkit_core.node.keys import RaftKeys
 from raftkit_core.node.parts import Adapters, NodeParts, assemble, close_node, opened
 from raftkit_core.services.client_address import ClientAddress
 from raftkit_core.services.controls import LeadershipTerm, hold_leadership
@@ -32,6 +33,7 @@ from raftkit_core.services.dispatch import OperationRunner
 from raftkit_core.services.divergence.comparison import Comparison
 from raftkit_core.services.divergence.confirmation import Confirmation
 from raftkit_core.services.forwarding import Forwarder
+from raftkit_core.services.leases import LeaseService
 from raftkit_core.services.level_raising import LevelRaising
 from raftkit_core.services.local_locks import LocalLockCalls
 from raftkit_core.services.locks import LockService
@@ -43,7 +45,7 @@ from raftkit_core.services.status import SURVEY_SECONDS, StatusCollector
 from raftkit_core.services.timers import TimerService, has_timers
 from raftkit_core.services.watch_resume import skip_unchanged
 from raftkit_core.services.watched_queries import WatchedQueries
-from raftkit_core.services.writes import Envelopes, HeldSessions, Session, Writes
+from raftkit_core.services.writes import NEWER_COMMANDS, Envelopes, HeldSessions, Session, Writes
 from raftkit_core.sessions.client import WRITE_TIMEOUT, ClientSession, OpeningSession
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
@@ -51,6 +53,7 @@ from raftkit_core.system.outcomes import HashingMachine
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.condition import WriteCondition
 from raftkit_core.types.ids import DEFAULT_GROUP, NodeId, is_node_id
+from raftkit_core.types.keys import KeyRange
 from raftkit_core.types.kv import KV_MACHINE, Get, KeyList, KeyValue, KvCommand, ListKeys, Transaction, WriteResult
 from raftkit_core.types.locks import Granted, Line
 from raftkit_core.types.log_id import LogId
@@ -60,7 +63,7 @@ from raftkit_core.types.session import DEFAULT_TTL_MS, SessionRef, SessionSerial
 from raftkit_core.util.timeouts import within
 
 
-class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
+class Raft(RaftAdmin, WriteCalls, ReadCalls, RaftKeys, LockClient):
     """One running node. Created by :func:`raftkit_core.open_raft`, or by :meth:`Raft.start` from adapter objects.
 
     Timeouts are in seconds. Every method may raise ``Fatal`` (``Stopped`` after a shutdown).
@@ -87,6 +90,9 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
             lambda timeout, level: raising.reach_locks(timeout, level),
             lambda: identity.current.cluster_id,
         )
+        self._leases = LeaseService(
+            core, self._reads, envelopes, lambda query, timeout: self.read(query, ReadPolicy.STALE, timeout=timeout)
+        )
         self._operations = OperationRunner(
             core,
             self.machine,
@@ -98,6 +104,7 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
             lambda request: raising.prepare(request),
             self._member,
             self._space,
+            self._leases,
         )
         self._forwarder = Forwarder(core, self._operations.run)
         raising = self._raising = LevelRaising(core, levels, identity, self._forwarder, self._events)
@@ -179,6 +186,7 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         raft._core.start()
         raft._raising.start()
         raft._comparison.start()
+        raft._leases.start()
         raft._space.start(raft._forwarder)
         if has_timers(state_machine):
             raft.run_beside(TimerService(raft._core, raft._reads.time, raft._writes).run(), f"timers-{node_id}")
@@ -231,8 +239,8 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         Raises: ForwardToLeader, QuorumNotEnough, Overloaded, NoSpace, BadCommand, ConditionFailed (nothing entered the
         log); CommandRejected (the machine refused it); NotApplied; OutcomeUnknown (deadline, shutdown).
         """
-        if type(command) is Transaction:
-            timeout = await self._writes.reach_transactions(timeout)
+        if type(command) in NEWER_COMMANDS:
+            timeout = await self._writes.reach_level(type(command), timeout)
         payload, decoded = self._envelopes.of(command)
         return await self._core.propose(payload, timeout, condition, decoded)
 
@@ -463,7 +471,7 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         longer keeps the changes since that revision, as after a restart. The log must then show that none of the
         missing changes affected a key with ``prefix``."""
         self._core.check_running()
-        return self.watch(prefix, await skip_unchanged(self._core, prefix, from_revision))
+        return self.watch(prefix, await skip_unchanged(self._core, KeyRange.of_prefix(prefix), from_revision))
 
     def watch(self, prefix: str = "", from_revision: int | None = None) -> KvWatch:
         """Changes of the keys with ``prefix``, in log order and without gaps, from ``from_revision`` on (None: from now
@@ -598,6 +606,7 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, LockClient):
         if self._background_tasks:
             await asyncio.wait(self._background_tasks)
         self._raising.stop()
+        self._leases.stop()
         await self._comparison.close()
         await self._space.close()
         await self._member.close()

@@ -157,7 +157,7 @@ class Timers:
             self._order_of(timer).remove(timer.position())
             self._hash -= timer.hashed()
 
-    def _order_of(self, timer: Timer) -> OrderedKeys:
+    def _order_of(self, timer: Timer) -> OrderedKeys[str]:
         return self._freeing_order if timer.method in self._freeing else self._other_order
 
     # --- firing -------------------------------------------------------------------------------------------------------
@@ -214,7 +214,7 @@ class Timers:
         return b" %x %x" % (self._last_id, self._hash) if self._last_id else b""
 
 
-def _first_of(order: OrderedKeys) -> Iterator[str]:
+def _first_of(order: OrderedKeys[str]) -> Iterator[str]:
     return islice(order.iterate_from(""), 1)
 
 

@@ -10,6 +10,7 @@ from raftkit_core.admin.status import NodeReport
 from raftkit_core.errors import ForwardToLeader
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.divergence.member import Member
+from raftkit_core.services.leases import LeaseService
 from raftkit_core.services.locks import LockService
 from raftkit_core.services.membership import MembershipChanges
 from raftkit_core.services.sessions import SessionService
@@ -27,6 +28,8 @@ from raftkit_core.types.operations import (
     Evict,
     GetReport,
     IfMembership,
+    InspectLease,
+    KeepLease,
     KeepSession,
     LevelReached,
     LevelsPrepared,
@@ -61,6 +64,7 @@ class OperationRunner:
         prepare_levels: Callable[[PrepareLevels], Awaitable[LevelsPrepared]],
         member: Member,
         space: SpaceMonitor,
+        leases: LeaseService,
     ) -> None:
         self._core = core
         self._machine = machine
@@ -72,6 +76,7 @@ class OperationRunner:
         self._prepare_levels = prepare_levels
         self._member = member
         self._space = space
+        self._leases = leases
 
     async def run(self, operation: Operation, timeout: float) -> Any:
         match operation:
@@ -101,6 +106,10 @@ class OperationRunner:
                 return await self._locks.leave(operation, timeout)
             case Evict():
                 return await self._locks.evict(operation, timeout)
+            case KeepLease():
+                return await self._leases.keep(operation, timeout)
+            case InspectLease():
+                return await self._leases.inspect(operation, timeout)
             case PrepareLevels():
                 return await self._prepare_levels(operation)
             case RequestLevel():

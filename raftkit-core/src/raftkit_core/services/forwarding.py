@@ -29,6 +29,7 @@ from raftkit_core.runtime.leader_contact import can_fail_over
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.sessions.retry import Attempts
 from raftkit_core.types.ids import NodeId
+from raftkit_core.types.keys import LeaseStatus
 from raftkit_core.types.locks import Entered
 from raftkit_core.types.messages import ForwardRequest, ForwardResponse
 from raftkit_core.types.operations import (
@@ -42,6 +43,8 @@ from raftkit_core.types.operations import (
     Evicted,
     GetReport,
     IfMembership,
+    InspectLease,
+    KeepLease,
     KeepSession,
     LevelReached,
     LevelsPrepared,
@@ -86,6 +89,8 @@ RESULTS: dict[type[Any], type[Any]] = {
     AcquireLock: Entered,
     ReleaseLock: LockReleased,
     Evict: Evicted,
+    KeepLease: LeaseStatus,
+    InspectLease: LeaseStatus,
 }
 NAMES: dict[str, type[Any]] = {
     "write": Write,
@@ -105,6 +110,8 @@ NAMES: dict[str, type[Any]] = {
     "enter_place": AcquireLock,
     "leave_place": ReleaseLock,
     "evict": Evict,
+    "keep_lease": KeepLease,
+    "inspect_lease": InspectLease,
 }
 _NAME_OF = {operation: name for name, operation in NAMES.items()}
 _encoder = msgspec.msgpack.Encoder()
@@ -241,7 +248,9 @@ class Forwarder:
         Raises: OutcomeUnknown if a response was lost; the leader's own error; ForwardToLeader or QuorumNotEnough if no
         leader was found before the deadline.
         """
-        if isinstance(operation, OpenSession | KeepSession | CloseSession | ReleaseLock | Evict):
+        if isinstance(
+            operation, OpenSession | KeepSession | CloseSession | ReleaseLock | Evict | KeepLease | InspectLease
+        ):
             return await self.call_again(lambda: operation, timeout)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout

@@ -31,6 +31,7 @@ from raftkit_core.sessions.retry import Attempts
 from raftkit_core.state_machine.interface import RaftStateMachine, checked_encoder_of
 from raftkit_core.system.levels import ClusterLevels
 from raftkit_core.types.entry import ENVELOPE_VERSION, Envelope, encode_body, encode_envelope, envelope_head
+from raftkit_core.types.keys import DeleteRange, Grant, If, PutRecord, Revoke
 from raftkit_core.types.kv import Delete, Transaction
 from raftkit_core.types.locks import Enter, Entered
 from raftkit_core.types.operations import (
@@ -54,8 +55,19 @@ SHORT_BYTES = 255
 STEP_COMMANDS = 1024
 STEP_BYTES = 1024 * 1024
 _LED_ELSEWHERE = (ForwardToLeader, QuorumNotEnough)
-_ANY_TRANSACTION = Transaction([Delete("key")])
-"""A sample transaction for checking whether the cluster's feature version allows transactions; never written."""
+NEWER_COMMANDS: dict[type, Any] = {
+    type(sample): sample
+    for sample in (
+        Transaction([Delete("key")]),
+        PutRecord("key", b""),
+        DeleteRange("key"),
+        If(),
+        Grant(1000),
+        Revoke(0),
+    )
+}
+"""The commands that ``kv/1`` has only from some feature version on. Each has a sample for checking whether the cluster
+allows it; the samples are never written."""
 
 
 class Envelopes:
@@ -132,12 +144,13 @@ class Writes:
         self._envelopes = envelopes
         self._forwarder = forwarder
 
-    async def reach_transactions(self, timeout: float) -> float:
-        """Ask the leader to enable the feature version that supports transactions now, instead of after the usual delay
-        that follows an upgrade. Takes at most half of ``timeout``, and returns the time left. Raises: BadCommand,
-        LevelTooLow, QuorumNotEnough."""
+    async def reach_level(self, command_type: type, timeout: float) -> float:
+        """Ask the leader to enable the feature version that one of the ``NEWER_COMMANDS`` needs now, instead of after
+        the usual delay that follows an upgrade. Takes at most half of ``timeout``, and returns the time left. Raises:
+        BadCommand, LevelTooLow, QuorumNotEnough."""
+        sample = NEWER_COMMANDS[command_type]
         try:
-            self._envelopes.encode(_ANY_TRANSACTION)
+            self._envelopes.encode(sample)
         except LevelTooLow as error:
             if not error.retryable:
                 raise
@@ -145,7 +158,7 @@ class Writes:
             return timeout
         now = asyncio.get_running_loop().time
         began = now()
-        request = RequestLevel(self._machine.codec.encode_command(_ANY_TRANSACTION))
+        request = RequestLevel(self._machine.codec.encode_command(sample))
         # A timeout can be ignored here: the caller's command is not written yet, and writing it checks the feature
         # version again.
         with suppress(OutcomeUnknown, TimeoutError):
@@ -164,8 +177,8 @@ class Writes:
         if session is not None:
             done: ClientWriteResponse = await session.write(command, timeout=timeout)
             return done
-        if type(command) is Transaction:
-            timeout = await self.reach_transactions(timeout)
+        if type(command) in NEWER_COMMANDS:
+            timeout = await self.reach_level(type(command), timeout)
         self._core.inbox.check_write_capacity()  # Refuse an overload now, before time is spent on encoding.
         body, decoded = self._envelopes.encode(command)
         if self._core.engine.is_leader:
@@ -176,8 +189,8 @@ class Writes:
     async def write_once(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> ClientWriteResponse:
         """Retry a session write until it is known whether it took effect, or until ``timeout``. ``once`` returns the
         session and sequence number, which keep the write from being applied twice."""
-        if type(command) is Transaction:
-            timeout = await self.reach_transactions(timeout)
+        if type(command) in NEWER_COMMANDS:
+            timeout = await self.reach_level(type(command), timeout)
         body = self._envelopes.encode_once(command)
 
         async def here(operation: Write, timeout: float) -> ClientWriteResponse:
@@ -204,8 +217,8 @@ class Writes:
     async def append_commands(self, commands: Iterable[Any], timeout: float) -> list[ClientWriteResponse | RaftError]:
         """Write ``commands`` in one append, in order, on the leader; returns each one's result or error."""
         commands = list(commands)
-        if Transaction in map(type, commands):
-            timeout = await self.reach_transactions(timeout)
+        for command_type in _newer_types(commands):
+            timeout = await self.reach_level(command_type, timeout)
         made = await self._encoded(commands, [None] * len(commands))
         for payload in made:
             if isinstance(payload, RaftError):
@@ -219,9 +232,9 @@ class Writes:
         self._core.check_running()
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
-        if Transaction in map(type, commands):
-            with suppress(RaftError):  # Ignore a failure here: each transaction gets its own error below.
-                await self.reach_transactions(timeout)
+        for command_type in _newer_types(commands):
+            with suppress(RaftError):  # Ignore a failure here: each such command gets its own error below.
+                await self.reach_level(command_type, timeout)
             timeout = max(deadline - loop.time(), 0.001)
         once: Sequence[SessionSerial | None] = [None] * len(commands) if serials is None else serials
         results: list[Any] = [None] * len(commands)
@@ -312,6 +325,11 @@ class Writes:
             return await self.write(command, once, timeout)
         except RaftError as error:
             return error
+
+
+def _newer_types(commands: Sequence[Any]) -> list[type]:
+    types = set(map(type, commands))
+    return [each for each in NEWER_COMMANDS if each in types]
 
 
 def _result_of(future: asyncio.Future[Any]) -> ClientWriteResponse | RaftError:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, ClassVar
 from zlib import crc32
 
-from raftkit_core.kv.memory import Overwritten
+from raftkit_core.kv.changes import Overwritten
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.types.keys import DeleteResult, IfResult, RangeResult
 from raftkit_core.types.kv import KV_MACHINE, WriteResult

@@ -224,6 +224,20 @@ class ClientAddressSet(msgspec.Struct, frozen=True, array_like=True):
     """Response to :class:`SetClientAddress`: the membership now contains a client address for the node."""
 
 
+class KeepLease(msgspec.Struct, frozen=True, array_like=True, tag="keep_lease"):
+    """Renew a lease of ``kv/1``. Its time to live counts from the *send* time of this request. Result:
+    ``LeaseStatus``."""
+
+    lease: int
+
+
+class InspectLease(msgspec.Struct, frozen=True, array_like=True, tag="inspect_lease"):
+    """Ask how long a lease of ``kv/1`` has left, and with ``keys`` also for its keys. Result: ``LeaseStatus``."""
+
+    lease: int
+    keys: bool = False
+
+
 Operation = (
     Write
     | AddLearner
@@ -242,6 +256,8 @@ Operation = (
     | AcquireLock
     | ReleaseLock
     | Evict
+    | KeepLease
+    | InspectLease
 )
 
 

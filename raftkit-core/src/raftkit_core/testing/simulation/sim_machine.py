@@ -15,7 +15,7 @@ import msgspec
 
 from raftkit_core.errors import CommandRejected, IdentityError, StorageError, StorageLocked
 from raftkit_core.kv.memory import KvStateMachine
-from raftkit_core.kv.ordered_keys import OrderedKeys
+from raftkit_core.kv.memory_state import MemoryState
 from raftkit_core.kv.rules import decide
 from raftkit_core.state_machine.interface import AppliedState, ApplyBatch, RaftStateMachine
 from raftkit_core.state_machine.levels import Levels
@@ -25,6 +25,7 @@ from raftkit_core.testing.simulation.sim_disk import SimDisk, rotten
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.entry import Entry
 from raftkit_core.types.ids import NodeId
+from raftkit_core.types.keys import KV_LEVELS
 from raftkit_core.types.kv import KV_MACHINE, CompareAndSet, Delete, Get, KeyValue, KvCommand, Put, WriteResult
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.snapshot import SnapshotMeta
@@ -201,7 +202,7 @@ class OnDisk(RaftStateMachine):
             raise StorageError(f"an earlier write failed: {self._failure}", subject="state machine")
         before = self._state.state
         try:
-            results = list(super().apply(batch))  # type: ignore[safe-super, arg-type]
+            results: Any = super().apply(batch)  # type: ignore[safe-super]
             records = dict(before.records)
             for key, value in batch.seal(results):
                 if value is None:
@@ -236,12 +237,14 @@ class OnDisk(RaftStateMachine):
 class DurableKv(OnDisk, KvStateMachine):  # type: ignore[misc]
     """The built-in key-value state machine, made durable on a :class:`SimDisk`."""
 
+    new_in = KV_LEVELS
+
     def data(self) -> Any:
-        return dict(self._cells)
+        return tuple(self._contents.items())
 
     def take(self, data: Any) -> None:
-        self._cells = dict(data or {})
-        self._keys = OrderedKeys(sorted(self._cells))
+        self._contents = MemoryState()
+        self._contents.extend(data or ())
 
 
 class Cells(msgspec.Struct):

@@ -1,0 +1,70 @@
+"""The deadlines of the leases of ``kv/1``, as one leader counts them on its own clock."""
+
+from __future__ import annotations
+
+from heapq import heapify, heappop, heappush
+
+from raftkit_core.types.keys import MAX_EXPIRED_LEASES, Lease
+
+STEP_LEASES = 2000
+"""Maximum number of deadlines that one call of :meth:`LeaseTimers.collect_due` looks at."""
+
+
+class LeaseTimers:
+    """When each lease may expire. Times are in seconds."""
+
+    def __init__(self, now: float) -> None:
+        self._timers: dict[int, tuple[float, int]] = {}
+        """For each lease, when it was last renewed, and its time to live in milliseconds."""
+        self._order: list[tuple[float, int]] = []
+        """A heap of ``(deadline, lease id)``. A renewal does not update it, so the real deadline may be later."""
+        self._restarted_at = now
+        self.expiring: dict[int, None] = {}
+        """The leases whose expiry may be in the log. They must not be renewed."""
+
+    def __contains__(self, lease_id: int) -> bool:
+        return lease_id in self._timers
+
+    def add(self, lease: Lease, now: float) -> None:
+        """Start the timer of ``lease``, unless it has one."""
+        if lease.id not in self._timers:
+            self._timers[lease.id] = now, lease.ttl_ms
+            heappush(self._order, (now + lease.ttl_ms / 1000, lease.id))
+
+    def remove(self, lease_id: int) -> None:
+        self._timers.pop(lease_id, None)
+        self.expiring.pop(lease_id, None)
+
+    def renew(self, lease_id: int, now: float) -> None:
+        self._timers[lease_id] = now, self.ttl_ms(lease_id)
+
+    def restart_all(self, now: float) -> None:
+        """Give every lease its full time to live again."""
+        self._restarted_at = now
+
+    def ttl_ms(self, lease_id: int) -> int:
+        return self._timers[lease_id][1]
+
+    def deadline(self, lease_id: int) -> float:
+        renewed_at, ttl_ms = self._timers[lease_id]
+        return max(renewed_at, self._restarted_at) + ttl_ms / 1000
+
+    def collect_due(self, now: float) -> bool:
+        """Add leases whose time is over to ``expiring``, up to as many as one entry may expire. Returns whether another
+        call could add more."""
+        heap = self._order
+        if len(heap) > 2 * len(self._timers) + STEP_LEASES:
+            # Drop revoked leases, which would otherwise stay in memory until their deadline.
+            heap[:] = [each for each in heap if each[1] in self._timers]
+            heapify(heap)
+        for _ in range(STEP_LEASES):
+            if not heap or heap[0][0] > now or len(self.expiring) >= MAX_EXPIRED_LEASES:
+                return False
+            _, lease_id = heappop(heap)
+            if lease_id not in self._timers:
+                continue
+            if (deadline := self.deadline(lease_id)) > now:
+                heappush(heap, (deadline, lease_id))
+            else:
+                self.expiring[lease_id] = None
+        return True

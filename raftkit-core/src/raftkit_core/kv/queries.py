@@ -1,0 +1,71 @@
+"""Answers the queries for records and leases, for all ``kv/1`` machines."""
+
+from __future__ import annotations
+
+from typing import TypeAlias, TypeVar
+
+import msgspec
+
+from raftkit_core.errors import BadRequest
+from raftkit_core.kv.ranges import Selection, has_filters, is_in_key_order
+from raftkit_core.kv.store import KvReader, RangeReader
+from raftkit_core.types.keys import GetLease, KeyRange, Lease, LeaseKeys, ListLeases, Range, RangeResult
+
+RecordQuery: TypeAlias = Range | GetLease | ListLeases
+RECORD_QUERIES = (Range, GetLease, ListLeases)
+PAGE_KEYS = 1000
+
+Query = TypeVar("Query", bound=msgspec.Struct)
+
+
+def checked(query: Query) -> Query:
+    """Return ``query`` if its fields have the declared types and limits. Raises: BadRequest."""
+    try:
+        return msgspec.msgpack.decode(msgspec.msgpack.encode(query), type=type(query))
+    except (msgspec.MsgspecError, TypeError, ValueError, OverflowError) as error:
+        raise BadRequest(f"invalid {type(query).__name__}: {error}") from error
+
+
+async def answer(reader: KvReader, query: RecordQuery, revision: int) -> RangeResult | LeaseKeys | list[Lease] | None:
+    """Answer ``query`` from the state of ``reader``, which has applied the log up to the index ``revision``.
+
+    This suspends only where ``reader`` does, so a reader of a large state must let other tasks run in ``scan``.
+
+    Raises: BadRequest, TooManyKeys, and what ``reader`` raises.
+    """
+    query = checked(query)
+    if isinstance(query, Range):
+        if isinstance(query.keys, KeyRange):
+            return await read_range(reader, query, revision)
+        found, selection = [each for each in await reader.records([query.keys]) if each is not None], Selection(query)
+        selection.add(found)
+        return selection.result(revision, len(found))
+    if isinstance(query, ListLeases):
+        return list(await reader.scan_leases(query.after, query.limit))
+    (lease,) = await reader.leases([query.lease])
+    if lease is None:
+        return None
+    return LeaseKeys(lease, tuple(sorted((await reader.lease_keys([lease.id]))[0])) if query.keys else ())
+
+
+async def read_range(reader: RangeReader, query: Range, revision: int) -> RangeResult:
+    """Answer a checked ``query`` page by page."""
+    selection = Selection(query)
+    rest, count = KeyRange.of(query.keys), 0
+    while not selection.is_complete:
+        page = await reader.scan(rest, min(PAGE_KEYS, (keys_needed(query) or count + PAGE_KEYS) - count))
+        if not page:
+            return selection.result(revision, count)
+        selection.add(page)
+        rest, count = rest.after(page[-1].key), count + len(page)
+    return selection.result(revision, count + await reader.count(rest))
+
+
+def keys_needed(query: Range) -> int | None:
+    """Return how many of the first keys of the range decide the records of ``query``; None if all may."""
+    if query.limit is None or has_filters(query) or not is_in_key_order(query):
+        return None
+    return query.limit + 1
+
+
+__all__ = ["RECORD_QUERIES", "RecordQuery", "answer"]

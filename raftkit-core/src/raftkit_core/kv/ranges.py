@@ -1,0 +1,109 @@
+"""Turns ranges of bytes into bounds on text, and selects the records that a :class:`Range` asks for."""
+
+from __future__ import annotations
+
+import sys
+from bisect import bisect_left
+from collections.abc import Sequence
+from operator import attrgetter
+
+from msgspec.structs import replace
+
+from raftkit_core.errors import TooManyKeys
+from raftkit_core.kv.store import size_of
+from raftkit_core.types.keys import MAX_KEYS_AT_ONCE, KeyRange, KeyRecord, Keys, Range, RangeResult
+from raftkit_core.types.kv import MAX_KEY_BYTES
+
+_AFTER_ALL = chr(sys.maxunicode) * (MAX_KEY_BYTES // 4 + 1)
+"""A string that sorts after every key."""
+
+
+def text_bounds(keys: Keys) -> tuple[str, str]:
+    """Return ``(low, high)`` such that a key is one of ``keys`` exactly if ``low <= key < high``. Python orders strings
+    as their UTF-8 bytes."""
+    if not isinstance(keys, KeyRange):
+        return keys, keys + "\0"
+    return _text_bound(keys.start), _AFTER_ALL if keys.end is None else _text_bound(keys.end)
+
+
+def _text_bound(bound: bytes) -> str:
+    try:
+        return bound.decode("utf-8", "surrogatepass")
+    except UnicodeDecodeError as error:
+        valid, rest = bound[: error.start].decode("utf-8", "surrogatepass"), bound[error.start :]
+    # No key continues with `rest`, so the bound is the first character that sorts after it.
+    code = bisect_left(range(sys.maxunicode + 1), rest, key=lambda code: chr(code).encode("utf-8", "surrogatepass"))
+    return valid + (chr(code) if code <= sys.maxunicode else _AFTER_ALL)
+
+
+def is_in_key_order(query: Range) -> bool:
+    return query.sort_by == "key" and not query.descending
+
+
+def has_filters(query: Range) -> bool:
+    return bool(query.min_revision or query.max_revision or query.min_create_revision or query.max_create_revision)
+
+
+class Selection:
+    """Filters, sorts and limits records for ``query``. It is given the records of the range page by page, in ascending
+    order of keys, and keeps only those that may be in the result."""
+
+    def __init__(self, query: Range) -> None:
+        self._query = query
+        self._records: list[KeyRecord] = []
+        self._size_bytes = 0
+        self._more = False
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether further records cannot change the selection."""
+        return self._query.count_only or (self._more and is_in_key_order(self._query))
+
+    def add(self, page: Sequence[KeyRecord]) -> None:
+        """Raises: TooManyKeys if too many records would have to be sorted."""
+        query = self._query
+        if self.is_complete:
+            return
+        if has_filters(query):
+            page = [record for record in page if _passes(record, query)]
+        if is_in_key_order(query):
+            self._take([_without_value(record) for record in page] if query.keys_only else page)
+            return
+        ordered = sorted([*self._records, *page], key=attrgetter(query.sort_by), reverse=query.descending)
+        self._records, self._size_bytes = [], 0
+        self._take(ordered)
+        if len(self._records) > MAX_KEYS_AT_ONCE:
+            raise TooManyKeys(
+                f"at most {MAX_KEYS_AT_ONCE} keys are returned in another order than by ascending key",
+                hint="give a limit, or sort the keys yourself",
+            )
+
+    def _take(self, records: Sequence[KeyRecord]) -> None:
+        """Append the first of ``records``, until a limit is reached."""
+        query = self._query
+        count = len(records) if query.limit is None else min(len(records), query.limit - len(self._records))
+        if query.max_bytes is not None:
+            for position in range(count):
+                if self._size_bytes >= query.max_bytes:
+                    count = position
+                    break
+                record = records[position]
+                self._size_bytes += size_of(record) - (len(record.value) if query.keys_only else 0)
+        self._records += records[:count]
+        self._more |= count < len(records)
+
+    def result(self, revision: int, count: int) -> RangeResult:
+        records = self._records
+        if self._query.keys_only and not is_in_key_order(self._query):
+            records = [_without_value(record) for record in records]
+        return RangeResult(revision, tuple(records), count, self._more)
+
+
+def _passes(record: KeyRecord, query: Range) -> bool:
+    return query.min_revision <= record.revision <= (query.max_revision or record.revision) and (
+        query.min_create_revision <= record.create_revision <= (query.max_create_revision or record.create_revision)
+    )
+
+
+def _without_value(record: KeyRecord) -> KeyRecord:
+    return replace(record, value=b"")

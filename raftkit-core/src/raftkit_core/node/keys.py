@@ -1,0 +1,104 @@
+"""The methods of ``Raft`` for the records and leases of ``kv/1``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftkit_core.client.calls import KeyCalls
+from raftkit_core.config import AnyReadPolicy, ReadPolicy, read_policy
+from raftkit_core.errors import BadRequest, CommandRejected
+from raftkit_core.kv.apply import lease_not_found
+from raftkit_core.kv.base import has_records
+from raftkit_core.kv.queries import checked
+from raftkit_core.kv.watch import ChangeRing, RangeWatch
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.forwarding import Forwarder
+from raftkit_core.services.watch_resume import skip_unchanged
+from raftkit_core.sessions.client import WRITE_TIMEOUT
+from raftkit_core.types.keys import (
+    ALL_KEYS,
+    RECORDS_LEVEL,
+    GetLease,
+    Keys,
+    Lease,
+    LeaseStatus,
+    ListLeases,
+    Range,
+    RangeResult,
+)
+from raftkit_core.types.operations import InspectLease, KeepLease
+
+
+class RaftKeys(KeyCalls):
+    """Ranges, leases and watches of records, on any node. Every method raises ``CommandRejected`` if the state machine
+    does not support level 3 of ``kv/1``."""
+
+    _core: RaftCore
+    _forwarder: Forwarder
+
+    async def _query(self, query: Any, consistency: ReadPolicy, timeout: float | None) -> Any:
+        raise NotImplementedError
+
+    def _require_records(self) -> ChangeRing:
+        worker = self._core.worker
+        if worker.changes is None or not has_records(worker.machine):
+            raise CommandRejected(
+                f"the machine {worker.machine.name} ({type(worker.machine).__name__}) has no ranges or leases",
+                hint=f"use a machine that supports level {RECORDS_LEVEL} of kv/1",
+            )
+        return worker.changes
+
+    async def kv_range(
+        self,
+        query: Range | Keys = ALL_KEYS,
+        *,
+        consistency: AnyReadPolicy = ReadPolicy.READ_INDEX,
+        timeout: float | None = None,
+    ) -> RangeResult:
+        self._require_records()
+        query = checked(query if isinstance(query, Range) else Range(query))
+        now, worker = self._core.clock.monotonic, self._core.worker
+        deadline = now() + (WRITE_TIMEOUT if timeout is None else timeout)
+        applied = await self._query(lambda _: worker.applied_index, read_policy(consistency), timeout)
+        found: RangeResult = await self._query(query, ReadPolicy.STALE, max(deadline - now(), 0.001))
+        # The machine's revision is lower if the last entries were not for it. Such entries change no key.
+        return RangeResult(max(found.revision, applied), found.records, found.count, found.more)
+
+    async def lease_keep_alive(self, lease: int, *, timeout: float | None = None) -> LeaseStatus:
+        return await self._ask_leader(KeepLease(lease), timeout)
+
+    async def lease_status(self, lease: int, *, keys: bool = False, timeout: float | None = None) -> LeaseStatus:
+        return await self._ask_leader(InspectLease(lease, bool(keys)), timeout)
+
+    async def _ask_leader(self, operation: KeepLease | InspectLease, timeout: float | None) -> LeaseStatus:
+        self._require_records()
+        checked(GetLease(operation.lease))
+        try:
+            status: LeaseStatus = await self._forwarder.call(operation, WRITE_TIMEOUT if timeout is None else timeout)
+        except BadRequest as error:  # the leader runs a release without leases, so there are none
+            raise lease_not_found(operation.lease) from error
+        return status
+
+    async def lease_list(
+        self,
+        *,
+        after: int = 0,
+        limit: int = 1000,
+        consistency: AnyReadPolicy = ReadPolicy.READ_INDEX,
+        timeout: float | None = None,
+    ) -> list[Lease]:
+        self._require_records()
+        leases: list[Lease] = await self._query(checked(ListLeases(after, limit)), read_policy(consistency), timeout)
+        return leases
+
+    def watch_range(self, keys: Keys, from_revision: int | None = None) -> RangeWatch:
+        """As :meth:`watch`, for a key or a :class:`KeyRange`. Each change has the key's new and previous record."""
+        core = self._core
+        core.check_running()
+        ring, keys = self._require_records(), checked(Range(keys)).keys
+        return RangeWatch(ring, keys, from_revision, core.check_readable, core.contact.check_once_joined)
+
+    async def resume_watch_range(self, keys: Keys, from_revision: int) -> RangeWatch:
+        """As :meth:`resume_watch`, for :meth:`watch_range`."""
+        self._core.check_running()
+        return self.watch_range(keys, await skip_unchanged(self._core, checked(Range(keys)).keys, from_revision))
