@@ -180,9 +180,22 @@ _IMPORTANT_WITH_REJOINS = (
     "snapshot.installed",
     "healed",
 )
+_IMPORTANT_WITH_TIMERS = (
+    "timer.fired",
+    "timer.cancelled",
+    "timer.replaced",
+    "time.read",
+    "time.current",
+    "election.won",
+    "snapshot.installed",
+    "action.crash",
+    "action.power_loss",
+    "healed",
+)
 _IMPORTANT_IN_PROFILE: dict[frozenset[str], tuple[str, ...]] = {
     frozenset({"locks"}): _IMPORTANT_WITH_LOCKS,
     frozenset({"rejoins"}): _IMPORTANT_WITH_REJOINS,
+    frozenset({"timers"}): _IMPORTANT_WITH_TIMERS,
 }
 HARNESSES: dict[str, Harness] = {
     "engine": Harness(

@@ -90,6 +90,9 @@ _ALL = (
     _rule("S36", "an evicted session is never renewed", "oracle"),
     _rule("S37", "a leader's deadline for a session, also an inherited one, is not before the client's", "oracle"),
     _rule("S40", "no alarm names a node whose state equals that of the majority", "oracle"),
+    _rule("S50", "a timer fires at most once, and never after it was cancelled or undone; ids increase", "oracle"),
+    _rule("S51", "timers fire in the order of their due times, and never early", "oracle"),
+    _rule("S52", "the time that linearizable queries see is current and never goes back", "oracle"),
     _rule("V1", "after the faults all members converge within 30 timeouts", "ending", "ring"),
     _rule("V2", "after the faults ten writes and ten reads succeed within 10 timeouts", "ending", "ring"),
     _rule("V3", "a random quorum converges and serves while the other nodes are down, mute or deaf", "ending"),
@@ -120,6 +123,8 @@ _ALL = (
     _rule("V16", "after the faults, with all nodes back, a client gets every lock", "ending"),
     _rule("V17", "a majority elects a leader and commits, even if one of it missed the rejoin of the others", "ending"),
     _rule("V20", "every member names a node whose state differs within five seconds", "ending"),
+    _rule("V30", "after the faults every timer fires", "oracle"),
+    _rule("V31", "a cluster without timers and clients writes nothing", "oracle"),
 )
 RULES: dict[str, Rule] = {rule.id: rule for rule in _ALL}
 

@@ -16,6 +16,7 @@ from typing import Any
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import RaftError, WaitTimeout
+from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.testing.linearizability import History
 from raftkit_core.testing.simulation.faults import FaultPlayer
 from raftkit_core.testing.simulation.report import SeedReport, Violation
@@ -24,6 +25,7 @@ from raftkit_core.testing.simulation.script import LEADER, RuntimeAction, Weathe
 from raftkit_core.testing.simulation.sim_checks import rule_of
 from raftkit_core.testing.simulation.sim_locks import LOCK_SECONDS
 from raftkit_core.testing.simulation.sim_machine import RELEASES, DurableKv
+from raftkit_core.testing.simulation.sim_timers import Alarms, SimTimers
 from raftkit_core.testing.simulation.simulation import Simulation
 from raftkit_core.testing.virtual_time import VirtualDeadlock, VirtualTimeLoop
 from raftkit_core.types.ids import NodeId
@@ -32,7 +34,8 @@ from raftkit_core.types.kv import Delete
 RING = "runtime"
 GRACE_TURNS = 50
 """How often the final check for leftover tasks yields to the asyncio event loop, so that cancelled tasks can end."""
-OPERATIONS = frozenset(
+TIMER_OPERATIONS = frozenset({"set_timer", "cancel_timer", "read_time"})
+OPERATIONS = TIMER_OPERATIONS | frozenset(
     {"put", "put_once", "get", "lease_get", "cas", "delete", "abandon", "put_counted", "count", "lock", "evict"}
 )
 CALM_SECONDS = 2.5
@@ -60,12 +63,14 @@ class RuntimeRun:
             scenario.node_ids,
             voters=scenario.voters,
             config=scenario.make_config(),
+            machine=Alarms if scenario.machine == "timers" else KvStateMachine,
             machine_on=releases[0] if releases else DurableKv if scenario.machine == "durable-kv" else None,
             faults=lambda sim: self.player.calm_disks(),
         )
         self.sim.session_ttl_ms = scenario.session_ttl_ms
         self.player = FaultPlayer(self.sim, Weather(), scenario.disks)
         self.player.releases.all = releases
+        self.timers = SimTimers(self.sim) if scenario.machine == "timers" else None
         self._values: dict[str, str | None] = {}
 
     # --- the run ----------------------------------------------------------------------------------------------------
@@ -95,6 +100,8 @@ class RuntimeRun:
             # Take one lock before any fault. The first lock makes raftkit's built-in state machine switch to a newer
             # feature version, which is possible only while every member responds.
             await sim.clients.locks.count(sim.client("first"), "k0", 0.0)
+        if self.timers is not None:
+            self.timers.follow()
         self.player.weather = self.scenario.weather
         self.player.set_weather()
         await self._act()
@@ -153,7 +160,10 @@ class RuntimeRun:
         node = self._asked(action)
         options: dict[str, Any] = {"node": node, "timeout": self.scenario.patience_s}
         with suppress(RaftError):
-            if action.kind == "put":
+            if action.kind in TIMER_OPERATIONS:
+                if self.timers is not None:  # shrinking may have replaced the machine
+                    await self.timers.call(action, **options)
+            elif action.kind == "put":
                 await client.put(action.key, action.value, **options)
             elif action.kind == "put_once":
                 await client.put_once(action.key, action.value, timeout=self.scenario.patience_s)
@@ -229,7 +239,9 @@ class RuntimeRun:
         await self._serves()
         if writing is not None:
             await sim.eventually(lambda: sim.agreed(present), "V1 everybody holds the same", limit)
-        if self.scenario.ending == "all":
+        if self.timers is not None:
+            await self.timers.check_ending(present)
+        elif self.scenario.ending == "all":
             await self._locks_are_free()
         if self.scenario.session_ttl_ms <= SHORT_TTL_MS:
             await self._abandoned_sessions_end()
@@ -350,7 +362,10 @@ class RuntimeRun:
         client = self.sim.client("writer")
         for number in itertools.count(1):
             with suppress(RaftError):
-                await client.put("end", f"w{number}", timeout=1.0)
+                if self.timers is None:
+                    await client.put("end", f"w{number}", timeout=1.0)
+                elif (leader := self.sim.leader_now()) is not None:
+                    await self.timers.set(leader, 1.0)
             await asyncio.sleep(0.1)
 
     async def _serves(self) -> None:
@@ -367,8 +382,12 @@ class RuntimeRun:
                 if leader is None:
                     raise WaitTimeout("nobody leads")
                 # A leader that was just removed may never answer, so use a short timeout that leaves time to retry.
-                await client.put("last", f"l{done}.{sim.now:.3f}", node=leader, timeout=limit / 5)
-                await client.get("last", node=leader, timeout=limit / 5)
+                if self.timers is None:
+                    await client.put("last", f"l{done}.{sim.now:.3f}", node=leader, timeout=limit / 5)
+                    await client.get("last", node=leader, timeout=limit / 5)
+                else:
+                    await self.timers.set(leader, limit / 5)
+                    await self.timers.read_time(leader, limit / 5)
                 done += 1
             except RaftError as error:
                 if sim.now - began > limit:
@@ -430,7 +449,7 @@ def run_with_history(scenario: RuntimeScenario) -> tuple[SeedReport, History]:
         simulated_s=round(sim.trace.now(), 3),
         steps=sim.trace.steps,
         actions=len(scenario.actions),
-        operations=judged.operations,
+        operations=judged.operations if made.timers is None else made.timers.judged_rows,
         undecided=len(judged.undecided),
     )
     return report, sim.history

@@ -98,6 +98,7 @@ RuntimeActionKind = Literal[
     "transfer", "elect", "snapshot", "purge", "add", "remove", "swap",
     "depose", "deafen", "ambush_winner", "ambush_install", "set_wall", "damage", "copy", "miss_rejoin",
     "upgrade", "rollback", "put_counted", "count", "lock", "evict",
+    "set_timer", "cancel_timer", "read_time",
 ]  # fmt: skip
 
 
