@@ -7,7 +7,6 @@ import gc
 import json
 import sys
 import tempfile
-import time
 from pathlib import Path
 
 from raftkit_core import Config, Node, Raft, ServerState, open_raft
@@ -19,8 +18,6 @@ LONGER = 20
 """The factor on the timers of the larger number of groups: with the defaults they would need many cores."""
 OPENED_AT_ONCE = 10
 """Multiplied by the factor on the timers, because opening takes longer with them."""
-OPENING_SECONDS = 80
-"""No further groups are opened after this time, and the rows name the number that was reached."""
 SETTLE_SECONDS = 25
 
 
@@ -29,17 +26,15 @@ async def idle_groups(pace: Pace) -> list[Row]:
     return [row for count, factor in sizes for row in await _idle(count, factor, pace.idle_seconds)]
 
 
-async def _idle(wanted: int, factor: int, seconds: float) -> list[Row]:
+async def _idle(count: int, factor: int, seconds: float) -> list[Row]:
     """``factor`` multiplies the heartbeat interval, the lease and the election timeouts."""
     members = addresses()
     with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
         common = {"members": members, "folder": folder, "factor": factor}
         async with running(*(Program("cases.groups", node_id=name, **common) for name in members)) as programs:
-            count, deadline = 0, time.monotonic() + OPENING_SECONDS
-            while count < wanted and time.monotonic() < deadline:
-                end = min(wanted, count + OPENED_AT_ONCE * factor)
-                await asyncio.gather(*(program.ask("open", first=count, end=end) for program in programs))
-                count = end
+            for first in range(0, count, OPENED_AT_ONCE * factor):
+                end = min(count, first + OPENED_AT_ONCE * factor)
+                await asyncio.gather(*(program.ask("open", first=first, end=end) for program in programs))
 
             async def leaders() -> set[tuple[int, int]]:
                 return {tuple(led) for program in programs for led in await program.ask("leading")}
