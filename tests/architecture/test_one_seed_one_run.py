@@ -15,6 +15,9 @@ MAY = {
     "admin/tokens.py": {"secrets", "time"},  # makes secrets and waits for a lock, at the command line
     "node/raft.py": {"random"},  # the default of an argument
     "replicated/shapes.py": {"datetime", "uuid"},  # types of the state
+    "replicated/datatypes.py": {"datetime"},
+    "replicated/models.py": {"datetime"},
+    "recipes/work_queue.py": {"time", "uuid"},  # a caller's deadline without an event loop, and the name of its call
     "node/open.py": {"random"},
     "node/parts.py": {"random"},  # the type of an argument
 }

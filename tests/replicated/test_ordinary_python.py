@@ -395,4 +395,4 @@ def test_a_large_list_gets_one_warning(caplog):
         replica.run(lambda app: app.row.extend(["0123456789"] * 5000))
     (warning,) = caplog.messages
     assert warning.startswith("Large.row has a large value")
-    assert "dict[int, T]" in warning
+    assert "deque[T]" in warning

@@ -2,17 +2,17 @@
 
 Each descriptor delegates to the object's ``_raftkit`` attribute. In the object that a node runs methods on, that
 attribute is the ``State``. In a caller's object, it is a ``Reach``, which sends calls to the cluster and refuses access
-to the state.
+to the state. In a part, it is a ``Scope``, which forwards to the part's holder.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
-from msgspec.inspect import type_info
-
+from raftkit_core.replicated.datatypes import type_info
 from raftkit_core.replicated.shapes import Shape
 from raftkit_core.replicated.values import objects_in, record_type
 
@@ -34,6 +34,70 @@ class Attribute:
 
     def __delete__(self, instance: Any) -> None:
         raise AttributeError(f"{type(instance).__name__}.{self.name} cannot be deleted: assign an empty value or None")
+
+
+class HeldPart:
+    """An attribute that is annotated with a subclass of ``Part``. The part's state belongs to its holder's."""
+
+    def __init__(self, name: str, kind: type) -> None:
+        self.name = name
+        self.kind = kind
+
+    def __get__(self, instance: Any, owner: object = None) -> Any:
+        if instance is None:
+            return self
+        part: Any = object.__new__(self.kind)
+        part.__dict__["_raftkit"] = Scope(instance._raftkit, self.name)
+        return part
+
+
+def part_at(instance: Any, path: Sequence[str]) -> Any:
+    """Return the part of ``instance`` that the attribute names in ``path`` lead to."""
+    for name in path:
+        instance = getattr(instance, name)
+    return instance
+
+
+class Scope:
+    """Forwards the attributes and calls of a part to ``root``, the ``_raftkit`` of the outermost holder. There their
+    names begin with ``prefix``, as in ``jobs.put``."""
+
+    __slots__ = ("prefix", "root")
+
+    def __init__(self, outer: Any, name: str) -> None:
+        self.root: Any = outer.root if isinstance(outer, Scope) else outer
+        self.prefix: str = f"{outer.prefix}{name}." if isinstance(outer, Scope) else f"{name}."
+
+    @property
+    def machine(self) -> Any:
+        return self.root.machine
+
+    @property
+    def connection(self) -> Any:
+        return self.root.connection
+
+    def get(self, name: str) -> Any:
+        return self.root.get(self.prefix + name)
+
+    def set(self, name: str, value: Any) -> None:
+        self.root.set(self.prefix + name, value)
+
+    def guard(self, name: str, value: Any) -> None:
+        self.root.guard(self.prefix + name, value)
+
+    def cached(self, name: str, compute: Any, instance: Any) -> Any:
+        for cached in vars(instance).keys() - {"_raftkit"}:  # a cached value would hide that this one reads the state
+            del vars(instance)[cached]
+        return self.root.cached(self.prefix + name, compute, instance)
+
+    def call(self, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        path = self.prefix.split(".")[:-1]
+
+        def on_holder(holder: Any, /, *args: Any, **kwargs: Any) -> Any:
+            return function(part_at(holder, path), *args, **kwargs)
+
+        on_holder.__name__ = self.prefix + function.__name__
+        return self.root.call(on_holder, args, kwargs)
 
 
 class Constant:

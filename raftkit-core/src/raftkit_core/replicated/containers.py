@@ -20,6 +20,23 @@ ABSENT: Any = object()
 _get, _set, _pop = dict.get, dict.__setitem__, dict.pop
 
 
+class Container(Protocol):
+    """A dict, set or deque of the state. :class:`StateDict` describes the attributes."""
+
+    entries: Entries
+    path: tuple[Any, ...]
+    seed: int
+
+    def __len__(self) -> int: ...
+
+    def roll_back(self) -> None: ...
+
+    def commit(self) -> None: ...
+
+    def committed(self) -> tuple[list[Any], list[Any] | None]:
+        """Return the committed keys and their values. A set or deque returns its items and None."""
+
+
 class Transaction(Protocol):
     """The interface through which containers report changes to the current method call."""
 
@@ -103,12 +120,12 @@ class StateDict(dict[Any, Any], Tracked):
         if self._order is None:
             self._order = list(islice(dict.keys(self), len(self) - len(self.added)))
         if transaction.savepoints:
-            transaction.undo_steps.append(partial(self._put_back, _stored(self, key), old, len(self.added)))
+            transaction.undo_steps.append(partial(self._put_back, stored_key(self, key), old, len(self.added)))
         _pop(self, key)
 
     def _touch(self, key: Any, old: Any) -> None:
         if type(key) not in self.entries.exact_keys:
-            key = _stored(self, key)
+            key = stored_key(self, key)
         if not self.before:
             self.transaction.enlist(self)
         self.before[key] = old
@@ -320,7 +337,7 @@ class StateSet(set[Any], Tracked):
             if not transaction.is_command:
                 transaction.refuse_change()
             if is_there := item in self:
-                item = _stored(self, item)
+                item = stored_key(self, item)
             if not self.before:
                 transaction.enlist(self)
             self.before.setdefault(item, is_there)
@@ -385,7 +402,7 @@ class StateSet(set[Any], Tracked):
     def touched_items(self) -> list[Any]:
         """Return the items that the current method call has added or removed at some point and that are in the set
         now."""
-        return [_stored(self, item) for item in self.before if item in self]
+        return [stored_key(self, item) for item in self.before if item in self]
 
     def roll_back(self) -> None:
         self.replace_touched([item for item, was_there in self.before.items() if was_there])
@@ -408,10 +425,7 @@ class StateSet(set[Any], Tracked):
         return kept + [item for item, was_there in self.before.items() if was_there], None
 
 
-Container = StateDict | StateSet
-
-
-def _stored(container: Container, key: Any) -> Any:
+def stored_key(container: StateDict | StateSet, key: Any) -> Any:
     """Return the key object in ``container`` that equals ``key``, such as 1.0 for 1. If none does, return ``key``."""
     if type(key) in container.entries.exact_keys:
         return key

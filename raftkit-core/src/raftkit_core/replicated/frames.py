@@ -1,7 +1,8 @@
 """The snapshot format of a replicated class: a sequence of frames. Each frame is a 4-byte length followed by
 ``[attribute, part]`` in MessagePack.
 
-A dict or list may be split into several parts. Each part is a valid value of the attribute's type.
+A collection may be split into several parts. Each part is a valid value of the attribute's type. If a key occurs in
+several parts of a dict, its values are the parts of a large collection.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ from raftkit_core.util.checkpoint import checkpoint
 
 FRAME_BYTES = 64 * 1024
 """Target size of one snapshot frame when a large dict or list is split over several frames."""
+FIRST_ITEMS = 256
+"""The number of items in the first of those frames, before their size is known."""
 
 _LENGTH = struct.Struct(">I")
 _decode = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw]).decode
@@ -32,11 +35,16 @@ def frame(name: str, part: bytes) -> bytes:
 def frames_of(name: str, items: Iterable[Any], encode: Callable[[list[Any]], bytes]) -> Iterator[bytes]:
     """Yield the frames of the collection attribute ``name``. ``encode`` converts a slice of ``items`` to the payload of
     one frame."""
-    count, rest = 256, iter(items)
+    return (frame(name, part) for part in parts_of(items, encode))
+
+
+def parts_of(items: Iterable[Any], encode: Callable[[list[Any]], bytes]) -> Iterator[bytes]:
+    """Encode ``items`` in slices of about ``FRAME_BYTES``. There is at least one slice."""
+    count, rest = FIRST_ITEMS, iter(items)
     while True:
         taken = list(islice(rest, count))
         part = with_stack_headroom(encode, taken)
-        yield frame(name, part)
+        yield part
         if len(taken) < count:
             return
         count = max(1, min(count * FRAME_BYTES // len(part), 8192))

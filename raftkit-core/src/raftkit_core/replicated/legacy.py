@@ -23,12 +23,14 @@ import msgspec
 from msgspec import inspect
 
 from raftkit_core.errors import CommandRejected, ConfigError
+from raftkit_core.replicated import datatypes
 from raftkit_core.replicated.attributes import Unguarded
 from raftkit_core.replicated.calls import Done, LegacyDone
 from raftkit_core.replicated.frames import frame, frames_of
+from raftkit_core.replicated.losses import ENCODING_ERRORS, Losses
 from raftkit_core.replicated.schema import Method, Schema
-from raftkit_core.replicated.shapes import types_in
-from raftkit_core.replicated.values import canonical
+from raftkit_core.replicated.shapes import Shape
+from raftkit_core.replicated.values import align, canonical, objects_in
 from raftkit_core.state_machine.levels import Levels
 
 K = TypeVar("K")
@@ -443,6 +445,27 @@ class StateAttribute:
         return (LendingDict if self._is_lending else StateDict)(self, journal, value)
 
 
+class CopiedAttribute(StateAttribute):
+    """An attribute of a type that releases up to 0.1.13 refuse, such as a deque. No old entry can have used it, so it
+    has the simplest correct rules: a call works on a copy of the whole value."""
+
+    def __init__(self, owner: str, name: str, shape: Shape, initial: Any) -> None:
+        super().__init__(owner, name, Any, shape.decode(datatypes.encode(initial))[0])
+        self.shape = shape
+
+    def take_over(self, held: dict[str, Any], journal: Journal) -> None:
+        try:
+            held[self.name] = self.shape.restored(_aligned(held[self.name]), None, Losses())[0]
+        except (*ENCODING_ERRORS, RecursionError) as error:
+            raise TypeError(f"{self._owner}.{self.name}: {error}") from error
+
+
+def _aligned(value: Any) -> Any:
+    for each in objects_in(value, {}):
+        align(each)
+    return value
+
+
 def _inside(info: Any) -> list[Any]:
     """Return the item, key, value or field types of a collection, struct or dataclass type."""
     fields = [field.type for field in getattr(info, "fields", ())]
@@ -528,12 +551,20 @@ class LegacyState(Unguarded):
         self._journal = Journal()
         self._held: dict[str, Any] = {}
         self._attributes = {
-            name: StateAttribute(schema.owner.__name__, name, each.type, each.initial)
+            name: CopiedAttribute(schema.owner.__name__, name, each.shape, each.initial)
+            if each.shape.has_added_types
+            else StateAttribute(schema.owner.__name__, name, each.type, each.initial)
             for name, each in schema.attributes.items()
         }
 
     def get(self, name: str) -> Any:
-        value = self._held[name]
+        value, attribute = self._held[name], self._attributes[name]
+        if isinstance(attribute, CopiedAttribute):
+            if name not in self._journal.attributes:
+                value = attribute.shape.copy(value, is_for_query=False)
+                if self._journal.is_open:
+                    self.set(name, value)
+            return value
         if type(value) in _PLAIN or isinstance(value, StateDict) or not self._journal.is_open:
             return value
         self._journal.attributes[name] = self._attributes[name]
@@ -572,9 +603,10 @@ class LegacyState(Unguarded):
         if type(result) in _PLAIN:
             return result
         order: Any = "deterministic" if _returns_sets(method) else None
-        return msgspec.to_builtins(
-            self._as_read(self.machine.cluster_level, result), builtin_types=(bytes,), order=order
-        )
+        result = self._as_read(self.machine.cluster_level, result)
+        if method.returns_added_types:
+            return datatypes.to_builtins(_aligned(result))
+        return msgspec.to_builtins(result, builtin_types=(bytes,), order=order)
 
     def _as_read(self, level: int, value: Any) -> Any:
         return self._levels.as_read_at(level, value) if level < self._levels.newest else value
@@ -610,7 +642,7 @@ class LegacyState(Unguarded):
         return view
 
     def frames(self) -> Iterator[bytes]:
-        return self._view(msgspec.msgpack.encode).frames()
+        return self._view(datatypes.encode).frames()
 
     def digested(self) -> Iterator[bytes]:
         """Return the bytes to hash for the state digest, encoded exactly as older releases encode them. Sets are
@@ -623,7 +655,7 @@ class LegacyState(Unguarded):
             try:
                 return msgspec.msgpack.encode(pairs, order="deterministic")
             except TypeError:  # msgspec cannot sort this value, so older nodes have no digest to match
-                return msgspec.msgpack.encode(canonical(pairs, {}))
+                return datatypes.encode(canonical(pairs, {}))
 
         hidden = self._schema.hidden_at(level)
         return self._view(encode).frames(lambda each: each.name in hidden and self._held[each.name] == each.initial)
@@ -631,7 +663,7 @@ class LegacyState(Unguarded):
 
 @cache
 def _returns_sets(method: Method) -> bool:
-    inside = types_in(inspect.type_info(method.result_type), enters_metadata=False)
+    inside = datatypes.types_in(inspect.type_info(method.result_type), enters_metadata=False)
     return any(isinstance(each, inspect.SetType | inspect.FrozenSetType) for each in inside)
 
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
 
+from raftkit_core.replicated.datatypes import decode
 from raftkit_core.replicated.values import (
     PLAIN,
     RecordType,
@@ -71,12 +73,16 @@ class Losses:
         if isinstance(given, Mapping) and isinstance(restored, Mapping):
             if len(given) != len(restored):
                 return f"of {len(given)} keys, {len(restored)} would be restored"
+            if type(restored) is defaultdict and (loss := _in_default(given, restored)):
+                return loss
             values = dict.values(given) if isinstance(given, dict) and isinstance(given, Tracked) else given.values()
             return self.find(list(given), list(restored)) or self.find(list(values), list(restored.values()))
-        if isinstance(given, list | tuple | set | frozenset):
+        if isinstance(given, deque) and given.maxlen is not None and not isinstance(restored, deque):
+            return "a deque with a maxlen can be stored only where a deque is declared"
+        if isinstance(given, list | tuple | set | frozenset | deque):
             if isinstance(restored, set | frozenset):
                 return self._in_set(given, restored)
-            if isinstance(restored, list | tuple) and len(given) == len(restored):
+            if isinstance(restored, list | tuple | deque) and len(given) == len(restored):
                 if are_plain(given) and given == restored:
                     return None
                 return next(filter(None, map(self.find, given, restored)), None)
@@ -113,6 +119,22 @@ class Losses:
         return None
 
 
+def _in_default(given: Any, restored: defaultdict[Any, Any]) -> str | None:
+    """Describe how the defaults of two ``defaultdict`` objects differ. A snapshot cannot hold a function, so the
+    default of ``restored`` comes from the declaration."""
+    factory, declared = getattr(given, "default_factory", None), restored.default_factory
+    if factory is None or factory is declared:
+        return None
+    default, kept = factory(), None if declared is None else declared()
+    is_same = default == kept and getattr(default, "maxlen", None) == getattr(kept, "maxlen", None)
+    if is_same and not (type(kept) is defaultdict and _in_default(default, kept)):
+        return None
+    return (
+        f"a defaultdict with the default {default!r:.60} would be restored with {kept!r:.60};"
+        " only the initial value of an attribute can choose the default"
+    )
+
+
 def _mark(value: Any) -> bytes | None:
     """Return a canonical encoding of ``value`` for comparisons; None if it cannot be encoded."""
     try:
@@ -125,7 +147,7 @@ def _is_converted(given: Any, restored: Any) -> bool:
     if given == restored or _mark(given) == _mark(restored):
         return True
     try:
-        return bool(msgspec.msgpack.decode(encode(given), type=type(restored)) == restored)
+        return bool(decode(encode(given), type(restored)) == restored)
     except ENCODING_ERRORS:
         return False
 
@@ -135,9 +157,12 @@ def unknown_field(data: Any, decoded: Any) -> str | None:
     because the type does not declare it; None if there is no such field."""
     record = record_type(type(decoded))
     pairs: Iterable[tuple[Any, Any, Any]] = ()
+    if isinstance(data, dict) and isinstance(decoded, deque):  # it has a maxlen
+        data = data["items"]
     if isinstance(data, dict) and record is not None:
+        extra = (decoded.model_extra or ()) if record.is_model else ()
         for name in data:
-            if name not in record.fields and name != record.tag_field:
+            if name not in record.fields and name != record.tag_field and name not in extra:
                 return f"{name!s:.60}"
         pairs = ((name, data[name], getattr(decoded, field)) for name, field in record.fields.items() if name in data)
     elif isinstance(data, dict) and isinstance(decoded, Mapping):
@@ -149,7 +174,7 @@ def unknown_field(data: Any, decoded: Any) -> str | None:
             decoded = (record.tag,) * (record.tag is not None) + msgspec.structs.astuple(decoded)
             if len(data) > len(decoded):
                 return str(len(decoded))
-        if isinstance(decoded, list | tuple):
+        if isinstance(decoded, list | tuple | deque):
             pairs = zip(range(len(data)), data, decoded, strict=False)
         elif isinstance(decoded, set | frozenset) and decoded and not are_plain(data):
             # A set has no order, so an item has lost a field only if it matches none of the decoded items.

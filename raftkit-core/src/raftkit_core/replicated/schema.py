@@ -1,4 +1,7 @@
-"""Derives the command, query, result and state types of a replicated class; rejects what cannot be replicated."""
+"""Derives the command, query, result and state types of a replicated class; rejects what cannot be replicated.
+
+The methods and attributes of a part count as its holder's, under dotted names such as ``jobs.put``.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ import copy
 import dataclasses
 import inspect
 import sys
-import typing
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, cached_property, partial, reduce
@@ -18,13 +21,29 @@ from typing import Any, ClassVar, Protocol, get_type_hints
 from zlib import crc32
 
 import msgspec
-from msgspec.inspect import CustomType, FrozenSetType, SetType, StructType, type_info
+from msgspec.inspect import CustomType, DictType, FrozenSetType, SetType
 
 from raftkit_core.errors import BadCommand, CommandRejected, ConfigError
-from raftkit_core.replicated.attributes import Attribute, Cached, Constant
-from raftkit_core.replicated.losses import ENCODING_ERRORS
-from raftkit_core.replicated.shapes import is_immutable, members_of, plain_types, types_in
-from raftkit_core.replicated.values import PLAIN
+from raftkit_core.replicated.annotations import class_of, declaring_class, substituted, unwrapped, variables_by_class
+from raftkit_core.replicated.attributes import Attribute, Cached, Constant, HeldPart, part_at
+from raftkit_core.replicated.datatypes import (
+    ADDED_TYPES,
+    OrderedDictType,
+    PathType,
+    contains,
+    convert,
+    decode,
+    decoder,
+    empty_maker,
+    encode,
+    encode_json,
+    members_of,
+    type_info,
+    types_in,
+)
+from raftkit_core.replicated.losses import ENCODING_ERRORS, Losses
+from raftkit_core.replicated.shapes import Shape, is_immutable, plain_types
+from raftkit_core.replicated.values import PLAIN, align, canonical, objects_in
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.state_machine.nesting import with_stack_headroom
 
@@ -37,6 +56,7 @@ class MethodCall(msgspec.Struct, frozen=True):
     :func:`for_older_nodes` uses them to omit unused new parameters and fields. None if the class has no ``new_in``."""
     __machine__: ClassVar[str | None] = None
     """The name of the state machine that the call is for. A remote client compares it with the cluster's."""
+    __has_ordered_dicts__: ClassVar[bool] = False
 
     @classmethod
     def name_in_new_in(cls, parameter: str | None) -> str:
@@ -49,6 +69,9 @@ def for_older_nodes(call: Any) -> Any:
     A parameter or field is new if it was added after the first version of the class (feature level 1). It is unused if
     it has its default value.
     """
+    if getattr(call, "__has_ordered_dicts__", False):
+        for each in objects_in(call, {}):
+            align(each)
     levels = getattr(type(call), "__levels__", None)
     return call if levels is None else levels().as_read_at(1, call)
 
@@ -56,7 +79,7 @@ def for_older_nodes(call: Any) -> Any:
 def encode_call(call: MethodCall) -> bytes:
     """Encode ``call`` to the same bytes as the state machine's codec does. Raises: BadCommand."""
     try:
-        return with_stack_headroom(lambda call: msgspec.msgpack.encode(for_older_nodes(call)), call)
+        return with_stack_headroom(lambda call: encode(for_older_nodes(call)), call)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise BadCommand(f"{type(call).__name__}() cannot be encoded: {error}") from error
 
@@ -69,10 +92,10 @@ def query_as_json(query: Any) -> Any:
     """
     if not isinstance(query, MethodCall):
         return query
-    body, data = encode_call(query), for_older_nodes(query)
+    body = encode_call(query)
     with suppress(*ENCODING_ERRORS):
-        through_json = msgspec.convert(msgspec.json.decode(msgspec.json.encode(data)), type(query), str_keys=True)
-        if through_json == msgspec.msgpack.decode(body, type=type(query)):
+        data = msgspec.json.decode(encode_json(for_older_nodes(query)))
+        if convert(data, type(query)) == decode(body, type(query)):
             return data
     return body
 
@@ -82,14 +105,33 @@ class _Attributes(msgspec.Struct):
 
     @classmethod
     def name_in_new_in(cls, name: str | None) -> str:
-        return repr(name)
+        return repr(dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True)).get(name or "", name))
+
+
+def _struct_of(name: str, fields: Sequence[tuple[Any, ...]], *, kw_only: bool) -> Any:
+    """Generate a subclass of ``_Attributes``. The names of ``fields`` may contain dots."""
+    return msgspec.defstruct(
+        name,
+        [(_identifier(dotted), *rest) for dotted, *rest in fields],
+        bases=(_Attributes,),
+        rename={_identifier(dotted): dotted for dotted, *_ in fields},
+        kw_only=kw_only,
+    )
+
+
+def _identifier(dotted: str) -> str:
+    return dotted.replace(".", "__dot__")
 
 
 class Method:
     """Describes one command or query. ``call_type`` is the generated struct that holds the arguments of a call."""
 
-    def __init__(self, owner: str, name: str, marked: Marked, names: Mapping[str, Any]) -> None:
+    def __init__(self, owner: str, name: str, marked: Marked, hints: Mapping[str, Any]) -> None:
         self.name = name
+        self.marked = marked
+        self.hints = hints
+        """The annotations of the parameters and of the result."""
+        self._path = name.split(".")[:-1]
         function = self.function = marked.function
         self.frees_space = marked.frees_space
         where = f"{owner}.{name}"
@@ -98,7 +140,6 @@ class Method:
             raise _refused(
                 f"{where} is async or a generator", "write a plain method: it only computes, and waits for nothing"
             )
-        hints = _hints(function, where, names)
         _, *parameters = inspect.signature(function).parameters.values()
         for parameter in parameters:
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
@@ -111,7 +152,9 @@ class Method:
         self.result_type = hints["return"]
         _check(self.result_type, f"{where}: the result")
         result = type_info(self.result_type)
-        self.returns_sets = any(isinstance(each, SetType | FrozenSetType) for each in types_in(result))
+        self.returns_added_types = contains(result, ADDED_TYPES)
+        self.returns_sets = contains(result, (SetType, FrozenSetType)) and not contains(result, OrderedDictType)
+        """Whether the result is sorted. msgspec can sort sets only together with dicts."""
         self.result_kinds = plain_types(result)
         """The scalar types, such as int or str, that already fit the declared return type. A result of such a type
         needs no conversion."""
@@ -132,6 +175,9 @@ class Method:
         A newer release can therefore add an optional query parameter without listing it in ``new_in``. Older nodes
         refuse only the calls that pass it.
         """
+        is_ordered = contains(type_info(self.call_type), OrderedDictType)
+        self.call_type.__has_ordered_dicts__ = self.sent_type.__has_ordered_dicts__ = is_ordered
+        self.has_ordered_dicts = is_ordered or contains(result, OrderedDictType)
 
     def _struct(self, fields: Sequence[Any]) -> Any:
         return msgspec.defstruct(
@@ -161,6 +207,8 @@ class Method:
 
     def run(self, instance: Any, call: MethodCall) -> Any:
         """Call the method on ``instance`` with the arguments in ``call``. Its exceptions propagate."""
+        if self._path:
+            instance = part_at(instance, self._path)
         if self._has_keywords:
             return self.function(instance, **{name: getattr(call, name) for name in self.parameters})
         return self.function(instance, *msgspec.structs.astuple(call))
@@ -191,18 +239,21 @@ class Schema:
         self.owner = owner
         self.name = name
         self.oldest_level = oldest_level
-        self.methods = {key: Method(owner.__name__, key, each, names) for key, each in methods.items()}
-        self.commands = {key: self.methods[key] for key, each in methods.items() if not each.is_query}
-        self.queries = {key: self.methods[key] for key, each in methods.items() if each.is_query}
-        self.attributes = {each.name: each for each in _attributes(owner, names)}
-        self.state_type: Any = msgspec.defstruct(
-            "state",
-            [_field(each.name, each.type, each.initial, owner.__name__) for each in self.attributes.values()],
-            bases=(_Attributes,),
-            kw_only=True,
-        )
+        self.methods = {each.name: each for each in _methods(owner, methods, names)}
+        self.attributes: dict[str, Attribute] = {}
+        self.parts: dict[str, Any] = {}
+        """The annotation of each attribute that holds a part."""
+        self.classes = [owner]
+        """The class and the classes of all its parts."""
+        declared = _hints(owner, owner.__name__, names)
+        for key, annotation in declared.items():
+            self._declare(key, substituted(annotation, _variables(owner, declaring_class(owner, key))))
+        self.commands = {key: each for key, each in self.methods.items() if not each.marked.is_query}
+        self.queries = {key: each for key, each in self.methods.items() if each.marked.is_query}
+        fields = [_field(each.name, each.type, each.initial, owner.__name__) for each in self.attributes.values()]
+        self.state_type = _struct_of("state", fields, kw_only=True)
         results = [(key, method.result_type, None) for key, method in self.commands.items()]
-        self.result_type: Any = msgspec.defstruct("results", results, bases=(_Attributes,))
+        self.result_type = _struct_of("results", results, kw_only=False)
         self.given_new_in = new_in
         self.new_in = {level: list(self._additions(parts)) for level, parts in new_in.items()}
         for method in self.methods.values():
@@ -210,22 +261,82 @@ class Schema:
         for method in self.methods.values() if new_in else ():
             method.call_type.__levels__ = method.sent_type.__levels__ = lambda: self._levels
         self.has_post_init = any(each.shape.has_post_init for each in self.attributes.values())
-        self.code_hash = _code_hash(owner, methods)
-        declared = _hints(owner, owner.__name__, names)
+        self.has_ordered_dicts = contains(type_info(self.state_type), OrderedDictType) or any(
+            each.has_ordered_dicts for each in self.methods.values()
+        )
+        self.code_hash = _code_hash(self.classes, self.methods)
         others = {key: each for part in reversed(owner.__mro__) for key, each in vars(part).items()}
         others = {key: each for key, each in others.items() if key not in declared and not key.startswith("__")}
         self.descriptors: dict[str, Any] = {
-            **self.attributes,
+            **{key: each for key, each in self.attributes.items() if key in declared},
+            **{key: HeldPart(key, class_of(each)) for key, each in self.parts.items()},
             **{key: Constant(key, each) for key, each in others.items() if Constant.is_needed(each)},
             **{key: Cached(key, each) for key, each in others.items() if isinstance(each, cached_property)},
         }
         functions = [each.fget if isinstance(each, property) else each for each in others.values()]
         self.cache_clearers = [each.cache_clear for each in functions if isinstance(each, _CACHED_FUNCTION)]
         """The ``cache_clear`` functions of all methods that use ``functools.cache``."""
+        self.cache_clearers += [each for part in self.classes[1:] for each in _schema_of(part).cache_clearers]
+
+    def _declare(self, name: str, annotation: Any) -> None:
+        """Add the attribute or part ``name``."""
+        if class_of(annotation) is ClassVar:
+            return
+        where = f"{self.owner.__name__}.{name}"
+        given = getattr(self.owner, name, inspect.Parameter.empty)
+        if _is_part(class_of(part := unwrapped(annotation)[0])):
+            if given is not inspect.Parameter.empty and not isinstance(given, HeldPart):
+                raise _refused(f"{where} is a part, so it takes no value", "give its attributes values in a subclass")
+            self._add_part(name, part, where)
+        else:
+            _check(annotation, where, is_state=True)
+            initial = given.initial if isinstance(given, Attribute) else _initial(given, annotation, where)
+            self._add_attribute(name, annotation, initial)
+
+    def _add_attribute(self, name: str, annotation: Any, initial: Any) -> None:
+        attribute = self.attributes[name] = Attribute(name, annotation, initial)
+        if not attribute.shape.has_added_types:
+            return
+        where = f"{self.owner.__name__}.{name}"
+        _check_defaults(attribute.shape, where)
+        try:
+            for each in objects_in(initial, {}):
+                align(each)
+            attribute.shape.restored(initial, None, Losses())
+        except ENCODING_ERRORS as error:
+            raise _refused(f"{where} cannot be {initial!r}: {error}", "give it a value of its type") from error
+
+    def _add_part(self, name: str, annotation: Any, where: str) -> None:
+        kind = class_of(annotation)
+        if kind is self.owner:
+            raise _refused(f"{where} holds its own class", "use a dataclass for data that nests")
+        part, variables = _schema_of(kind), variables_by_class(annotation)[kind]
+        if part.given_new_in:
+            raise _refused(
+                f"{where} is a part with a new_in of its own",
+                f'declare its additions in the class that holds it: new_in={{2: ["{name}.method"]}}',
+            )
+        self.parts[name] = annotation
+        self.classes += part.classes
+        for key, method in part.methods.items():
+            hints = {each: substituted(hint, variables) for each, hint in method.hints.items()}
+            self.methods[f"{name}.{key}"] = Method(self.owner.__name__, f"{name}.{key}", method.marked, hints)
+        for key, attribute in part.attributes.items():
+            type_ = substituted(attribute.type, variables)
+            _check(type_, f"{where}.{key}", is_state=True)
+            self._add_attribute(f"{name}.{key}", type_, attribute.initial)
+
+    def state_of(self, values: Mapping[str, Any]) -> Any:
+        """Return a ``state_type`` with the ``values`` of the attributes."""
+        return self.state_type(**{_identifier(name): value for name, value in values.items()})
+
+    def values_of(self, state: Any) -> dict[str, Any]:
+        """The inverse of :meth:`state_of`."""
+        return {name: getattr(state, _identifier(name)) for name in self.attributes}
 
     @cached_property
     def _levels(self) -> Levels:
-        return Levels(self.name, {}, self.new_in)
+        return Levels(self.name, {}, self.new_in, type_info=type_info)
 
     @property
     def command_type(self) -> Any:
@@ -246,12 +357,14 @@ class Schema:
             if not isinstance(part, str):
                 yield part
                 continue
-            method, _, parameter = part.partition(".")
-            if part in self.attributes:
-                yield self.state_type, part
-            elif part in self.commands:
-                yield self.commands[part].call_type
-                yield self.result_type, part
+            method, _, parameter = part.rpartition(".")
+            if named := [name for name in (*self.attributes, *self.methods) if _is_within(name, part)]:
+                for name in named:
+                    if name in self.attributes:
+                        yield self.state_type, _identifier(name)
+                    elif name in self.commands:
+                        yield self.commands[name].call_type
+                        yield self.result_type, _identifier(name)
             elif method in self.commands and parameter in self.commands[method].parameters:
                 yield self.commands[method].call_type, parameter
             # Queries never enter the log, so a new query need not be tied to a version of the class.
@@ -264,17 +377,18 @@ class Schema:
     def hidden_at(self, level: int) -> set[str]:
         """Return the names of the attributes that were added after version ``level`` (a feature level) of the class."""
         return {
-            part
+            name
             for since, parts in self.given_new_in.items()
             if since > level
             for part in parts
-            if part in self.attributes
+            for name in self.attributes
+            if isinstance(part, str) and _is_within(name, part)
         }
 
     def exception(self, refusal: CommandRejected) -> Exception | None:
         """Rebuild the exception that a method raised, from the class name and message in ``refusal``. Return None if
         this process has no such exception class or cannot format the rebuilt exception."""
-        kind = _named(self.owner, refusal.raised or "")
+        kind = next(filter(None, (_named(each, refusal.raised or "") for each in self.classes)), None)
         if kind is None:
             return None
         error = kind.__new__(kind)
@@ -304,11 +418,11 @@ def _named(owner: Any, name: str) -> type[Exception] | None:
 _CACHED_FUNCTION: Any = type(_named)
 
 
-def _code_hash(owner: type, methods: Mapping[str, Marked]) -> int:
-    """Return a hash of the source files that define the class and its bases. If a source file is unavailable, the
-    bytecode of the commands and queries is hashed in its place."""
-    found = crc32(owner.__qualname__.encode())
-    for part in owner.__mro__:
+def _code_hash(classes: Sequence[type], methods: Mapping[str, Method]) -> int:
+    """Return a hash of the source files that define the ``classes`` and their bases. If a source file is unavailable,
+    the bytecode of the commands and queries is hashed in its place."""
+    found = crc32(classes[0].__qualname__.encode())
+    for part in (base for each in classes for base in each.__mro__):
         if part.__module__.partition(".")[0] not in ("raftkit_core", *sys.stdlib_module_names):
             try:
                 source = Path(sys.modules[part.__module__].__file__ or "").read_bytes()
@@ -336,53 +450,73 @@ def _hints(thing: Any, where: str, names: Mapping[str, Any]) -> dict[str, Any]:
         ) from error
 
 
-def _attributes(owner: type, names: Mapping[str, Any]) -> Iterator[Attribute]:
-    for name, type_ in _hints(owner, owner.__name__, names).items():
-        if typing.get_origin(type_) is ClassVar or type_ is ClassVar:
-            continue
-        where = f"{owner.__name__}.{name}"
-        _check(type_, where)
-        given = getattr(owner, name, inspect.Parameter.empty)
-        initial = given.initial if isinstance(given, Attribute) else given
-        yield Attribute(name, type_, _empty(type_, where) if initial is inspect.Parameter.empty else initial)
+def _is_within(name: str, outer: str) -> bool:
+    """Whether ``name`` is ``outer``, or belongs to the part ``outer``."""
+    return f"{name}.".startswith(f"{outer}.")
 
 
-def _empty(type_: Any, where: str) -> Any:
-    """Return the empty value of ``type_``, for an attribute declared without an initial value. Raises: ConfigError if
-    the type has no empty value."""
-    members = members_of(type_info(type_))
-    info = members[0] if len(members) == 1 else None
-    if any(type(member).__name__ == "NoneType" for member in members):
-        return None
-    kind = _EMPTY.get(type(members[0]).__name__)
-    if kind is not None and len(members) == 1:
-        return kind()
-    if isinstance(info, StructType) and not any(field.required for field in info.fields):
-        return info.cls()
-    raise _refused(f"{where} has no value to begin with", f"write {where.rpartition('.')[2]}: … = …")
+def _is_part(kind: Any) -> bool:
+    return isinstance(kind, type) and hasattr(kind, "__raftkit_part__")
 
 
-_EMPTY: dict[str, Callable[[], Any]] = {
-    "BoolType": bool,
-    "IntType": int,
-    "FloatType": float,
-    "StrType": str,
-    "BytesType": bytes,
-    "ListType": list,
-    "SetType": set,
-    "DictType": dict,
-    "VarTupleType": tuple,
-    "FrozenSetType": frozenset,
-}
+def _schema_of(kind: Any) -> Schema:
+    schema: Schema = kind.__raftkit__
+    return schema
+
+
+def _variables(owner: type, base: type) -> Mapping[Any, Any]:
+    """Return the values that ``owner`` gives the type variables of ``base``, if that is a part. Those of other generic
+    bases stay unknown: releases up to 0.1.13 have stored their values untyped."""
+    return variables_by_class(owner)[base] if _is_part(base) else {}
+
+
+def _methods(owner: type, methods: Mapping[str, Marked], names: Mapping[str, Any]) -> Iterator[Method]:
+    for name, marked in methods.items():
+        base = next((each for each in owner.__mro__ if vars(each).get(name) is marked), owner)
+        hints, variables = _hints(marked.function, f"{owner.__name__}.{name}", names), _variables(owner, base)
+        yield Method(owner.__name__, name, marked, {key: substituted(each, variables) for key, each in hints.items()})
+
+
+def _initial(given: Any, type_: Any, where: str) -> Any:
+    """Return the initial value of an attribute. ``given`` is what the class assigns: a value, a ``field(…)``, or
+    ``Parameter.empty``. Raises: ConfigError."""
+    if _is_field(given):
+        if callable(given.default_factory):
+            first, second = given.default_factory(), given.default_factory()
+            with suppress(*ENCODING_ERRORS):  # reported with the attribute's type
+                if encode(canonical(first, {})) != encode(canonical(second, {})):
+                    raise _refused(
+                        f"{where} would begin with another value on each node", "set it in a command, from an argument"
+                    )
+            return first
+        is_missing = given.default in (dataclasses.MISSING, msgspec.NODEFAULT) or getattr(given, "is_required", bool)()
+        given = inspect.Parameter.empty if is_missing else given.default
+    if given is not inspect.Parameter.empty:
+        return given
+    make = empty_maker(type_info(type_))
+    if make is None:
+        raise _refused(f"{where} has no value to begin with", f"write {where.rpartition('.')[2]}: … = …")
+    return _initial(dataclasses.field(default_factory=make), type_, where) if _is_new_record(make) else make()
+
+
+def _is_new_record(make: Any) -> bool:
+    """Whether ``make`` is a record class that only releases after 0.1.13 accept without an initial value."""
+    return dataclasses.is_dataclass(make) or hasattr(make, "__attrs_attrs__") or hasattr(make, "model_fields")
+
+
+def _is_field(value: Any) -> bool:
+    """Whether ``value`` is a ``field(…)`` of dataclasses or msgspec, or a ``Field(…)`` of pydantic."""
+    of_pydantic = getattr(sys.modules.get("pydantic.fields"), "FieldInfo", ())
+    return isinstance(value, (dataclasses.Field, type(msgspec.field()), of_pydantic))
 
 
 def _field(name: str, type_: Any, default: Any, where: str) -> tuple[Any, ...]:
     if default is inspect.Parameter.empty:
         return name, type_
-    if isinstance(default, dataclasses.Field | type(msgspec.field())):
+    if _is_field(default):
         raise _refused(f"{where}: {name} cannot be a field(…)", "write the value itself, such as []: it is copied")
     try:
-        msgspec.msgpack.decode(msgspec.msgpack.encode(default), type=type_)
+        decode(encode(default), type_)
     except ENCODING_ERRORS as error:
         raise _refused(f"{where}: {name} cannot be {default!r}: {error}", "give it a value of its type") from error
     if not is_immutable(type_info(type(default))):
@@ -390,18 +524,55 @@ def _field(name: str, type_: Any, default: Any, where: str) -> tuple[Any, ...]:
     return name, type_, default
 
 
-def _check(type_: Any, where: str) -> None:
-    """Raises: ConfigError if msgspec cannot encode the type, or not read it back."""
+def _check(type_: Any, where: str, *, is_state: bool = False) -> None:
+    """Raises: ConfigError if the type cannot be encoded, or not be read back."""
     try:
-        unknown = next((each.cls for each in types_in(type_info(type_)) if isinstance(each, CustomType)), None)
-        msgspec.msgpack.Decoder(type_)
+        info = type_info(type_)
+        decoder(type_)
     except (TypeError, NameError) as error:
-        raise _refused(f"{where} cannot be replicated: {error}", _TYPES) from error
-    if unknown is not None:
-        raise _refused(f"{where} cannot be replicated: msgspec does not know {unknown.__name__}", _TYPES)
+        hint = _UNIONS if "custom type" in str(error) and "union" in str(error) else _TYPES
+        raise _refused(f"{where} cannot be replicated: {error}", hint) from error
+    for each in types_in(info):
+        if isinstance(each, CustomType):
+            raise _refused(
+                f"{where} cannot be replicated: msgspec does not know {each.cls.__name__}", _remedy(each.cls)
+            )
+        if isinstance(each, ADDED_TYPES) and not isinstance(each, PathType) and _has_map_as_key(each):
+            raise _refused(
+                f"{where} cannot be replicated: a {class_of(each.annotation).__name__} has records as keys",
+                "use a NamedTuple, or a msgspec.Struct with array_like=True, as the key",
+            )
+    if not is_state and contains(info, ADDED_TYPES):
+        _check_defaults(Shape(info), where)
 
 
-_TYPES = "use int, str, list, dict …, a msgspec.Struct or a dataclass"
+def _has_map_as_key(info: Any) -> bool:
+    """Whether a dict in the type has keys that are encoded as maps. msgspec cannot decode those without their type, and
+    it decodes the content of the added types that way."""
+    keys = (key for each in types_in(info) if isinstance(each, DictType) for key in types_in(each.key_type))
+    records = (each for key in keys for each in members_of(key) if hasattr(each, "fields"))
+    return any(not getattr(each, "array_like", False) and not issubclass(class_of(each.cls), tuple) for each in records)
+
+
+def _check_defaults(shape: Shape, where: str) -> None:
+    if shape.lacks_default():
+        raise _refused(
+            f"{where} has a defaultdict whose values have no empty form",
+            "use a dict, or give the attribute itself an initial value, such as defaultdict(lambda: …)",
+        )
+
+
+def _remedy(kind: type) -> str:
+    if _is_part(kind):
+        return f"a part is an attribute by itself, as in name: {kind.__name__}; in a collection, use a dataclass"
+    if hasattr(kind, "__raftkit__"):
+        return f"derive {kind.__name__} from Part to hold it as an attribute"
+    bases = [each.__name__ for each in kind.__mro__[1:] if each in (deque, dict, list, set, str, int, float, bytes)]
+    return f"declare {bases[0]} in place of its subclass" if bases else _TYPES
+
+
+_TYPES = "use int, str, list, dict, deque …, a msgspec.Struct, a dataclass or a pydantic model"
+_UNIONS = "a deque, path or pydantic model can form a union only with None; put it into a field of a tagged struct"
 
 
 def _refused(message: str, hint: str) -> ConfigError:

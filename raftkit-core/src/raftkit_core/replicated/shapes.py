@@ -4,17 +4,30 @@ from __future__ import annotations
 
 import builtins
 import copy
-from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections import defaultdict, deque
+from collections.abc import Callable
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
-from typing import Annotated, Any, Literal, Union, get_origin
+from typing import Annotated, Any, Literal, Union
 from uuid import UUID
 
 import msgspec
 from msgspec import inspect
 
+from raftkit_core.replicated.annotations import class_of
+from raftkit_core.replicated.datatypes import (
+    ADDED_TYPES,
+    DefaultDictType,
+    DequeType,
+    MappingType,
+    contains,
+    decode,
+    decoder,
+    empty_maker,
+    members_of,
+    types_in,
+)
 from raftkit_core.replicated.losses import Losses
 from raftkit_core.replicated.values import PLAIN, canonical, encode, record_type
 from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, is_deeper, with_stack_headroom
@@ -47,8 +60,8 @@ _LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "p
 
 
 class Shape:
-    """Decodes, copies and checks the values of one declared type. Dicts and sets are tracked key by key; other mutable
-    values are copied as a whole.
+    """Decodes, copies and checks the values of one declared type. Dicts, sets and deques are tracked item by item;
+    other mutable values are copied as a whole.
 
     ``first`` is the initial value. If it is a ``defaultdict`` or another subclass of dict, later values behave like
     that class too.
@@ -56,8 +69,10 @@ class Shape:
 
     def __init__(self, info: Any, first: Any = None, depth: int = 0) -> None:
         self.info = info
-        self._decode = msgspec.msgpack.Decoder(python_type(info)).decode
+        self._decode: Callable[[Any], Any] = decoder(python_type(info)).decode
         inside, members = list(types_in(info)), members_of(info)
+        self.has_added_types = contains(info, ADDED_TYPES)
+        """Whether the type needs ``datatypes``. Releases up to 0.1.13 refuse such a type."""
         self.plain_types = plain_types(info)
         self.is_immutable = is_immutable(info)
         self.is_frozen = all(map(_is_frozen, inside))
@@ -67,20 +82,51 @@ class Shape:
         is_list = [type(each) for each in members] == [inspect.ListType]
         self._has_immutable_items = is_list and is_immutable(members[0].item_type)
         self._has_frozen_items = is_list and all(map(_is_frozen, types_in(members[0].item_type)))
-        self.default_factory: Callable[[], Any] | None = first.default_factory if type(first) is defaultdict else None
-        self._subclass = first if isinstance(first, dict) and type(first) not in (dict, defaultdict) else None
+        mapping = next((each for each in members if isinstance(each, MappingType)), None)
+        self.default_factory: Callable[[], Any] | None = None
+        self.has_given_default = type(first) is defaultdict and first.default_factory is not None
+        """Whether ``default_factory`` comes from the initial value, and not from the type."""
+        if self.has_given_default:
+            self.default_factory = first.default_factory
+        elif isinstance(mapping, DefaultDictType):
+            self.default_factory = empty_maker(mapping.value_type)
+        is_subclass = mapping is None and isinstance(first, dict) and type(first) not in (dict, defaultdict)
+        self._subclass = first if is_subclass else None
         self.has_length_limit = any(_limits(each) for each in members)
         self.tracked: dict[type, Entries] = {}
-        """The kinds of change-tracking container (``dict``, ``set``) that can store a value of this type, each with the
-        types of its keys and values. Empty if values are only copied as a whole."""
+        """The classes (``dict``, ``set``, ``deque`` …) whose change-tracking form can store a value of this type, each
+        with the types of its keys and values. Empty if values are only copied as a whole."""
         for each in members if depth < TRACKED_DEPTH and self._subclass is None else ():
             if isinstance(each, inspect.AnyType):
                 each = inspect.type_info(dict)
             if isinstance(each, inspect.DictType):
-                sample = None if self.default_factory is None else self.default_factory()
-                self.tracked[dict] = Entries(each, each.key_type, Shape(each.value_type, sample, depth + 1), self)
+                sample = self.default_factory() if self.default_factory and self.has_given_default else None
+                values = Shape(each.value_type, sample, depth + 1)
+                self.tracked[getattr(each, "kind", dict)] = Entries(each, each.key_type, values, self)
             elif isinstance(each, inspect.SetType):
                 self.tracked[set] = Entries(each, each.item_type, self, self)
+            elif isinstance(each, DequeType):
+                self.tracked[deque] = Entries(each, inspect.IntType(), Shape(each.item_type, None, TRACKED_DEPTH), self)
+        if self.has_given_default and defaultdict in self.tracked:
+            plain_decode = self._decode
+            self._decode = lambda encoded: self._with_defaults(plain_decode(encoded))
+
+    def _with_defaults(self, value: Any) -> Any:
+        """Give a decoded ``defaultdict``, and those directly in it, the defaults of the initial value."""
+        if type(value) is defaultdict and self.has_given_default and defaultdict in self.tracked:
+            value.default_factory = self.default_factory
+            for each in value.values():
+                self.tracked[defaultdict].value._with_defaults(each)
+        return value
+
+    def lacks_default(self) -> bool:
+        """Whether the type contains a ``defaultdict`` whose default follows neither from the type of its values nor
+        from the initial value."""
+        if self.has_given_default and defaultdict in self.tracked:
+            return self.tracked[defaultdict].value.lacks_default()
+        return any(
+            isinstance(each, DefaultDictType) and not empty_maker(each.value_type) for each in types_in(self.info)
+        )
 
     def decode(self, encoded: bytes | msgspec.Raw) -> tuple[Any, str | None]:
         """Decode a stored value, and return ``(value, problem)``. ``problem`` says why the value does not fit the type;
@@ -94,7 +140,7 @@ class Shape:
             return with_stack_headroom(self._decode, encoded), None
         except msgspec.ValidationError as error:
             data = msgspec.msgpack.decode(encoded)
-            if _member_for(self.info, data) is None:
+            if self.has_added_types or _member_for(self.info, data) is None:
                 raise
             return _decode_leniently(self.info, data), str(error)
 
@@ -140,7 +186,7 @@ class Shape:
 
 
 class Entries:
-    """The types of the keys and values of a dict, or of the items (``key``) of a set."""
+    """The types of the keys and values of a dict, or of the items of a set (``key``) or deque (``value``)."""
 
     def __init__(self, info: Any, key: Any, value: Shape, owner: Shape | None) -> None:
         self._keys = Shape(inspect.FrozenSetType(key))
@@ -173,31 +219,6 @@ class Entries:
 # --- types as msgspec describes them ----------------------------------------------------------------------------------
 
 
-def members_of(info: Any) -> list[Any]:
-    """The members of a union, or the type itself, with ``Metadata`` wrappers removed."""
-    if isinstance(info, inspect.Metadata):
-        return members_of(info.type)
-    if isinstance(info, inspect.UnionType):
-        return [member for each in info.types for member in members_of(each)]
-    return [info]
-
-
-def types_in(info: Any, *, enters_metadata: bool = True) -> Iterator[Any]:
-    """A type and all types in it."""
-    stack, seen = [info], set()
-    while stack:
-        info = stack.pop()
-        if info is None or id(info) in seen:  # a struct or dataclass type may refer to itself
-            continue
-        seen.add(id(info))
-        yield info
-        stack += [getattr(info, name, None) for name in ("item_type", "key_type", "value_type")]
-        stack += [*getattr(info, "types", ()), *getattr(info, "item_types", ())]
-        stack += [field.type for field in getattr(info, "fields", ())]
-        if enters_metadata and isinstance(info, inspect.Metadata):
-            stack.append(info.type)
-
-
 def is_immutable(info: Any) -> bool:
     return all(isinstance(each, _IMMUTABLE) for each in types_in(info))
 
@@ -213,6 +234,8 @@ def python_type(info: Any) -> Any:
     """The inverse of ``msgspec.inspect.type_info``."""
     generic: Any
     match info:
+        case _ if isinstance(info, ADDED_TYPES):
+            return info.annotation
         case inspect.Metadata():
             return python_type(info.type)
         case inspect.UnionType():
@@ -238,20 +261,16 @@ def _limits(info: Any) -> dict[str, Any]:
     return {name: limit for name in _LIMITS if (limit := getattr(info, name, None)) is not None}
 
 
-def _class_of(info: Any) -> Any:
-    return get_origin(info.cls) or info.cls
-
-
 def _is_frozen(info: Any) -> bool:
     if not isinstance(info, inspect.StructType | inspect.DataclassType):
         return isinstance(info, _IMMUTABLE)
-    kind = _class_of(info)
+    kind = class_of(info.cls)
     settings = getattr(kind, "__struct_config__", None) or getattr(kind, "__dataclass_params__", None)
     return bool(getattr(settings, "frozen", False))
 
 
 def _has_post_init(info: Any) -> bool:
-    record = record_type(_class_of(info)) if hasattr(info, "fields") else None
+    record = record_type(class_of(info.cls)) if hasattr(info, "fields") else None
     return record is not None and record.has_post_init
 
 
@@ -282,7 +301,7 @@ def _decode_leniently(info: Any, data: Any) -> Any:
     if type(data) in plain_types(info):
         return data
     try:
-        return msgspec.msgpack.decode(encode(data), type=python_type(info))
+        return decode(encode(data), python_type(info))
     except msgspec.ValidationError:
         info = _member_for(info, data)
     match info:
@@ -310,8 +329,8 @@ def _decode_leniently(info: Any, data: Any) -> Any:
     if any(field.required and field.name not in fields for field in info.fields):
         return data
     if not isinstance(info, inspect.DataclassType):
-        return _class_of(info)(**fields)
-    record = object.__new__(_class_of(info))
+        return class_of(info.cls)(**fields)
+    record = object.__new__(class_of(info.cls))
     for name, value in fields.items():
         object.__setattr__(record, name, value)
     return record

@@ -8,6 +8,7 @@ shared. If this round trip would lose data, the command fails.
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, islice
@@ -15,16 +16,33 @@ from typing import Any
 from weakref import ref
 from zlib import crc32
 
-from msgspec.inspect import type_info
-
 from raftkit_core.errors import ConfigError
 from raftkit_core.replicated.calls import Done
 from raftkit_core.replicated.containers import ABSENT, Container, LendingDict, StateDict, StateSet
-from raftkit_core.replicated.hashing import entry_hash, items_hash, partial_hashes, seed_below
+from raftkit_core.replicated.datatypes import type_info
+from raftkit_core.replicated.deques import StateDeque
+from raftkit_core.replicated.hashing import (
+    entry_hash,
+    item_mark,
+    items_hash,
+    neighbours_hash,
+    partial_hashes,
+    seed_below,
+)
 from raftkit_core.replicated.losses import ENCODING_ERRORS, Losses
+from raftkit_core.replicated.mappings import STATE_MAPPINGS
 from raftkit_core.replicated.schema import Schema
 from raftkit_core.replicated.shapes import Entries, Shape
-from raftkit_core.replicated.values import PLAIN, Backup, NewerFields, Tracked, encode, is_simple_default, objects_in
+from raftkit_core.replicated.values import (
+    PLAIN,
+    Backup,
+    NewerFields,
+    Tracked,
+    align,
+    encode,
+    is_simple_default,
+    objects_in,
+)
 from raftkit_core.replicated.view import View
 
 log = logging.getLogger("raftkit")
@@ -36,7 +54,7 @@ SORTED_AT_ONCE = 1000
 """A rollback re-inserts removed keys at the end of their dict. A dict with at most this many keys gets its original
 order back at once. A larger dict is reordered when its order is next needed."""
 
-_SHARED = PLAIN | {StateDict, LendingDict, StateSet}
+_SHARED = PLAIN | {StateDict, LendingDict, StateSet, StateDeque, *STATE_MAPPINGS.values()}
 _get = dict.get
 
 
@@ -85,7 +103,7 @@ class State:
         self.losses = Losses()
         self._touched: list[Container] = []
         self._guarded: dict[str, Backup] = {}
-        self._rekeyed: dict[int, Container] = {}
+        self._rekeyed: dict[int, Tracked] = {}
         """Containers, by id, whose key the call has replaced with an equal key that encodes differently, such as
         Decimal 1.00 for 1.0. :meth:`prepare` checks and hashes such a container as one whole value, not key by key."""
 
@@ -231,8 +249,10 @@ class State:
                 continue  # the container was removed, or moved to a key whose whole value is checked anyway
             if isinstance(container, StateDict):
                 change += self._prepare_dict(container, writes)
-            else:
+            elif isinstance(container, StateSet):
                 change += self._prepare_set(container, writes)
+            elif isinstance(container, StateDeque):
+                change += self._prepare_deque(container, writes)
         return change
 
     def _prepare_dict(self, container: StateDict, writes: list[Callable[[], Any]]) -> int:
@@ -253,7 +273,7 @@ class State:
                 if type(new) in shape.plain_types and type(new_key) in exact:
                     change += crc32(encode((new_key, new)), seed) ** 2
                 elif new is not ABSENT:
-                    if new is old and isinstance(old, Container):
+                    if new is old and isinstance(old, Tracked):
                         self._rekeyed[id(old)] = old
                     new = self._restored(container, new_key, new, old)
                     writes.append(partial(dict.__setitem__, container, key, new))
@@ -290,6 +310,30 @@ class State:
         except ENCODING_ERRORS as error:
             raise self._unfit(container.path[0], error) from error
 
+    def _prepare_deque(self, container: StateDeque, writes: list[Callable[[], Any]]) -> int:
+        shape, seed, stored = container.entries.value, container.seed, {}
+        marks: dict[int, tuple[int, int]] = {}
+        """The checksums of the committed and the new item at each changed position, and beside it."""
+        try:
+            for position, old in container.before.items():
+                new = container.item_at(position)
+                if new is old:
+                    continue
+                if new is not ABSENT and type(new) not in shape.plain_types:
+                    new = stored[position] = shape.restored(self.in_order(new), None, self.losses)[0]
+                marks[position] = item_mark(old, self._newer), item_mark(new, self._newer)
+        except ENCODING_ERRORS as error:
+            raise self._unfit(container.path[0], error) from error
+        writes.append(partial(container.replace_items, stored))
+        change = 0
+        for left in {position - step for position in marks for step in (0, 1)}:
+            for position in (left, left + 1):
+                if position not in marks:
+                    marks[position] = (item_mark(container.item_at(position), self._newer),) * 2
+            (old_left, new_left), (old_right, new_right) = marks[left], marks[left + 1]
+            change += neighbours_hash(seed, new_left, new_right) - neighbours_hash(seed, old_left, old_right)
+        return change
+
     def _restored_key(self, container: Container, key: Any) -> Any:
         return key if type(key) in container.entries.exact_keys else container.entries.restored_key(key, self.losses)
 
@@ -299,7 +343,9 @@ class State:
         value, size_bytes = container.entries.value_at(key).restored(self.in_order(value), before, self.losses)
         value = self._adopted(container, key, value)
         if size_bytes > LARGE_BYTES and type(value) not in _SHARED:
-            self._warn((*container.path, key)[0], "keep what grows in a dict or a set, such as dict[int, T] for a list")
+            self._warn(
+                (*container.path, key)[0], "keep what grows in a deque, dict or set, such as deque[T] for a list"
+            )
         return value
 
     def _unfit(self, name: Any, error: Exception) -> TypeError:
@@ -332,24 +378,26 @@ class State:
         self.unsorted.clear()
 
     def in_order(self, value: Any) -> Any:
-        """Restore the insertion order of all state dicts in ``value``, and return ``value``. This must precede
+        """Restore the order of all state dicts and ordered dicts in ``value``, and return ``value``. This must precede
         encoding, because msgspec reads dicts directly and bypasses the methods that restore the order lazily."""
-        stack, seen = [value] * self._has_unsorted, dict[int, Any]()
+        stack, seen = [value] * (self._has_unsorted or self._schema.has_ordered_dicts), dict[int, Any]()
         while stack:
-            stack += [
-                list(dict.values(each.in_order()))
-                for each in objects_in(stack.pop(), seen)
-                if isinstance(each, StateDict)
-            ]
+            for each in objects_in(stack.pop(), seen):
+                if isinstance(each, StateDict):
+                    stack.append(list(dict.values(each.in_order())))
+                elif isinstance(each, StateDeque):
+                    stack.append(list(deque.__iter__(each)))
+                else:
+                    align(each)
         return value
 
     # --- the state as a whole ---------------------------------------------------------------------------------------
 
     def load(self, name: str, part: Any) -> None:
-        """Load the decoded value of an attribute from a snapshot. A large dict or list arrives in several slices, and
+        """Load the decoded value of an attribute from a snapshot. A large collection arrives in several slices, and
         each further ``part`` is added to the earlier ones."""
         held = _get(self._root, name)
-        if isinstance(held, StateDict) and type(part) is dict:
+        if isinstance(held, Tracked):
             self._fill(held, part)
         elif isinstance(held, dict | list) and isinstance(part, dict | list):
             (held.update if isinstance(held, dict) else held.extend)(part)
@@ -365,24 +413,38 @@ class State:
         return attribute.shape.decode(encode(attribute.initial))[0]
 
     def _adopted(self, parent: StateDict, key: Any, value: Any) -> Any:
-        """Convert the dicts and sets in ``value`` to containers that track their changes, so that it can be stored as
-        ``parent[key]``."""
+        """Convert the dicts, sets and deques in ``value`` to containers that track their changes, so that it can be
+        stored as ``parent[key]``."""
         entries = parent.entries.value_at(key).tracked.get(type(value))
         if entries is None:
             return value
         location = (*parent.path, key), seed_below(parent.seed, key, self._newer)
-        if type(value) is not dict:
-            items = self.set_type.empty(self, entries, *location)
-            set.update(items, value)
-            return items
-        container = (StateDict if entries.value.is_immutable else LendingDict).empty(self, entries, *location)
+        container: Container
+        if type(value) is set:
+            container = self.set_type.empty(self, entries, *location)
+        elif type(value) is deque:
+            container = StateDeque.empty(self, entries, *location, value.maxlen)
+        else:
+            kind = STATE_MAPPINGS.get(type(value), StateDict if entries.value.is_immutable else LendingDict)
+            container = kind.empty(self, entries, *location)
         self._fill(container, value)
         return container
 
-    def _fill(self, container: StateDict, content: dict[Any, Any]) -> None:
-        if container.entries.value.tracked:
-            content = {key: self._adopted(container, key, value) for key, value in content.items()}
-        dict.update(container, content)
+    def _fill(self, container: Any, content: Any) -> None:
+        """Add committed ``content`` to a container. What it has under an existing key is a further part of the
+        container there."""
+        if isinstance(container, StateSet):
+            set.update(container, content)
+        elif isinstance(container, StateDeque):
+            container.load(content)
+        elif not container.entries.value.tracked:
+            dict.update(container, content)
+        else:
+            for key, value in content.items():
+                if isinstance(held := _get(container, key), Tracked):
+                    self._fill(held, value)
+                else:
+                    dict.__setitem__(container, key, self._adopted(container, key, value))
 
     def values(self) -> dict[str, Any]:
         """Return the value of each attribute by name. The caller must not change the values."""

@@ -1,9 +1,10 @@
-"""Inspects and copies state values. A *record* is a msgspec struct, a dataclass, an attrs object or a named tuple."""
+"""Inspects and copies state values. A *record* is a msgspec struct, a dataclass, an attrs object, a named tuple or a
+pydantic model."""
 
 from __future__ import annotations
 
 import dataclasses
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
@@ -12,7 +13,10 @@ from operator import is_
 from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
-from msgspec.inspect import type_info
+
+from raftkit_core.replicated import models
+from raftkit_core.replicated.datatypes import encode as encode
+from raftkit_core.replicated.datatypes import type_info
 
 PLAIN = frozenset((bool, int, float, str, bytes, type(None)))
 POST_INIT = ("__post_init__", "__attrs_post_init__")
@@ -21,8 +25,6 @@ POST_INIT = ("__post_init__", "__attrs_post_init__")
 NewerFields: TypeAlias = Mapping[type, Mapping[str, Any]]
 """For each struct or dataclass type, the fields that belong to a newer feature level (version) than the cluster runs,
 with their defaults. Hashes omit such a field while it has its default, so that old and new nodes agree."""
-
-encode = msgspec.msgpack.encode
 
 
 class RecordType(NamedTuple):
@@ -36,11 +38,11 @@ class RecordType(NamedTuple):
     defaults: dict[str, Any]
     """The default of each field whose default is an empty collection, a scalar or an enum member. Hashes omit these
     fields while they have their default."""
+    is_model: bool
 
 
 def _record_type(kind: Any) -> RecordType | None:
-    """Describe the fields of the class ``kind``; return None if it is not a struct, dataclass, attrs class or named
-    tuple."""
+    """Describe the fields of the class ``kind``; return None if it is not a record."""
     tag_field = tag = None
     if issubclass(kind, msgspec.Struct):
         fields = dict(zip(kind.__struct_encode_fields__, kind.__struct_fields__, strict=True))
@@ -51,12 +53,16 @@ def _record_type(kind: Any) -> RecordType | None:
         fields = {each.name: each.name for each in kind.__attrs_attrs__}
     elif issubclass(kind, tuple) and hasattr(kind, "_fields"):
         fields = {name: name for name in kind._fields}
+    elif models.is_model(kind):
+        fields = {name: name for name in kind.model_fields}
     else:
         return None
     caches = (name for base in kind.__mro__ for name, each in vars(base).items() if isinstance(each, cached_property))
-    has_post_init = any(hasattr(kind, name) for name in POST_INIT)
+    is_model = models.is_model(kind)
+    has_post_init = models.has_validators(kind) if is_model else any(hasattr(kind, name) for name in POST_INIT)
+    defaults = _simple_defaults(kind)
     return RecordType(
-        dict(sorted(fields.items())), tag_field, tag, has_post_init, frozenset(caches), _simple_defaults(kind)
+        dict(sorted(fields.items())), tag_field, tag, has_post_init, frozenset(caches), defaults, is_model
     )
 
 
@@ -77,7 +83,7 @@ def is_simple_default(value: Any) -> bool:
     safe because a release cannot change such a default unnoticed: a collection default that stops being empty is
     hashed, and plain and enum defaults are part of the schema that nodes compare.
     """
-    is_empty = isinstance(value, list | dict | set | frozenset | tuple) and not value
+    is_empty = isinstance(value, list | dict | set | frozenset | tuple | deque) and not value
     return is_empty or type(value) in PLAIN or isinstance(value, Enum)
 
 
@@ -90,6 +96,8 @@ def attributes_of(value: Any, record: RecordType) -> dict[str, Any]:
     own = getattr(value, "__dict__", None)
     if own and not own.keys() <= found.keys():
         found |= {name: each for name, each in own.items() if name not in record.caches and name != "__orig_class__"}
+    if record.is_model:
+        found |= {name: getattr(value, name) for name in models.HIDDEN_ATTRIBUTES}
     return found
 
 
@@ -113,12 +121,16 @@ def canonical(value: Any, newer: NewerFields) -> Any:
             each = getattr(value, name, msgspec.UNSET)
             if each is not msgspec.UNSET and not (name in defaults and each == defaults[name]):
                 found += encoded, each if type(each) in PLAIN else canonical(each, newer)
+        if record.is_model and value.model_extra:
+            found.append(canonical(value.model_extra, newer))
         return found
     if isinstance(value, list | tuple):
         return value if are_plain(value) else [canonical(each, newer) for each in value]
     if isinstance(value, set | frozenset | Mapping):
         items = value.items() if isinstance(value, Mapping) else value
         return sorted([encode(canonical(each, newer)) for each in items])
+    if isinstance(value, deque):
+        return [value.maxlen, *(canonical(each, newer) for each in value)]
     return value
 
 
@@ -147,8 +159,18 @@ def objects_in(value: Any, seen: dict[int, Any]) -> Iterator[Any]:
             inner = value
         elif (record := record_type(type(value))) is not None:
             inner = attributes_of(value, record).values()
+            if record.is_model:
+                stack.append(value.model_fields_set)
         if not are_plain(inner):
             stack += inner
+
+
+def align(value: Any) -> None:
+    """If ``value`` is an ``OrderedDict``, make msgspec encode it in its order. msgspec reads the underlying dict, which
+    ``move_to_end`` does not reorder."""
+    if isinstance(value, OrderedDict) and (keys := list(value)) != list(dict.keys(value)):
+        for key in keys:
+            value[key] = value.pop(key)
 
 
 class Backup:
@@ -182,7 +204,7 @@ def _content(value: Any) -> Any:
     if isinstance(value, Tracked | tuple):
         return None
     if isinstance(value, dict):
-        return dict(value)
+        return dict(value.items())
     if isinstance(value, list | set | deque | bytearray):
         return list(value)
     record = record_type(type(value))
@@ -209,7 +231,7 @@ def _refill(value: Any, content: Any) -> None:
 
 
 def set_attribute(record: Any, name: str, value: Any) -> None:
-    """Set an attribute of a struct, dataclass or attrs object, even if the object is frozen."""
+    """Set an attribute of a record, even if the record is frozen."""
     if not isinstance(record, msgspec.Struct):
         object.__setattr__(record, name, value)
     elif name in record.__struct_fields__:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import copy
 import hashlib
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
 from functools import cache
@@ -45,7 +46,7 @@ class Levels:
     ``new_in`` maps each level to the types, enum members and fields that it added.
 
     A type in ``optional`` that ``new_in`` does not list is assigned a level above ``newest``, so commands of that type
-    are never accepted.
+    are never accepted. ``type_info`` describes a type; a codec that knows more types than msgspec has its own.
 
     Raises: ConfigError for an invalid ``new_in`` or ``oldest``.
     """
@@ -57,7 +58,9 @@ class Levels:
         new_in: Mapping[int, Sequence[Any]] = _NOTHING,
         oldest: int = 1,
         optional: Iterable[type] = (),
+        type_info: Callable[[Any], Any] = inspect.type_info,
     ) -> None:
+        self._type_info = type_info
         self.name = name
         self.oldest = oldest
         self.newest = max(new_in, default=1)
@@ -82,7 +85,7 @@ class Levels:
         """The highest feature level (version of the machine) that any command can require. It exceeds ``newest`` if the
         codec has optional command types that the machine does not support."""
         for type_, new in self._new_fields.items():
-            info = inspect.type_info(type_)
+            info = self._type_info(type_)
             order = [new.get(field.name, 1) for field in getattr(info, "fields", ())]
             if getattr(info, "array_like", False) and order != sorted(order):
                 raise self._wrong(f"names fields of {type_.__name__}; in an array_like type, newer ones come last")
@@ -100,9 +103,9 @@ class Levels:
             "result": getattr(machine.codec, "result_type", Any),
             "state": getattr(machine, "state_type", Any),
         }
-        return cls(
-            machine.name, types, machine.new_in, machine.oldest_level, getattr(machine.codec, "optional_types", ())
-        )
+        optional = getattr(machine.codec, "optional_types", ())
+        type_info = getattr(machine.codec, "type_info", inspect.type_info)
+        return cls(machine.name, types, machine.new_in, machine.oldest_level, optional, type_info)
 
     def with_annotated_types(self) -> Levels:
         """Return a copy of this object whose schemas also describe the types inside
@@ -124,7 +127,7 @@ class Levels:
         if len(addition) != 2 or not isinstance(addition[0], type):
             raise self._wrong(f"names {addition!r}; a field is written as (type, 'field')")
         type_, name = addition
-        info = inspect.type_info(type_)
+        info = self._type_info(type_)
         fields = {field.name: field for field in getattr(info, "fields", ())}
         if name not in fields or fields[name].required:
             raise self._wrong(f"names {type_.__name__}.{name}, which is no field with a default")
@@ -213,7 +216,7 @@ class Levels:
         reader = _Describer(level, self._new, self._new_fields, self._enters_metadata)
         for root, type_ in self._types.items():
             try:
-                info = inspect.type_info(type_)
+                info = self._type_info(type_)
             except (TypeError, NameError):
                 continue  # msgspec does not know these types
             if not isinstance(info, inspect.AnyType) and reader.is_known(info):
@@ -229,7 +232,7 @@ class Levels:
         for part in _parts(command):
             level = max(level, self._new.get(part if isinstance(part, Enum) else type(part), 1))
             for name, since in self._new_fields.get(type(part), {}).items():
-                if since > level and getattr(part, name) != _default(type(part), name):
+                if since > level and getattr(part, name) != self._default(type(part), name):
                     level = since
         return level
 
@@ -237,7 +240,7 @@ class Levels:
         """Return, for each type, the fields that were added after version ``level`` of the machine, with their
         defaults."""
         return {
-            kind: {name: _default(kind, name) for name, since in fields.items() if since > level}
+            kind: {name: self._default(kind, name) for name, since in fields.items() if since > level}
             for kind, fields in self._new_fields.items()
         }
 
@@ -250,10 +253,17 @@ class Levels:
         if not self._new_fields:
             return value
         kind: Any = type(value)
-        if kind is dict:
+        if kind in _MAPPINGS:
             return {self.as_read_at(level, key): self.as_read_at(level, each) for key, each in value.items()}
         if kind in _COLLECTIONS:
             return kind(self.as_read_at(level, each) for each in value)
+        if isinstance(value, deque):
+            return deque((self.as_read_at(level, each) for each in value), value.maxlen)
+        if hasattr(kind, "__pydantic_fields__"):  # a model is encoded without the fields that are unset
+            model = copy.copy(value)
+            vars(model).update({name: self.as_read_at(level, each) for name, each in vars(value).items()})
+            model.model_fields_set.difference_update(self.newer_fields(level).get(kind, ()))
+            return model
         config = getattr(kind, "__struct_config__", None)
         fields = tuple(getattr(kind, "__dataclass_fields__", ())) if config is None else kind.__struct_fields__
         if config is None and not fields:
@@ -263,13 +273,20 @@ class Levels:
         names = tuple(
             name
             for name in fields
-            if (new.get(name, 1) <= level and not omits_defaults) or getattr(value, name) != _default(kind, name)
+            if (new.get(name, 1) <= level and not omits_defaults) or getattr(value, name) != self._default(kind, name)
         )
         if names and config is not None and config.array_like:
             names = kind.__struct_fields__[
                 : kind.__struct_fields__.index(names[-1]) + 1
             ]  # an array identifies fields by position, so only trailing fields can be left out
         return _shape(kind, names)(*(self.as_read_at(level, getattr(value, name)) for name in names))
+
+    def _default(self, kind: type, name: str) -> Any:
+        """Return the default of the field ``name``, or ``msgspec.NODEFAULT`` if the field is required."""
+        field = _defaults(self._type_info, kind).get(name)
+        if field is None:
+            return msgspec.NODEFAULT
+        return field.default_factory() if field.default is msgspec.NODEFAULT else field.default
 
 
 def _source(addition: Any) -> str:
@@ -373,6 +390,7 @@ def _default_text(field: Any) -> str:
 
 
 _PLAIN = frozenset((bool, int, float, str, bytes, type(None)))
+_MAPPINGS = frozenset((dict, defaultdict, Counter, OrderedDict))
 _COLLECTIONS = frozenset((list, tuple, set, frozenset))
 
 
@@ -384,28 +402,20 @@ def _parts(value: Any) -> Iterator[Any]:
         for key, each in value.items():
             yield from _parts(key)
             yield from _parts(each)
-    elif isinstance(value, list | tuple | set | frozenset):
+    elif isinstance(value, list | tuple | set | frozenset | deque):
         for each in value:
             yield from _parts(each)
     else:
         yield value
         fields: Iterable[str] = getattr(value, "__struct_fields__", ()) or getattr(value, "__dataclass_fields__", ())
-        for name in fields:
+        for name in fields or getattr(value, "__pydantic_fields__", ()):
             yield from _parts(getattr(value, name))
 
 
 @cache
-def _defaults(kind: Hashable) -> dict[str, Any]:
+def _defaults(type_info: Callable[[Any], Any], kind: Hashable) -> dict[str, Any]:
     """The fields of a type that have a default, by name."""
-    return {field.name: field for field in inspect.type_info(kind).fields if not field.required}  # type: ignore[attr-defined]
-
-
-def _default(kind: type, name: str) -> Any:
-    """Return the default of the field ``name``, or ``msgspec.NODEFAULT`` if the field is required."""
-    field = _defaults(kind).get(name)
-    if field is None:
-        return msgspec.NODEFAULT
-    return field.default_factory() if field.default is msgspec.NODEFAULT else field.default
+    return {field.name: field for field in type_info(kind).fields if not field.required}
 
 
 @cache

@@ -1,0 +1,83 @@
+"""Takes type annotations apart, and replaces the type variables in them."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator, Mapping
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    Generic,
+    NotRequired,
+    Protocol,
+    Required,
+    TypeVar,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
+
+
+def unwrapped(annotation: Any) -> tuple[Any, list[Any]]:
+    """Return the type inside ``Annotated``, ``NewType``, ``Final`` and type aliases, and the metadata around it."""
+    metadata: list[Any] = []
+    while True:
+        origin, arguments = get_origin(annotation), get_args(annotation)
+        if origin in (Annotated, Final, Required, NotRequired):
+            annotation, metadata = arguments[0], [*arguments[1:], *metadata]
+        elif hasattr(annotation, "__supertype__"):
+            annotation = annotation.__supertype__
+        elif type(alias := origin or annotation).__name__ == "TypeAliasType":
+            annotation = substituted(alias.__value__, dict(zip(alias.__type_params__, arguments, strict=False)))
+        else:
+            return annotation, metadata
+
+
+def class_of(annotation: Any) -> Any:
+    """Return ``deque`` for ``deque[int]``; a class without arguments is returned as it is."""
+    return get_origin(annotation) or annotation
+
+
+def substituted(annotation: Any, variables: Mapping[Any, Any]) -> Any:
+    """Return ``annotation`` with each of the type ``variables`` replaced by its value."""
+    if isinstance(annotation, TypeVar):
+        return variables.get(annotation, annotation)
+    if not variables:
+        return annotation
+    if get_origin(annotation) is not None:
+        parameters = getattr(annotation, "__parameters__", ())
+    else:  # Model[T] of pydantic is a class
+        parameters = getattr(annotation, "__pydantic_generic_metadata__", {}).get("parameters", ())
+    return annotation[tuple(variables.get(each, each) for each in parameters)] if parameters else annotation
+
+
+def variables_by_class(annotation: Any) -> dict[type, dict[Any, Any]]:
+    """Return the values of the type variables of a class and of each of its bases. For ``Box[int]``, the entry of
+    ``Box`` is ``{T: int}``."""
+
+    def walk(annotation: Any) -> Iterator[tuple[type, dict[Any, Any]]]:
+        kind = class_of(annotation)
+        if isinstance(kind, type):
+            variables = dict(zip(vars(kind).get("__parameters__", ()), get_args(annotation), strict=False))
+            for base in vars(kind).get("__orig_bases__", kind.__bases__):
+                if class_of(base) not in (Generic, Protocol):
+                    yield from walk(substituted(base, variables))
+            yield kind, variables
+
+    return dict(walk(annotation))
+
+
+def declaring_class(kind: type, name: str) -> type:
+    """Return the class or base class of ``kind`` whose annotation of ``name`` is in force."""
+    return next((each for each in kind.__mro__ if name in inspect.get_annotations(each)), kind)
+
+
+def field_annotations(annotation: Any) -> dict[str, Any]:
+    """Return the annotations of the fields of a class, which may be generic, with its type variables replaced."""
+    kind, variables = class_of(annotation), variables_by_class(annotation)
+    names = {each.__name__: each for base in kind.__mro__ for each in getattr(base, "__type_params__", ())}
+    return {
+        name: substituted(each, variables.get(declaring_class(kind, name), {}))
+        for name, each in get_type_hints(kind, localns=names or None, include_extras=True).items()
+    }

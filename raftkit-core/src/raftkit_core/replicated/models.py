@@ -1,0 +1,90 @@
+"""Reads and builds pydantic models. pydantic is never imported here: a program that has a model has imported it."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import date, datetime
+from typing import Any
+
+import msgspec
+
+OLDEST_PYDANTIC = (2, 11)
+"""The first release that can validate by field names in place of aliases."""
+HIDDEN_ATTRIBUTES = ("__pydantic_extra__", "__pydantic_private__")
+"""The attributes in which a model keeps its undeclared fields and its private attributes."""
+
+_STORED_AS: dict[str, type] = {
+    **dict.fromkeys(("AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"), datetime),
+    **dict.fromkeys(("PastDate", "FutureDate"), date),
+    **dict.fromkeys(("AnyUrl", "_BaseMultiHostUrl", "EmailStr", "NameEmail", "_IPAddressBase"), str),
+    **dict.fromkeys(("IPvAnyAddress", "IPvAnyInterface", "IPvAnyNetwork"), str),
+}
+
+
+def is_model(kind: Any) -> bool:
+    base = getattr(sys.modules.get("pydantic.main"), "BaseModel", None)
+    return base is not None and isinstance(kind, type) and issubclass(kind, base)
+
+
+def stored_type(kind: Any) -> type | None:
+    """Return the type in which a model's field of the class ``kind`` is stored, such as ``str`` for a URL. Return None
+    unless ``kind`` is one of the classes that pydantic can read and msgspec cannot."""
+    bases = (each for each in getattr(kind, "__mro__", ()) if each.__module__.startswith(("pydantic.", "ipaddress")))
+    return next((_STORED_AS[each.__name__] for each in bases if each.__name__ in _STORED_AS), None)
+
+
+def fields_of(kind: Any) -> dict[str, Any]:
+    """Return pydantic's description of each field. Raises: TypeError if pydantic is too old, NameError if a type is not
+    defined yet."""
+    if tuple(map(int, sys.modules["pydantic"].VERSION.split(".")[:2])) < OLDEST_PYDANTIC:
+        raise TypeError(f"{kind.__name__} needs pydantic {'.'.join(map(str, OLDEST_PYDANTIC))} or newer")
+    if not kind.__pydantic_complete__:
+        kind.model_rebuild()
+    return dict(kind.model_fields)
+
+
+def default_of(field: Any) -> Any:
+    """Return the default of a field if it is the same in every process, else ``msgspec.NODEFAULT``."""
+    if field.default_factory in (list, dict, set):
+        return field.default_factory()
+    return msgspec.NODEFAULT if field.is_required() or field.default_factory else field.default
+
+
+def has_validators(kind: Any) -> bool:
+    """Whether decoding runs code of the model that may compute one field from others."""
+    decorators = kind.__pydantic_decorators__
+    return bool(decorators.model_validators or decorators.field_validators or kind.__pydantic_post_init__)
+
+
+def data_of(model: Any, *, with_unset: bool) -> dict[str, Any]:
+    """Return the fields of ``model`` by name. Unless ``with_unset``, leave out those that were never set and still have
+    their default, so that they are still unset after decoding."""
+    values, given = vars(model), model.__pydantic_fields_set__
+    data = {
+        name: values[name]
+        for name, field in type(model).__pydantic_fields__.items()
+        if name in values and (with_unset or name in given or values[name] != default_of(field))
+    }
+    return data | (model.__pydantic_extra__ or {})
+
+
+def model_from(kind: Any, data: Any, read: Callable[[Any, Any], Any]) -> Any:
+    """Validate untyped ``data`` as a model. ``read(value, annotation)`` first undoes the encoding of each field, such
+    as base64 for bytes in JSON. Raises: TypeError, ValueError."""
+    if not isinstance(data, dict):
+        raise TypeError(f"Expected `object` for {kind.__name__}, got `{type(data).__name__}`")
+    values = dict(data)
+    for name, field in kind.__pydantic_fields__.items():
+        if name in values:
+            with suppress(TypeError, msgspec.ValidationError):  # pydantic reads more types, or reports the error
+                values[name] = read(values[name], field.annotation)
+    given = values.get("root") if kind.__pydantic_root_model__ else values
+    if kind.__pydantic_root_model__ and "root" not in values:
+        return kind()
+    try:
+        return kind.model_validate(given, strict=False, by_alias=False, by_name=True)
+    except sys.modules["pydantic"].ValidationError as error:
+        first = error.errors()[0]
+        raise ValueError(f"{'.'.join(map(str, (kind.__name__, *first['loc'])))}: {first['msg']}") from error

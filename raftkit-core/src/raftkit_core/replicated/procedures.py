@@ -1,0 +1,51 @@
+"""``@procedure``: a method that runs in the caller's process and makes several calls."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Coroutine
+from functools import partial, wraps
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+from raftkit_core.errors import ConfigError
+from raftkit_core.replicated.calls import Call, Reach
+
+S = TypeVar("S")
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+def procedure(method: Callable[Concatenate[S, P], Coroutine[Any, Any, R]]) -> Callable[Concatenate[S, P], Call[R]]:
+    """Mark an ``async`` method that runs in the caller's process, such as one that waits and then sends a command.
+
+    Callers use it like a command: they await it, or call ``.result()`` without an event loop. So that both work, the
+    method may await only calls of replicated objects. It cannot read the state, and it is not atomic.
+    """
+    if not inspect.iscoroutinefunction(method):
+        raise ConfigError(f"{method!r} is no async method", hint="write @procedure directly above its async def")
+
+    @wraps(method)
+    def begin(instance: S, /, *args: P.args, **kwargs: P.kwargs) -> Call[R]:
+        reach = vars(instance)["_raftkit"]
+        reach = getattr(reach, "root", reach)
+        if not isinstance(reach, Reach):
+            raise TypeError(f"{method.__name__}() runs in the caller's process, so no command or query can call it")
+        return _Procedure(reach, method.__name__, partial(method, instance, *args, **kwargs))
+
+    return begin
+
+
+class _Procedure(Call[R]):
+    def __init__(self, reach: Reach, name: str, run: Callable[[], Coroutine[Any, Any, R]]) -> None:
+        super().__init__(reach, _Named(name), None)  # type: ignore[arg-type]  # only its own calls are sent
+        self._body = run
+
+    async def _run(self) -> R:
+        return await self._body()
+
+
+class _Named:
+    """Stands in for a ``Method`` in the messages of a ``Call``."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
