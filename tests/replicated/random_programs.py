@@ -8,18 +8,33 @@ import copy
 import dataclasses
 import enum
 import heapq
-from collections import abc
+from collections import Counter, OrderedDict, abc, defaultdict, deque
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
+from pathlib import Path, PurePath
 from random import Random
-from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, Optional, TypedDict, TypeVar
+from typing import (
+    Annotated,
+    Any,
+    Generic,
+    Literal,
+    NamedTuple,
+    NewType,
+    Optional,
+    TypedDict,
+    TypeVar,
+    get_args,
+    get_origin,
+)
 from uuid import UUID
 
 import attrs
 import msgspec
+import pydantic
 
-from raftkit_core import Replicated, command, query
+from raftkit_core import Part, Replicated, command, query
+from raftkit_core.errors import ConfigError
 
 T = TypeVar("T")
 
@@ -58,6 +73,17 @@ class Doubled:
 
     def __post_init__(self):
         self.twice = 2 * self.a
+
+
+class Line(pydantic.BaseModel):
+    a: int = 0
+    b: bytes = pydantic.Field(alias="B")
+
+
+class Order(pydantic.BaseModel):
+    a: list[Line] = []
+    b: deque[str]
+    c: Path | None = None
 
 
 @dataclasses.dataclass(eq=False)
@@ -107,6 +133,24 @@ LEAVES = [
     Type(Cat | Dog, lambda random: random.choice((Cat, Dog))(1), "record", {"a": INT}, is_union=True),
     Type(Doubled, lambda random: Doubled(random.randrange(3)), "record", {"a": INT}),
 ]
+PATH = one_of(Path, Path("a"), Path("/b/c"), Path())
+LINE = Type(Line, lambda random: Line(B=b"\xff"), "record", {"a": INT, "b": one_of(bytes, b"", b"\xfe")})
+ORDER = Type(Order, lambda random: Order(b=deque(maxlen=random.choice((None, 2)))), "record")
+ORDER.parts = {
+    "a": Type(list[Line], lambda random: some(random, LINE), "list", {"item": LINE}),
+    "b": Type(deque[str], lambda random: deque(some(random, TEXT)), "deque", {"item": TEXT}),
+    "c": PATH,
+}
+EMPTY = {"list": list, "set": set, "deque": deque, "counter": Counter, "ordered": OrderedDict, "bytearray": bytearray}
+DEFAULT_FACTORIES = {}
+"""The factory of each ``defaultdict`` annotation."""
+
+
+class Known(list):
+    """The types of one class so far. With ``has_added``, they include the types that msgspec does not know."""
+
+    def __init__(self, has_added):
+        self.has_added = has_added
 
 
 def some(random, type_):
@@ -159,7 +203,35 @@ def any_type(random, known, depth):
     return made
 
 
+def added_type(random, known, depth):
+    if depth == 0:
+        return random.choice((PATH, LINE, ORDER))
+    key = PATH if random.random() < 0.1 else random.choice(KEYS)
+    item = any_type(random, known, random.randrange(depth))
+
+    def mapping(kind, annotation, item, make):
+        parts = {"key": key, "item": item}
+        return Type(annotation, lambda r: make({each: item.make(r) for each in some(r, key)}), kind, parts)
+
+    match random.randrange(6):
+        case 0:
+            return mapping("counter", Counter[key.annotation], INT, Counter)
+        case 1:
+            return mapping("ordered", OrderedDict[key.annotation, item.annotation], item, OrderedDict)
+        case 2:
+            item, factory = (item, EMPTY[item.kind]) if item.kind in EMPTY and not item.is_union else (INT, int)
+            DEFAULT_FACTORIES[annotation := defaultdict[key.annotation, item.annotation]] = factory
+            return mapping("default", annotation, item, lambda content: defaultdict(factory, content))
+
+    def make(random):
+        return deque(some(random, item) + some(random, item), random.choice((None, None, None, 0, 1, 4)))
+
+    return Type(deque[item.annotation], make, "deque", {"item": item})
+
+
 def new_type(random, known, depth):
+    if known.has_added and random.random() < (0.5 if depth else 0.25):
+        return added_type(random, known, depth)
     if depth == 0:
         return random.choice(LEAVES) if random.random() < 0.3 else key_type(random)
     key, item = key_type(random), any_type(random, known, random.randrange(depth))
@@ -183,13 +255,18 @@ def shown(value):
     """Return a comparable form of ``value`` that includes its types and the order of its dicts, but not the order of
     its sets."""
     if isinstance(value, dict):
-        return "{" + ", ".join(f"{shown(key)}: {shown(each)}" for key, each in value.items()) + "}"
+        marks = [name for name in ("most_common", "move_to_end", "default_factory") if hasattr(value, name)]
+        return f"{marks}{{" + ", ".join(f"{shown(key)}: {shown(each)}" for key, each in value.items()) + "}"
     if isinstance(value, set | frozenset):
         return f"{'set' if isinstance(value, set) else 'frozenset'}({', '.join(sorted(map(shown, value)))})"
+    if isinstance(value, deque):
+        return f"deque({', '.join(map(shown, value))}; {value.maxlen})"
     if isinstance(value, list | tuple):
         return f"{type(value).__name__}({', '.join(map(shown, value))})"
     if isinstance(value, msgspec.Raw | msgspec.msgpack.Ext):
         return f"{type(value).__name__}({msgspec.msgpack.encode(value)})"
+    if isinstance(value, pydantic.BaseModel):
+        return f"{type(value).__name__}{shown(dict(value))} with {sorted(value.model_fields_set)}"
     if hasattr(value, "a"):
         return type(value).__name__ + shown([getattr(value, name, None) for name in ("a", "b", "c", "d", "twice")])
     return repr(value)
@@ -203,7 +280,8 @@ class Program:
     """A random sequence of operations on a state. ``inner(state, seed, held)`` runs a nested command. ``held`` lists
     references into the state, each with its type."""
 
-    def __init__(self, state, root, seed, inner, held=()):
+    def __init__(self, state, root, seed, inner, held=(), is_query=False):
+        self.is_query = is_query
         self.state, self.root, self.inner = state, root, inner
         self.random = Random(seed)
         self.held = list(held)
@@ -283,6 +361,65 @@ class Program:
         ]
         self.random.choice(steps)()
 
+    def in_deque(self, value, item):
+        random, has_room = self.random, len(value) != value.maxlen
+        at = random.randrange(-len(value), len(value)) if value else 0
+        copies = (deque, copy.copy, copy.deepcopy, lambda x: x.copy(), lambda x: x + x, lambda x: deque() + x)
+        steps = [
+            *[lambda: value.append(self.value(item)), lambda: value.appendleft(self.value(item))] * 2,
+            *[lambda: value and self.enter(value[at], item)] * 3,
+            *[lambda: value and self.enter(value.popleft(), item)] * 2,
+            lambda: value and self.enter(value.pop(), item),
+            lambda: value and value.__setitem__(at, self.value(item)),
+            lambda: value and value.__delitem__(at),
+            lambda: value and value.remove(value[at]),
+            lambda: has_room and value.insert(random.randint(-6, 6), self.value(item)),
+            lambda: value.extend([self.value(item), self.value(item)]),
+            lambda: value.extendleft(value if len(value) < 4 else [self.value(item)]),
+            lambda: value.__iadd__([self.value(item)]),
+            lambda: len(value) < 4 and value.__imul__(random.randint(-1, 2)),
+            lambda: value.rotate(random.randint(-6, 6)),
+            lambda: value.reverse(),
+            lambda: random.random() < 0.3 and value.clear(),
+            lambda: self.in_tuple(list(reversed(value)), item),
+            lambda: self.in_tuple(random.choice((*copies, lambda x: 2 * x))(value), item),
+            lambda: self.seen.append(shown(random.choice(copies)(value))),
+        ]
+        random.choice(steps)()
+
+    def in_counter(self, value, key, item):
+        one, others = key.make(self.random), Counter(some(self.random, key))
+        if not all(type(each) is int for each in value.values()):
+            return
+        steps = [
+            lambda: value.__setitem__(one, value[one] + 1),
+            lambda: value.__delitem__(one),
+            lambda: self.random.choice((value.update, value.subtract))(self.random.choice((others, [one, one]))),
+            lambda: self.random.choice((value.__iadd__, value.__isub__, value.__ior__, value.__iand__))(others),
+            lambda: self.seen.append(shown([value.most_common(2), value.total(), value[one], value == others])),
+            lambda: self.seen.append(shown([value + others, others - value, -value, value.copy(), copy.copy(value)])),
+            lambda: value and self.seen.append(shown(value.popitem())),
+            lambda: value.setdefault(one, self.value(item)),
+        ]
+        self.random.choice(steps)()
+
+    def in_ordered(self, value, key, item):
+        some_key = self.random.choice(list(value)) if value else None
+        steps = [
+            *[lambda: self.in_dict(value, key, item)] * 4,
+            *[lambda: value and value.move_to_end(some_key, last=self.random.random() < 0.7)] * 2,
+            lambda: value and self.enter(value.popitem(last=False)[1], item),
+            lambda: self.seen.append(shown([value == OrderedDict(reversed(value.items())), value | {}, value.copy()])),
+        ]
+        self.random.choice(steps)()
+
+    def in_default(self, value, key, item):
+        one = key.make(self.random)
+        if self.random.random() < 0.5 or (self.is_query and one not in value):  # a query inserts no default
+            self.in_dict(value, key, item)
+        else:
+            self.enter(self.random.choice((value, value, value.copy()))[one], item)
+
     def in_set(self, value, key):
         one, others = key.make(self.random), set(some(self.random, key))
         # Python does not define which of two equal items an intersection keeps.
@@ -328,7 +465,35 @@ class Program:
 
 
 def round_trip(value, annotation):
-    return msgspec.msgpack.decode(msgspec.msgpack.encode(value), type=annotation)
+    """Encode and decode ``value`` without raftkit. msgspec sees the order of an ``OrderedDict`` only in a copy."""
+    return _decoded(msgspec.msgpack.encode(copy.deepcopy(value), enc_hook=_as_data), annotation)
+
+
+def _as_data(value):
+    if isinstance(value, deque):
+        return value.maxlen, list(value)
+    if isinstance(value, pydantic.BaseModel):
+        return {name: each for name, each in value if name in value.model_fields_set or each}
+    return str(PurePath(value))
+
+
+def _decoded(encoded, annotation):
+    return msgspec.msgpack.decode(encoded, type=annotation, dec_hook=_from_data)
+
+
+def _from_data(annotation, data):
+    kind, arguments, encoded = get_origin(annotation), get_args(annotation), msgspec.msgpack.encode(data)
+    if kind is deque:
+        maxlen, items = _decoded(encoded, tuple[int | None, list[arguments]])
+        return deque(items, maxlen)
+    if kind is not None:
+        content = _decoded(encoded, dict[(*arguments, int)[:2]])
+        return defaultdict(DEFAULT_FACTORIES[annotation], content) if kind is defaultdict else kind(content)
+    if annotation is Path:
+        return Path(data)
+    if annotation is Order:
+        data["b"] = deque(data["b"][1], data["b"][0])
+    return annotation.model_validate(data, by_name=True)
 
 
 def first_value(random, type_):
@@ -341,14 +506,18 @@ def first_value(random, type_):
     return round_trip(value, type_.annotation)
 
 
-def random_class(random):
-    """Return a replicated class that runs programs, the type of its state, and the initial values of its attributes."""
-    known = []
+def random_class(random, has_added=False):
+    """Return a replicated class that runs programs, the type of its state, and the initial values of its attributes.
+
+    With ``has_added``, the class also has deques, pydantic models and so on, and half of such classes keep their state
+    in a part, ``inner``.
+    """
+    known = Known(has_added)
     root = Type(None, None, "record", {name: any_type(random, known, random.randint(1, 3)) for name in "abcd"})
     try:
         firsts = {name: first_value(random, each) for name, each in root.parts.items()}
-    except msgspec.ValidationError:  # msgspec cannot read Raw in a TypedDict, so no such class is accepted
-        return random_class(random)
+    except msgspec.ValidationError:  # Raw in a TypedDict, or a record as a key in a deque: no such class is accepted
+        return random_class(random, has_added)
 
     def inner(self, seed, held):
         return self.run(seed, held).result()
@@ -359,11 +528,15 @@ def random_class(random):
 
     @query
     def look(self, seed: int) -> list[str]:
-        return Program(self, root, seed, lambda *_: []).run()
+        return Program(self, root, seed, lambda *_: [], is_query=True).run()
 
     annotations = {name: each.annotation for name, each in root.parts.items()}
-    return (
-        type("App", (Replicated,), {"__annotations__": annotations, **firsts, "run": run, "look": look}),
-        root,
-        firsts,
-    )
+    members = {"__annotations__": annotations, **copy.deepcopy(firsts), "run": run, "look": look}
+    try:
+        if has_added and random.random() < 0.5:
+            members = {"__annotations__": {"inner": type("Inner", (Part,), members)}}
+        return type("App", (Replicated,), members), root, firsts
+    except ConfigError as error:
+        if "has records as keys" not in error.message:
+            raise
+        return random_class(random, has_added)

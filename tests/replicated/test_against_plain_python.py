@@ -14,12 +14,12 @@ import pytest
 from random_programs import Failed, Program, random_class, round_trip, shown
 
 from raftkit_core.errors import CommandRejected, ConfigError
-from raftkit_core.replicated import containers, shapes, state, values, view
+from raftkit_core.replicated import containers, deques, frames, shapes, state, values, view
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.system.outcomes import MASK
 from raftkit_core.testing.conformance.machine_case import batch_of, meta_at
 
-FIRST, COUNT = map(int, os.environ.get("PROGRAM_SEEDS", "0:100").split(":"))
+FIRST, COUNT = map(int, os.environ.get("PROGRAM_SEEDS", "0:60").split(":"))
 COMMANDS = 40
 
 
@@ -46,20 +46,31 @@ class Model:
             return "TypeError"
         return seen
 
+    def shown(self):
+        return shown(list(msgspec.structs.astuple(self.state)))
+
     def look(self, seed):
         with suppress(Failed):
-            return Program(copy.deepcopy(self.state), self.root, seed, lambda *_: []).run()
+            return Program(copy.deepcopy(self.state), self.root, seed, lambda *_: [], is_query=True).run()
         return "Failed"
 
 
+def method(machine, name):
+    return machine.schema.methods.get(name) or machine.schema.methods[f"inner.{name}"]
+
+
+def shown_state(machine):
+    return shown(list(machine.schema.values_of(machine.get_state()).values()))
+
+
 def apply(machine, seed):
-    (result,) = machine.apply(batch_of(1, [machine.schema.methods["run"].call((seed, []), {})]))
+    (result,) = machine.apply(batch_of(1, [method(machine, "run").call((seed, []), {})]))
     return result.raised if isinstance(result, CommandRejected) else result
 
 
 def look(machine, seed):
     try:
-        return machine.query(machine.schema.methods["look"].call((seed,), {}))
+        return machine.query(method(machine, "look").call((seed,), {}))
     except CommandRejected as refusal:
         return refusal.raised
 
@@ -68,10 +79,12 @@ def state_hash(machine):
     return int(b"".join(machine._digested()), 16)
 
 
-async def check(seed, monkeypatch):
+async def check(seed, monkeypatch, has_added=False):
     random = Random(seed)
     monkeypatch.setattr(state, "SORTED_AT_ONCE", random.choice((0, 1000)))
-    kind, root, firsts = random_class(random)
+    kind, root, firsts = random_class(random, has_added)
+    monkeypatch.setattr(view, "SMALL_ITEMS", seed % 3)  # so that snapshots split small containers too
+    monkeypatch.setattr(frames, "FIRST_ITEMS", 1 + seed % 4)
     model, make = Model(root, firsts), machine_type.__wrapped__(kind)
     replayed, restored = make(), make()
     expected_hash, snapshot, since = state_hash(replayed), None, []
@@ -94,17 +107,18 @@ async def check(seed, monkeypatch):
         since.append(program)
         assert apply(restored, program) == expected, where
         assert restored.outcomes == replayed.outcomes, where
-        assert shown(restored.get_state()) == shown(model.state), where
-    assert shown(replayed.get_state()) == shown(model.state), f"seed {seed}"
+        assert shown_state(restored) == model.shown(), where
+    assert shown_state(replayed) == model.shown(), f"seed {seed}"
     assert replayed.digest() == restored.digest(), f"seed {seed}"
     assert state_hash(replayed) & MASK == expected_hash & MASK, f"seed {seed}: the outcomes miss a change"
 
 
 @pytest.mark.virtual_time
-@pytest.mark.parametrize("first", range(FIRST, FIRST + COUNT, 50))
-async def test_random_programs_agree_with_plain_python(first, monkeypatch):
-    for seed in range(first, min(first + 50, FIRST + COUNT)):
-        await check(seed, monkeypatch)
+@pytest.mark.parametrize("has_added", [False, True], ids=["types of msgspec", "added types"])
+@pytest.mark.parametrize("first", range(FIRST, FIRST + COUNT, 30))
+async def test_random_programs_agree_with_plain_python(first, has_added, monkeypatch):
+    for seed in range(first, min(first + 30, FIRST + COUNT)):
+        await check(seed, monkeypatch, has_added)
 
 
 @pytest.mark.virtual_time
@@ -116,7 +130,7 @@ async def test_programs_of_regression_seeds_agree_with_plain_python(seed, monkey
 def test_every_random_class_can_be_initialized_under_the_rules_of_0_1_13():
     """A node uses the rules of 0.1.13 until the first log entries have raised the feature level."""
     for seed in range(FIRST, FIRST + COUNT):
-        machine = machine_type.__wrapped__(random_class(Random(seed))[0])()
+        machine = machine_type.__wrapped__(random_class(Random(seed), seed % 2)[0])()
         machine.system_level = 1
         machine.reset()
 
@@ -131,12 +145,18 @@ BUGS = {
     "lengths are not checked": (shapes.Entries, "check_length", lambda self, length: None),
     "sets are not hashed": (state, "items_hash", lambda seed, items, newer: 0),
 }
+BUGS_IN_ADDED_TYPES = {
+    "deques are not rolled back": (deques.StateDeque, "roll_back", deques.StateDeque.commit),
+    "methods get committed items": (deques.StateDeque, "_lent", lambda self, index, item: item),
+    "changes of deques are not hashed": (state, "neighbours_hash", lambda seed, left, right: 0),
+    "ordered dicts lose their order": (state, "align", lambda value: None),
+}
 
 
 @pytest.mark.virtual_time
-@pytest.mark.parametrize("bug", BUGS)
+@pytest.mark.parametrize("bug", BUGS | BUGS_IN_ADDED_TYPES)
 async def test_the_programs_find_a_planted_bug(bug, monkeypatch):
-    monkeypatch.setattr(*BUGS[bug])
+    monkeypatch.setattr(*(BUGS | BUGS_IN_ADDED_TYPES)[bug])
     with pytest.raises(AssertionError, match="seed"):  # noqa: PT012 - some seed finds it
         for seed in range(200):
-            await check(seed, monkeypatch)
+            await check(seed, monkeypatch, bug in BUGS_IN_ADDED_TYPES)

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import dataclasses
-import re
 import threading
+import uuid
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from raftkit_core import Replicated, command, query
+from raftkit_core import Part, Replicated, command, query
 from raftkit_core.errors import ConfigError
 from raftkit_core.replicated.machine import machine_type
 
@@ -112,9 +114,79 @@ def a_property() -> None:
         def pay(self) -> int: ...  # type: ignore[empty-body]
 
 
-def a_field_as_first_value() -> None:
+def a_field_as_default_argument() -> None:
     class Bank(Replicated):
-        names: list[str] = dataclasses.field(default_factory=list)
+        @command
+        def pay(self, names: list[str] = dataclasses.field(default_factory=list)) -> None: ...  # noqa: B008
+
+
+def a_random_first_value() -> None:
+    class Bank(Replicated):
+        secret: uuid.UUID = dataclasses.field(default_factory=uuid.uuid4)
+
+
+def an_unknown_type_in_a_deque() -> None:
+    class Bank(Replicated):
+        threads: dict[str, deque[threading.Thread]]
+
+
+def a_subclass_of_deque() -> None:
+    class Ring(deque[int]): ...
+
+    class Bank(Replicated):
+        ring: Ring
+
+
+def a_defaultdict_without_a_default() -> None:
+    class Bank(Replicated):
+        owners: defaultdict[str, uuid.UUID]
+
+
+def records_as_keys_of_a_counter() -> None:
+    @dataclasses.dataclass(frozen=True)
+    class Point:
+        x: int
+
+    class Bank(Replicated):
+        visits: Counter[Point]
+
+
+def a_path_in_a_union() -> None:
+    class Bank(Replicated):
+        place: Path | int = 0
+
+
+def a_first_deque_of_another_type() -> None:
+    class Bank(Replicated):
+        amounts: deque[int] = deque(["none"])  # type: ignore[list-item]  # noqa: RUF012
+
+
+def a_holder_as_attribute() -> None:
+    class Branch(Replicated): ...
+
+    class Bank(Replicated):
+        branch: Branch
+
+
+def parts_in_a_dict() -> None:
+    class Branch(Part): ...
+
+    class Bank(Replicated):
+        branches: dict[str, Branch]
+
+
+def a_part_with_a_value() -> None:
+    class Branch(Part): ...
+
+    class Bank(Replicated):
+        branch: Branch = None  # type: ignore[assignment]
+
+
+def a_part_with_levels() -> None:
+    class Branch(Part, new_in={2: []}): ...
+
+    class Bank(Replicated):
+        branch: Branch
 
 
 def no_command_at_all() -> None:
@@ -142,12 +214,24 @@ def no_command_at_all() -> None:
         (a_constructor, "Bank defines __init__"),
         (a_type_only_for_type_checkers, "a type of Bank.pay is not known: name 'Decimal' is not defined"),
         (an_addition_that_does_not_exist, "new_in of Bank names 'pay.note', which is no command, parameter or"),
-        (a_field_as_first_value, "Bank: names cannot be a field(…)"),
+        (a_field_as_default_argument, "Bank.pay: names cannot be a field(…)"),
+        (a_random_first_value, "Bank.secret would begin with another value on each node"),
+        (an_unknown_type_in_a_deque, "Bank.threads cannot be replicated: msgspec does not know Thread"),
+        (a_subclass_of_deque, "Bank.ring cannot be replicated: msgspec does not know Ring; declare deque in place of"),
+        (a_defaultdict_without_a_default, "Bank.owners has a defaultdict whose values have no empty form"),
+        (records_as_keys_of_a_counter, "a Counter has records as keys; use a NamedTuple"),
+        (a_path_in_a_union, "can form a union only with None"),
+        (a_first_deque_of_another_type, "Bank.amounts cannot be deque(['none']): Expected `int`, got `str`"),
+        (a_holder_as_attribute, "derive Branch from Part"),
+        (parts_in_a_dict, "a part is an attribute by itself"),
+        (a_part_with_a_value, "Bank.branch is a part, so it takes no value"),
+        (a_part_with_levels, "Bank.branch is a part with a new_in of its own"),
         (a_property, "is no method"),
         (no_command_at_all, "Bank has no command"),
     ],
 )
 def test_an_unreplicable_class_is_refused_with_a_hint(define: Callable[[], Any], message: str) -> None:
-    with pytest.raises(ConfigError, match=re.escape(message)) as refused:
+    with pytest.raises(ConfigError) as refused:
         define()
     assert refused.value.hint
+    assert message in f"{refused.value}; {refused.value.hint}"

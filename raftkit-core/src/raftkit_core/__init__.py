@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from raftkit_core.plugins.manager import load_plugins
     from raftkit_core.replicated.base import Replicated
     from raftkit_core.replicated.methods import command, query
+    from raftkit_core.replicated.parts import Part
+    from raftkit_core.replicated.procedures import procedure
     from raftkit_core.services.controls import LeadershipTerm
     from raftkit_core.types.condition import WriteCondition
     from raftkit_core.types.log_id import LogId
@@ -58,6 +60,7 @@ __all__ = [
     "Membership",
     "Node",
     "OpeningRaft",
+    "Part",
     "Raft",
     "ReadPolicy",
     "RemoveNodes",
@@ -77,6 +80,7 @@ __all__ = [
     "hookimpl",
     "load_plugins",
     "open_raft",
+    "procedure",
     "query",
     "recipes",
     "testing",
@@ -94,6 +98,7 @@ _HOMES = {
     "Membership": "types.membership",
     "Node": "types.membership",
     "OpeningRaft": "node.opening",
+    "Part": "replicated.parts",
     "Raft": "node.raft",
     "ReadPolicy": "config",
     "RemoveNodes": "types.membership",
@@ -111,6 +116,7 @@ _HOMES = {
     "hookimpl": "plugins.hookspecs",
     "load_plugins": "plugins.manager",
     "open_raft": "node.open",
+    "procedure": "replicated.procedures",
     "query": "replicated.methods",
 }
 

@@ -1,10 +1,28 @@
-"""Types of locks, elections and registries, for annotations. The calls are methods of every client."""
+"""Ready-made parts for replicated classes, and the types of locks, elections and registries. The calls for locks are
+methods of every client."""
 
 from __future__ import annotations
 
 from raftkit_core.locks.api import Lock, LockClient, Registration
 from raftkit_core.locks.blocking import SyncHeld, SyncLock
 from raftkit_core.locks.client import Held
+from raftkit_core.recipes.expiring_dict import DictFull, ExpiringDict
+from raftkit_core.recipes.work_queue import DeadLetter, Delivery, QueueCounts, QueueFull, WorkQueue
 from raftkit_core.types.locks import Holder
 
-__all__ = ["Held", "Holder", "Lock", "LockClient", "Registration", "SyncHeld", "SyncLock"]
+__all__ = [
+    "DeadLetter",
+    "Delivery",
+    "DictFull",
+    "ExpiringDict",
+    "Held",
+    "Holder",
+    "Lock",
+    "LockClient",
+    "QueueCounts",
+    "QueueFull",
+    "Registration",
+    "SyncHeld",
+    "SyncLock",
+    "WorkQueue",
+]

@@ -15,6 +15,7 @@ import msgspec
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadCommand, BadRequest, CommandRejected, ConfigError, RaftError, Stopped, WaitTimeout
 from raftkit_core.replicated.attributes import Unguarded
+from raftkit_core.replicated.datatypes import convert
 from raftkit_core.replicated.schema import Method, MethodCall, Schema
 from raftkit_core.types.response import ClientWriteResponse
 
@@ -87,7 +88,7 @@ class Reach(Unguarded):
         if type(data) in method.result_kinds:
             return data
         try:
-            return msgspec.convert(data, method.result_type, str_keys=True)
+            return convert(data, method.result_type)
         except msgspec.ValidationError as error:
             raise RaftError(
                 f"{method.name}() took effect, but its result cannot be read: {error}",

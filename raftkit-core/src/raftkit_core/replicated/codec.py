@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from raftkit_core.errors import BadCommand
+from raftkit_core.replicated import datatypes
 from raftkit_core.replicated.losses import ENCODING_ERRORS, unknown_field
 from raftkit_core.replicated.refusals import may_be_local, refusal_of
 from raftkit_core.replicated.schema import MethodCall, Schema, encode_call
@@ -24,11 +25,15 @@ class CallCodec(MsgspecCodec):
     ignores unknown parameters, because logs written by earlier releases may contain some.
     """
 
+    type_info = staticmethod(datatypes.type_info)
+
     def __init__(self, schema: Schema) -> None:
         super().__init__(schema.command_type, Any)
         self.result_type = schema.result_type
         self._schema = schema
-        self._query = msgspec.msgpack.Decoder(schema.query_type)
+        self._encoder = datatypes.ENCODER
+        self._command = datatypes.decoder(schema.command_type)
+        self._query = datatypes.decoder(schema.query_type)
         self._simple = {each.call_type for each in schema.commands.values() if each.is_immutable and not schema.new_in}
         """Call types that can skip the check for unknown fields: their arguments are immutable, and the class declares
         no additions by later releases (``new_in``)."""
@@ -81,7 +86,7 @@ class CallCodec(MsgspecCodec):
         """
         try:
             if not isinstance(query, MethodCall | str):
-                data, query = query, msgspec.convert(query, self._schema.query_type, str_keys=True)
+                data, query = query, datatypes.convert(query, self._schema.query_type)
                 self._check_known(data, query)
             body = msgspec.convert(query, bytes) if isinstance(query, str) else encode_call(query)
             return self._whole(body, with_stack_headroom(self._query.decode, body))

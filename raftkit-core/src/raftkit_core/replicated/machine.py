@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import copy
 import logging
-from collections.abc import AsyncIterator, Callable, Iterator, MappingView, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
 from functools import cache, partial
 from itertools import chain
 from types import FrameType
-from typing import Any, ClassVar, NamedTuple, NoReturn, TypeAlias, TypeVar
+from typing import Any, ClassVar, NamedTuple, TypeAlias, TypeVar
 from zlib import crc32
 
 import msgspec
@@ -19,6 +19,7 @@ import msgspec
 from raftkit_core.errors import BadCommand, CommandRejected, RaftError, StorageCorrupt
 from raftkit_core.replicated.base import Replicated
 from raftkit_core.replicated.codec import CallCodec
+from raftkit_core.replicated.datatypes import to_builtins
 from raftkit_core.replicated.frames import chunks_of, read_frames
 from raftkit_core.replicated.legacy import LegacyState
 from raftkit_core.replicated.losses import ENCODING_ERRORS
@@ -227,8 +228,8 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
             result = self._levels.as_read_at(self.cluster_level, result)
         if method.returns_sets:
             with suppress(TypeError):
-                return msgspec.to_builtins(result, builtin_types=(bytes,), order="deterministic")
-        return msgspec.to_builtins(result, builtin_types=(bytes,), enc_hook=_refuse_result)
+                return to_builtins(result, order="deterministic")
+        return to_builtins(result)
 
     # --- timers and ids ---------------------------------------------------------------------------------------------
 
@@ -324,12 +325,12 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         return int(await digest_of(with_checkpoints(self._digested())), 16) & MASK
 
     def get_state(self) -> Any:
-        return self.schema.state_type(**self._state.values())
+        return self.schema.state_of(self._state.values())
 
     def set_state(self, state: Any) -> None:
         loaded = self._empty_state()
-        for name, attribute in self.schema.attributes.items():
-            loaded.load(name, attribute.shape.decode(with_stack_headroom(encode, getattr(state, name)))[0])
+        for name, value in self.schema.values_of(state).items():
+            loaded.load(name, self.schema.attributes[name].shape.decode(with_stack_headroom(encode, value))[0])
         self._state = loaded
 
     def snapshot(self) -> AsyncIterator[bytes]:
@@ -381,12 +382,6 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
 def _in_new_thread(function: Callable[..., T], *args: Any) -> T:
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(copy_context().run, function, *args).result()
-
-
-def _refuse_result(value: Any) -> NoReturn:
-    if isinstance(value, MappingView | Iterator):
-        raise TypeError("the result cannot be an iterator or a view of a dict: put list(…) around it")
-    raise TypeError(f"the result cannot hold a value of type {type(value).__name__}: return data, such as a dataclass")
 
 
 @cache

@@ -4,12 +4,22 @@ commands."""
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import groupby
 from typing import Any
 
+import msgspec
+
 from raftkit_core.replicated.containers import Container, StateDict, StateSet
-from raftkit_core.replicated.frames import frame, frames_of
+from raftkit_core.replicated.datatypes import deque_data
+from raftkit_core.replicated.deques import StateDeque
+from raftkit_core.replicated.frames import frame, parts_of
 from raftkit_core.replicated.values import are_plain, encode
 from raftkit_core.state_machine.nesting import with_stack_headroom
+
+SMALL_ITEMS = 64
+"""A container in a dict gets frames of its own if it has more items than this."""
+
+_CONTAINERS = (StateDict, StateSet, StateDeque)
 
 
 class View:
@@ -31,23 +41,49 @@ class View:
 
     def plain(self, value: Any) -> Any:
         """Return ``value`` as it was when this view was created, with ordinary dicts and lists in place of the
-        change-tracking dicts and sets."""
-        if not isinstance(value, StateDict | StateSet):
+        change-tracking containers."""
+        if not isinstance(value, _CONTAINERS):
             return value
         keys, values = self.content(value)
         if values is None:
-            return keys
+            return deque_data(keys, getattr(value, "maxlen", None))
         return dict(zip(keys, values if are_plain(values) else map(self.plain, values), strict=True))
 
     def frames(self) -> Iterator[bytes]:
         for name, value in self._items(self.root):
-            may_be_cut = not self.root.entries.value_at(name).has_length_limit
-            if may_be_cut and isinstance(value, StateDict):
-                yield from frames_of(name, self._items(value), self._encode_items)
-            elif may_be_cut and isinstance(value, list):
-                yield from frames_of(name, value, encode)
+            if isinstance(value, list) and not self.root.entries.value_at(name).has_length_limit:
+                parts = parts_of(value, encode)
             else:
-                yield frame(name, with_stack_headroom(encode, self.plain(value)))
+                parts = self._parts(value)
+            yield from (frame(name, part) for part in parts)
+
+    def _parts(self, value: Any) -> Iterator[bytes]:
+        """Encode ``value`` in one or more parts, each of which fits its type."""
+        if not isinstance(value, _CONTAINERS) or value.entries.has_length_limit:
+            yield with_stack_headroom(encode, self.plain(value))
+        elif not isinstance(value, StateDict):
+            maxlen = getattr(value, "maxlen", None)
+            yield from parts_of(self.content(value)[0], lambda items: encode(deque_data(items, maxlen)))
+        elif not value.entries.value.tracked or not self._length(value):
+            yield from parts_of(self._items(value), self._encode_items)
+        else:
+            for is_large, items in groupby(self._items(value), lambda item: self._is_large(item[1])):
+                if is_large:
+                    yield from (encode({key: msgspec.Raw(part)}) for key, each in items for part in self._parts(each))
+                else:
+                    yield from parts_of(items, self._encode_items)
+
+    def _length(self, container: Container) -> int:
+        kept = self._kept.get(id(container))
+        return len(container if kept is None else kept[1][0])
+
+    def _is_large(self, value: Any) -> bool:
+        """Whether ``value`` is a container with more than ``SMALL_ITEMS`` items, or holds one."""
+        if not isinstance(value, _CONTAINERS):
+            return False
+        if self._length(value) > SMALL_ITEMS:
+            return True
+        return bool(value.entries.value.tracked) and any(map(self._is_large, self.content(value)[1] or ()))
 
     def _items(self, container: StateDict) -> Iterator[tuple[Any, Any]]:
         keys, values = self.content(container)

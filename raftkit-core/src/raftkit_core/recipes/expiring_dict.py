@@ -1,0 +1,110 @@
+"""A dict whose keys expire. It uses only raftkit's public API, so it is also an example of a part."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Generic, TypeVar
+
+import msgspec
+
+from raftkit_core import Part, command, query
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+MAX_LISTED = 10_000
+
+
+class DictFull(Exception):
+    """An ``ExpiringDict`` has reached its limit of keys."""
+
+
+class _Entry(msgspec.Struct, Generic[V], frozen=True, array_like=True, gc=False):
+    value: V
+    expires_ms: int
+
+
+class ExpiringDict(Part, Generic[K, V]):
+    """A dict in which each key has a time to live (``ttl``, in seconds): ``cache: ExpiringDict[str, bytes]``.
+
+    From the moment at which a key expires in cluster time, no method finds it. A timer then removes it.
+    """
+
+    max_keys: int = 1_000_000
+    """A subclass may choose another limit."""
+
+    _entries: dict[K, _Entry[V]]
+
+    @command
+    def set(self, key: K, value: V, ttl: float) -> None:
+        """Store ``value`` for ``ttl`` seconds. Raises: DictFull, ValueError."""
+        _check_ttl(ttl)
+        if key not in self._entries and len(self._entries) >= self.max_keys:
+            raise DictFull(f"the dict has max_keys = {self.max_keys} keys")
+        self.after(seconds=ttl, key=key)._expire(key)
+        self._entries[key] = _Entry(value, self.timer_due_ms(key) or 0)
+
+    @command
+    def add(self, key: K, value: V, ttl: float) -> bool:
+        """As :meth:`set`, but only if the key is absent. Return whether it was."""
+        _check_ttl(ttl)
+        if self._live(key) is not None:
+            return False
+        self.set(key, value, ttl).result()
+        return True
+
+    @command
+    def renew(self, key: K, ttl: float) -> bool:
+        """Let the key expire ``ttl`` seconds from now. Return whether it is there. Raises: ValueError."""
+        _check_ttl(ttl)
+        if (entry := self._live(key)) is None:
+            return False
+        self.set(key, entry.value, ttl).result()
+        return True
+
+    @command(frees_space=True)
+    def pop(self, key: K) -> V | None:
+        """Remove the key, and return its value; None if it is absent."""
+        entry = self._live(key)
+        self._entries.pop(key, None)
+        self.cancel_timer(key)
+        return None if entry is None else entry.value
+
+    @query
+    def get(self, key: K) -> V | None:
+        """Return the value of the key; None if it is absent."""
+        entry = self._live(key)
+        return None if entry is None else entry.value
+
+    @query
+    def ttl(self, key: K) -> float | None:
+        """Return the seconds until the key expires; None if it is absent."""
+        entry = self._live(key)
+        return None if entry is None else (entry.expires_ms - self.time_ms) / 1000
+
+    @query
+    def items(self, limit: int = 1000) -> list[tuple[K, V]]:
+        """Return the first keys with their values. Raises: ValueError for a ``limit`` above 10,000."""
+        if not 0 <= limit <= MAX_LISTED:
+            raise ValueError(f"limit must be from 0 to MAX_LISTED = {MAX_LISTED}, not {limit}")
+        live = ((key, entry.value) for key, entry in self._entries.items() if self.time_ms < entry.expires_ms)
+        return list(islice(live, limit))
+
+    @query
+    def size(self) -> int:
+        """Return the number of stored keys. It includes expired keys until their timers have removed them."""
+        return len(self._entries)
+
+    @command(frees_space=True)
+    def _expire(self, key: K) -> None:
+        if self._live(key) is None:  # an equal key that is written differently, such as 1.0 for 1, has its own timer
+            self._entries.pop(key, None)
+
+    def _live(self, key: K) -> _Entry[V] | None:
+        entry = self._entries.get(key)
+        return entry if entry is not None and self.time_ms < entry.expires_ms else None
+
+
+def _check_ttl(ttl: float) -> None:
+    if not ttl > 0:
+        raise ValueError(f"ttl must be above 0, not {ttl}")

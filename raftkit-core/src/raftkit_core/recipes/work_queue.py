@@ -1,0 +1,307 @@
+"""A queue of jobs for workers that may fail. It uses only raftkit's public API, so it is also an example of a part."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import defaultdict, deque
+from itertools import islice
+from operator import not_
+from typing import Generic, TypeVar
+from uuid import uuid4
+
+import msgspec
+
+from raftkit_core import Part, command, procedure, query
+from raftkit_core.errors import OutcomeUnknown, WaitTimeout
+
+T = TypeVar("T")
+
+MAX_PRIORITY = 100
+MAX_WAITERS = 10_000
+MAX_LISTED = 1000
+MAX_REASON_CHARACTERS = 1000
+WAKE_SECONDS = 0.5
+"""If a job is still ready this long after a worker was woken for it, that worker may be gone, so more are woken."""
+OLD_WAITER_MS = 60_000
+"""With ``MAX_WAITERS`` waiters, a new one displaces the oldest if that has waited this long. A displaced worker that is
+still there asks again."""
+CLAIM_ATTEMPTS = 4
+
+
+class QueueFull(Exception):
+    """A ``WorkQueue`` has reached its limit of jobs or of waiting workers."""
+
+
+class Delivery(msgspec.Struct, Generic[T], frozen=True):
+    """A job that a worker has taken. ``id`` is the same in each attempt; ``receipt`` is valid only for this one."""
+
+    id: int
+    item: T
+    attempt: int
+    receipt: str
+
+
+class DeadLetter(msgspec.Struct, Generic[T], frozen=True):
+    """A job whose last attempt has failed, for ``reason``."""
+
+    id: int
+    item: T
+    priority: int
+    attempts: int
+    reason: str
+
+
+class QueueCounts(msgspec.Struct, frozen=True):
+    """The number of jobs in each state, and of ``waiting`` workers, which may include some that are gone."""
+
+    ready: int
+    delayed: int
+    taken: int
+    dead: int
+    waiting: int
+
+
+class _Job(msgspec.Struct, Generic[T], frozen=True, array_like=True, gc=False):
+    item: T
+    priority: int
+    max_attempts: int
+    attempts: int = 0
+
+
+class WorkQueue(Part, Generic[T]):
+    """A queue that delivers each job until a worker acknowledges it: ``jobs: WorkQueue[Job]``.
+
+    A taken job is invisible to other workers. If its worker does not call :meth:`ack` within the visibility timeout, it
+    is delivered again. After its last attempt it becomes a dead letter. All times are in seconds.
+    """
+
+    max_jobs: int = 1_000_000
+    """The limit for all jobs, including dead letters. A subclass may choose another."""
+
+    _jobs: dict[int, _Job[T]]
+    """The ready, delayed and taken jobs by id. Each delayed or taken job has a timer whose key is its id."""
+    _ready: defaultdict[int, deque[int]]
+    """The ids of the ready jobs by priority. No deque is empty."""
+    _ready_count: int
+    _taken: dict[str, int]
+    """The id of each taken job, by the token of the call that took it."""
+    _dead: dict[int, DeadLetter[T]]
+    _waiters: dict[str, int]
+    """When each waiting call of :meth:`take` began to wait, by its token. Removing a token wakes that call."""
+
+    # --- producers ----------------------------------------------------------------------------------------------------
+
+    @command
+    def put(self, item: T, *, priority: int = 0, delay: float = 0, max_attempts: int = 5) -> int:
+        """Add a job that is ready after ``delay``, and return its id. A higher ``priority`` (-100 to 100) goes first;
+        equal ones go in the order in which they became ready. Raises: QueueFull, ValueError."""
+        if abs(priority) > MAX_PRIORITY:
+            raise ValueError(f"the priority {priority} is beyond MAX_PRIORITY: use {-MAX_PRIORITY} to {MAX_PRIORITY}")
+        _check_delay(delay)
+        if max_attempts < 1:
+            raise ValueError(f"max_attempts must be at least 1, not {max_attempts}")
+        if len(self._jobs) + len(self._dead) >= self.max_jobs:
+            raise QueueFull(f"the queue has max_jobs = {self.max_jobs} jobs, {len(self._dead)} of them dead letters")
+        job_id = self.new_id()
+        self._jobs[job_id] = _Job(item, priority, max_attempts)
+        self._offer(job_id, delay)
+        return job_id
+
+    # --- workers ------------------------------------------------------------------------------------------------------
+
+    @procedure
+    async def take(self, *, visibility_timeout: float = 30, timeout: float | None = None) -> Delivery[T]:
+        """Wait for a job and take it. A new job wakes only one of the waiting workers.
+
+        Raises: WaitTimeout after ``timeout``; QueueFull if too many workers wait; ValueError; the errors of a write.
+        """
+        if timeout is not None and not timeout >= 0:
+            raise ValueError(f"timeout must be None or at least 0, not {timeout}")
+        token, began, left = uuid4().hex, _now(), timeout
+        while (delivery := await self._claim_with_retries(token, visibility_timeout, waits=left != 0)) is None:
+            if left == 0:
+                raise WaitTimeout(f"no job was ready within {timeout} s")
+            try:
+                await self._is_waiting(token).until(not_, timeout=left)
+                left = None if timeout is None else max(timeout - (_now() - began), 0)
+            except WaitTimeout:
+                left = 0  # the last claim removes the waiter
+        return delivery
+
+    async def _claim_with_retries(self, token: str, visibility_timeout: float, *, waits: bool) -> Delivery[T] | None:
+        for _ in range(CLAIM_ATTEMPTS - 1):
+            try:
+                return await self._claim(token, visibility_timeout, waits)
+            except OutcomeUnknown:
+                continue
+        return await self._claim(token, visibility_timeout, waits)
+
+    @command(frees_space=True)
+    def try_take(self, *, visibility_timeout: float = 30) -> Delivery[T] | None:
+        """Take a job if one is ready. Unlike :meth:`take`, other commands can call this. Raises: ValueError."""
+        return self._claim(str(self.new_id()), visibility_timeout, False).result()
+
+    @command(frees_space=True)
+    def ack(self, receipt: str) -> bool:
+        """Remove a job that is done. Return False and do nothing if the receipt is no longer valid: the visibility
+        timeout has passed, or the receipt was used. So this returns True at most once for a job."""
+        if (job_id := self._give_back(receipt)) is None:
+            return False
+        del self._jobs[job_id]
+        return True
+
+    @command(frees_space=True)
+    def nack(self, receipt: str, *, delay: float = 0, reason: str = "") -> bool:
+        """End an attempt that has failed. The job is ready again after ``delay``, or becomes a dead letter with the
+        first 1,000 characters of ``reason``. Return False if the receipt is no longer valid. Raises: ValueError."""
+        _check_delay(delay)
+        if (job_id := self._give_back(receipt)) is None:
+            return False
+        job = self._jobs[job_id]
+        if job.attempts < job.max_attempts:
+            self._offer(job_id, delay)
+        else:
+            del self._jobs[job_id]
+            self._dead[job_id] = DeadLetter(
+                job_id, job.item, job.priority, job.attempts, reason[:MAX_REASON_CHARACTERS]
+            )
+        return True
+
+    @command(frees_space=True)
+    def extend(self, receipt: str, visibility_timeout: float) -> bool:
+        """Let the visibility timeout of a taken job begin anew. Return False if the receipt is no longer valid. Raises:
+        ValueError."""
+        _check_visibility(visibility_timeout)
+        if (job_id := self._job_of(receipt)) is None:
+            return False
+        self._hide(job_id, receipt, visibility_timeout)
+        return True
+
+    # --- operators ----------------------------------------------------------------------------------------------------
+
+    @query
+    def counts(self) -> QueueCounts:
+        """Return how many jobs are ready, delayed, taken and dead."""
+        ready, taken = self._ready_count, len(self._taken)
+        return QueueCounts(ready, len(self._jobs) - ready - taken, taken, len(self._dead), len(self._waiters))
+
+    @query
+    def dead_letters(self, limit: int = 100) -> list[DeadLetter[T]]:
+        """Return the oldest dead letters. Raises: ValueError for a ``limit`` above 1,000."""
+        if not 0 <= limit <= MAX_LISTED:
+            raise ValueError(f"limit must be from 0 to MAX_LISTED = {MAX_LISTED}, not {limit}")
+        return list(islice(self._dead.values(), limit))
+
+    @command
+    def revive(self, job_id: int) -> bool:
+        """Make a dead letter ready, with as many attempts as at first. Return whether there was one with this id."""
+        if (dead := self._dead.pop(job_id, None)) is None:
+            return False
+        self._jobs[job_id] = _Job(dead.item, dead.priority, dead.attempts)
+        self._offer(job_id, 0)
+        return True
+
+    @command(frees_space=True)
+    def discard(self, job_id: int) -> bool:
+        """Remove a dead letter. Return whether there was one with this id."""
+        return self._dead.pop(job_id, None) is not None
+
+    # --- how a job gets to a worker -----------------------------------------------------------------------------------
+
+    def _offer(self, job_id: int, delay: float) -> None:
+        if delay > 0:
+            self.after(seconds=delay, key=job_id)._make_ready(job_id)
+        else:
+            self._make_ready(job_id).result()
+
+    @command(frees_space=True)
+    def _make_ready(self, job_id: int) -> None:
+        self._ready[self._jobs[job_id].priority].append(job_id)
+        self._ready_count += 1
+        if self._waiters:
+            self._wake(1).result()
+
+    @command(frees_space=True)
+    def _wake(self, count: int) -> None:
+        """Wake the newest waiters, which are the least likely to be gone. Wake twice as many later, unless all ready
+        jobs are taken by then."""
+        for _ in range(min(count, len(self._waiters))):
+            self._waiters.popitem()
+        if self._waiters and self.timer_due_ms("wake") is None:
+            self.after(seconds=WAKE_SECONDS, key="wake")._wake(2 * count)
+
+    @query
+    def _is_waiting(self, token: str) -> bool:
+        return token in self._waiters
+
+    @command(frees_space=True)
+    def _claim(self, token: str, visibility_timeout: float, waits: bool) -> Delivery[T] | None:
+        """Take a job for the call ``token``, or add that call to the waiters. A retry gets the same job again."""
+        _check_visibility(visibility_timeout)
+        self._waiters.pop(token, None)
+        if token not in self._taken:
+            if not self._ready:
+                if waits:
+                    self._add_waiter(token)
+                return None
+            self._taken[token] = self._next_job()
+        job_id = self._taken[token]
+        job, receipt = self._jobs[job_id], f"{job_id}-{token}"
+        self._hide(job_id, receipt, visibility_timeout)
+        return Delivery(job_id, job.item, job.attempts, receipt)
+
+    def _add_waiter(self, token: str) -> None:
+        if len(self._waiters) >= MAX_WAITERS:
+            oldest = next(iter(self._waiters))
+            if self.time_ms < self._waiters[oldest] + OLD_WAITER_MS:
+                raise QueueFull(f"MAX_WAITERS = {MAX_WAITERS} workers have begun to wait within a minute")
+            del self._waiters[oldest]
+        self._waiters[token] = self.time_ms
+
+    def _next_job(self) -> int:
+        """Remove the first job from the ready ones, count its attempt, and return its id."""
+        priority = max(self._ready)
+        job_id = self._ready[priority].popleft()
+        self._ready_count -= 1
+        if not self._ready[priority]:
+            del self._ready[priority]
+        if not self._ready:
+            self.cancel_timer("wake")
+        job = self._jobs[job_id]
+        self._jobs[job_id] = msgspec.structs.replace(job, attempts=job.attempts + 1)
+        return job_id
+
+    def _hide(self, job_id: int, receipt: str, seconds: float) -> None:
+        self.after(seconds=seconds, key=job_id).nack(receipt, reason="the visibility timeout has passed")
+
+    def _job_of(self, receipt: str) -> int | None:
+        """Return the id of the taken job that ``receipt`` is valid for."""
+        given_id, _, token = receipt.partition("-")
+        job_id = self._taken.get(token)
+        return job_id if str(job_id) == given_id else None
+
+    def _give_back(self, receipt: str) -> int | None:
+        """End the attempt that ``receipt`` is valid for, and return the id of its job."""
+        if (job_id := self._job_of(receipt)) is not None:
+            del self._taken[receipt.partition("-")[2]]
+            self.cancel_timer(job_id)
+        return job_id
+
+
+def _check_delay(delay: float) -> None:
+    if not delay >= 0:
+        raise ValueError(f"delay must be at least 0, not {delay}")
+
+
+def _check_visibility(seconds: float) -> None:
+    if not seconds > 0:
+        raise ValueError(f"visibility_timeout must be above 0, not {seconds}")
+
+
+def _now() -> float:
+    """The time of the running event loop, which may be a simulated one; without a loop, that of the host."""
+    try:
+        return asyncio.get_running_loop().time()
+    except RuntimeError:
+        return time.monotonic()
