@@ -44,6 +44,17 @@ def test_a_command_changes_what_a_query_reads(call) -> None:
     assert (refused.exit_code, refused.stderr.splitlines()[0]) == (8, "Error: KeyError: bolt")
 
 
+def test_the_methods_of_a_part_have_dotted_names_and_its_item_type(call) -> None:
+    listed = call().stdout
+    assert "  jobs.put(item: Job, priority: int = 0, delay: float = 0, max_attempts: int = 5) -> int" in listed
+    assert '  Job = {"url": string, "body"?: base64, "tries"?: integer}' in listed
+    assert "did you mean jobs.put?" in call("put").stderr
+    assert call("jobs.put", 'item={"url": "/a", "body": "/w=="}', "priority=2").exit_code == 0
+    taken = json.loads(call("jobs.try_take").stdout)
+    assert taken["item"] == {"url": "/a", "body": "/w==", "tries": 0}
+    assert call("jobs.ack", f"receipt={taken['receipt']}").stdout == "true\n"
+
+
 def test_without_a_method_all_public_methods_and_their_types_are_listed(call) -> None:
     lines = call().stdout.splitlines()
     assert lines[:6] == [
@@ -90,6 +101,9 @@ def test_without_a_method_all_public_methods_and_their_types_are_listed(call) ->
         ('tags=["a"]', "frozenset({'a'})"),
         ('by_id={"1": "/w=="}', r"{1: b'\xff'}"),
         ('node={"url": "/"}', "Node(url='/', tries=0, children=[])"),
+        ('recent=[{"url": "/"}]', "deque([Node(url='/', tries=0, children=[])])"),
+        ('votes={"1": 2}', "Counter({1: 2})"),
+        ("path=1", "PosixPath('1')"),
         ("type=a", "'a'"),
     ],
 )
@@ -110,6 +124,8 @@ def test_an_argument_gets_its_declared_type(call, word: str, seen: str) -> None:
         (["add", "item=a", "count=1.5"], "count must be int, not '1.5'"),
         (["add", "item=a", "count=true"], "count must be int, not 'true'"),
         (["add", "item=a", "count=0"], "add(): count must be int: Expected `int` >= 1"),
+        (["jobs.put", 'item={"url": "", "tries": -1}'], "jobs.put(): item must be Job: Job.tries: Input should be"),
+        (["jobs.put", 'item={"url": "", "trys": 1}'], "jobs.put(): item must be Job: it has no field 'trys'"),
         (["seen", "flag=1"], "flag must be bool, not '1': write true or false"),
         (["seen", "ratio=nan"], "ratio must be float, not 'nan'"),
         (["seen", "colour=green"], "colour must be Colour, not 'green': choose one of blue, red"),

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import enum
+from collections import Counter, deque
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from decimal import Decimal
+from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import msgspec
+import pydantic
 
 from raftkit_core import Replicated, command, query
+from raftkit_core.recipes import WorkQueue
 
 
 class Colour(enum.Enum):
@@ -30,8 +34,15 @@ class Node:
         assert self.tries >= 0
 
 
+class Job(pydantic.BaseModel):
+    url: str
+    body: bytes = b""
+    tries: int = pydantic.Field(default=0, ge=0)
+
+
 class Catalogue(Replicated):
     stock: dict[str, int]
+    jobs: WorkQueue[Job]
 
     @command
     def add(self, item: str, count: Annotated[int, msgspec.Meta(ge=1)] = 1) -> int:
@@ -82,6 +93,9 @@ class Catalogue(Replicated):
         tags: frozenset[str] = frozenset(),
         by_id: dict[int, bytes] | None = None,
         node: Node | None = None,
+        recent: deque[Node] | None = None,
+        votes: Counter[int] | None = None,
+        path: Path = Path("/tmp"),
         type: str = "",
         name: str,
     ) -> str:

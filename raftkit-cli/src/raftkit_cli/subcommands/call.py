@@ -134,13 +134,13 @@ def _show_methods(out: Output, listed: MethodList) -> None:
     if listed.definitions:
         out.line("\nTypes as JSON (? marks an optional field):")
     for name, schema in listed.definitions.items():
-        show(f"{name} = {_outline(schema)}", 2, 10)
+        show(f"{_outline({'$ref': name})} = {_outline(schema)}", 2, 10)
 
 
 def _outline(schema: Mapping[str, Any]) -> str:
     """Summarise a JSON Schema in one line, such as ``{"url": string, "tries"?: integer}``."""
     if "$ref" in schema:
-        return str(schema["$ref"]).removeprefix(DEFINITIONS)
+        return str(schema["$ref"]).removeprefix(DEFINITIONS).rpartition(".")[2]
     if members := schema.get("anyOf") or schema.get("oneOf"):
         return " | ".join(map(_outline, members))
     if "enum" in schema or "const" in schema:

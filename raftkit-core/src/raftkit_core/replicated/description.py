@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import difflib
 import inspect
-from collections.abc import Mapping
+import re
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import cache
+from functools import cache, reduce
+from operator import or_
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
@@ -14,8 +16,10 @@ import msgspec
 from msgspec.structs import FieldInfo, fields
 
 from raftkit_core.errors import BadCommand, NotFound
+from raftkit_core.replicated.datatypes import convert, plain_annotation, schema_hook, to_builtins
 from raftkit_core.replicated.losses import unknown_field
 from raftkit_core.replicated.machine import ReplicatedMachine
+from raftkit_core.replicated.models import is_model
 from raftkit_core.replicated.refusals import refusal_of
 from raftkit_core.replicated.schema import Method, MethodCall, Schema
 from raftkit_core.state_machine.interface import RaftStateMachine
@@ -86,7 +90,7 @@ def _find(schema: Schema, kind: str, name: str) -> Method:
 def _convert(data: Any, type_: Any) -> Any:
     """Convert decoded JSON to ``type_``. Raises: ValueError, also if the conversion would drop a field."""
     try:
-        value = msgspec.convert(data, type_, str_keys=True)
+        value = convert(data, type_)
     except msgspec.ValidationError as error:
         raise ValueError(error) from error
     except Exception as error:  # from the __post_init__ of a record
@@ -102,8 +106,7 @@ def _describe(schema: Schema) -> MethodList:
     parameters = {name: fields(method.call_type) for name, method in methods.items()}
     types = [field.type for each in parameters.values() for field in each]
     types += [method.result_type for method in methods.values()]
-    # All types are converted together, so that two records with the same name get different definitions.
-    found, definitions = msgspec.json.schema_components(map(_for_json, types), ref_template=DEFINITIONS + "{name}")
+    found, definitions = _json_schemas(types)
     schemas = iter(found)
     described = {name: [_parameter(field, next(schemas)) for field in each] for name, each in parameters.items()}
     return MethodList(
@@ -123,20 +126,57 @@ def _describe(schema: Schema) -> MethodList:
     )
 
 
-def _for_json(type_: Any) -> Any:
-    """Return ``type_``, or ``Any`` if JSON Schema cannot describe it."""
-    try:
-        msgspec.json.schema(type_)
-    except TypeError:
-        return Any
-    return type_
+def _json_schemas(types: list[Any]) -> tuple[Sequence[dict[str, Any]], dict[str, Any]]:
+    """Return the JSON Schema of each type, and the definitions that they refer to. All types are converted together, so
+    that two records with the same name get different definitions."""
+    models: dict[str, Any] = {}
+
+    def other_schema(kind: Any) -> dict[str, Any]:
+        if not is_model(kind):
+            return schema_hook(kind)
+        name = re.sub(r"[^\w.]", "_", f"{kind.__module__}.{kind.__qualname__}", flags=re.ASCII)
+        try:
+            models[name] = _with_base64(schema_hook(kind))
+        except Exception:  # pydantic cannot describe the type of every field
+            models[name] = {"type": "object"}
+        return {"$ref": DEFINITIONS + name}
+
+    def describable(type_: Any) -> Any:
+        try:
+            msgspec.json.schema(type_, schema_hook=other_schema)
+        except (TypeError, ValueError):
+            return Any
+        return type_
+
+    found, definitions = msgspec.json.schema_components(
+        [describable(_plain(each)) for each in types], schema_hook=other_schema, ref_template=DEFINITIONS + "{name}"
+    )
+    return found, definitions | models
+
+
+def _plain(type_: Any) -> Any:
+    """Write the deques and the special mappings in a type as lists and dicts, whose item types msgspec describes."""
+    type_ = plain_annotation(type_)
+    origin, arguments = get_origin(type_), get_args(type_)
+    if origin in (Union, UnionType):
+        return reduce(or_, map(_plain, arguments))
+    return origin[tuple(map(_plain, arguments))] if origin in (list, dict, tuple) else type_
+
+
+def _with_base64(schema: Any) -> Any:
+    """Correct a schema from pydantic, which describes bytes as raw text."""
+    if isinstance(schema, dict):
+        if schema.get("format") == "binary":
+            return {"type": "string", "contentEncoding": "base64"}
+        return {name: _with_base64(each) for name, each in schema.items()}
+    return list(map(_with_base64, schema)) if isinstance(schema, list) else schema
 
 
 def _parameter(field: FieldInfo, schema: dict[str, Any]) -> ParameterInfo:
     if not field.required:
         default = field.default_factory() if field.default is msgspec.NODEFAULT else field.default
         with suppress(TypeError):  # JSON cannot hold every default, such as a dict with tuples as keys
-            schema = {**schema, "default": msgspec.json.decode(msgspec.json.encode(default))}
+            schema = {**schema, "default": msgspec.json.decode(msgspec.json.encode(to_builtins(default)))}
     return ParameterInfo(name=field.name, type=_annotation(field.type), required=field.required, schema=schema)
 
 
