@@ -16,7 +16,7 @@ from raftkit_core.errors import BadAdapterUrl, ConfigError, UnknownOption
 from raftkit_core.types.security import Security
 from raftkit_core.types.units import parse_size_bytes
 
-OPTIONS = ("advertise", "advertise_clients", "clients", "insecure", "snapshot_rate")
+OPTIONS = ("advertise", "advertise_clients", "clients", "etcd_api", "insecure", "snapshot_rate")
 SNAPSHOT_RATE_MIN = 1024 * 1024
 """The lowest ``snapshot_rate`` in bytes per second, so that each chunk arrives within
 ``install_snapshot_timeout_ms``."""
@@ -62,6 +62,7 @@ class HttpSettings(msgspec.Struct, frozen=True):
 
     ``advertise`` is None if the listen address is advertised. ``clients`` is None if clients use the same address as
     peers. ``snapshot_rate`` limits all snapshots that this node sends together, in bytes per second.
+    ``etcd_api`` also serves etcd's v3 JSON API to clients.
     """
 
     listen: Address
@@ -70,6 +71,7 @@ class HttpSettings(msgspec.Struct, frozen=True):
     advertise_clients: Address | None = None
     security: Security = Security()
     snapshot_rate: int | None = None
+    etcd_api: bool = False
 
     @classmethod
     def parse(cls, url: str, security: Security | None = None) -> HttpSettings:
@@ -85,11 +87,8 @@ class HttpSettings(msgspec.Struct, frozen=True):
         """
         base, _, query = url.partition("?")
         options = _read_options(url, query)
-        insecure_text = options.get("insecure", "false").lower()
-        if insecure_text not in _TRUTH:
-            raise BadAdapterUrl(f"insecure must be true or false, not {insecure_text[:40]!r}")
         security = Security() if security is None else security
-        if _TRUTH[insecure_text]:
+        if _read_flag(options, "insecure"):
             security = msgspec.structs.replace(security, insecure=True)
 
         def option(name: str, what: str, *, port_zero: bool = False) -> Address | None:
@@ -102,6 +101,7 @@ class HttpSettings(msgspec.Struct, frozen=True):
             advertise_clients=option("advertise_clients", "advertised address for clients"),
             security=security,
             snapshot_rate=_read_rate(options.get("snapshot_rate")),
+            etcd_api=_read_flag(options, "etcd_api"),
         )
         settings._check()
         return settings
@@ -258,6 +258,13 @@ def _read_options(url: str, query: str) -> dict[str, str]:
             raise BadAdapterUrl(f"option {name} is given twice in network URL {_shown(url)}")
         options[name] = value
     return options
+
+
+def _read_flag(options: dict[str, str], name: str) -> bool:
+    text = options.get(name, "false").lower()
+    if text not in _TRUTH:
+        raise BadAdapterUrl(f"{name} must be true or false, not {text[:40]!r}")
+    return _TRUTH[text]
 
 
 def _read_rate(text: str | None) -> int | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -116,12 +117,17 @@ async def no_such_route(call: Call) -> web.Response:
         response = failure(call.request, error, caller=call.caller, status=405)
         response.headers[hdrs.ALLOW] = offered
         return response
-    raise NotFound(f"there is no {quoted(call.request.path)}", hint="GET /v1 lists what there is; /ui is the page")
+    path = call.request.path
+    hint = "GET /v1 lists what there is; /ui is the page"
+    if path == "/version" or path.startswith("/v3/"):
+        hint = "to serve etcd's API, start the node with --etcd-api, or add ?etcd_api=true to its network URL"
+    raise NotFound(f"there is no {quoted(path)}", hint=hint)
 
 
-def served_routes() -> list[Route]:
-    """The routes, followed by a catch-all route for unknown paths."""
-    return [*routes(), Route(method="*", path=EVERYTHING_ELSE, role="open", summary="", handler=no_such_route)]
+def served_routes(more_routes: Sequence[Route] = ()) -> list[Route]:
+    """The routes and ``more_routes``, followed by a catch-all route for unknown paths."""
+    catch_all = Route(method="*", path=EVERYTHING_ELSE, role="open", summary="", handler=no_such_route)
+    return [*routes(), *more_routes, catch_all]
 
 
 def attach(
@@ -133,9 +139,9 @@ def attach(
     return api
 
 
-def attach_groups(server: HttpServer) -> GroupApis:
-    """As :func:`attach`, for the APIs of several groups, which are added later."""
-    apis = GroupApis(served_routes())
+def attach_groups(server: HttpServer, more_routes: Sequence[Route] = ()) -> GroupApis:
+    """As :func:`attach`, for the APIs of several groups, which are added later. ``more_routes`` are served too."""
+    apis = GroupApis(served_routes(more_routes))
     server.add_routes(apis.route_defs())
     server.on_close(apis.close)
     return apis

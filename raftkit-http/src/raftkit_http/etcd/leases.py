@@ -1,0 +1,87 @@
+"""``/v3/lease``: grants, renews, revokes and describes leases. etcd counts their time in whole seconds."""
+
+from __future__ import annotations
+
+import msgspec
+from aiohttp import web
+
+from raftkit_core.errors import LeaseNotFound
+from raftkit_core.types.keys import MAX_LEASE_TTL_MS, DeleteResult, Grant, Lease, Revoke
+from raftkit_http.api.middleware import Call
+from raftkit_http.etcd.failures import Code, EtcdError, unsupported
+from raftkit_http.etcd.requests import Empty, GrantRequest, LeaseRequest, read_request
+from raftkit_http.etcd.responses import HEADERS, encoded, header, json_response, message, stream_result
+from raftkit_http.etcd.writing import write
+from raftkit_http.protocol.schema import JSON_TYPE
+from raftkit_http.routes.write import require_kv
+
+MIN_TTL_SECONDS = 2
+"""A shorter time to live is raised to this one, as etcd does with its default settings."""
+PAGE_LEASES = 1000
+
+
+async def post_grant(call: Call) -> web.Response:
+    request = await read_request(call, GrantRequest)
+    if request.id:
+        raise unsupported("lease ids that the client chooses", "leave ID out, and use the id in the response")
+    ttl_ms = max(request.ttl, MIN_TTL_SECONDS) * 1000
+    if ttl_ms > MAX_LEASE_TTL_MS:
+        raise EtcdError(Code.OUT_OF_RANGE, "etcdserver: too large lease TTL")
+    lease: Lease = await write(call, Grant(ttl_ms))
+    return json_response(message(header=header(call.raft), ID=lease.id, TTL=_granted_seconds(lease.ttl_ms)))
+
+
+async def post_revoke(call: Call) -> web.Response:
+    request = await read_request(call, LeaseRequest)
+    result: DeleteResult = await write(call, Revoke(request.id))
+    return json_response(message(header=header(call.raft, result.revision)))
+
+
+async def post_keep_alive(call: Call) -> web.Response:
+    """Renew a lease. The response is a stream of one document, which has no ``TTL`` if the lease does not exist."""
+    require_kv(call.raft)
+    request = await read_request(call, LeaseRequest)
+    try:
+        ttl = _granted_seconds((await call.raft.lease_keep_alive(request.id, timeout=call.remaining)).ttl_ms)
+    except LeaseNotFound:
+        ttl = 0
+    body = stream_result(message(header=header(call.raft), ID=request.id, TTL=ttl))
+    return web.Response(body=body, headers=HEADERS, content_type=JSON_TYPE)
+
+
+async def post_time_to_live(call: Call) -> web.Response:
+    """Describe a lease. ``TTL`` is -1 if it does not exist."""
+    require_kv(call.raft)
+    request = await read_request(call, LeaseRequest)
+    call.require_response_budget()
+    try:
+        status = await call.raft.lease_status(request.id, keys=request.keys, timeout=call.remaining)
+    except LeaseNotFound:
+        return json_response(message(header=header(call.raft), ID=request.id, TTL=-1))
+    return json_response(
+        message(
+            header=header(call.raft),
+            ID=status.id,
+            TTL=status.remaining_ms // 1000,
+            grantedTTL=_granted_seconds(status.ttl_ms),
+            keys=await encoded(key.encode() for key in status.keys),
+        )
+    )
+
+
+async def post_leases(call: Call) -> web.Response:
+    require_kv(call.raft)
+    await read_request(call, Empty)
+    leases: list[msgspec.Raw] = []
+    async with call.api.listing:
+        call.require_response_budget()
+        after = 0
+        while page := await call.raft.lease_list(after=after, limit=PAGE_LEASES, timeout=call.remaining):
+            leases += await encoded(message(ID=lease.id) for lease in page)
+            after = page[-1].id
+        return json_response(message(header=header(call.raft), leases=leases))
+
+
+def _granted_seconds(ttl_ms: int) -> int:
+    """A lease of the native API may be shorter than a second. It is reported as 1, because 0 means "expired"."""
+    return max(ttl_ms // 1000, 1)

@@ -1,0 +1,159 @@
+"""The request bodies of etcd's JSON API, which is the JSON form of protocol buffers.
+
+In that form a field name is in snake_case or camelCase, an integer is a number or a string, an enum is a name or a
+number, and bytes are base64. A field that is absent or null has its zero value. Unknown fields are ignored.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Annotated, Any, TypeVar
+
+import msgspec
+
+from raftkit_core.errors import BadRequest, RequestTooLarge
+from raftkit_http.api.decode import decode_json
+from raftkit_http.api.middleware import Call
+from raftkit_http.protocol.printable import clean, quoted
+
+T = TypeVar("T")
+
+SMALL_REQUEST_BYTES = 16 * 1024
+"""Size limit of a request that has no values. It is enough for two keys of the maximum size."""
+MAX_FIELDS = 16_384
+"""Maximum number of fields and list items in a request. The largest valid transaction has fewer."""
+
+Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
+LeaseId = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+Enum = int | str
+
+_WORD_BOUNDARY = re.compile(r"(?<=[a-z])(?=[A-Z])")
+
+
+class Empty(msgspec.Struct, frozen=True):
+    """A request without fields."""
+
+
+class RangeRequest(msgspec.Struct, frozen=True):
+    key: bytes = b""
+    range_end: bytes = b""
+    limit: Int64 = 0
+    revision: Int64 = 0
+    sort_order: Enum = 0
+    sort_target: Enum = 0
+    serializable: bool = False
+    keys_only: bool = False
+    count_only: bool = False
+    min_mod_revision: Int64 = 0
+    max_mod_revision: Int64 = 0
+    min_create_revision: Int64 = 0
+    max_create_revision: Int64 = 0
+
+
+class PutRequest(msgspec.Struct, frozen=True):
+    key: bytes = b""
+    value: bytes = b""
+    lease: LeaseId = 0
+    prev_kv: bool = False
+    ignore_value: bool = False
+    ignore_lease: bool = False
+
+
+class DeleteRangeRequest(msgspec.Struct, frozen=True):
+    key: bytes = b""
+    range_end: bytes = b""
+    prev_kv: bool = False
+
+
+class Comparison(msgspec.Struct, frozen=True):
+    result: Enum = 0
+    target: Enum = 0
+    key: bytes = b""
+    range_end: bytes = b""
+    version: Int64 = 0
+    create_revision: Int64 = 0
+    mod_revision: Int64 = 0
+    value: bytes = b""
+    lease: Int64 = 0
+
+
+class RequestOp(msgspec.Struct, frozen=True):
+    request_range: RangeRequest | None = None
+    request_put: PutRequest | None = None
+    request_delete_range: DeleteRangeRequest | None = None
+    request_txn: TxnRequest | None = None
+
+
+class TxnRequest(msgspec.Struct, frozen=True):
+    compare: tuple[Comparison, ...] = ()
+    success: tuple[RequestOp, ...] = ()
+    failure: tuple[RequestOp, ...] = ()
+
+
+class GrantRequest(msgspec.Struct, frozen=True):
+    ttl: Int64 = 0
+    id: Int64 = 0
+
+
+class LeaseRequest(msgspec.Struct, frozen=True):
+    """A request about one lease. Only ``timetolive`` reads ``keys``."""
+
+    id: LeaseId = 0
+    keys: bool = False
+
+
+class WatchCreateRequest(msgspec.Struct, frozen=True):
+    key: bytes = b""
+    range_end: bytes = b""
+    start_revision: Int64 = 0
+    progress_notify: bool = False
+    filters: tuple[Enum, ...] = ()
+    prev_kv: bool = False
+    watch_id: Int64 = 0
+
+
+class WatchRequest(msgspec.Struct, frozen=True):
+    create_request: WatchCreateRequest | None = None
+
+
+class AuthenticateRequest(msgspec.Struct, frozen=True):
+    password: str = ""
+
+
+async def read_request(call: Call, into: type[T], limit_bytes: int = SMALL_REQUEST_BYTES) -> T:
+    """Read and decode the body. Raises: BadRequest, RequestTooLarge.
+
+    As in etcd, the body may have any ``Content-Type``. Requests from web pages are refused by the check of ``Origin``.
+    """
+    return decode_request(await call.body(limit_bytes), into)
+
+
+def decode_request(body: bytes, into: type[T]) -> T:
+    """Decode ``body``; an empty one means ``{}``. Raises: BadRequest, RequestTooLarge."""
+    if body.count(b",") > MAX_FIELDS:  # base64 has no commas
+        raise RequestTooLarge(f"the request has more than {MAX_FIELDS} fields", hint="split the transaction")
+    try:
+        return msgspec.convert(_normalised(decode_json(body or b"{}", Any)), into, strict=False)
+    except msgspec.ValidationError as error:
+        raise BadRequest(f"the request is not valid: {clean(str(error))}") from error
+    except BadRequest as error:
+        raise BadRequest(error.message, hint="send one JSON object in each HTTP request") from error
+
+
+def _normalised(document: Any) -> Any:
+    """Return ``document`` with field names in snake_case, and without null fields."""
+    if isinstance(document, list):
+        return [_normalised(item) for item in document]
+    if isinstance(document, dict):
+        fields = (item for item in document.items() if item[1] is not None)
+        return {_WORD_BOUNDARY.sub("_", name).lower(): _normalised(value) for name, value in fields}
+    return document
+
+
+def enum_value(field: str, given: Enum, values: Mapping[str, T]) -> T:
+    """Look up an enum by its name, or by its number, which is its position in ``values``. Raises: BadRequest."""
+    for number, (name, value) in enumerate(values.items()):
+        if given in (name, number):
+            return value
+    raise BadRequest(f"{field} must be one of {', '.join(values)}, not {quoted(str(given))}")

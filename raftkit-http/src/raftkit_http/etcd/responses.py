@@ -1,0 +1,90 @@
+"""Encodes results as etcd does: 64-bit integers are strings, and fields that are zero, false or empty are left out.
+
+Clients depend on the omission. Patroni, for example, takes ``"TTL": "0"`` as proof that its lease is alive.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from aiohttp import web
+
+from raftkit_core.types.keys import KeyRecord
+from raftkit_core.util.checkpoint import checkpoint
+from raftkit_http.protocol.schema import JSON_TYPE
+
+if TYPE_CHECKING:
+    from raftkit_core import Raft
+
+Message = dict[str, Any]
+
+HEADERS = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
+STEP_BYTES = 32 * 1024
+"""While a list is encoded, other asyncio tasks may run after this many bytes, so that heartbeats are not delayed."""
+
+_json = msgspec.json.Encoder()
+
+
+def message(**fields: Any) -> Message:
+    """A JSON object with those of ``fields`` that are set."""
+    return {name: str(value) if type(value) is int else value for name, value in fields.items() if value}
+
+
+def key_value(record: KeyRecord | None) -> Message | None:
+    if record is None:
+        return None
+    return message(
+        key=record.key.encode(),
+        create_revision=record.create_revision,
+        mod_revision=record.revision,
+        version=record.version,
+        value=record.value,
+        lease=record.lease,
+    )
+
+
+async def encoded(items: Iterable[Any]) -> list[msgspec.Raw]:
+    """Encode the items of a list that may be long, in steps."""
+    done: list[msgspec.Raw] = []
+    size = 0
+    for item in items:
+        if size >= STEP_BYTES:
+            size = 0
+            await checkpoint()
+        done.append(msgspec.Raw(_json.encode(item)))
+        size += len(done[-1])
+    return done
+
+
+@lru_cache(maxsize=256)
+def numeric_id(name: str | None) -> int:
+    """The number that stands for a node id or a cluster id; 0 for None."""
+    return 0 if name is None else int.from_bytes(hashlib.sha256(name.encode()).digest()[:8]) >> 1
+
+
+def applied_revision(raft: Raft) -> int:
+    return raft.metrics().value.applied_index or 0
+
+
+def header(raft: Raft, revision: int | None = None) -> Message:
+    """The header of a response. ``revision`` is by default the last log index that this node has applied."""
+    metrics = raft.metrics().value
+    return message(
+        cluster_id=numeric_id(raft.cluster_id),
+        member_id=numeric_id(raft.id),
+        revision=metrics.applied_index if revision is None else revision,
+        raft_term=metrics.current_term,
+    )
+
+
+def json_response(document: Message, status: int = 200) -> web.Response:
+    return web.Response(body=_json.encode(document), status=status, headers=HEADERS, content_type=JSON_TYPE)
+
+
+def stream_result(result: Message) -> bytes:
+    """One document of a streamed response."""
+    return _json.encode({"result": result}) + b"\n"

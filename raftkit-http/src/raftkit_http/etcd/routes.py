@@ -1,0 +1,48 @@
+"""The routes of the gateway, with the role that each needs."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from aiohttp import hdrs, web
+
+from raftkit_http.api.middleware import Call, Route
+from raftkit_http.etcd import auth, cluster, keys, leases, watch
+from raftkit_http.etcd.failures import failure, unsupported
+from raftkit_http.protocol.printable import quoted
+
+_route = partial(Route, failure=failure, secret_of=auth.secret_of)
+
+
+def etcd_routes() -> list[Route]:
+    """Return the routes, in the order in which requests are matched against them."""
+    return [
+        _route("GET", "/version", "open", "The version of the API", cluster.get_version, light=True),
+        _route("GET", "/health", "open", "Can it serve now", cluster.get_health, any_host=True),
+        _route("POST", "/v3/kv/range", "read", "Read keys", keys.post_range),
+        _route("POST", "/v3/kv/put", "write", "Write a key", keys.post_put),
+        _route("POST", "/v3/kv/deleterange", "write", "Delete keys", keys.post_delete_range),
+        _route("POST", "/v3/kv/txn", "write", "Run a transaction", keys.post_txn),
+        _route("POST", "/v3/watch", "read", "Watch keys", watch.post_watch, long_lived=True),
+        _route("POST", "/v3/lease/grant", "write", "Grant a lease", leases.post_grant),
+        _route("POST", "/v3/lease/keepalive", "write", "Renew a lease", leases.post_keep_alive),
+        *(
+            route
+            for prefix in ("/v3/lease", "/v3/kv/lease")  # etcd has these three under both paths
+            for route in (
+                _route("POST", f"{prefix}/revoke", "write", "Revoke a lease", leases.post_revoke),
+                _route("POST", f"{prefix}/timetolive", "read", "Describe a lease", leases.post_time_to_live),
+                _route("POST", f"{prefix}/leases", "read", "List the leases", leases.post_leases),
+            )
+        ),
+        _route("POST", "/v3/cluster/member/list", "read", "List the members", cluster.post_member_list),
+        _route("POST", "/v3/maintenance/status", "read", "The status of this node", cluster.post_status),
+        _route("POST", "/v3/auth/authenticate", "open", "Check a token", auth.post_authenticate),
+        _route("*", "/v3/{tail:.*}", "open", "Everything else", _refuse),
+    ]
+
+
+async def _refuse(call: Call) -> web.Response:
+    request = call.request
+    hint = "docs/etcd.md lists what it supports" if request.method == hdrs.METH_POST else "etcd's API takes only POST"
+    raise unsupported(quoted(f"{request.method} {request.path}"), hint)
