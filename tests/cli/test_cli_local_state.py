@@ -16,6 +16,7 @@ import pytest
 from raftkit_cli.cluster.layout import ClusterFolder, LocalCluster, free_ports, is_port_free, tail
 from raftkit_cli.cluster.process import kill_now, send, start_token, state_of, wait_gone
 from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.node.settings import with_etcd_api
 
 needs_proc = pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="needs /proc")
 
@@ -134,3 +135,37 @@ def test_paused_and_running_processes_are_distinguished_and_a_zombie_is_gone(sle
     assert kill_now(sleeper.pid, token)
     assert wait_gone(sleeper.pid, token, timeout_s=60)  # nobody has reaped it yet
     assert not send(sleeper.pid, token, signal.SIGTERM)
+
+
+def test_the_etcd_api_is_remembered_and_passed_to_every_node(tmp_path: Path) -> None:
+    folder = make_folder(tmp_path)
+    folder.cluster.etcd_api = True
+    folder.save()
+    loaded = ClusterFolder.load(tmp_path)
+    assert loaded is not None
+    assert all("--etcd-api" in loaded.arguments(node) for node in loaded.cluster.nodes)
+
+
+@needs_proc
+def test_the_etcd_api_cannot_be_added_while_nodes_run(raftkit: Any, tmp_path: Path) -> None:
+    folder = make_folder(tmp_path / "local")
+    folder.cluster.nodes[0].pid, folder.cluster.nodes[0].token = os.getpid(), start_token(os.getpid())
+    folder.save()
+    document = raftkit.json("local", "up", "--etcd-api", code=9, endpoint=None)
+    assert "raftkit local down" in document["error"]["hint"]
+
+
+@pytest.mark.parametrize(
+    ("network", "expected"),
+    [
+        ("http://127.0.0.1:7401", "http://127.0.0.1:7401?etcd_api=true"),
+        ("https://n1?etcd_api=false&insecure=true", "https://n1?insecure=true&etcd_api=true"),
+    ],
+)
+def test_the_flag_for_the_etcd_api_becomes_an_option_of_the_network(network: str, expected: str) -> None:
+    assert with_etcd_api(network) == expected
+
+
+def test_the_etcd_api_needs_the_http_network(raftkit: Any) -> None:
+    document = raftkit.json("node", "run", "--id", "n1", "--network", "memory:", "--etcd-api", code=9, endpoint=None)
+    assert document["error"]["message"] == "--etcd-api needs the network http or https, not memory"

@@ -61,8 +61,8 @@ class LocalNode(msgspec.Struct, kw_only=True):
 
 
 class LocalCluster(msgspec.Struct, kw_only=True):
-    """The content of the state file ``cluster.json``. ``storage`` and ``state_machine`` are passed to each node as
-    options of ``raftkit node run``."""
+    """The content of the state file ``cluster.json``. ``storage``, ``state_machine`` and ``etcd_api`` are passed to
+    each node as options of ``raftkit node run``."""
 
     format: int = 1
     cluster: str
@@ -70,6 +70,7 @@ class LocalCluster(msgspec.Struct, kw_only=True):
     network: str
     state_machine: str
     nodes: list[LocalNode]
+    etcd_api: bool = False
 
     @classmethod
     def plan(
@@ -234,6 +235,7 @@ class ClusterFolder:
             *("--cluster", cluster.cluster),
             *("--state-machine", cluster.state_machine),
             *("--initial-cluster", members),
+            *(["--etcd-api"] if cluster.etcd_api else []),
         ]
 
     def kill(self, node: LocalNode) -> bool:

@@ -72,6 +72,8 @@ class NodeSettings:
             network=flags["network"] or file.network or DEFAULT_NETWORK,
             state_machine=flags["state_machine"] or file.state_machine or "kv",
         )
+        if flags["etcd_api"]:
+            settings.network = with_etcd_api(settings.network)
         settings.config = file.config({} if flags["cluster"] is None else {"cluster": flags["cluster"]})
         settings.snapshots = file.snapshots
         settings.security = _security(file.security, flags)
@@ -89,6 +91,18 @@ class NodeSettings:
         settings.plugins_allow, settings.plugins_disable = file.plugins_allow, file.plugins_disable
         settings.plugins = load_chosen(invocation, file.plugins_allow, file.plugins_disable)
         return settings
+
+
+def with_etcd_api(network: str) -> str:
+    """Return the network URL with the option ``etcd_api=true``. Raises: ConfigError for a transport other than HTTP."""
+    from raftkit_core.errors import ConfigError
+
+    base, _, query = network.partition("?")
+    scheme = base.partition(":")[0]
+    if scheme not in ("http", "https"):
+        raise ConfigError(f"--etcd-api needs the network http or https, not {scheme}", hint="leave one of the two out")
+    others = [option for option in query.split("&") if option and option.partition("=")[0] != "etcd_api"]
+    return f"{base}?{'&'.join([*others, 'etcd_api=true'])}"
 
 
 def _security(file: Security, flags: dict[str, Any]) -> Security:

@@ -61,6 +61,7 @@ def local() -> None:
 @click.option("--storage", metavar="URL", help="As for node run; {id} stands for the node's id. [default: sqlite]")
 @click.option("--network", metavar="SCHEME", help="Transport. [default: http]")
 @click.option("--cluster", metavar="NAME", help="Name of the cluster. [default: local]")
+@click.option("--etcd-api", is_flag=True, help="Also serve etcd's v3 JSON API. The cluster remembers this.")
 @click.option("--wait", type=Duration(), default="30s", show_default=True, help="How long a leader may take.")
 @pass_invocation
 def up(
@@ -71,6 +72,7 @@ def up(
     storage: str | None,
     network: str | None,
     cluster: str | None,
+    etcd_api: bool,
     wait: float,
 ) -> None:
     """Start the nodes that are not running, and wait until the cluster has a working leader."""
@@ -86,6 +88,8 @@ def up(
         _check_same(folder, wanted)
     with folder.locked():
         folder = ClusterFolder.load(path) or folder
+        if etcd_api and not folder.cluster.etcd_api:
+            _enable_etcd_api(folder)
         started = _start_missing(invocation, folder)
     try:
         served = wait_until_served(invocation, folder, started, wait_s=wait)
@@ -102,12 +106,15 @@ def up(
         "leader": served.leader,
         "term": served.term,
         "endpoints": folder.cluster.endpoints,
+        "etcd_api": folder.cluster.etcd_api,
         "nodes": [_fields(folder, node) for node in folder.cluster.nodes],
     }
 
     def human() -> None:
         _table(invocation, folder)
         invocation.out.line(f"{served.leader} leads, term {served.term}. Data in {path}")
+        if folder.cluster.etcd_api:
+            invocation.out.line("Every address also serves etcd's v3 JSON API.")
         invocation.out.note(
             f"Try:   raftkit status   raftkit ui   raftkit kv put hello world   raftkit local kill {served.leader}"
         )
@@ -152,6 +159,21 @@ def _check_same(folder: ClusterFolder, wanted: dict[str, Any]) -> None:
                 f"the cluster in {folder.path} has {flag} {has[name]}, not {value}",
                 hint=f"leave {flag} out, or begin another cluster: raftkit local up --dir OTHER {flag} {value}",
             )
+
+
+def _enable_etcd_api(folder: ClusterFolder) -> None:
+    """Serve etcd's API from the next start on. Raises: CliError if nodes are running without it; ConfigError."""
+    from raftkit_cli.node.settings import with_etcd_api
+
+    cluster = folder.cluster
+    with_etcd_api(cluster.network_url(cluster.nodes[0]))
+    if any(folder.state(node) != "gone" for node in cluster.nodes):
+        raise CliError(
+            "CONFIG",
+            f"the cluster in {folder.path} is running without --etcd-api",
+            hint=f"stop it first, the data stays: raftkit local down --dir {folder.path}",
+        )
+    cluster.etcd_api = True
 
 
 def _start_missing(invocation: Invocation, folder: ClusterFolder) -> list[LocalNode]:

@@ -71,6 +71,7 @@ def node() -> None:
 @click.option("--key", type=_FILE, metavar="FILE", help="The key of the certificate.")
 @click.option("--tokens", type=_FILE, metavar="FILE", help="Hashes of clients' tokens: raftkit token new.")
 @click.option("--insecure", is_flag=True, help="Listen beyond this machine without TLS and tokens.")
+@click.option("--etcd-api", is_flag=True, help="Also serve etcd's v3 JSON API, for programs such as Patroni.")
 @click.option(
     "--loop",
     "loop_choice",
