@@ -38,6 +38,7 @@ from raftkit_http.server.app import HttpServer
 
 if TYPE_CHECKING:
     from raftkit_http.api.groups import GroupApis
+    from raftkit_http.api.middleware import Route
 
 logger = logging.getLogger("raftkit_http.network")
 
@@ -174,7 +175,7 @@ class HttpNetworkFactory(RaftNetworkFactory):
         from raftkit_http.routes.table import attach_groups
 
         if self._apis is None:
-            self._apis = attach_groups(self.clients)
+            self._apis = attach_groups(self.clients, _etcd_routes() if self.settings.etcd_api else ())
         api = ClientApi(raft, access=self.access)
         api.metrics.watch_certificates(self._certificate_expiry)
         self._apis.add(group, api)
@@ -282,6 +283,12 @@ class HttpNetworkFactory(RaftNetworkFactory):
             await self.clients.close()
         await self.server.close()
         self.encoder.clear()
+
+
+def _etcd_routes() -> list[Route]:
+    from raftkit_http.etcd.routes import etcd_routes  # imported only by nodes that serve it
+
+    return etcd_routes()
 
 
 def _served(tls: TlsContexts | None, verify: ssl.VerifyMode) -> ssl.SSLContext:
