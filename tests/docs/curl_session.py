@@ -25,6 +25,7 @@ NODES = {"n1": 7401, "n4": 7404}
 CLASS_PORT = 7501
 """The port that the page uses for a cluster that runs :class:`Inventory`."""
 STREAM_EVENTS = 3
+VARIABLES = {"SESSION": r'"session":"([0-9a-f-]+)"', "LEASE": r'raftkit.lease/1.*"id":(\d+)'}
 
 
 class Inventory(Replicated):
@@ -46,7 +47,7 @@ class Example:
     def __init__(self, command: str, shown: str) -> None:
         self.command = command
         self.shown = shown
-        words = shlex.split(command.replace("$SESSION", "{SESSION}"))
+        words = shlex.split(command)
         assert words[0] == "curl", command
         self.method: str | None = None
         self.saves = False
@@ -106,14 +107,16 @@ async def nodes() -> AsyncIterator[dict[int, str]]:
         yield urls
 
 
-async def run(example: Example, urls: dict[int, str], http: aiohttp.ClientSession, session: str) -> tuple[int, str]:
+async def run(
+    example: Example, urls: dict[int, str], http: aiohttp.ClientSession, variables: dict[str, str]
+) -> tuple[int, str]:
     """Send the example's request, and return the status and text of the response. Of an event stream, only the first
     events are read."""
 
     def real(text: str) -> str:
         for port, url in urls.items():
             text = text.replace(f"http://127.0.0.1:{port}", url)
-        return text.replace("{SESSION}", session)
+        return re.sub(r"\$([A-Z]+)", lambda found: variables[found[1]], text)
 
     headers = {name: real(value) for name, value in example.headers.items()}
     if example.body is not None:
@@ -131,17 +134,17 @@ async def run(example: Example, urls: dict[int, str], http: aiohttp.ClientSessio
         return response.status, "\n\n".join(text.split("\n\n")[:STREAM_EVENTS])
 
 
-def session_in(text: str) -> str | None:
-    found = re.search(r'"session":"([0-9a-f-]+)"', text)
-    return None if found is None else found[1]
+def variables_in(text: str) -> dict[str, str]:
+    """The values that a response gives to the page's shell variables."""
+    return {name: found[1] for name, pattern in VARIABLES.items() if (found := re.search(pattern, text))}
 
 
 async def show() -> None:
     async with nodes() as urls, aiohttp.ClientSession() as http:
-        session = ""
+        variables: dict[str, str] = {}
         for example in examples(PAGE.read_text()):
-            status, text = await run(example, urls, http, session)
-            session = session_in(text) or session
+            status, text = await run(example, urls, http, variables)
+            variables |= variables_in(text)
             for port, url in urls.items():
                 text = text.replace(url, f"http://127.0.0.1:{port}")
             print(f"$ {example.command}\n[{status}] {text.strip()[:700]}\n")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 import aiohttp
-from curl_session import PAGE, Example, examples, nodes, run, session_in
+from curl_session import PAGE, Example, examples, nodes, run, variables_in
 
 from raftkit_http.api.openapi import path_of
 from raftkit_http.routes.table import routes
@@ -29,15 +29,15 @@ def differences(example: Example, status: int, text: str) -> list[str]:
 
 
 async def test_the_session_runs_as_it_is_written() -> None:
-    session, problems = "", []
+    variables, problems = {}, []
     async with nodes() as urls, aiohttp.ClientSession() as http:
         for example in examples(PAGE.read_text()):
             assert example.shown or example.saves, f"{example.command} shows no answer"
-            status, text = await run(example, urls, http, session)
+            status, text = await run(example, urls, http, variables)
             if example.saves:
                 assert status == 200, example.command
                 continue
-            session = session_in(text) or session
+            variables |= variables_in(text)
             problems += [f"{example.command}: {problem}" for problem in differences(example, status, text.strip())]
     assert problems == []
 

@@ -23,6 +23,7 @@ from raftkit_core.kv.watch import ChangeRing, KvWatch
 from raftkit_core.runtime.stats import NodeStats
 from raftkit_core.state_machine.interface import AppliedEntry, MsgspecCodec
 from raftkit_core.types.entry import NORMAL, Entries, Envelope, encode_envelope
+from raftkit_core.types.keys import RECORDS_LEVEL, LeaseStatus, ListLeases
 from raftkit_core.types.kv import KV_MACHINE, KeyValue, ListKeys
 from raftkit_core.types.locks import Entered, Granted, Holder, Line
 from raftkit_core.types.log_id import LogId
@@ -110,6 +111,7 @@ class FakeRaft:
         self.id = node_id
         self.config = Config() if config is None else config
         self.machine: Any = KvStateMachine() if machine == KV_MACHINE else EchoMachine(machine)
+        self.machine.cluster_level = RECORDS_LEVEL
         self.index = 0
         self.changes = ChangeRing()
         self.is_storage_stalled = False
@@ -244,6 +246,19 @@ class FakeRaft:
 
     async def resume_watch(self, prefix, from_revision):
         return self.watch(prefix, from_revision)
+
+    async def kv_range(self, query, *, consistency, timeout):
+        return await self.read(query, consistency)
+
+    async def lease_list(self, *, after, limit, consistency, timeout):
+        return await self.read(ListLeases(after, limit), consistency)
+
+    async def lease_keep_alive(self, lease, *, timeout):
+        return await self.lease_status(lease, timeout=timeout)
+
+    async def lease_status(self, lease, *, keys=False, timeout):
+        await self._gate()
+        return LeaseStatus(lease, 30_000, 20_000, ("greeting",) if keys else ())
 
     def check_contact(self):
         pass

@@ -45,6 +45,8 @@ GROWING: dict[tuple[str, str], Request] = {
     ("POST", "/v1/transaction"): {
         "json": {"commands": [{"put": {"key": f"t{n}", "value": "v" * 7000}} for n in range(128)]}
     },
+    ("POST", "/v1/range"): {"json": {"prefix": "key", "sort_by": "revision", "descending": True}},
+    ("POST", "/v1/if"): {"json": {"then": [{"range": {"prefix": "key0000", "limit": 9000}}]}},
     ("POST", "/v1/read"): {"json": {"list": {"prefix": "big"}}},
     ("GET", "/v1/kv"): {"path": "/v1/kv?prefix=big"},
     ("GET", "/v1/kv/{key}"): {"path": "/v1/kv/big1"},
@@ -60,6 +62,7 @@ GROWING: dict[tuple[str, str], Request] = {
             ("writes", [None, [[0, 0, pack(["put", f"new{n}", b"v", None])] for n in range(1024)]]),
         ]
     },
+    ("POST", "/v1/delete-range"): {"json": {"prefix": "key", "previous": True}},
 }
 """The routes whose work grows with the stored or requested data, each with a request of ten times the usual size."""
 
@@ -70,6 +73,11 @@ CONSTANT = {
     ("GET", "/readyz"),
     ("GET", "/metrics"),
     ("GET", "/openapi.json"),
+    ("POST", "/v1/leases"),
+    ("POST", "/v1/leases/keep-alive"),
+    ("POST", "/v1/leases/revoke"),
+    ("GET", "/v1/leases"),
+    ("GET", "/v1/leases/{id}"),
     ("GET", "/v1/methods"),
     ("POST", "/v1/commands/{method}"),
     ("POST", "/v1/queries/{method}"),
@@ -96,7 +104,7 @@ CONSTANT = {
     ("POST", "/v1/leader/transfer"),
     ("POST", "/v1/snapshot"),
 }
-"""The routes whose work does not depend on the amount of stored data."""
+"""The routes whose work does not depend on the amount of stored data, or is bounded as that of a measured route is."""
 
 
 def name_of(route: Route) -> tuple[str, str]:

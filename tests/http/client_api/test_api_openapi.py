@@ -10,6 +10,7 @@ from urllib.parse import urlencode
 import msgspec
 import pytest
 
+from raftkit_core.types.keys import Grant
 from raftkit_core.types.kv import Delete, Put
 from raftkit_core.types.membership import Membership, Node
 from raftkit_http.api.openapi import document, path_of
@@ -31,6 +32,9 @@ VALUES = {
     "digest": "1",
     "events_after": "n1:3",
     "wait_ms": "10",
+    "ttl_ms": "1000",
+    "lease": "0",
+    "keys": "1",
     "timeout_ms": "900",
 }
 """A valid value for each query parameter."""
@@ -127,6 +131,7 @@ def prepared(fake_raft: Any) -> Any:
         nodes = {name: Node(f"http://127.0.0.1:{port}") for port, name in ((7401, "n1"), (7404, "n4"))}
         raft.membership = Membership.of([["n1"]], nodes)
         await raft.write(Put("greeting", b"hello"))
+        await raft.write(Grant(30_000))
         return raft
 
     return make

@@ -15,6 +15,7 @@ import msgspec
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.services.status import toolkit_version
+from raftkit_core.types.keys import MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS
 from raftkit_core.types.log_id import LOG_ID_PATTERN
 from raftkit_core.types.methods import DEFINITIONS, MethodInfo, MethodList
 from raftkit_http.api.envelope import ERROR_SCHEMA, ErrorBody
@@ -44,6 +45,15 @@ QUERY: dict[str, Json] = {
         "schema": {"type": "integer", "minimum": 0, "maximum": MAX_SAFE_INT - 1},
         "description": "The key's revision must be this; 0: it must not exist.",
     },
+    "ttl_ms": {
+        "schema": {"type": "integer", "minimum": MIN_LEASE_TTL_MS, "maximum": MAX_LEASE_TTL_MS},
+        "description": "Delete the key after so many milliseconds.",
+    },
+    "lease": {
+        "schema": {"type": "integer", "minimum": 0, "maximum": MAX_SAFE_INT - 1},
+        "description": "Delete the key when this lease ends; 0: no lease.",
+    },
+    "keys": {"schema": {"enum": ["0", "1", "true", "false"]}, "description": "Also list the keys of the lease."},
     "if_membership": {
         "schema": {"type": "string", "pattern": LOG_ID_PATTERN},
         "description": "The membership_id of the current membership must be this.",
@@ -76,6 +86,10 @@ OWN_QUERY: dict[tuple[Key, str], Json] = {
     (("GET", "/v1/sessions"), "after"): {
         "schema": {"type": "integer", "minimum": 0, "maximum": MAX_SAFE_INT - 1},
         "description": "Only sessions with a higher id.",
+    },
+    (("GET", "/v1/leases"), "after"): {
+        "schema": {"type": "integer", "minimum": 0, "maximum": MAX_SAFE_INT - 1},
+        "description": "Only leases with a higher id.",
     },
     (("GET", "/v1/events"), "after"): {
         "schema": {"type": "integer", "minimum": 0, "maximum": MAX_SAFE_INT - 1},
@@ -140,7 +154,11 @@ def with_methods(general: Json, listed: MethodList | None) -> Json:
         _METHOD_ROUTES[method.kind][0].format(method=quote(method.name)): {"post": _method_operation(general, method)}
         for method in listed.methods
     }
-    schemas = {_OF_THE_CLASS + name: _as_component(schema) for name, schema in listed.definitions.items()}
+    # Generators of clients name a class after the title, so that needs the prefix too.
+    schemas = {
+        _OF_THE_CLASS + name: _as_component(schema) | {"title": _OF_THE_CLASS + name}
+        for name, schema in listed.definitions.items()
+    }
     return {
         **general,
         "info": {**general["info"], "title": f"{general['info']['title']} of {listed.machine}"},
@@ -182,7 +200,9 @@ def _method_operation(general: Json, method: MethodInfo) -> Json:
 def _as_component(schema: Any) -> Any:
     """Make the references in a schema of a replicated class point to the document's components."""
     if isinstance(schema, dict):
-        return _with_patterns_of_javascript({name: _as_component(value) for name, value in schema.items()})
+        # For a tuple, "items": false only repeats maxItems, and generators of clients refuse it.
+        kept = {name: value for name, value in schema.items() if not (name == "items" and value is False)}
+        return _with_patterns_of_javascript({name: _as_component(value) for name, value in kept.items()})
     if isinstance(schema, str) and schema.startswith(DEFINITIONS):
         return _REF.format(name=_OF_THE_CLASS + schema.removeprefix(DEFINITIONS))
     return [_as_component(item) for item in schema] if isinstance(schema, list) else schema

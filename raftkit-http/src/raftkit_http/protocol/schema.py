@@ -14,6 +14,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from raftkit_core.admin.status import MemberStatus, NodeStatus, PlacesStatus
 from raftkit_core.errors import BadRequest
+from raftkit_core.types.keys import MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, PutRecord
 from raftkit_core.types.kv import (
     MAX_TRANSACTION_COMMANDS,
     CompareAndSet,
@@ -38,6 +39,8 @@ FAILOVER_HEADER = "Raftkit-Failover"
 PROGRESS_HEADER = "Raftkit-Progress-Ms"
 GROUP_HEADER = "Raftkit-Group"
 """The header that selects the Raft group of a request, if several groups are served at one address."""
+ONCE_HEADERS = ("Raftkit-Session", "Raftkit-Serial", "Raftkit-Acknowledged-Floor")
+"""The headers that make a write safe to retry."""
 
 SOCKET_VERSION = 2
 """The newest version of the frames of ``/v1/ws``."""
@@ -50,6 +53,8 @@ MAX_MEMBERS = 256
 MAX_SAFE_INT = 2**53
 
 Revision = Annotated[int, Meta(ge=0, lt=MAX_SAFE_INT)]
+LeaseId = Annotated[int, Meta(ge=0, lt=MAX_SAFE_INT)]
+LeaseTtl = Annotated[int, Meta(ge=MIN_LEASE_TTL_MS, le=MAX_LEASE_TTL_MS)]
 NodeIdText = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z")]
 Address = Annotated[str, Meta(min_length=1, max_length=512, pattern=r"^[\x21-\x7e]+\Z")]
 """Printable ASCII without spaces. A line break could forge a header or a log line."""
@@ -78,6 +83,16 @@ class PutRequest(Request):
     def command(self) -> Put:
         value = one_of_bytes("value", self.value, self.value_b64)
         return Put(self.key, value, self.if_revision)
+
+
+class ExpiringPutRequest(PutRequest):
+    """A put whose key may expire: after ``ttl_ms``, or when ``lease`` ends."""
+
+    ttl_ms: LeaseTtl | None = None
+    lease: LeaseId | None = None
+
+    def command(self) -> Any:
+        return expiring(super().command(), self.ttl_ms, self.lease)
 
 
 class PutValueRequest(Request):
@@ -135,7 +150,7 @@ class WriteRequest(Request):
     session: SessionText | UnsetType = UNSET
     serial: Serial | UnsetType = UNSET
     acknowledged_floor: Annotated[int, Meta(ge=0, lt=MAX_SAFE_INT)] = 0
-    put: PutRequest | UnsetType = UNSET
+    put: ExpiringPutRequest | UnsetType = UNSET
     delete: DeleteRequest | UnsetType = UNSET
     cas: CasRequest | UnsetType = UNSET
     command: Any | UnsetType = UNSET
@@ -538,6 +553,13 @@ def one_of_bytes(name: str, text: str | UnsetType, data: bytes | UnsetType) -> b
         return data
     what = "not both" if isinstance(text, str) else "one of them is needed"
     raise BadRequest(f"give {name} (text) or {name}_b64 (base64 bytes): {what}")
+
+
+def expiring(put: Put, ttl_ms: int | None, lease: int | None) -> Put | PutRecord:
+    """Return ``put`` with a time to live or a lease, if one is given. Raises: BadRequest if both are."""
+    if ttl_ms and lease:
+        raise BadRequest("give ttl_ms or lease, not both")
+    return PutRecord(put.key, put.value, lease or 0, ttl_ms or 0, put.if_revision) if ttl_ms or lease else put
 
 
 def kv_command(

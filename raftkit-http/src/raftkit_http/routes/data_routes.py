@@ -9,10 +9,10 @@ from raftkit_core.types.methods import MethodList
 from raftkit_http.api.middleware import Route
 from raftkit_http.protocol import lock_schema as lock_schema
 from raftkit_http.protocol import schema
-from raftkit_http.protocol.schema import MSGPACK_TYPE
+from raftkit_http.protocol.schema import MSGPACK_TYPE, ONCE_HEADERS
 from raftkit_http.routes import kv, locks, methods, sessions, watch, websocket, write
+from raftkit_http.routes.record_routes import record_routes
 
-ONCE_HEADERS = ("Raftkit-Session", "Raftkit-Serial", "Raftkit-Acknowledged-Floor")
 SESSION_EXAMPLE = "00112233445566778899aabbccddeeff-42"
 
 
@@ -58,6 +58,7 @@ def data_routes() -> list[Route]:
             about="Exactly one of get, list and query. Unlike in a path, any key can be asked for, whatever is in it."
             " `query` is for other state machines than kv, in the form that the machine defines.",
         ),
+        *record_routes(),
         Route(
             "GET",
             "/v1/methods",
@@ -236,7 +237,7 @@ def data_routes() -> list[Route]:
             "write",
             "Set a key",
             kv.put_key,
-            query=("if_revision",),
+            query=("if_revision", "ttl_ms", "lease"),
             body=schema.PutValueRequest,
             example={"value": "hello"},
             path_example="/v1/kv/greeting",

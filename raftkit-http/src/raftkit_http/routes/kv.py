@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 import msgspec
@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadRequest, NotFound, PreconditionFailed, RequestTooLarge
+from raftkit_core.types.keys import MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, KeyRecord, PutRecord
 from raftkit_core.types.kv import Delete, Get, KeyValue, ListKeys, Put
 from raftkit_core.types.session import SessionSerial
 from raftkit_core.util.checkpoint import checkpoint
@@ -22,6 +23,7 @@ from raftkit_http.protocol.results import not_json
 from raftkit_http.protocol.schema import (
     JSON_TYPE,
     MAX_LIST_BYTES,
+    MAX_SAFE_INT,
     CasValueRequest,
     KeyValueAnswer,
     KeyValueBody,
@@ -29,6 +31,7 @@ from raftkit_http.protocol.schema import (
     PutValueRequest,
     ReadRequest,
     TransactionRequest,
+    expiring,
 )
 from raftkit_http.routes.query import ask, query_of
 from raftkit_http.routes.write import once_of_headers, propose, require_kv
@@ -84,10 +87,12 @@ async def put_key(call: Call) -> web.Response:
     require_kv(call.raft)
     key, wanted = key_in_path(call.request), precondition(call.request, call.query)
     once = once_of_headers(call.request)
+    ttl_ms = call.query.integer("ttl_ms", minimum=MIN_LEASE_TTL_MS, maximum=MAX_LEASE_TTL_MS)
+    lease = call.query.integer("lease", minimum=0, maximum=MAX_SAFE_INT - 1)
     body = await call.body(call.command_limit_bytes)
     if call.request.content_type == JSON_TYPE:
         body = decode_json(body, PutValueRequest).value_bytes()
-    return await _write_if(call, Put(key, body), wanted, once)
+    return await _write_if(call, expiring(Put(key, body), ttl_ms, lease), wanted, once)
 
 
 async def delete_key(call: Call) -> web.Response:
@@ -97,7 +102,7 @@ async def delete_key(call: Call) -> web.Response:
 
 
 async def _write_if(
-    call: Call, command: Put | Delete, wanted: int | AnyRevision | None, once: SessionSerial | None
+    call: Call, command: Put | PutRecord | Delete, wanted: int | AnyRevision | None, once: SessionSerial | None
 ) -> web.Response:
     """Write ``command`` if its key is at the ``wanted`` revision.
 
@@ -191,7 +196,9 @@ async def read_keys(call: Call, keys: Sequence[str], policy: ReadPolicy) -> list
         return await encoded(call, found)
 
 
-async def encoded(call: Call, found: Sequence[KeyValue | None]) -> list[Any]:
+async def encoded(
+    call: Call, found: Sequence[KeyValue | KeyRecord | None], body_of: Callable[[Any], Any] = KeyValueBody.of
+) -> list[Any]:
     """Encode keys and their values for the response. Other asyncio tasks may run after every ``STEP_ITEMS`` items or
     ``STEP_BYTES`` bytes."""
     items: list[Any] = []
@@ -204,7 +211,7 @@ async def encoded(call: Call, found: Sequence[KeyValue | None]) -> list[Any]:
             items.append(None)
         else:
             size += len(item.value)
-            items.append(msgspec.Raw(call.encode(KeyValueBody.of(item))))
+            items.append(msgspec.Raw(call.encode(body_of(item))))
     return items
 
 

@@ -1,0 +1,159 @@
+"""``/v1/range``, ``/v1/delete-range``, ``/v1/if`` and ``/v1/leases``: level 3 of the key-value machine."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+from aiohttp import web
+from msgspec.structs import replace
+
+from raftkit_core.config import ReadPolicy
+from raftkit_core.errors import BadRequest, TooManyKeys
+from raftkit_core.types.keys import (
+    MAX_KEYS_AT_ONCE,
+    DeleteResult,
+    Grant,
+    If,
+    IfOperation,
+    IfResult,
+    KeyRecord,
+    OperationResult,
+    PutResult,
+    Range,
+    RangeResult,
+    RecordCommand,
+    Revoke,
+)
+from raftkit_http.api.envelope import success
+from raftkit_http.api.middleware import Call
+from raftkit_http.protocol.printable import quoted
+from raftkit_http.protocol.record_schema import (
+    DeleteAnswer,
+    DeleteRangeRequest,
+    GrantRequest,
+    IfAnswer,
+    IfRequest,
+    LeaseRequest,
+    LeasesAnswer,
+    OperationAnswer,
+    PutAnswer,
+    RangeAnswer,
+    RangeRequest,
+    RecordBody,
+)
+from raftkit_http.protocol.schema import MAX_LIST_BYTES, MAX_SAFE_INT
+from raftkit_http.routes.kv import confirm_position, encoded
+from raftkit_http.routes.write import check_size, measured, once_of_headers, require_kv
+
+
+async def post_range(call: Call) -> web.Response:
+    require_kv(call.raft)
+    body = await call.json(RangeRequest)
+    query = body.operation()
+    bounded = replace(
+        query,
+        limit=min(query.limit or MAX_KEYS_AT_ONCE, MAX_KEYS_AT_ONCE),
+        max_bytes=min(query.max_bytes or MAX_LIST_BYTES, MAX_LIST_BYTES),
+    )
+    await confirm_position(call, ReadPolicy(body.consistency))
+    async with call.api.listing:
+        call.require_response_budget()
+        result = await call.raft.kv_range(bounded, consistency=ReadPolicy.STALE, timeout=call.remaining)
+        if result.more and query.limit is None and query.max_bytes is None and not query.count_only:
+            raise TooManyKeys(
+                f"the range has {result.count} keys, and one response holds at most {MAX_KEYS_AT_ONCE} records or"
+                f" {MAX_LIST_BYTES} bytes",
+                hint="give a limit, and continue after the last key while `more` is true",
+            )
+        return success(call.request, "range", await _range_answer(call, query, result))
+
+
+async def post_delete_range(call: Call) -> web.Response:
+    body = await call.json(DeleteRangeRequest)
+    return success(call.request, "deleted", await _delete_answer(call, await _write(call, body.operation())))
+
+
+async def post_if(call: Call) -> web.Response:
+    command = (await call.json(IfRequest, limit_bytes=call.command_limit_bytes)).operation()
+    return success(call.request, "if", await _if_answer(call, command, await _write(call, command)))
+
+
+async def post_lease(call: Call) -> web.Response:
+    body = await call.json(GrantRequest)
+    return success(call.request, "lease", await _write(call, Grant(body.ttl_ms)))
+
+
+async def post_revoke(call: Call) -> web.Response:
+    body = await call.json(LeaseRequest)
+    return success(call.request, "deleted", await _delete_answer(call, await _write(call, Revoke(body.id))))
+
+
+async def post_keep_alive(call: Call) -> web.Response:
+    require_kv(call.raft)
+    body = await call.json(LeaseRequest)
+    return success(call.request, "lease-status", await call.raft.lease_keep_alive(body.id, timeout=call.remaining))
+
+
+async def get_lease(call: Call) -> web.Response:
+    require_kv(call.raft)
+    text = call.request.match_info["id"]
+    if not (text.isascii() and text.isdecimal() and len(text) <= 16):
+        raise BadRequest(f"the id of a lease is a number, not {quoted(text)}", hint="GET /v1/leases lists them")
+    call.require_response_budget()
+    status = await call.raft.lease_status(int(text), keys=call.query.flag("keys"), timeout=call.remaining)
+    return success(call.request, "lease-status", status)
+
+
+async def get_leases(call: Call) -> web.Response:
+    require_kv(call.raft)
+    after, limit = call.query.integer("after", minimum=0, maximum=MAX_SAFE_INT - 1) or 0, call.query.limit()
+    leases = await call.raft.lease_list(
+        after=after, limit=limit, consistency=call.query.consistency(), timeout=call.remaining
+    )
+    return success(call.request, "leases", LeasesAnswer(leases=leases, more=len(leases) == limit))
+
+
+async def _write(call: Call, command: RecordCommand) -> Any:
+    """Write ``command`` and return the machine's result. Raises: as ``propose``."""
+    require_kv(call.raft)
+    once = once_of_headers(call.request)
+    check_size(call.raft, call.raft.machine.codec.encode_command(command))
+    call.require_response_budget()
+    return (await call.write(lambda: measured(call, command, once))).data
+
+
+async def _records(call: Call, records: Sequence[KeyRecord], keys_only: bool = False) -> list[Any]:
+    return await encoded(call, records, partial(RecordBody.of, keys_only=keys_only))
+
+
+async def _range_answer(call: Call, query: Range, result: RangeResult) -> RangeAnswer:
+    records = await _records(call, result.records, query.keys_only)
+    return RangeAnswer(revision=result.revision, count=result.count, more=result.more, records=records)
+
+
+async def _delete_answer(call: Call, result: DeleteResult) -> DeleteAnswer:
+    previous = await _records(call, result.previous)
+    return DeleteAnswer(revision=result.revision, deleted=result.deleted, more=result.more, previous=previous)
+
+
+async def _if_answer(call: Call, command: If, result: IfResult) -> IfAnswer:
+    ran = zip(command.then if result.succeeded else command.otherwise, result.results, strict=True)
+    results = [await _operation_answer(call, operation, each) for operation, each in ran]
+    return IfAnswer(revision=result.revision, succeeded=result.succeeded, results=results)
+
+
+async def _operation_answer(call: Call, operation: IfOperation, result: OperationResult) -> OperationAnswer:
+    match operation, result:
+        case If() as nested, IfResult() as outcome:
+            return OperationAnswer(nested=await _if_answer(call, nested, outcome))
+        case Range() as query, RangeResult() as found:
+            return OperationAnswer(range=await _range_answer(call, query, found))
+        case _, DeleteResult() as deleted:
+            return OperationAnswer(delete=await _delete_answer(call, deleted))
+        case _, PutResult(revision, previous_revision, lease, replaced):
+            previous = None if replaced is None else (await _records(call, [replaced]))[0]
+            put = PutAnswer(revision=revision, previous_revision=previous_revision, lease=lease, previous=previous)
+            return OperationAnswer(put=put)
+    raise AssertionError("each operation has a result of its own kind")
