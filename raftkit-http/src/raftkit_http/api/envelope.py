@@ -51,6 +51,7 @@ _STATUS: dict[type[RaftError], int] = {
     errors.PayloadTooLarge: 413,
     errors.AccessDenied: 403,
     errors.NotFound: 404,
+    errors.LeaseNotFound: 404,
     errors.Compacted: 410,
     errors.LearnerNotFound: 404,
     errors.CommandRejected: 409,

@@ -12,14 +12,14 @@ from contextlib import aclosing, contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar, overload
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
 import aiohttp
 import msgspec
 
 from raftkit_core.admin.client import LINES_SHOWN, SESSIONS_SHOWN, ClusterClient
 from raftkit_core.admin.status import MembershipResult, NodeReport, NodeStatus, PlacesStatus, SessionsStatus
-from raftkit_core.client.calls import ClusterAdmin, ReadCalls, WriteCalls, check_text, kv_result
+from raftkit_core.client.calls import ClusterAdmin, KeyCalls, ReadCalls, WriteCalls, check_text, kv_result
 from raftkit_core.config import AnyReadPolicy, ReadPolicy, chosen_policy, read_policy
 from raftkit_core.errors import (
     BadCommand,
@@ -32,6 +32,19 @@ from raftkit_core.errors import (
     UnknownOption,
 )
 from raftkit_core.kv.codec import KvCodec
+from raftkit_core.types.keys import (
+    ALL_KEYS,
+    KV_LEVELS,
+    DeleteRange,
+    If,
+    Keys,
+    Lease,
+    LeaseStatus,
+    ListLeases,
+    PutRecord,
+    Range,
+    RangeResult,
+)
 from raftkit_core.types.kv import (
     KV_MACHINE,
     CompareAndSet,
@@ -42,7 +55,6 @@ from raftkit_core.types.kv import (
     KvEvent,
     ListKeys,
     Put,
-    Transaction,
     WriteResult,
 )
 from raftkit_core.types.membership import Node
@@ -53,6 +65,7 @@ from raftkit_http.client.endpoints import Endpoints
 from raftkit_http.client.exchange import Lost, NotSent, Outgoing, exchange, make_session
 from raftkit_http.client.retry import Attempt, send_change, unreachable
 from raftkit_http.client.watch import Follower
+from raftkit_http.protocol.record_schema import LeasesAnswer, RangeAnswer, range_body
 from raftkit_http.protocol.results import HasResult, exact_result, json_result
 from raftkit_http.protocol.schema import (
     MAX_LIST_KEYS,
@@ -78,8 +91,18 @@ DISCOVER_SECONDS = 30.0
 _encoder = msgspec.json.Encoder()
 kv_codec = KvCodec()
 
+KV_LEVEL_OF = {kind: level for level, kinds in KV_LEVELS.items() for kind in kinds}
+"""The level of ``kv/1`` that each type of command needs, if that is above 1."""
 
-class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
+
+class Bulky(msgspec.Struct, frozen=True):
+    """An encoded command whose result may have megabytes. It gets an HTTP request of its own, because several such
+    results would not fit into one frame of a WebSocket."""
+
+    body: bytes
+
+
+class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
     """See :class:`ClusterClient`. ``timeout`` (seconds) bounds each call, retries included. With ``discover=False`` the
     client asks only the given endpoints; use that if the addresses that the members advertise cannot be reached from
     here. ``group`` selects the Raft group if several are served at one address.
@@ -303,49 +326,52 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
         return response.result if response.result_b64 is msgspec.UNSET else _decoder_for(command)(response)
 
     async def _write(self, command: Any, timeout: float | None) -> WriteAnswer:
-        if isinstance(command, Transaction):
-            return await self._transact(self._write(kv_codec.encode_command(command), timeout))
-        if isinstance(command, bytes):
-            outgoing = Outgoing(method="POST", path="/v1/write", body=command, content_type=MSGPACK_TYPE)
+        if type(command) in KV_LEVEL_OF:
+            return await self._at_level(command, lambda encoded: self._write(encoded, timeout))
+        if isinstance(command, bytes | Bulky):
+            body = command.body if isinstance(command, Bulky) else command
+            outgoing = Outgoing(method="POST", path="/v1/write", body=body, content_type=MSGPACK_TYPE)
         elif isinstance(command, Put | Delete | CompareAndSet):
             outgoing = _kv_write(command)
         else:
             outgoing = json_post("/v1/write", {"command": command})
         return await self._call(outgoing, WriteAnswer, changes=True, timeout=timeout)
 
-    async def _transact(self, writing: Awaitable[T]) -> T:
-        """Await ``writing``, the write of a valid transaction, and return its result.
+    async def _at_level(self, command: Any, write: Callable[[bytes | Bulky], Awaitable[T]]) -> T:
+        """Encode a command of ``KV_LEVEL_OF``, and pass it to ``write``. A node of an older release cannot decode it.
 
-        Raises: LevelTooLow in place of BadCommand if some node's release is too old for transactions.
+        Raises: LevelTooLow in place of that node's BadCommand.
         """
+        body, needed = kv_codec.encode_command(command), KV_LEVEL_OF[type(command)]
         try:
-            return await writing
+            return await write(Bulky(body) if _returns_records(command) else body)
         except BadCommand as error:
-            older = await self._nodes_without_transactions()
+            older = await self._nodes_below(needed)
             if not older:
                 raise
+            behind = ", ".join(f"{node_id} knows {level}" for node_id, level in sorted(older.items()))
             raise LevelTooLow(
-                f"Transaction needs level 2 of {KV_MACHINE}, the cluster is at 1"
-                f" ({', '.join(f'{node_id} knows 1' for node_id in older)}); nothing was written",
+                f"{type(command).__name__} needs level {needed} of {KV_MACHINE}, the cluster is at"
+                f" {min(older.values())} ({behind}); nothing was written",
                 hint="the level rises when every member runs the newer raftkit: raftkit status",
             ) from error
 
-    async def _nodes_without_transactions(self) -> list[str]:
-        """Return the ids of the nodes whose release is too old for transactions: they support only level (feature
-        version) 1 of the state machine ``kv/1``. Nodes that do not respond in time are left out."""
-        older: set[str] = set()
+    async def _nodes_below(self, needed: int) -> dict[str, int]:
+        """Return the nodes whose release does not support level (feature version) ``needed`` of ``kv/1``, each with the
+        highest level that it supports. Nodes that do not respond in time are left out."""
+        older: dict[str, int] = {}
 
         async def ask(endpoint: str | None) -> None:
             with suppress(RaftError):
                 status = await self._call(_get_status(False), NodeStatus, only=endpoint, timeout=self._timeout / 5)
                 self._endpoints.learn(status.members)
-                level = status.levels.get(KV_MACHINE)
-                if status.state_machine == KV_MACHINE and (level is None or level.newest == 1):
-                    older.add(status.id)
+                newest = status.levels[KV_MACHINE].newest if KV_MACHINE in status.levels else 1
+                if status.state_machine == KV_MACHINE and newest < needed:
+                    older[status.id] = newest
 
         await ask(None)
         await asyncio.gather(*map(ask, self._endpoints.order()))
-        return sorted(older)
+        return older
 
     # --- Reads ------------------------------------------------------------------------------------------------------
 
@@ -380,6 +406,57 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
             if not answer.more or not answer.items:
                 break
             after = found[-1].key
+        return found
+
+    async def kv_range(
+        self,
+        query: Range | Keys = ALL_KEYS,
+        *,
+        consistency: AnyReadPolicy = ReadPolicy.READ_INDEX,
+        timeout: float | None = None,
+    ) -> RangeResult:
+        """Read a key or a range of keys, all from one state of the cluster.
+
+        One response holds at most 10,000 records or 8 MiB. If ``query`` has a ``limit`` or ``max_bytes``, the result
+        ends there and has ``more``; go on with ``KeyRange.after``.
+
+        Raises: TooManyKeys if it has neither and does not fit.
+        """
+        query = query if isinstance(query, Range) else Range(query)
+        outgoing = json_post("/v1/range", {**range_body(query), "consistency": consistency})
+        with _older_node_errors("read ranges"):
+            return (await self._call(outgoing, RangeAnswer, timeout=timeout)).to_result()
+
+    async def lease_keep_alive(self, lease: int, *, timeout: float | None = None) -> LeaseStatus:
+        with _older_node_errors("keep leases"):
+            return await self._call(json_post("/v1/leases/keep-alive", {"id": lease}), LeaseStatus, timeout=timeout)
+
+    async def lease_status(self, lease: int, *, keys: bool = False, timeout: float | None = None) -> LeaseStatus:
+        outgoing = Outgoing(method="GET", path=f"/v1/leases/{quote(str(lease), safe='')}?keys={keys:d}")
+        with _older_node_errors("keep leases"):
+            return await self._call(outgoing, LeaseStatus, timeout=timeout)
+
+    async def lease_list(
+        self,
+        *,
+        after: int = 0,
+        limit: int = 1000,
+        consistency: AnyReadPolicy = ReadPolicy.READ_INDEX,
+        timeout: float | None = None,
+    ) -> list[Lease]:
+        found: list[Lease] = []
+        while len(found) < limit:
+            page = {
+                "after": found[-1].id if found else after,
+                "limit": min(limit - len(found), MAX_LIST_KEYS),
+                "consistency": read_policy(consistency).value,
+            }
+            outgoing = Outgoing(method="GET", path=f"/v1/leases?{urlencode(page)}")
+            with _older_node_errors("keep leases"):
+                answer = await self._call(outgoing, LeasesAnswer, timeout=timeout)
+            found += answer.leases
+            if not answer.more or not answer.leases:
+                break
         return found
 
     def watch(self, prefix: str = "", from_revision: int | None = None) -> AsyncGenerator[KvEvent, None]:
@@ -438,6 +515,10 @@ class HttpClusterClient(WriteCalls, ReadCalls, ClusterClient):
             return await self.kv_list(
                 query.prefix, limit=query.limit, after=query.after, consistency=consistency, timeout=timeout
             )
+        if isinstance(query, Range):
+            return await self.kv_range(query, consistency=consistency, timeout=timeout)
+        if isinstance(query, ListLeases):
+            return await self.lease_list(after=query.after, limit=query.limit, consistency=consistency, timeout=timeout)
         # Imported here because the module is slow to import, and kv queries do not need it.
         from raftkit_core.replicated.schema import query_as_json
 
@@ -590,6 +671,12 @@ def _decoder_for(request: Any) -> Callable[[HasResult], Any]:
     from raftkit_core.replicated.schema import MethodCall
 
     return exact_result if isinstance(request, MethodCall) else json_result
+
+
+def _returns_records(command: Any) -> bool:
+    if isinstance(command, If):
+        return any(map(_returns_records, (*command.then, *command.otherwise)))
+    return isinstance(command, Range) or (isinstance(command, PutRecord | DeleteRange) and command.previous)
 
 
 def _get_status(digest: bool) -> Outgoing:

@@ -24,12 +24,13 @@ from raftkit_core.types.kv import (
     MAX_KEY_BYTES,
     KeyValue,
     KvCommand,
-    Transaction,
 )
 from raftkit_core.types.locks import Enter, Entered
 from raftkit_core.types.session import DEFAULT_TTL_MS, MAX_TTL_MS, SessionRef, SessionSerial
 from raftkit_http.client.base import (
     DEFAULT_TIMEOUT,
+    KV_LEVEL_OF,
+    Bulky,
     HttpClusterClient,
     json_post,
     kv_codec,
@@ -231,8 +232,8 @@ class Client(HttpClusterClient):
         return Entered(answer.token, answer.slot)
 
     async def _write_once(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> WriteAnswer:
-        if isinstance(command, Transaction):
-            return await self._transact(self._write_once(kv_codec.encode_command(command), once, timeout))
+        if type(command) in KV_LEVEL_OF:
+            return await self._at_level(command, lambda encoded: self._write_once(encoded, once, timeout))
         data, http = self._data(), self._http()
         encoded = _encoded(command)
 
@@ -241,7 +242,7 @@ class Client(HttpClusterClient):
             if encoded is not None:
                 return await data.write(endpoint, encoded, carried, timeout, attempt_timeout)
             body = {
-                "command": command,
+                **({"command_b64": command.body} if isinstance(command, Bulky) else {"command": command}),
                 "session": carried.session.token,
                 "serial": carried.serial,
                 "acknowledged_floor": carried.acknowledged_floor,
