@@ -55,7 +55,10 @@ class Update(NamedTuple):
 
     results: KvResults
     records: dict[str, tuple[KeyRecord | None, KeyRecord | None]]
-    """For each changed key, the record that is stored and the one to store instead; None means absent."""
+    """For each changed key, the record that is stored and the one to store instead; None means absent.
+
+    The stored record lacks its value if :meth:`KvReader.records` had to be asked again for it and no result needs it.
+    """
     leases: dict[int, Lease | None]
     """The leases to store, by id; None for one to delete, which may never have been stored."""
 
@@ -77,7 +80,7 @@ async def apply_commands(reader: KvReader, indexes: Sequence[int], commands: Seq
     draft = Draft(reader)
     await draft.load(*_named(commands))
     results = KvResults()
-    effects = results.effects = Effects(level, [], leases=draft.changed_leases)
+    effects = results.effects = Effects(level, [], leases=draft.changed_leases, without_values=draft.without_values)
     records = draft.records
     for index, command in zip(indexes, commands, strict=True):
         if type(command) is Put and command.if_revision is None:
@@ -107,24 +110,52 @@ async def apply_commands(reader: KvReader, indexes: Sequence[int], commands: Seq
     return Update(results, changed, draft.changed_leases)
 
 
-def _named(commands: Iterable[Any]) -> tuple[list[str], list[int]]:
-    """Return the single keys and the leases that ``commands`` name, so that the store can read them in one go."""
+def _named(commands: Iterable[Any]) -> tuple[list[str], list[int], set[str]]:
+    """Return the single keys and the leases that ``commands`` name, so that the store can read them in one go, and
+    the keys whose value a result may depend on."""
     keys: list[str] = []
     leases: list[int] = []
+    valued: set[str] = set()
     for command in commands:
         if type(command) is Transaction:
             keys += [each.key for each in command.commands]
+            valued.update([each.key for each in command.commands if type(each) is CompareAndSet])
         elif type(command) in _VALUE_COMMANDS:
             keys.append(command.key)
+            if type(command) is CompareAndSet:
+                valued.add(command.key)
         else:
             for part in parts_of(command):
                 if type(key := named_keys(part)) is str:
                     keys.append(key)
+                    if _reads_value(part):
+                        valued.add(key)
                 if type(part) in (PutRecord, Revoke) and part.lease:
                     leases.append(part.lease)
                 elif type(part) is ExpireLeases:
                     leases += part.leases
-    return keys, leases
+    return keys, leases, valued
+
+
+def _reads_value(part: Any) -> bool:
+    match part:
+        case Compare():
+            return part.field == "value"
+        case PutRecord():
+            return part.previous or part.value is None
+        case DeleteRange():
+            return part.previous
+        case _:
+            return type(part) is Range
+
+
+async def read_if(reader: KvReader, command: If, revision: int) -> IfResult:
+    """Run an :class:`If` that has no writes on the state of ``reader``, which is at the log index ``revision``."""
+    draft = Draft(reader)
+    await draft.load(*_named([command]))
+    result = await _Entry(draft, revision, RECORDS_LEVEL).run(command)
+    assert isinstance(result, IfResult), "the result of an If"
+    return result
 
 
 def _write_values(draft: Draft, command: KvCommand | Transaction, index: int, level: int) -> Any:

@@ -33,6 +33,8 @@ class Effects(msgspec.Struct, gc=False):
     """Number of changes beyond the first of each entry."""
     leases: dict[int, Lease | None] | None = None
     """The leases that have changed, by id; None for one that has ended."""
+    without_values: dict[str, int] | None = None
+    """The key and revision of each replaced record whose value was dropped, because the batch replaced too many."""
 
 
 class KvResults(list[Any]):
@@ -104,6 +106,12 @@ class KvPart(msgspec.Struct, eq=False):
     def commands(self) -> list[Any]:
         """Decode the commands."""
         return _CODEC.decode_commands([decode_envelope(each).body for each in self.entries.payloads])
+
+    def lacks_value(self, changes: Sequence[KeyChange]) -> bool:
+        """Whether the previous value of one of ``changes`` was dropped."""
+        if not isinstance(self.outcome, Effects) or not (dropped := self.outcome.without_values):
+            return False
+        return any(each.previous is not None and dropped.get(each.key) == each.previous.revision for each in changes)
 
     def key_changes(self) -> list[KeyChange]:
         """Return all changes, in log order."""

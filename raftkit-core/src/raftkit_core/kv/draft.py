@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
+
+from msgspec.structs import replace
 
 from raftkit_core.errors import StorageCorrupt, TooManyKeys
 from raftkit_core.kv.ranges import text_bounds
@@ -11,6 +13,8 @@ from raftkit_core.kv.store import KvReader, size_of
 from raftkit_core.types.keys import MAX_BYTES_AT_ONCE, MAX_KEYS_AT_ONCE, KeyChange, KeyRange, KeyRecord, Lease
 
 PAGE_KEYS = 2000
+SMALL_VALUE_BYTES = 4096
+"""Values up to this size are always kept, since a batch of them takes little memory."""
 BOUNDS = f"{MAX_KEYS_AT_ONCE} keys or {MAX_BYTES_AT_ONCE >> 20} MiB"
 
 
@@ -48,24 +52,38 @@ class Draft:
         self.stored: dict[str, KeyRecord | None] = {}
         """For each changed key, the record that the machine has."""
         self.changed_leases: dict[int, Lease | None] = {}
+        self.without_values: dict[str, int] = {}
+        """The key and revision of each record that was loaded without its value."""
         self._created: list[str] = []
-        """The changed keys that the machine does not have, sorted. Brought up to date by :meth:`scan`."""
+        """The changed keys that the machine does not have, sorted. Only :meth:`scan` adds ``_unsorted`` to them."""
+        self._unsorted: list[str] = []
         self._changes: dict[str, KeyChange] = {}
         """The changes of the current entry, which changes a key at most once."""
         self._leases_before: dict[int, Lease | None] = {}
-        self._unsorted: list[str] = []
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
-    async def load(self, keys: Iterable[str], leases: Iterable[int] = ()) -> None:
+    async def load(self, keys: Iterable[str], leases: Iterable[int] = (), valued: Container[str] | None = None) -> None:
+        """Load ``keys`` and ``leases``. If ``valued`` is given, only its keys and those with a lease need their values.
+        The others lose them unless they are in the store's first answer."""
         missing = [key for key in dict.fromkeys(keys) if key not in self.records]
-        found = await self._reader.records(missing) if missing else ()
-        self.records.update(zip(missing, found, strict=True))
-        await self._load_leases(found, leases)
+        loaded: list[KeyRecord | None] = []
+        while len(loaded) < len(missing):
+            found = await self._reader.records(missing[len(loaded) :])
+            assert found, "a store answers for at least one key"
+            loaded += [self._slim(each, valued) for each in found] if loaded and valued is not None else found
+        self.records.update(zip(missing, loaded, strict=True))
+        await self._load_leases(loaded, leases)
+
+    def _slim(self, record: KeyRecord | None, valued: Container[str]) -> KeyRecord | None:
+        if record is None or record.lease or record.key in valued or len(record.value) <= SMALL_VALUE_BYTES:
+            return record
+        self.without_values[record.key] = record.revision
+        return replace(record, value=b"")
 
     async def _load_leases(self, records: Sequence[KeyRecord | None], others: Iterable[int] = ()) -> None:
         named = dict.fromkeys([*others, *(record.lease for record in records if record is not None and record.lease)])
-        if missing := [lease for lease in named if lease and lease not in self.leases]:
+        if missing := [lease for lease in named if lease > 0 and lease not in self.leases]:
             self.leases.update(zip(missing, await self._reader.leases(missing), strict=True))
 
     async def scan(self, keys: KeyRange, budget: Budget, limit: int = MAX_KEYS_AT_ONCE) -> tuple[list[KeyRecord], bool]:
@@ -83,7 +101,8 @@ class Draft:
             await self._load_leases(page)
             end = bisect_left(created, page[-1].key) if page else len(created)
             for stored in page:
-                self.records.setdefault(stored.key, stored)
+                if stored.key not in self.stored:
+                    self.records[stored.key] = stored
             for key in sorted([stored.key for stored in page] + created[:end]):
                 record = self.records[key]
                 counted = record or (self._changes[key].previous if key in self._changes else None)
@@ -159,6 +178,9 @@ class Draft:
 
     def undo(self) -> None:
         """Take back the changes of the current entry."""
-        self.records.update((key, change.previous) for key, change in self._changes.items())
+        for key, change in self._changes.items():
+            self.records[key] = change.previous
+            if change.previous is not None and self.stored[key] is change.previous:
+                del self.stored[key]  # a scan must again take the store's record, which has the value
         self.leases.update(self._leases_before)
         self._changes, self._leases_before = {}, {}

@@ -68,8 +68,8 @@ class KvStateMachine(KvMachineBase):
         return self._contents.size_bytes
 
     def query(self, query: Any) -> Any:
-        """Answer :class:`Get`, :class:`ListKeys`, :class:`Range`, :class:`GetLease` or :class:`ListLeases`. Raises:
-        CommandRejected, BadRequest."""
+        """Answer :class:`Get`, :class:`ListKeys`, or one of the ``RECORD_QUERIES``. Raises: CommandRejected,
+        BadRequest."""
         if isinstance(query, RECORD_QUERIES):
             return run_now(answer(self._contents, query, self._last_index))
         question = check_query(query)

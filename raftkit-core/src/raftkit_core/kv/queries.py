@@ -6,13 +6,27 @@ from typing import TypeAlias, TypeVar
 
 import msgspec
 
-from raftkit_core.errors import BadRequest
+from raftkit_core.errors import BadCommand, BadRequest
+from raftkit_core.kv.apply import read_if
+from raftkit_core.kv.checks import check_record_command
 from raftkit_core.kv.ranges import Selection, has_filters, is_in_key_order
+from raftkit_core.kv.rules import parts_of
 from raftkit_core.kv.store import KvReader, RangeReader
-from raftkit_core.types.keys import GetLease, KeyRange, Lease, LeaseKeys, ListLeases, Range, RangeResult
+from raftkit_core.types.keys import (
+    Compare,
+    GetLease,
+    If,
+    IfResult,
+    KeyRange,
+    Lease,
+    LeaseKeys,
+    ListLeases,
+    Range,
+    RangeResult,
+)
 
-RecordQuery: TypeAlias = Range | GetLease | ListLeases
-RECORD_QUERIES = (Range, GetLease, ListLeases)
+RecordQuery: TypeAlias = Range | If | GetLease | ListLeases
+RECORD_QUERIES = (Range, If, GetLease, ListLeases)
 PAGE_KEYS = 1000
 
 Query = TypeVar("Query", bound=msgspec.Struct)
@@ -22,11 +36,18 @@ def checked(query: Query) -> Query:
     """Return ``query`` if its fields have the declared types and limits. Raises: BadRequest."""
     try:
         return msgspec.msgpack.decode(msgspec.msgpack.encode(query), type=type(query))
-    except (msgspec.MsgspecError, TypeError, ValueError, OverflowError) as error:
+    except (msgspec.MsgspecError, TypeError, ValueError, OverflowError, RecursionError) as error:
         raise BadRequest(f"invalid {type(query).__name__}: {error}") from error
 
 
-async def answer(reader: KvReader, query: RecordQuery, revision: int) -> RangeResult | LeaseKeys | list[Lease] | None:
+def is_read_only(command: If) -> bool:
+    """Whether neither branch of ``command`` has a write. Such an :class:`If` is also a query."""
+    return all(isinstance(part, If | Compare | Range) for part in parts_of(command))
+
+
+async def answer(
+    reader: KvReader, query: RecordQuery, revision: int
+) -> RangeResult | IfResult | LeaseKeys | list[Lease] | None:
     """Answer ``query`` from the state of ``reader``, which has applied the log up to the index ``revision``.
 
     This suspends only where ``reader`` does, so a reader of a large state must let other tasks run in ``scan``.
@@ -40,9 +61,17 @@ async def answer(reader: KvReader, query: RecordQuery, revision: int) -> RangeRe
         found, selection = [each for each in await reader.records([query.keys]) if each is not None], Selection(query)
         selection.add(found)
         return selection.result(revision, len(found))
+    if isinstance(query, If):
+        try:
+            check_record_command(query)
+        except BadCommand as error:
+            raise BadRequest(error.message, hint=error.hint) from error
+        if not is_read_only(query):
+            raise BadRequest("an If with a put or a deletion is no query", hint="write it: kv_if(…)")
+        return await read_if(reader, query, revision)
     if isinstance(query, ListLeases):
         return list(await reader.scan_leases(query.after, query.limit))
-    (lease,) = await reader.leases([query.lease])
+    (lease,) = await reader.leases([query.lease]) if query.lease > 0 else [None]
     if lease is None:
         return None
     return LeaseKeys(lease, tuple(sorted((await reader.lease_keys([lease.id]))[0])) if query.keys else ())
@@ -68,4 +97,4 @@ def keys_needed(query: Range) -> int | None:
     return query.limit + 1
 
 
-__all__ = ["RECORD_QUERIES", "RecordQuery", "answer"]
+__all__ = ["RECORD_QUERIES", "RecordQuery", "answer", "is_read_only"]

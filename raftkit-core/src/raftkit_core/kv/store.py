@@ -29,7 +29,11 @@ class KvReader(RangeReader, Protocol):
     """Reads one state of a ``kv/1`` machine, which must not change while the reader is in use."""
 
     async def records(self, keys: Sequence[str]) -> Sequence[KeyRecord | None]:
-        """Return the record of each of ``keys``; None for a key that does not exist."""
+        """Return the record of each of ``keys``; None for a key that does not exist.
+
+        A store that must copy the values may stop early, after at least one key, and is then asked for the rest. It
+        should stop at about 16 MiB, so that a batch that replaces many large values need not hold them all.
+        """
 
     async def leases(self, ids: Sequence[int]) -> Sequence[Lease | None]:
         """Return the lease with each of ``ids``; None for a lease that does not exist."""

@@ -153,6 +153,8 @@ class ChangeRing:
 class _Watch(Generic[Event]):
     """Reads the changes of ``keys`` from the ring buffer."""
 
+    _needs_previous = False
+
     def __init__(
         self,
         ring: ChangeRing,
@@ -227,7 +229,13 @@ class _Watch(Generic[Event]):
             changes = self._ring.changes_of(part)
             start = bisect_left(changes.all, self._next, key=_revision)
             stop = _end_of_revision(changes.all, start + SCAN_ENTRIES - scanned)
-            found += changes.between(start, stop, *self._bounds)
+            matching = changes.between(start, stop, *self._bounds)
+            if self._needs_previous and part.lacks_value(matching):
+                if found:
+                    return found, False
+                what = f"the previous values of revisions {self._next} to {part.last} were too large to keep"
+                raise Compacted(what, oldest=part.last + 1)
+            found += matching
             if len(found) >= limit:
                 del found[_end_of_revision(found, limit) :]
                 self._next = found[-1].revision + 1
@@ -291,6 +299,8 @@ def _plain_event(change: KeyChange, next_revision: int | None) -> KvEvent:
 class RangeWatch(_Watch[KeyChange]):
     """Changes of a key or a range of keys with their new and previous records: ``async for change in watch``. Order
     and errors are those of :class:`KvWatch`."""
+
+    _needs_previous = True
 
     async def take(self, limit: int = 256, *, timeout: float | None = None) -> list[KeyChange]:
         """Return the next changes; none if there is no change within ``timeout`` seconds. They end with a whole

@@ -27,7 +27,7 @@ MAX_EXPIRED_LEASES = 1000
 """Maximum number of leases in one :class:`ExpireLeases`."""
 
 _INT64_MAX = 2**63 - 1
-LeaseId: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=_INT64_MAX)]
+LeaseId: TypeAlias = Annotated[int, msgspec.Meta(ge=-_INT64_MAX - 1, le=_INT64_MAX)]
 """The log index of the entry that granted a lease; 0 means no lease."""
 Limit: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=_INT64_MAX)]
 Field: TypeAlias = Literal["value", "version", "create_revision", "revision", "lease"]
@@ -171,7 +171,7 @@ class If(msgspec.Struct, frozen=True, tag="multi_key/if", array_like=True):
 
     All comparisons, including nested ones, see the state before this command. A read sees the operations before it. A
     key that is put must not be put or deleted by another operation that can run with it. If an operation is refused,
-    nothing changes. All changes have the same revision.
+    nothing changes. All changes have the same revision. Without any write in it, an ``If`` is also a query.
     """
 
     compares: Sequence[Compare] = ()
@@ -272,7 +272,7 @@ class GetLease(msgspec.Struct, frozen=True):
 class ListLeases(msgspec.Struct, frozen=True):
     """Query for a list of the first ``limit`` leases whose id is above ``after``, in ascending order."""
 
-    after: LeaseId = 0
+    after: Annotated[int, msgspec.Meta(ge=0, le=_INT64_MAX)] = 0
     limit: Limit = 1000
 
 

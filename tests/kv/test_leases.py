@@ -1,0 +1,199 @@
+"""Leases, ranges and conditional transactions on whole nodes, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from raftkit_core import Config, Raft
+from raftkit_core.errors import (
+    BadCommand,
+    BadRequest,
+    CommandRejected,
+    Compacted,
+    LeaseNotFound,
+    LevelTooLow,
+    NoSpace,
+    PreconditionFailed,
+    QuorumNotEnough,
+)
+from raftkit_core.kv.memory import KvStateMachine
+from raftkit_core.testing.cluster import memory_cluster
+from raftkit_core.types.keys import (
+    Compare,
+    DeleteRange,
+    Grant,
+    If,
+    KeyChange,
+    KeyRange,
+    KeyRecord,
+    LeaseStatus,
+    PutRecord,
+    Range,
+)
+from raftkit_core.types.kv import KV_NEW_IN, Put, WriteResult
+from raftkit_core.types.operations import OpenSession
+from raftkit_core.types.session import SessionSerial
+
+pytestmark = pytest.mark.virtual_time
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+async def follower_of(cluster: Any) -> Raft:
+    leader = await cluster.leader()
+    return next(raft for raft in cluster.rafts.values() if raft is not leader)
+
+
+async def test_a_key_expires_after_its_time_to_live_unless_it_is_put_again() -> None:
+    async with memory_cluster(3) as cluster:
+        raft = await follower_of(cluster)
+        began = now()
+        done = await raft.kv_put("short", b"1", ttl=2)
+        assert done == WriteResult(done.revision)
+        for _ in range(3):
+            await raft.kv_put("renewed", b"", ttl=1)
+        await raft.kv_put("kept", b"", ttl=1)
+        with pytest.raises(PreconditionFailed):
+            await raft.kv_put("kept", b"", ttl=1, if_revision=0)
+        assert len(await raft.lease_list()) == 3, "a replaced or refused put leaves no lease behind"
+        await raft.kv_put("kept", b"for good")
+
+        event = await anext(raft.watch("short", done.revision + 1))
+        assert (event.value, event.previous_revision) == (None, done.revision)
+        assert 2 <= now() - began < 2.3
+        assert [item.key for item in await raft.kv_list()] == ["kept"]
+        assert await raft.lease_list() == []
+
+
+async def test_keep_alives_hold_a_lease_without_log_entries_and_its_keys_end_together() -> None:
+    async with memory_cluster(3) as cluster:
+        raft = await follower_of(cluster)
+        lease = await raft.lease_grant(1)
+        await raft.kv_put("b", b"2", lease=lease.id)
+        last = (await raft.kv_put("a", b"1", lease=lease.id)).revision
+        for _ in range(5):
+            await asyncio.sleep(0.8)
+            assert await raft.lease_keep_alive(lease.id) == LeaseStatus(lease.id, 1000, 1000)
+        await asyncio.sleep(0.5)
+        status = await raft.lease_status(lease.id, keys=True)
+        assert status.keys == ("a", "b")
+        assert 400 < status.remaining_ms <= 500
+
+        assert await raft.watch_range(KeyRange()).take(1) == [
+            KeyChange("a", last + 1, None, KeyRecord("a", b"1", last, last, 1, lease.id)),
+            KeyChange("b", last + 1, None, KeyRecord("b", b"2", last - 1, last - 1, 1, lease.id)),
+        ]
+        for call in (raft.lease_keep_alive, raft.lease_status, raft.lease_revoke):
+            for unknown in (lease.id, 0, -1):
+                with pytest.raises(LeaseNotFound):
+                    await call(unknown)
+        with pytest.raises(LeaseNotFound):
+            await raft.kv_put("a", b"", lease=lease.id)
+
+
+async def test_a_new_leader_gives_every_lease_its_full_time_and_a_cut_off_one_renews_none() -> None:
+    async with memory_cluster(3) as cluster:
+        old, other = await cluster.leader(), await follower_of(cluster)
+        first, *_ = await old.write_many([Grant(10_000)] * 1500)
+        await asyncio.sleep(9)
+        cluster.hub.isolate(old.id)
+        cut_at = now()
+        await asyncio.sleep(3)
+        with pytest.raises(QuorumNotEnough):
+            await old.lease_keep_alive(first.data.id, timeout=1)
+        await asyncio.sleep(cut_at + 10 - now())
+        assert len(await other.lease_list(limit=2000)) == 1500
+        await asyncio.sleep(4)
+        assert await other.lease_list() == []
+
+
+async def test_a_retry_in_a_session_gets_the_first_result() -> None:
+    async with memory_cluster(3) as cluster:
+        raft = await follower_of(cluster)
+        session = (await raft.call(OpenSession())).session
+        create = If([Compare("a", "version", "==", 0)], [PutRecord("a", b"1"), Range("a")])
+        for serial, command in enumerate([Grant(60_000), create, DeleteRange("a", previous=True)], 1):
+            first, again = [await raft.write(command, session=SessionSerial(session, serial)) for _ in range(2)]
+            assert (again.log_id, again.data) == (first.log_id, first.data)
+        assert first.data.previous[0].version == len(await raft.lease_list()) == 1
+
+
+async def test_a_watch_from_the_revision_of_a_range_has_exactly_the_later_changes() -> None:
+    async with memory_cluster(1) as cluster:
+        raft = await cluster.leader()
+        await raft.kv_put("a/1", b"")
+        async with raft.open_session():  # its entries never reach the machine
+            found = await raft.kv_range(KeyRange.of_prefix("a/"))
+            assert (found.count, found.revision) == (1, raft.metrics().value.applied_index)
+        await raft.kv_if([Compare("a/1", "version", ">", 0)], [Put("b", b""), Range("a/1")])
+        quiet = (await raft.kv_delete_range(KeyRange.of_prefix("b"))).revision
+        raft._core.worker.changes.continue_after(quiet)  # as after a restart
+        watch = await raft.resume_watch_range(KeyRange.of_prefix("a/"), found.revision + 1)
+        await raft.kv_delete_range("a/1")
+        assert await watch.take() == [KeyChange("a/1", quiet + 1, None, found.records[0])]
+        with pytest.raises(Compacted):
+            await raft.resume_watch_range("b/1", found.revision + 1)
+
+
+async def test_invalid_arguments_are_refused_before_anything_is_written() -> None:
+    async with memory_cluster(1) as cluster:
+        raft = await cluster.leader()
+        revision = (await raft.kv_put("a", b"1", ttl=60)).revision
+        for ttl in (0, -1, 0.05, float("nan"), float("inf"), "5", True):
+            with pytest.raises(BadCommand, match="time to live"):
+                await raft.kv_put("a", b"", ttl=ttl)
+        with pytest.raises(BadCommand, match="not None"):
+            await raft.kv_put("a", None, ttl=1)
+        for mistake in (
+            raft.lease_keep_alive("1"),
+            raft.lease_status(2**63),
+            raft.lease_list(limit=0),
+            raft.kv_range(b"a"),
+        ):
+            with pytest.raises(BadRequest):
+                await mistake
+        assert (await raft.kv_range()).revision == revision
+
+
+async def test_leases_expire_while_there_is_no_space() -> None:
+    async with memory_cluster(1, config=Config(max_state_bytes=300_000)) as cluster:
+        raft = await cluster.leader()
+        for number in range(40):
+            with suppress(NoSpace):
+                await raft.kv_put(f"k{number}", bytes(2 ** max(17 - number // 2, 0)), ttl=30)
+            await asyncio.sleep(0.5)
+        with pytest.raises(NoSpace):
+            await raft.lease_grant(1)
+        await asyncio.sleep(31)
+        assert (await raft.kv_range()).count == 0
+
+
+class OfLevel2(KvStateMachine):
+    """A third-party machine that was written for level 2."""
+
+    new_in = KV_NEW_IN
+
+    def apply(self, batch: Any) -> Any:
+        return list(super().apply(batch))
+
+
+async def test_a_machine_of_level_2_keeps_working_and_refuses_the_new_calls() -> None:
+    async with memory_cluster(3, machine=OfLevel2) as cluster:
+        raft = await follower_of(cluster)
+        watch = raft.watch()
+        await raft.kv_transaction([Put("a", b"1"), Put("b", b"2")])
+        assert [(event.key, event.more) for event in await watch.take()] == [("a", True), ("b", False)]
+        for write in (raft.kv_put("a", b"", ttl=1), raft.lease_grant(1), raft.kv_if([]), raft.kv_delete_range("a")):
+            with pytest.raises(LevelTooLow, match="needs level 3") as raised:
+                await write
+            assert not raised.value.retryable
+        for read in (raft.kv_range(), raft.lease_keep_alive(1), raft.lease_list()):
+            with pytest.raises(CommandRejected, match="has no ranges or leases"):
+                await read
+        assert raft.machine.cluster_level == 2
