@@ -86,6 +86,8 @@ class OracleRecords:
         self.levels = LevelRules(trace, self.breach, self.committed)
         self.on_moment: Callable[[str, NodeId], None] = lambda moment, node: None
         """Called when a node becomes leader ("winner") or has published a received snapshot ("install")."""
+        self.on_results: Callable[[NodeId, Mapping[int, Any]], None] = lambda node, results: None
+        """Called with the results, by log index, of each batch that a node has applied."""
 
     def breach(self, rule: str, node: NodeId, detail: str) -> None:
         assert rule in RULES or rule in NOT_RULES, f"{rule} is no rule"
@@ -303,6 +305,7 @@ class CommitRules(OracleRecords):
             if first != digest:
                 self.breach("S12", node, f"its results up to {at} differ from those of another node")
         self._trace.event("apply", node, log[-1].log_id, f"{log[-1].log_id} {digest}")
+        self.on_results(node, results)
 
     def _digest_at(self, index: int) -> int | None:
         """Return the checksum of all commands and results applied up to ``index``.

@@ -20,7 +20,7 @@ from raftkit_core.testing.simulation.invariants import InvariantBroken
 from raftkit_core.testing.simulation.sim_cluster import SimCluster
 from raftkit_core.types.entry import decode_envelope
 from raftkit_core.types.ids import NodeId
-from raftkit_core.types.kv import KV_MACHINE, Delete
+from raftkit_core.types.kv import KV_MACHINE, Delete, KvCommand
 from raftkit_core.types.log_id import index_of
 
 SEARCH_BUDGET = 400_000
@@ -98,6 +98,8 @@ def durable_write(index: int, payload: bytes) -> DurableWrite | None:
         command = _CODEC.decode_command(envelope.body)
     except (msgspec.MsgspecError, ValueError, RaftError):
         return None
+    if not isinstance(command, KvCommand):
+        return None  # histories have only commands for one key; sim_keys.py checks the others, on keys of their own
     kind: Any = command.__struct_config__.tag
     more = {} if isinstance(command, Delete) else {"value": text_of(command.value)}
     return DurableWrite(
