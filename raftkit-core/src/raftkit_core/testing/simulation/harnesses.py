@@ -192,10 +192,26 @@ _IMPORTANT_WITH_TIMERS = (
     "action.power_loss",
     "healed",
 )
+_IMPORTANT_WITH_LEASES = (
+    "lease.kept",
+    "lease.expired",
+    "lease.revoked",
+    "lease.not_found",
+    "if.then",
+    "if.otherwise",
+    "keys.refused",
+    "range.read",
+    "watch.changes",
+    "election.won",
+    "snapshot.installed",
+    "action.crash",
+    "healed",
+)
 _IMPORTANT_IN_PROFILE: dict[frozenset[str], tuple[str, ...]] = {
     frozenset({"locks"}): _IMPORTANT_WITH_LOCKS,
     frozenset({"rejoins"}): _IMPORTANT_WITH_REJOINS,
     frozenset({"timers"}): _IMPORTANT_WITH_TIMERS,
+    frozenset({"leases"}): _IMPORTANT_WITH_LEASES,
 }
 HARNESSES: dict[str, Harness] = {
     "engine": Harness(

@@ -93,6 +93,12 @@ _ALL = (
     _rule("S50", "a timer fires at most once, and never after it was cancelled or undone; ids increase", "oracle"),
     _rule("S51", "timers fire in the order of their due times, and never early", "oracle"),
     _rule("S52", "the time that linearizable queries see is current and never goes back", "oracle"),
+    _rule("S60", "key-value commands give the results and states that a simple model gives for the log", "oracle"),
+    _rule(
+        "S61", "a lease does not expire while its client may rely on it, and is not denied while it exists", "oracle"
+    ),
+    _rule("S62", "a range is read from the state at its revision, which includes all acknowledged writes", "oracle"),
+    _rule("S63", "a watch reports every change once, in order, with the new and the previous record", "oracle"),
     _rule("V1", "after the faults all members converge within 30 timeouts", "ending", "ring"),
     _rule("V2", "after the faults ten writes and ten reads succeed within 10 timeouts", "ending", "ring"),
     _rule("V3", "a random quorum converges and serves while the other nodes are down, mute or deaf", "ending"),
@@ -125,6 +131,7 @@ _ALL = (
     _rule("V20", "every member names a node whose state differs within five seconds", "ending"),
     _rule("V30", "after the faults every timer fires", "oracle"),
     _rule("V31", "a cluster without timers and clients writes nothing", "oracle"),
+    _rule("V40", "after the faults every lease that is not kept alive ends", "oracle"),
 )
 RULES: dict[str, Rule] = {rule.id: rule for rule in _ALL}
 

@@ -23,6 +23,7 @@ from raftkit_core.testing.simulation.report import SeedReport, Violation
 from raftkit_core.testing.simulation.runtime_scenario import RuntimeScenario, plan
 from raftkit_core.testing.simulation.script import LEADER, RuntimeAction, Weather
 from raftkit_core.testing.simulation.sim_checks import rule_of
+from raftkit_core.testing.simulation.sim_keys import KEY_OPERATIONS, SimKeys
 from raftkit_core.testing.simulation.sim_locks import LOCK_SECONDS
 from raftkit_core.testing.simulation.sim_machine import RELEASES, DurableKv
 from raftkit_core.testing.simulation.sim_timers import Alarms, SimTimers
@@ -35,8 +36,12 @@ RING = "runtime"
 GRACE_TURNS = 50
 """How often the final check for leftover tasks yields to the asyncio event loop, so that cancelled tasks can end."""
 TIMER_OPERATIONS = frozenset({"set_timer", "cancel_timer", "read_time"})
-OPERATIONS = TIMER_OPERATIONS | frozenset(
-    {"put", "put_once", "get", "lease_get", "cas", "delete", "abandon", "put_counted", "count", "lock", "evict"}
+OPERATIONS = (
+    TIMER_OPERATIONS
+    | KEY_OPERATIONS
+    | frozenset(
+        {"put", "put_once", "get", "lease_get", "cas", "delete", "abandon", "put_counted", "count", "lock", "evict"}
+    )
 )
 CALM_SECONDS = 2.5
 """Seconds that the cluster keeps running after the faults have ended, if its recovery is not checked."""
@@ -71,6 +76,7 @@ class RuntimeRun:
         self.player = FaultPlayer(self.sim, Weather(), scenario.disks)
         self.player.releases.all = releases
         self.timers = SimTimers(self.sim) if scenario.machine == "timers" else None
+        self.keys = SimKeys(self.sim) if any(action.kind in KEY_OPERATIONS for action in scenario.actions) else None
         self._values: dict[str, str | None] = {}
 
     # --- the run ----------------------------------------------------------------------------------------------------
@@ -163,6 +169,12 @@ class RuntimeRun:
             if action.kind in TIMER_OPERATIONS:
                 if self.timers is not None:  # shrinking may have replaced the machine
                     await self.timers.call(action, **options)
+            elif self.keys is not None and action.kind in KEY_OPERATIONS:
+                job = self.keys.call(action, **options)
+                if action.kind == "hold_lease":  # this takes seconds, in which the client goes on
+                    self.player.spawn(job, f"lease of {action.client}")
+                else:
+                    await job
             elif action.kind == "put":
                 await client.put(action.key, action.value, **options)
             elif action.kind == "put_once":
@@ -243,6 +255,8 @@ class RuntimeRun:
             await self.timers.check_ending(present)
         elif self.scenario.ending == "all":
             await self._locks_are_free()
+        if self.keys is not None:
+            await self.keys.check_ending(present)
         if self.scenario.session_ttl_ms <= SHORT_TTL_MS:
             await self._abandoned_sessions_end()
         if player.releases.all and len(core) == len(sim.ids) and not player.lost:
@@ -439,6 +453,7 @@ def run_with_history(scenario: RuntimeScenario) -> tuple[SeedReport, History]:
     if violation is None and judged.findings:
         first_finding = judged.findings[0]
         violation = Violation(rule_of(first_finding), f"{rule_of(first_finding)} {first_finding}", sim.trace.now())
+    operations = judged.operations if made.timers is None else made.timers.judged_rows
     report = SeedReport(
         ring=RING,
         seed=scenario.seed,
@@ -449,7 +464,7 @@ def run_with_history(scenario: RuntimeScenario) -> tuple[SeedReport, History]:
         simulated_s=round(sim.trace.now(), 3),
         steps=sim.trace.steps,
         actions=len(scenario.actions),
-        operations=judged.operations if made.timers is None else made.timers.judged_rows,
+        operations=operations + (0 if made.keys is None else made.keys.judged),
         undecided=len(judged.undecided),
     )
     return report, sim.history

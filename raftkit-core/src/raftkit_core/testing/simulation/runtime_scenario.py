@@ -65,6 +65,7 @@ PROFILES = (
     "locks",
     "rejoins",
     "timers",
+    "leases",
 )
 """The names of the fault mixes from which a scenario can be generated.
 
@@ -73,7 +74,8 @@ sequences (runtime_scenes.py). ``mixed`` rotates through other profiles by the s
 delivers several messages at a time. In ``stores`` disks are copied and damaged. In ``upgrades`` nodes change the
 release of the state machine. In ``locks`` clients increment counters under locks, while holders are evicted and
 leadership is transferred. In ``rejoins`` a voter is down while two others rejoin with empty disks, and then the three
-must elect a leader (missed_rejoin.py). In ``timers`` clients schedule and cancel timers (sim_timers.py).
+must elect a leader (missed_rejoin.py). In ``timers`` clients schedule and cancel timers (sim_timers.py). In
+``leases`` they hold leases, run conditional transactions, and read and watch ranges (sim_keys.py).
 """
 
 _ROTATION = ("swarm", "staged", "network", "staged", "disk", "staged", "swarm", "staged", "members")
@@ -97,6 +99,7 @@ _RATES: dict[str, dict[str, float]] = {
     "upgrades": {**_MEMBERS, "crash": 0.1, "pause": 0.05, "isolate": 0.1, "cut": 0.1, "snapshot": 0.2, "purge": 0.1},
     "locks": {**_NETWORK, **_PROCESS, "transfer": 0.5, "snapshot": 0.2, "purge": 0.1},
     "timers": {**_NETWORK, **_PROCESS, **_CALLS, "hang_disk": 0.05, "wipe": 0.05, "snapshot": 0.3, "purge": 0.2},
+    "leases": {**_NETWORK, **_PROCESS, **_CALLS, "isolate": 0.25, "slow_disk": 0.2, "wipe": 0.05, "snapshot": 0.3},
     "staged": {},
     "rejoins": {"transfer": 0.2, "elect": 0.3, "snapshot": 0.3, "purge": 0.2},
 }
@@ -105,6 +108,7 @@ _NEWER = {"put_counted": 2.0, "count": 1.0}
 _LOCKS = {"put": 1.0, "lock": 6.0, "evict": 0.3}
 """How often each kind of client operation is sent per second in simulations that test locks."""
 _TIMERS = {"set_timer": 5.0, "cancel_timer": 1.0, "read_time": 1.0}
+_LEASES = {"hold_lease": 1.5, "put_ttl": 1.0, "change_keys": 6.0, "read_range": 2.0, "watch_range": 1.0}
 
 
 def plan(seed: int, profile: str = "mixed", *, seconds: float = 10.0) -> RuntimeScenario:
@@ -126,12 +130,14 @@ def plan(seed: int, profile: str = "mixed", *, seconds: float = 10.0) -> Runtime
         actions.append(
             RuntimeAction(round(draw.uniform(0.1, 1.0), 3), "miss_rejoin", "n1", pick=draw.randrange(1 << 30))
         )
-    rates = {"upgrades": _OPERATIONS | _NEWER, "locks": _LOCKS, "timers": _TIMERS}.get(kind, _OPERATIONS)
+    rates = {"upgrades": _OPERATIONS | _NEWER, "locks": _LOCKS, "timers": _TIMERS, "leases": _LEASES}.get(
+        kind, _OPERATIONS
+    )
     actions += _operations(draw, seconds, rates, busy=draw.choice((1.0, 2.0, 2.5)))
     if kind == "upgrades":
         actions += _rollouts(draw, ids, seconds)
     session_ttl_ms, abandoned = _sessions(Random(f"runtime sessions {profile} {seed}"), actions, seconds)
-    actions += abandoned if kind != "timers" else []
+    actions += abandoned if kind not in ("timers", "leases") else []
     if kind == "locks":
         actions = [_with_contention(action) for action in actions]
     actions += _wall_jumps(Random(f"runtime wall clocks {profile} {seed}"), ids, seconds)
@@ -185,7 +191,7 @@ def plan_faults(draw: Random, kind: str, ids: list[str], seconds: float) -> tupl
         rates = {name: rate * draw.choice((0.3, 0.6, 1.2)) for name, rate in _ALL.items() if draw.random() < 0.5}
     else:
         rates = _RATES[kind]
-    weather = _some_weather(draw) if kind in ("swarm", "network", "locks", "timers") else Weather()
+    weather = _some_weather(draw) if kind in ("swarm", "network", "locks", "timers", "leases") else Weather()
     disks = Disks() if kind == "calm" else _some_disks(draw)
     bad = _bad_times(draw, seconds)
     actions = [

@@ -99,6 +99,7 @@ RuntimeActionKind = Literal[
     "depose", "deafen", "ambush_winner", "ambush_install", "set_wall", "damage", "copy", "miss_rejoin",
     "upgrade", "rollback", "put_counted", "count", "lock", "evict",
     "set_timer", "cancel_timer", "read_time",
+    "hold_lease", "put_ttl", "change_keys", "read_range", "watch_range",
 ]  # fmt: skip
 
 

@@ -7,6 +7,7 @@ from raftkit_core.testing.simulation.mutants import divergence as divergence
 from raftkit_core.testing.simulation.mutants import elections as elections
 from raftkit_core.testing.simulation.mutants import environment as environment
 from raftkit_core.testing.simulation.mutants import followers as followers
+from raftkit_core.testing.simulation.mutants import keys as keys
 from raftkit_core.testing.simulation.mutants import leaders as leaders
 from raftkit_core.testing.simulation.mutants import levels as levels
 from raftkit_core.testing.simulation.mutants import locks as locks
