@@ -99,14 +99,18 @@ def turn(trees: list[Path], callers: int, flags: list[str]) -> list[float]:
     return [statistics.mean(times) for times in zip(*slices, strict=True)]
 
 
+def extract(commit: str, sources: tuple[str, ...], tree: Path) -> Path:
+    """Copy the folders ``sources`` of ``commit`` into ``tree``, and return ``tree``."""
+    archive = subprocess.check_output(["git", "archive", commit, *sources], cwd=ROOT)
+    with tarfile.open(fileobj=BytesIO(archive)) as files:
+        files.extraction_filter = getattr(tarfile, "data_filter", None)
+        files.extractall(tree)
+    return tree
+
+
 def main(commits: list[str], flags: list[str]) -> None:
     with tempfile.TemporaryDirectory() as folder:
-        trees = [Path(folder, str(number)) for number in range(len(commits))]
-        for commit, tree in zip(commits, trees, strict=True):
-            archive = subprocess.check_output(["git", "archive", commit, *SOURCES], cwd=ROOT)
-            with tarfile.open(fileobj=BytesIO(archive)) as files:
-                files.extraction_filter = getattr(tarfile, "data_filter", None)
-                files.extractall(tree)
+        trees = [extract(commit, SOURCES, Path(folder, str(number))) for number, commit in enumerate(commits)]
         for callers in WRITES:
             ours, *others = zip(*(turn([ROOT, *trees], callers, flags) for _ in range(TURNS)), strict=True)
             print(f"{callers} callers: {statistics.median(ours):.1f} µs a write")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -49,13 +50,18 @@ def addresses(count: int = 3) -> dict[str, str]:
 
 
 class Servers:
-    """Nodes of ``raftkit node run`` with its defaults: a SQLite log, and ``kv``."""
+    """Nodes of ``raftkit node run`` with its defaults: a SQLite log, and ``kv``. ``program`` is what Python runs as
+    ``raftkit``, and ``environment`` has additional variables for it."""
 
-    def __init__(self, folder: Path, flags: tuple[str, ...]) -> None:
+    def __init__(
+        self, folder: Path, flags: tuple[str, ...], program: tuple[str, ...], environment: dict[str, str] | None
+    ) -> None:
         self.folder = folder
         self.urls = addresses()
         self.processes: dict[str, asyncio.subprocess.Process] = {}
         self._flags = flags
+        self._command = (sys.executable, *program, "node", "run")
+        self._environment = os.environ | (environment or {})
 
     @property
     def pids(self) -> list[int]:
@@ -66,7 +72,7 @@ class Servers:
         flags = ["--id", node_id, "--network", self.urls[node_id], "--initial-cluster", members, *self._flags]
         nowhere = asyncio.subprocess.DEVNULL
         self.processes[node_id] = await asyncio.create_subprocess_exec(
-            RAFTKIT, "node", "run", *flags, cwd=self.folder, stdout=nowhere, stderr=nowhere
+            *self._command, *flags, cwd=self.folder, env=self._environment, stdout=nowhere, stderr=nowhere
         )
 
     async def leader(self) -> str:
@@ -83,9 +89,11 @@ class Servers:
 
 
 @asynccontextmanager
-async def raftkit_servers(*flags: str) -> AsyncIterator[Servers]:
+async def raftkit_servers(
+    *flags: str, program: tuple[str, ...] = (RAFTKIT,), environment: dict[str, str] | None = None
+) -> AsyncIterator[Servers]:
     with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
-        servers = Servers(Path(folder), flags)
+        servers = Servers(Path(folder), flags, program, environment)
         try:
             for node_id in servers.urls:
                 await servers.start(node_id)
