@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 
 from raftkit_core.errors import IdentityError, StorageError
@@ -24,9 +25,10 @@ from raftkit_sqlite.records import Damaged, EntryRow, entry_of, rows_of
 from raftkit_sqlite.translate import corrupt, translate
 
 _COLUMNS = "idx, term, leader, time_ms, kind, payload, crc"
-_INSERT_ONE = "INSERT INTO log VALUES (?,?,?,?,?,?,?)"
 _ROWS_PER_INSERT = 64  # measured: more rows in one statement gain nothing
-_INSERT_MANY = "INSERT INTO log VALUES " + ",".join(["(?,?,?,?,?,?,?)"] * _ROWS_PER_INSERT)
+_INSERTS = {
+    rows: "INSERT INTO log VALUES " + ",".join(["(?,?,?,?,?,?,?)"] * rows) for rows in range(1, _ROWS_PER_INSERT + 1)
+}
 
 _ROW_OVERHEAD_BYTES = 48
 
@@ -222,12 +224,11 @@ class Session(FileSession):
 
 
 def _insert(connection: sqlite3.Connection, rows: Sequence[EntryRow]) -> None:
-    whole = len(rows) - len(rows) % _ROWS_PER_INSERT
-    for start in range(0, whole, _ROWS_PER_INSERT):
+    """Insert many rows with each statement. ``executemany`` would give up the GIL twice for each row, and then wait for
+    it while the event loop is busy."""
+    for start in range(0, len(rows), _ROWS_PER_INSERT):
         part = rows[start : start + _ROWS_PER_INSERT]
-        connection.execute(_INSERT_MANY, [value for row in part for value in row])
-    if whole < len(rows):
-        connection.executemany(_INSERT_ONE, rows[whole:])
+        connection.execute(_INSERTS[len(part)], list(chain.from_iterable(part)))
 
 
 def _subject(batch: LogBatch) -> str:
