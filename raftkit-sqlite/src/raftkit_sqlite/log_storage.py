@@ -144,12 +144,8 @@ class SqliteLogStorage(RaftLogStorage):
             nothing: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             nothing.set_result(None)
             return nothing
-        written = database.run(lambda connection: store.write(connection, batch))
-        written.add_done_callback(self._written)
-        return written
-
-    def _written(self, written: asyncio.Future[None]) -> None:
         self._note_write()
+        return database.run(lambda connection: store.write(connection, batch))
 
     def _opened(self) -> tuple[Session, Database]:
         if self._store is None or self._database is None:
