@@ -122,6 +122,24 @@ async def test_each_write_on_a_websocket_needs_the_write_role(api_node: Any, tmp
 
 
 @pytest.mark.claim("threat-T18")
+@pytest.mark.parametrize("role", ["read", "write"])
+async def test_a_single_write_needs_the_write_role_and_a_token_that_is_not_revoked(
+    api_node: Any, tmp_path: Path, role: str
+) -> None:
+    pack = msgspec.msgpack.encode
+    async with (
+        secured(api_node, tmp_path) as s,
+        s.node.http.ws_connect(s.node.url + "/v1/ws", headers=s.bearer(role)) as socket,
+    ):
+        revoke_token(s.tokens, "writeer")
+        s.access.refresh()
+        await socket.send_bytes(pack([1, "writes", [None, [[0, 0, pack(["put", "k", b"v", None])]]]]))
+        _, ok, error = msgspec.msgpack.decode((await socket.receive(5)).data)
+        assert (ok, s.node.raft.written) == (False, [])
+        assert error["code"] == "ACCESS_DENIED"
+
+
+@pytest.mark.claim("threat-T18")
 async def test_a_revoked_token_is_refused_with_the_next_request_of_an_open_socket(
     api_node: Any, tmp_path: Path
 ) -> None:

@@ -168,13 +168,13 @@ async def test_no_list_is_made_for_a_client_that_has_left(api_node: Any) -> None
             _, leaving = await asyncio.open_connection("127.0.0.1", node.server.port)
             leaving.write(b"GET /v1/kv?consistency=stale HTTP/1.1\r\nHost: localhost\r\n\r\n")
             async with asyncio.timeout(60):
-                while not node.api._running:  # noqa: ASYNC110 (what is waited for is plain data)
+                while not node.api.requests.count:  # noqa: ASYNC110 (what is waited for is plain data)
                     await asyncio.sleep(0.001)
                 leaving.close()
                 while node.server.listener.connections:  # noqa: ASYNC110 (what is waited for is plain data)
                     await asyncio.sleep(0.001)
         async with asyncio.timeout(60):
-            while node.api._running:  # noqa: ASYNC110 (what is waited for is plain data)
+            while node.api.requests.count:  # noqa: ASYNC110 (what is waited for is plain data)
                 await asyncio.sleep(0.001)
         assert node.raft.reads == []
 

@@ -89,7 +89,7 @@ class StateMachineWorker:
         self.history = OutcomeHistory(self.applied_index, system.outcome_hash)
         self.replay_check = replay_check
         """Checks that replaying the log gives the same results as before the restart; None on a node without a data
-        folder."""
+        folder, or with its log in memory."""
         self._hashing = machine if isinstance(machine, HashingMachine) else None
         if self._hashing is not None:
             self._hashing.system_level = 1

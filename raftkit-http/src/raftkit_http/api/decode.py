@@ -115,12 +115,13 @@ def decode_json(body: bytes, into: type[T]) -> T:
     try:
         value = msgspec.json.decode(body, type=into, strict=True)
         # Refuse duplicate field names: msgspec keeps the last value, but a proxy may have checked the first value.
-        document = json.loads(body, object_pairs_hook=_unique, parse_constant=_no_constant)
+        document = _decode_unique(body.decode())
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise BadRequest(
             f"the JSON body is not valid: {clean(str(error))}", hint="GET /openapi.json describes what each route takes"
         ) from error
-    check_depth(document)
+    if body.count(b"{") + body.count(b"[") >= MAX_DEPTH:
+        check_depth(document)
     return value
 
 
@@ -133,6 +134,9 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 def _no_constant(name: str) -> NoReturn:
     raise ValueError(f"{name} is not JSON")
+
+
+_decode_unique = json.JSONDecoder(object_pairs_hook=_unique, parse_constant=_no_constant).decode
 
 
 def check_depth(document: Any) -> None:

@@ -3,12 +3,14 @@ nodes."""
 
 from __future__ import annotations
 
+import time
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache
 from itertools import accumulate
 from typing import NamedTuple
 
-from prometheus_client import CollectorRegistry, Counter, Histogram, ProcessCollector, generate_latest
+from prometheus_client import CollectorRegistry, Counter, ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
@@ -45,12 +47,8 @@ class ApiMetrics:
             "raftkit_http_requests", "Answered client requests.", ["route", "status"], registry=self.registry
         )
         self._requests_of = cache(requests.labels)
-        self._seconds = Histogram(
-            "raftkit_proposal_seconds",
-            "Time from a write's arrival at this node's client API to its result.",
-            buckets=_BUCKETS,
-            registry=self.registry,
-        )
+        self._proposals = ProposalCollector()
+        self.registry.register(self._proposals)
         self._failed = Counter(
             "raftkit_proposals_failed", "Writes that failed, by error code.", ["reason"], registry=self.registry
         )
@@ -62,8 +60,10 @@ class ApiMetrics:
     def request(self, route: str, status: int) -> None:
         self._requests_of(route, status).inc()
 
-    def proposal(self, seconds: float) -> None:
-        self._seconds.observe(seconds)
+    def proposal(self, seconds: float, count: int = 1) -> None:
+        """Count ``count`` writes that succeeded after ``seconds`` each."""
+        self._proposals.counts[bisect_left(_BUCKETS, seconds)] += count
+        self._proposals.sum_seconds += seconds * count
 
     def proposal_failed(self, reason: str) -> None:
         self._failed.labels(reason).inc()
@@ -74,6 +74,27 @@ class ApiMetrics:
         self._node.status = status
         self._node.measured = measured
         return generate_latest(self.registry)
+
+
+class ProposalCollector(Collector):
+    """Exports the histogram of write latencies. Prometheus's own ``Histogram`` takes two locks for each value, and
+    cannot count the writes of a batch at once."""
+
+    def __init__(self) -> None:
+        self.counts = [0] * (len(_BUCKETS) + 1)
+        """The number of writes in each bucket. The last bucket counts those above the greatest bound."""
+        self.sum_seconds = 0.0
+        self._created = time.time()
+
+    def collect(self) -> Iterator[Metric]:
+        family = HistogramMetricFamily(
+            "raftkit_proposal_seconds",
+            "Time from a write's arrival at this node's client API to its result.",
+            buckets=list(zip([*map(repr, _BUCKETS), "+Inf"], accumulate(self.counts), strict=True)),
+            sum_value=self.sum_seconds,
+        )
+        family.add_sample(f"{family.name}_created", {}, self._created)
+        yield family
 
 
 class CertificateCollector(Collector):

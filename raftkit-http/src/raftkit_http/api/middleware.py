@@ -12,7 +12,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
@@ -172,7 +173,7 @@ class Call:
         item by item."""
         self.body_bytes = 0
         """Size of the body, once it has been read."""
-        self.now = asyncio.get_running_loop().time
+        self.now = api.now
         self._deadline = deadline
         self._is_deadline_given = is_deadline_given
         self._timeout: Timeout | None = None
@@ -260,7 +261,18 @@ class Call:
             finally:
                 budget.release(self.host, size)
 
-        return await self.change(run())
+        if self._owned or CONNECTION not in self.request:
+            return await self.change(run())
+        # raftkit's own server, unlike an application's, does not cancel the handler if the client disconnects. So the
+        # write needs no task of its own.
+        self.changing = True
+        handler = asyncio.current_task()
+        assert handler is not None, "a handler runs in a task"
+        self.api.changes.add(handler)
+        try:
+            return await run()
+        finally:
+            self.api.changes.discard(handler)
 
     async def json(self, into: type[T], *, limit_bytes: int = SMALL_BODY_BYTES) -> T:
         """Decode the JSON body strictly as ``into``. An empty body means ``{}``."""
@@ -291,6 +303,36 @@ def command_limit_bytes(raft: Raft) -> int:
     return 2 * raft.config.max_entry_bytes + SMALL_BODY_BYTES
 
 
+class RunningRequests:
+    """The number of requests that count towards ``max_requests``. A ``with`` block counts as one."""
+
+    def __init__(self, api: ClientApi) -> None:
+        self._api = api
+        self.count = 0
+
+    def check(self) -> None:
+        """Raises: Stopped or Overloaded if no further request may start."""
+        api = self._api
+        if api.closing:
+            raise errors.Stopped(
+                f"{api.raft.id} is shutting down", hint="ask another node", retryable=True, outcome="not_applied"
+            )
+        if self.count >= api.limits.max_requests:
+            raise errors.Overloaded(
+                f"{api.raft.id} serves {api.limits.max_requests} requests already", hint="try again in a second"
+            )
+
+    def __enter__(self) -> None:
+        self.check()
+        self.count += 1
+
+    def __exit__(self, *_: object) -> None:
+        self.count -= 1
+
+
+_UNCOUNTED = nullcontext()
+
+
 class ClientApi:
     """The client API of one node."""
 
@@ -308,9 +350,10 @@ class ClientApi:
         self.received = ByteBudget(self.limits.max_received_bytes, "being received")
         self.writing = ByteBudget(self.limits.max_writing_bytes, "being written")
         self.unsent = ByteBudget(self.limits.max_unsent_bytes, "waiting to be read")
-        self._running = 0
+        self.requests = RunningRequests(self)
         self._waiting = 0
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self.changes: set[asyncio.Future[Any]] = set()
+        """The tasks and proposed writes that :meth:`close` waits for."""
 
     def share_budget(self, other: ClientApi) -> None:
         """Share the memory limits and their counters with ``other``, which serves another Raft group in the same
@@ -321,12 +364,12 @@ class ClientApi:
     def own(self, operation: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run ``operation`` in a task that is cancelled only by :meth:`close`."""
         task = asyncio.get_running_loop().create_task(operation)
-        self._tasks.add(task)
+        self.changes.add(task)
         task.add_done_callback(self._forget)
         return task
 
     def _forget(self, task: asyncio.Task[Any]) -> None:
-        self._tasks.discard(task)
+        self.changes.discard(task)
         if not task.cancelled():
             task.exception()  # mark the exception as retrieved, because the client may have disconnected
 
@@ -334,11 +377,11 @@ class ClientApi:
         """Refuse new requests, wait up to ``close_timeout`` for running changes to finish, then close the WebSockets.
         Idempotent."""
         self.closing = True
-        if self._tasks:
-            await asyncio.wait(self._tasks, timeout=self.limits.close_timeout)
+        if self.changes:
+            await asyncio.wait(self.changes, timeout=self.limits.close_timeout)
         await asyncio.gather(*(socket.close(code=1001, message=b"shutting down") for socket in list(self.sockets)))
         # A watch ends by itself when its node stops. If the node continues without this API, watches must be cancelled.
-        remaining: set[asyncio.Task[Any]] = self._tasks | self.watches
+        remaining: set[asyncio.Future[Any]] = self.changes | self.watches
         for task in remaining:
             task.cancel()
         if remaining:
@@ -353,7 +396,7 @@ class ClientApi:
             response: web.StreamResponse | None = None
             try:
                 caller = self.access.identify(
-                    request, route.role, self._now(), any_host=route.any_host, secret_of=route.secret_of
+                    request, route.role, self.now(), any_host=route.any_host, secret_of=route.secret_of
                 )
                 caller.require(route.role)
             except errors.AccessDenied as error:
@@ -364,7 +407,7 @@ class ClientApi:
                 response.force_close()  # so that a proxy sends no further request on this connection
             self.metrics.request(route.path, response.status)
             if route.role == "admin" and (
-                caller is not NOBODY or self.access.strangers.take(request.remote or "", self._now())
+                caller is not NOBODY or self.access.strangers.take(request.remote or "", self.now())
             ):
                 audit(caller, request, response.status)
             body = response.body if isinstance(response, web.Response) else None
@@ -386,9 +429,10 @@ class ClientApi:
         finally:
             self.unsent.release(host, size)
 
-    @staticmethod
-    def _now() -> float:
-        return asyncio.get_running_loop().time()
+    @cached_property
+    def now(self) -> Callable[[], float]:
+        """The clock of the event loop, on which all deadlines are."""
+        return asyncio.get_running_loop().time
 
     async def _respond(self, route: Route, request: web.Request, caller: Caller) -> web.StreamResponse:
         call: Call | None = None
@@ -457,33 +501,17 @@ class ClientApi:
             self,
             request,
             query,
-            asyncio.get_running_loop().time() + timeout,
+            self.now() + timeout,
             caller=caller,
             is_deadline_given=asked_ms is not None,
         )
 
-    @contextmanager
-    def admitted(self, *, count: bool = True) -> Iterator[None]:
+    def admitted(self, *, count: bool = True) -> AbstractContextManager[None]:
         """Count the request towards ``max_requests`` during the ``with`` block, unless ``count`` is False.
 
         Raises: Stopped, Overloaded. In both cases the request has had no effect.
         """
-        if not count:
-            yield
-            return
-        if self.closing:
-            raise errors.Stopped(
-                f"{self.raft.id} is shutting down", hint="ask another node", retryable=True, outcome="not_applied"
-            )
-        if self._running >= self.limits.max_requests:
-            raise errors.Overloaded(
-                f"{self.raft.id} serves {self.limits.max_requests} requests already", hint="try again in a second"
-            )
-        self._running += 1
-        try:
-            yield
-        finally:
-            self._running -= 1
+        return self.requests if count else _UNCOUNTED
 
     @contextmanager
     def waiting(self, *, was_running: bool = False) -> Iterator[None]:
@@ -500,12 +528,12 @@ class ClientApi:
                 f"{self.limits.max_waiting} requests wait at {self.raft.id} already", hint="ask another node"
             )
         self._waiting += 1
-        self._running -= was_running
+        self.requests.count -= was_running
         try:
             yield
         finally:
             self._waiting -= 1
-            self._running += was_running
+            self.requests.count += was_running
 
     def _timeout_error(self, call: Call | None) -> errors.RaftError:
         if call is not None and call.changing:

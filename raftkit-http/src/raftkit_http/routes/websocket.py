@@ -28,27 +28,45 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 from aiohttp import WSMsgType, web
 
 from raftkit_core.config import ReadPolicy
-from raftkit_core.errors import BadRequest, OutcomeUnknown, Overloaded, RaftError, RPCTimeout
+from raftkit_core.errors import (
+    BadRequest,
+    ForwardToLeader,
+    OutcomeUnknown,
+    Overloaded,
+    QuorumNotEnough,
+    RaftError,
+    RPCTimeout,
+)
+from raftkit_core.types.response import ClientWriteResponse
 from raftkit_core.types.session import SessionSerial
 from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.api.decode import check_depth
 from raftkit_http.api.envelope import ErrorBody, status_of
 from raftkit_http.api.middleware import Call, log
 from raftkit_http.api.redact import info_for
+from raftkit_http.protocol.frames import bytes_unsent
 from raftkit_http.protocol.lock_schema import EnterRequest, GrantedRequest, LeaveRequest
 from raftkit_http.protocol.printable import clean
-from raftkit_http.protocol.schema import MAX_SAFE_INT, SOCKET_VERSION, ConsistencyName, ReadRequest, SessionRequest
+from raftkit_http.protocol.schema import (
+    MAX_SAFE_INT,
+    SOCKET_VERSION,
+    ConsistencyName,
+    ReadRequest,
+    SessionRequest,
+    WriteAnswer,
+)
 from raftkit_http.routes import locks, sessions
 from raftkit_http.routes.kv import answer_read, confirm_position, read_keys
-from raftkit_http.routes.write import command_of_bytes, propose, propose_many, session_ref
+from raftkit_http.routes.write import answers_of, command_of_bytes, propose, propose_many, session_ref, wants_msgpack
 from raftkit_http.server.connection import CONNECTION
 
 T = TypeVar("T")
@@ -64,6 +82,8 @@ WINDOW_BYTES = 2 * 1024 * 1024
 """Maximum total size of a socket's frames in flight, and separately of its waiting frames. A single frame may be
 larger."""
 
+SMALL_BYTES = 16 * 1024
+"""A single write up to this size is proposed without a task, and a response up to this size is sent without one."""
 UNSENT_BYTES = 256 * 1024
 """If more than this many bytes wait to be sent to a client, the node waits for the client to read before it looks up
 more values for it."""
@@ -163,6 +183,7 @@ class SocketConnection:
         self._api = call.api
         self._socket = socket
         self._connection = call.request.get(CONNECTION)
+        self._as_msgpack = wants_msgpack(call)
         self._looking_up = asyncio.Lock()
         self._running = 0
         self._running_bytes = 0
@@ -227,8 +248,11 @@ class SocketConnection:
         )
 
     def _begin(self, taken: Taken) -> None:
+        is_alone = not self._running
         self._running += taken.weight
         self._running_bytes += taken.size
+        if is_alone and self._propose(taken):
+            return
         # Writes keep their order although each frame has its own task: tasks start in the order of their creation,
         # resume from ``checkpoint`` in that order, and propose their commands before they wait again.
         self._api.own(self._serve(taken))
@@ -242,6 +266,56 @@ class SocketConnection:
             self._waiting_weight -= taken.weight
             self._waiting_bytes -= taken.size
             self._begin(taken)
+
+    def _propose(self, taken: Taken) -> bool:
+        """Propose a frame's single small write on the leader without a task, because starting one for each of many
+        clients costs as much as the write. Returns False if nothing was proposed: the frame then needs a task, which
+        also reports why a write is refused."""
+        api, call = self._api, self._call
+        body, now = _single_write(taken.frame), api.now()
+        if body is None or taken.size > SMALL_BYTES or taken.deadline <= now or not api.raft.is_leader:
+            return False
+        try:
+            api.access.require_current(call.caller)
+            call.caller.require("write")
+            api.requests.check()
+            written = api.raft.client_write_ff(command_of_bytes(api.raft, body), timeout=taken.deadline - now)
+        except Exception:
+            return False
+        api.requests.count += 1
+        api.writing.occupy(call.host, taken.size)
+        api.changes.add(written)
+        written.add_done_callback(partial(self._written, taken, now))
+        return True
+
+    def _written(self, taken: Taken, started: float, written: asyncio.Future[ClientWriteResponse]) -> None:
+        """Respond to a frame whose write :meth:`_propose` has proposed."""
+        api = self._api
+        api.requests.count -= 1
+        api.writing.release(self._call.host, taken.size)
+        api.changes.discard(written)
+        if written.cancelled():  # the node is closing
+            self._ended(taken)
+            return
+        error = written.exception()
+        if isinstance(error, ForwardToLeader | QuorumNotEnough):
+            api.own(self._serve(taken))  # the write is in no log, and another node may lead now
+            return
+        try:
+            outcome = error if isinstance(error, RaftError) else written.result()
+            answers = answers_of(api, [outcome], api.now() - started, as_msgpack=self._as_msgpack)
+            data = self._encode((taken.frame.id, True, _outcomes(self._call, answers)))
+        except Exception as failure:
+            log.exception("a %s frame failed", taken.frame.op)
+            data = self._encode((taken.frame.id, False, self._error_body(failure)))
+        transport = self._call.request.transport
+        if transport is None or self._socket.closed or transport.is_closing():
+            self._ended(taken)
+        elif len(data) <= SMALL_BYTES and not bytes_unsent(transport):
+            transport.write(_binary_message(data))
+            self._ended(taken)
+        else:
+            api.own(self._send_data(data)).add_done_callback(lambda _: self._ended(taken))
 
     async def _serve(self, taken: Taken) -> None:
         try:
@@ -260,14 +334,19 @@ class SocketConnection:
         )
         await self._send((frame.id, False, self._error_body(error)))
 
-    async def _send(self, answer: tuple[int, bool, Any]) -> None:
+    def _encode(self, answer: tuple[int, bool, Any]) -> bytes:
         try:
-            data = _encoder.encode(answer)
+            return _encoder.encode(answer)
         except Exception as error:
             log.exception(
                 "an answer cannot be encoded"
             )  # the state machine's result cannot be encoded, but the client must get a response
-            data = _encoder.encode((answer[0], False, self._error_body(error)))
+            return _encoder.encode((answer[0], False, self._error_body(error)))
+
+    async def _send(self, answer: tuple[int, bool, Any]) -> None:
+        await self._send_data(self._encode(answer))
+
+    async def _send_data(self, data: bytes) -> None:
         # If the client has disconnected, the response is dropped, although the request was carried out.
         if not self._socket.closed:
             with self._api.sending(self._call.host, len(data)), suppress(ConnectionError):
@@ -330,6 +409,20 @@ class SocketConnection:
             return (await answer_read(call, msgspec.structs.replace(request, consistency="stale")))[1]
 
 
+def _single_write(frame: Frame) -> bytes | None:
+    """The encoded command of a ``writes`` frame that has one write and no session; None for any other frame."""
+    match frame.op, frame.body:
+        case "writes", [None, [[int(0), int(0), bytes(command)]]]:
+            return command
+    return None
+
+
+def _binary_message(data: bytes) -> bytes:
+    """``data``, which is shorter than 64 KiB, as a WebSocket message from a server (RFC 6455, section 5.2)."""
+    size = len(data)
+    return (b"\x82%c" % size if size < 126 else b"\x82\x7e" + size.to_bytes(2, "big")) + data
+
+
 def _weight(frame: Frame) -> int:
     """The number of writes or reads in a frame. An invalid frame counts as one and is refused later."""
     body = frame.body
@@ -381,8 +474,14 @@ async def _many(call: Call, body: Any) -> list[tuple[bool, Any]]:
         if session is not None:
             serials.append(SessionSerial(session, write.serial, write.acknowledged_floor))
     answers = iter(await propose_many(call, commands, None if session is None else serials) if commands else ())
-    outcomes = [refused[number] if number in refused else next(answers) for number in range(len(many.writes))]
+    return _outcomes(
+        call, [refused[number] if number in refused else next(answers) for number in range(len(many.writes))]
+    )
+
+
+def _outcomes(call: Call, answers: Iterable[WriteAnswer | RaftError]) -> list[tuple[bool, Any]]:
+    """The data of the response to a ``writes`` frame."""
     return [
         (False, ErrorBody.of(info_for(call.caller, answer))) if isinstance(answer, RaftError) else (True, answer)
-        for answer in outcomes
+        for answer in answers
     ]

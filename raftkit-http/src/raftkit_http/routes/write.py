@@ -13,7 +13,7 @@ from raftkit_core.types.kv import KV_MACHINE
 from raftkit_core.types.session import MAX_SERIAL, SessionRef, SessionSerial
 from raftkit_http.api.decode import check_depth, decode_json, one_header, require_type
 from raftkit_http.api.envelope import success
-from raftkit_http.api.middleware import Call
+from raftkit_http.api.middleware import Call, ClientApi
 from raftkit_http.protocol.printable import clean, quoted
 from raftkit_http.protocol.results import accepts_msgpack, not_json, result_fields
 from raftkit_http.protocol.schema import (
@@ -162,7 +162,7 @@ async def propose(call: Call, command: Any, once: SessionSerial | None = None) -
     """Write a command. Raises: as ``Raft.write``, and the error if the state machine refuses the command."""
     if call.body_bytes + len(call.request.rel_url.raw_path) + OVERHEAD_BYTES > call.raft.config.max_entry_bytes:
         check_size(call.raft, call.raft.machine.codec.encode_command(command))
-    return answer_of(await call.write(lambda: measured(call, command, once)), _as_msgpack(call))
+    return answer_of(await call.write(lambda: measured(call, command, once)), wants_msgpack(call))
 
 
 def answer_of(outcome: ClientWriteResponse, as_msgpack: bool = False) -> WriteAnswer:
@@ -172,7 +172,7 @@ def answer_of(outcome: ClientWriteResponse, as_msgpack: bool = False) -> WriteAn
     return WriteAnswer(log_index=log_id.index, term=log_id.term, result=msgspec.to_builtins(outcome.data))
 
 
-def _as_msgpack(call: Call) -> bool:
+def wants_msgpack(call: Call) -> bool:
     """Whether to send results as MessagePack. Results of ``kv`` do not need it, because JSON represents them
     exactly."""
     return call.raft.machine.name != KV_MACHINE and accepts_msgpack(call.request.headers)
@@ -183,21 +183,28 @@ async def propose_many(
 ) -> Sequence[WriteAnswer | RaftError]:
     """Propose several commands together, and return a result or an error for each. ``serials`` has the session and the
     sequence number of each command, or is None for writes without a session."""
-    metrics, clock = call.api.metrics, call.now
+    clock = call.now
     started = clock()
     outcomes = await call.write(lambda: call.raft.write_many(commands, serials, timeout=call.remaining))
-    seconds = clock() - started
-    as_msgpack = _as_msgpack(call)
+    return answers_of(call.api, outcomes, clock() - started, as_msgpack=wants_msgpack(call))
+
+
+def answers_of(
+    api: ClientApi, outcomes: Sequence[ClientWriteResponse | RaftError], seconds: float, *, as_msgpack: bool
+) -> list[WriteAnswer | RaftError]:
+    """Return the response or the error for each of ``outcomes``, and count them in the metrics. The writes have taken
+    ``seconds``."""
     answers: list[WriteAnswer | RaftError] = []
+    failed = 0
     for outcome in outcomes:
-        refusal = outcome if isinstance(outcome, RaftError) else outcome.data
-        if isinstance(refusal, RaftError):
-            metrics.proposal_failed(refusal.code)
-            answers.append(refusal)
-        else:
-            assert not isinstance(outcome, RaftError), "told apart above"
-            metrics.proposal(seconds)
+        if not isinstance(outcome, RaftError) and not isinstance(outcome.data, RaftError):
             answers.append(answer_of(outcome, as_msgpack))
+            continue
+        refusal: RaftError = outcome if isinstance(outcome, RaftError) else outcome.data
+        api.metrics.proposal_failed(refusal.code)
+        answers.append(refusal)
+        failed += 1
+    api.metrics.proposal(seconds, len(answers) - failed)
     return answers
 
 
