@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +25,10 @@ from raftkit_core.admin.status import (
     SessionsStatus,
     StorageStatus,
 )
+from raftkit_core.client.calls import KeyCalls, WriteCalls
 from raftkit_core.offline.seed import inspect as inspect_snapshot
+from raftkit_core.testing.ports import free_urls
+from raftkit_core.types.keys import DeleteResult, Grant, Lease, LeaseStatus
 from raftkit_core.types.kv import KeyValue, KvEvent, Put, WriteResult
 from raftkit_core.types.membership import Node
 from raftkit_core.types.methods import MethodInfo, MethodList, ParameterInfo
@@ -146,7 +149,7 @@ class FakeHeld:
     is_valid = True
 
 
-class FakeClient(ClusterClient):
+class FakeClient(ClusterClient, WriteCalls, KeyCalls):
     """A client of the fake cluster. It accepts calls only while it is open."""
 
     def __init__(self, cluster: FakeCluster) -> None:
@@ -260,6 +263,25 @@ class FakeClient(ClusterClient):
 
     async def write(self, command: Any) -> Any:
         raise AssertionError("no verb uses it")
+
+    async def _execute(self, command: Any, timeout: float | None) -> Any:
+        self._called("execute", command)
+        return Lease(7, command.ttl_ms) if isinstance(command, Grant) else DeleteResult(9)
+
+    async def kv_range(self, query: Any, *, consistency: Consistency = "linearizable") -> Any:
+        self._called("kv_range", query)
+        raise errors.LevelTooLow("this cluster has no ranges")
+
+    async def lease_keep_alive(self, lease: int) -> LeaseStatus:
+        return await self.lease_status(lease)
+
+    async def lease_status(self, lease: int, *, keys: bool = False) -> LeaseStatus:
+        self._called("lease_status", lease)
+        return LeaseStatus(lease, 30_000, 20_000)
+
+    async def lease_list(self, *, limit: int) -> list[Lease]:
+        self._called("lease_list")
+        return [Lease(7, 30_000)]
 
     async def list_methods(self) -> MethodList:
         self._called("list_methods")
@@ -405,6 +427,20 @@ def cluster() -> FakeCluster:
 @pytest.fixture
 def raftkit(cluster: FakeCluster) -> CommandLine:
     return CommandLine(cluster)
+
+
+@contextmanager
+def _serving(machine: Any = "kv", **options: Any) -> Iterator[str]:
+    (url,) = free_urls(1)
+    with open_raft("n1", storage="memory:", network=url, state_machine=machine, **options) as raft:
+        raft.initialize({"n1": Node(url)})
+        yield url
+
+
+@pytest.fixture(scope="session")
+def serving() -> Any:
+    """``with serving(machine) as url`` runs a real node in a thread of this process."""
+    return _serving
 
 
 @pytest.fixture

@@ -4,26 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import partial
 
 import pytest
 from catalogue import Catalogue
 
-from raftkit_core import Node, open_raft
-from raftkit_core.testing.ports import free_urls
-
-
-@contextmanager
-def serving(machine) -> Iterator[str]:
-    (url,) = free_urls(1)
-    with open_raft("n1", storage="memory:", network=url, state_machine=machine) as raft:
-        raft.initialize({"n1": Node(url)})
-        yield url
-
 
 @pytest.fixture(scope="module")
-def url() -> Iterator[str]:
+def url(serving) -> Iterator[str]:
     with serving(Catalogue) as url:
         yield url
 
@@ -150,7 +138,7 @@ def test_a_result_that_json_cannot_hold_is_shown_as_text(call) -> None:
     assert json.loads(call("odd", "--json").stdout)["data"]["result"] == {"[1, 2]": ["NaN", "/w=="]}
 
 
-def test_a_call_for_another_machine_names_both(call, raftkit) -> None:
+def test_a_call_for_another_machine_names_both(call, raftkit, serving) -> None:
     assert "Catalogue/1, which has no method 'ad'\nTry:   did you mean add?" in call("ad").stderr
     assert "the cluster runs Catalogue/1, not Shop/1" in call("add", "item=a", "--machine", "Shop/1").stderr
     assert call("count", "item=a", "--machine", "Catalogue").stdout == "0\n"

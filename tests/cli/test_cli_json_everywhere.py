@@ -53,6 +53,13 @@ SUCCESS = {
     "kv cas": ["known", "value", "other"],
     "kv list": [],
     "kv watch": ["--limit", "1"],
+    "kv export": ["--output", "keys.jsonl"],
+    "kv import": [str(Path(__file__).with_name("etcdctl-get.json")), "--skip-leased"],
+    "lease grant": ["30s"],
+    "lease keep-alive": ["7", "--once"],
+    "lease show": ["7"],
+    "lease list": [],
+    "lease revoke": ["7"],
     "call": ["add", "count=3"],
     "lock": ["report", "true"],
     "elect": ["report", "true"],
@@ -98,7 +105,7 @@ SUCCESS = {
 }
 """Arguments that succeed against the fake cluster. The subcommands of NEED_PROCESSES succeed in test_cli_processes."""
 
-ASK_A_CLUSTER = ("status", "health", "ui", "cluster", "member", "leader", "kv", "call", "bench")
+ASK_A_CLUSTER = ("status", "health", "ui", "cluster", "member", "leader", "kv", "lease", "call", "bench")
 
 BEFORE = {
     "config": ["node", "init", "n1=10.0.0.1"],
@@ -157,7 +164,7 @@ def test_success_is_one_document(verb: str, raftkit: Any, tmp_path: Path, keeper
     [
         verb
         for verb in SUCCESS
-        if verb.split()[0] in ("status", "health", "member", "leader", "kv", "call")
+        if verb.split()[0] in ("status", "health", "member", "leader", "kv", "lease", "call")
         or verb in ("snapshot create", "snapshot save")
     ],
 )

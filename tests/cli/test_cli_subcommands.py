@@ -198,7 +198,7 @@ def test_a_transaction_takes_the_arguments_of_put_delete_and_cas(raftkit: Any) -
     assert [given for name, given in raftkit.cluster.calls if name == "kv_transaction"] == [commands] * 2
 
 
-@pytest.mark.parametrize("line", ["", "get a", "put a", "put 'a", "cas a 1", "delete a --if-revision x", "put --help"])
+@pytest.mark.parametrize("line", ["", "list a", "put a", "put 'a", "cas a 1", "delete a --if-revision x", "put --help"])
 def test_a_wrong_command_of_a_transaction_is_named_and_nothing_is_sent(raftkit: Any, line: str) -> None:
     done = raftkit("kv", "transaction", "put first 1", line)
     assert done.exit_code == 2

@@ -44,6 +44,7 @@ class Root(LazyGroup):
         "member": ("raftkit_cli.subcommands.member:member", "List, add, promote, demote and remove members."),
         "leader": ("raftkit_cli.subcommands.leader:leader", "Show the leader, or transfer leadership."),
         "kv": ("raftkit_cli.subcommands.kv:kv", "Read and write keys."),
+        "lease": ("raftkit_cli.subcommands.lease:lease", "Let groups of keys expire together."),
         "call": ("raftkit_cli.subcommands.call:call", "List and call the methods of a replicated class."),
         "lock": ("raftkit_cli.subcommands.lock:lock", "Run a command while holding a lock."),
         "elect": ("raftkit_cli.subcommands.lock:elect", "Run a command on one of several machines."),

@@ -191,6 +191,8 @@ HINTS: Final[dict[str, str]] = {
     "LEVEL_TOO_LOW": "the level rises when every member runs the newer code and none sets hold_levels: raftkit status",
     "COMMAND_REJECTED": "the state machine refused; nothing was changed",
     "PRECONDITION_FAILED": "nothing was changed; read the current value and revision: raftkit kv get KEY --json",
+    "LEASE_NOT_FOUND": "raftkit lease list shows the leases; a new one: raftkit lease grant TTL",
+    "TOO_MANY_KEYS": "nothing was changed; work on fewer keys at once",
     "COMPACTED": "list the keys, then watch from the revision after the list's: raftkit kv list PREFIX --json",
     "SESSION_EVICTED": "stop the work that needs its locks, then open a new session",
     "SESSION_EXPIRED": "begin a new session; check whether unconfirmed writes took effect before you retry them",

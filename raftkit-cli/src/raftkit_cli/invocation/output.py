@@ -134,6 +134,27 @@ class Output:
         ):
             self.line(text)
 
+    def named_rows(self, headers: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+        """Print a table whose first column has names, which must stay whole, and whose last column may be cut.
+
+        On a terminal, a name that is too long for its column gets a line of its own, and the rest of its row follows.
+        """
+        if not is_terminal(sys.stdout):
+            self.table(headers, rows)
+            return
+        from shutil import get_terminal_size
+
+        _, *middle, last = _widths(headers, rows)
+        left = get_terminal_size().columns - sum(middle) - len(_GAP) * (len(headers) - 1)
+        longest = max(left - min(last, left // 3), len(headers[0]))
+        fitting = [row[0] if _width(row[0]) <= longest else "" for row in rows]
+        rest = max(left - max(map(_width, (headers[0], *fitting))), len(headers[-1]))
+        cells = [(name, *row[1:-1], cut(row[-1], rest)) for name, row in zip(fitting, rows, strict=True)]
+        header, *lines = plain_table(headers, cells)
+        self.line(header)
+        for name, row, line in zip(fitting, rows, lines, strict=True):
+            self.line(line if name else f"{row[0]}\n{line}")
+
 
 _GAP: Final = "  "
 
@@ -171,6 +192,28 @@ def shortened(text: str, width: int) -> str:
         kept -= 1
         short = f"{text[: kept - kept // 3]}…{text[len(text) - kept // 3 :]}"
     return short
+
+
+def cut(text: str, width: int) -> str:
+    """``text`` within ``width`` columns. Its end is left out."""
+    short, kept = text, min(len(text), width)
+    while _width(short) > max(width, 1):
+        kept -= 1
+        short = f"{text[: max(kept, 0)]}…"
+    return short
+
+
+def beside(name: str, text: str, indent: int) -> str:
+    """``name`` followed by ``text``. For a terminal, ``text`` is cut to fit, and goes on a line of its own with
+    ``indent`` spaces if the name leaves it little room."""
+    if not is_terminal(sys.stdout):
+        return f"{name}{_GAP}{text}"
+    from shutil import get_terminal_size
+
+    columns = get_terminal_size().columns
+    if (left := columns - _width(name) - len(_GAP)) >= min(_width(text), columns // 4):
+        return f"{name}{_GAP}{cut(text, left)}"
+    return f"{name}\n{' ' * indent}{cut(text, columns - indent)}"
 
 
 def printable(text: str) -> str:

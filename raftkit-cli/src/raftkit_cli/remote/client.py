@@ -21,8 +21,8 @@ T = TypeVar("T")
 
 GRACE_S = 2.0
 """Extra seconds to wait for a request after its own timeout has passed."""
-
-
+FOREVER_S = 10 * 365 * 86400.0
+"""The deadline of work that may take any time, such as a watch. Each of its requests still has its own timeout."""
 POLL_S = 1.0
 """Timeout in seconds for the extra status request that learns the members' addresses. It is made only if none are saved
 for the selected cluster yet."""

@@ -6,9 +6,11 @@ import base64
 import difflib
 import json
 import math
+import re
 import sys
 import textwrap
 from collections.abc import Mapping
+from functools import partial
 from shutil import get_terminal_size
 from typing import TYPE_CHECKING, Any
 
@@ -26,6 +28,8 @@ from raftkit_core.types.methods import DEFINITIONS, MethodInfo, MethodList
 
 if TYPE_CHECKING:
     from raftkit_core.admin.client import Consistency
+
+_NO_BREAK = "\N{NO-BREAK SPACE}"
 
 
 @click.command("call", cls=Subcommand)
@@ -120,42 +124,48 @@ def _show_methods(out: Output, listed: MethodList) -> None:
     width = min(get_terminal_size().columns, 100) if is_terminal(sys.stdout) else sys.maxsize
 
     def show(text: str, first: int, further: int) -> None:
-        indents = {"initial_indent": " " * first, "subsequent_indent": " " * further}
-        for line in textwrap.TextWrapper(width, break_on_hyphens=False, **indents).wrap(printable(text)):  # type: ignore[arg-type]
-            out.line(line)
+        for line in textwrap.TextWrapper(width, " " * first, " " * further, break_on_hyphens=False).wrap(text):
+            out.line(line.replace(_NO_BREAK, " "))
+
+    def declare(text: str) -> None:
+        """Print a declaration, and break its lines only after commas."""
+        show(re.sub("(?<!,) ", _NO_BREAK, printable(text)), 2, 10)
 
     out.line(printable(listed.machine))
     for kind, title in (("command", "Commands:"), ("query", "Queries:")):
         if chosen := [method for method in listed.methods if method.kind == kind]:
             out.line(f"\n{title}")
         for method in chosen:
-            show(f"{signature(method)} -> {method.result_type}", 2, 10)
-            show(" ".join(method.doc.partition("\n\n")[0].split()), 6, 6)
-    if listed.definitions:
+            declare(f"{signature(method)} -> {method.result_type}")
+            summary = re.sub(r":\w+:(?=`)|`", "", method.doc.partition("\n\n")[0])
+            show(printable(" ".join(summary.split())), 6, 6)
+    titles = {DEFINITIONS + name: schema.get("title", name) for name, schema in listed.definitions.items()}
+    if titles:
         out.line("\nTypes as JSON (? marks an optional field):")
-    for name, schema in listed.definitions.items():
-        show(f"{_outline({'$ref': name})} = {_outline(schema)}", 2, 10)
+    for title, schema in zip(titles.values(), listed.definitions.values(), strict=True):
+        declare(f"{title} = {_outline(schema, titles)}")
 
 
-def _outline(schema: Mapping[str, Any]) -> str:
-    """Summarise a JSON Schema in one line, such as ``{"url": string, "tries"?: integer}``."""
+def _outline(schema: Mapping[str, Any], titles: Mapping[str, str]) -> str:
+    """Summarise a JSON Schema in one line, such as ``{"url": string, "tries"?: integer}``. ``titles`` has the name to
+    show for each reference."""
+    inner = partial(_outline, titles=titles)
     if "$ref" in schema:
-        return str(schema["$ref"]).removeprefix(DEFINITIONS).rpartition(".")[2]
+        return titles[schema["$ref"]]
     if members := schema.get("anyOf") or schema.get("oneOf"):
-        return " | ".join(map(_outline, members))
+        return " | ".join(map(inner, members))
     if "enum" in schema or "const" in schema:
         return " | ".join(json.dumps(each, ensure_ascii=False) for each in schema.get("enum") or [schema.get("const")])
     if "properties" in schema:
         required = schema.get("required", ())
         fields = (
-            f'"{name}"{"" if name in required else "?"}: {_outline(each)}'
-            for name, each in schema["properties"].items()
+            f'"{name}"{"" if name in required else "?"}: {inner(each)}' for name, each in schema["properties"].items()
         )
         return f"{{{', '.join(fields)}}}"
     if "prefixItems" in schema:
-        return f"[{', '.join(map(_outline, schema['prefixItems']))}]"
+        return f"[{', '.join(map(inner, schema['prefixItems']))}]"
     if isinstance(schema.get("items"), dict):
-        return f"[{_outline(schema['items'])}, ...]"
+        return f"[{inner(schema['items'])}, ...]"
     if isinstance(schema.get("additionalProperties"), dict):
-        return f"{{string: {_outline(schema['additionalProperties'])}, ...}}"
+        return f"{{string: {inner(schema['additionalProperties'])}, ...}}"
     return str(schema.get("contentEncoding") or schema.get("format") or schema.get("type", "any"))

@@ -3,27 +3,49 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Any
+import tempfile
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, nullcontext
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, BinaryIO, get_args
 
 import click
 
 from raftkit_cli.completion import keys
 from raftkit_cli.invocation.failures import CliError
-from raftkit_cli.invocation.options import Invocation, SubcommandGroup, consistency_option, pass_invocation
-from raftkit_cli.invocation.output import bytes_fields, is_terminal, printable
+from raftkit_cli.invocation.options import Duration, Invocation, SubcommandGroup, consistency_option, pass_invocation
+from raftkit_cli.invocation.output import beside, bytes_fields, cut, is_terminal, printable
 from raftkit_cli.invocation.words import split_words
-from raftkit_cli.remote.client import with_client
+from raftkit_cli.remote.client import FOREVER_S, with_client
+from raftkit_cli.remote.key_ranges import PAGE as PAGE
+from raftkit_cli.remote.key_ranges import Page, Selection, count_keys, delete_keys, pages, record_calls
+from raftkit_core.errors import NotFound, PreconditionFailed
 from raftkit_core.types.ids import MAX_ENTRY_BYTES
-from raftkit_core.types.kv import MAX_TRANSACTION_COMMANDS, KeyList, KvEvent
-from raftkit_core.util.text_files import TooLarge, read_stream
+from raftkit_core.types.keys import (
+    MAX_LEASE_TTL_MS,
+    MIN_LEASE_TTL_MS,
+    Compare,
+    DeleteRange,
+    DeleteResult,
+    Field,
+    IfOperation,
+    KeyRecord,
+    Keys,
+    OperationResult,
+    PutRecord,
+    PutResult,
+    Range,
+    RangeResult,
+)
+from raftkit_core.types.kv import MAX_TRANSACTION_COMMANDS, CompareAndSet, Delete, KeyList, KvCommand, KvEvent, Put
+from raftkit_core.util.text_files import TooLarge, read_stream, text_stream
 
 if TYPE_CHECKING:
     from raftkit_core.admin.client import ClusterClient, Consistency
-    from raftkit_core.types.kv import KeyValue, KvCommand, KvEvent, WriteResult
+    from raftkit_core.types.kv import KeyValue, WriteResult
 
-PAGE = 1000
-FOREVER_S = 10 * 365 * 86400.0
-"""The timeout of a watch: practically none, because it runs until it is interrupted."""
+VALUE_COLUMNS = 60
+"""Lists and watches cut a value at this width."""
 
 
 class _Text(click.types.StringParamType):
@@ -54,50 +76,128 @@ _if_revision = click.option(
 )
 
 
+_details = click.option("--details", is_flag=True, help="Also the create revision, the version and the lease.")
+_start = click.option("--start", type=_Text(), metavar="KEY", help="Only KEY and the keys after it.")
+_end = click.option("--end", type=_Text(), metavar="KEY", help="Only the keys before KEY.")
+_as_prefix = click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
+
+
 @kv.command("put")
 @click.argument("key", type=_Text(), shell_complete=keys)
 @click.argument("value")
 @_if_revision
+@click.option("--ttl", type=Duration(), metavar="TIME", help="Delete the key after this time, such as 30s.")
+@click.option("--lease", type=click.IntRange(min=1), metavar="ID", help="Delete the key when this lease ends.")
 @pass_invocation
-def put(invocation: Invocation, key: str, value: str, if_revision: int | None) -> None:
-    """Set KEY to VALUE (- reads standard input)."""
+def put(
+    invocation: Invocation, key: str, value: str, if_revision: int | None, ttl: float | None, lease: int | None
+) -> None:
+    """Set KEY to VALUE (- reads standard input). Without --ttl and --lease, the key no longer expires."""
+    if ttl is not None and lease is not None:
+        raise click.UsageError("give --ttl or --lease, not both")
     content = _read_value(value)
-    _written(invocation, "kv.put", key, lambda client: client.kv_put(key, content, if_revision=if_revision))
+
+    async def write(client: ClusterClient) -> WriteResult:
+        if ttl is None and lease is None:
+            return await client.kv_put(key, content, if_revision=if_revision)
+        return await record_calls(client).kv_put(key, content, if_revision=if_revision, ttl=ttl, lease=lease)
+
+    _written(invocation, "kv.put", key, write)
 
 
 @kv.command("get")
 @click.argument("key", type=_Text(), shell_complete=keys)
+@_details
 @consistency_option
 @pass_invocation
-def get(invocation: Invocation, key: str, consistency: Consistency) -> None:
+def get(invocation: Invocation, key: str, details: bool, consistency: Consistency) -> None:
     """Print the value of KEY, byte for byte. Exit 3 if there is none."""
-    from raftkit_core.errors import NotFound
 
-    async def work(client: ClusterClient) -> KeyValue | None:
+    async def work(client: ClusterClient) -> KeyValue | KeyRecord | None:
+        if details:
+            return next(iter((await record_calls(client).kv_range(key, consistency=consistency)).records), None)
         return await client.kv_get(key, consistency=consistency)
 
     found = with_client(invocation, work)
     if found is None:
         raise NotFound(f"there is no key {key!r}", hint="raftkit kv list shows the keys there are")
 
-    invocation.out.result("kv.get", _fields(found), lambda: invocation.out.raw(found.value))
+    def human() -> None:
+        if details:
+            _show_keys(invocation, [found], details)
+        else:
+            invocation.out.raw(found.value)
+
+    invocation.out.result("kv.get", _fields(found, details), human)
 
 
 @kv.command("delete")
-@click.argument("key", type=_Text(), shell_complete=keys)
+@click.argument("key", type=_Text(), shell_complete=keys, required=False)
 @_if_revision
+@_as_prefix
+@_start
+@_end
+@click.option("--atomic", is_flag=True, help="Delete nothing if the keys are too many for one step.")
+@click.option("--dry-run", is_flag=True, help="Only count the keys that would be deleted.")
 @pass_invocation
-def delete(invocation: Invocation, key: str, if_revision: int | None) -> None:
-    """Remove KEY. Exit 3 if there is none."""
-    from raftkit_core.errors import NotFound
+def delete(invocation: Invocation, /, atomic: bool, dry_run: bool, **given: Any) -> None:
+    """Remove KEY, or a prefix or range of keys. Exit 3 if a single KEY does not exist.
 
-    async def work(client: ClusterClient) -> WriteResult:
-        return await client.kv_delete(key, if_revision=if_revision)
+    \b
+    raftkit kv delete greeting
+    raftkit kv delete --prefix cache/
+    raftkit kv delete --start log/2024 --end log/2025
 
-    result = with_client(invocation, work, changes="the delete")
-    if not result.changed:
-        raise NotFound(f"there is no key {key!r}", hint="raftkit kv list shows the keys there are")
-    _show_written(invocation, "kv.delete", key, result)
+    Up to 10,000 keys and 16 MiB are deleted in one atomic step, and more in batches. Deleting all keys needs a
+    confirmation.
+    """
+    selected, out = _selected(**given), invocation.out
+    if dry_run:
+        counted = selected if isinstance(selected, Selection) else Selection(start=selected, end=f"{selected}\0")
+        count = with_client(invocation, lambda client: count_keys(client, counted, "linearizable"), limit_s=FOREVER_S)
+        out.result("kv.delete", {"dry_run": True, "count": count}, lambda: out.line(f"would delete {_keys(count)}"))
+    elif isinstance(selected, Selection):
+        if not (selected.prefix or selected.start) and selected.end is None:
+            invocation.confirm("Delete all keys?")
+        done = with_client(
+            invocation,
+            lambda client: delete_keys(client, selected, out, atomic=atomic),
+            changes="the deletion",
+            hint="run the same command again",
+            limit_s=FOREVER_S,
+        )
+        batches = f" in {done.batches} batches" if done.batches > 1 else ""
+        data = {"revision": done.revision, "deleted": done.keys, "batches": done.batches}
+        out.result(
+            "kv.delete", data, lambda: out.line(f"ok  revision {done.revision}, {_keys(done.keys)} deleted{batches}")
+        )
+    else:
+        result = with_client(
+            invocation,
+            lambda client: client.kv_delete(selected, if_revision=given["if_revision"]),
+            changes="the delete",
+        )
+        if not result.changed:
+            raise NotFound(f"there is no key {selected!r}", hint="raftkit kv list shows the keys there are")
+        _show_written(invocation, "kv.delete", selected, result)
+
+
+def _selected(
+    key: str | None, prefix: bool, start: str | None, end: str | None, if_revision: int | None = None
+) -> str | Selection:
+    """Return the key or the keys that the arguments of a subcommand select. Raises: UsageError."""
+    is_range = start is not None or end is not None
+    if key is None and (prefix or not is_range):
+        raise click.UsageError("Missing argument 'KEY'.")
+    if key is not None and not prefix:
+        if is_range:
+            raise click.UsageError("--start and --end go with --prefix, or without KEY")
+        return key
+    if if_revision is not None:
+        raise click.UsageError("--if-revision is for a single key")
+    if "" in (start, end):  # an empty --start would select everything
+        raise click.UsageError("--start and --end cannot be empty; is a variable empty?")
+    return Selection(key or "", start, end)
 
 
 @kv.command("cas")
@@ -119,15 +219,23 @@ def cas(invocation: Invocation, key: str, values: tuple[str, ...], absent: bool)
 
 @kv.command("transaction")
 @click.argument("lines", nargs=-1, required=True, metavar="COMMAND...")
+@click.option("--if", "conditions", multiple=True, metavar="CONDITION", help="Only if this holds. Repeatable.")
+@click.option("--else", "others", multiple=True, metavar="COMMAND", help="Run this if one does not. Repeatable.")
 @pass_invocation
-def transaction(invocation: Invocation, lines: tuple[str, ...]) -> None:
-    """Change several keys, all or none. Exit 3 if a condition does not hold.
+def transaction(
+    invocation: Invocation, lines: tuple[str, ...], conditions: tuple[str, ...], others: tuple[str, ...]
+) -> None:
+    """Change several keys, all or none. Exit 3 if a condition does not hold and there is no --else.
 
     \b
     raftkit kv transaction 'cas stock 1 0' 'put order/17 ann --if-revision 0'
+    raftkit kv transaction --if 'owner version == 0' 'put owner ann' --else 'get owner'
 
-    Each COMMAND is put, delete or cas with its usual arguments, quoted as in a shell: at most 128, each for another
-    key. A single - reads them from standard input, one a line. Deleting an absent key is no error.
+    Each COMMAND is put, delete, cas or get with its usual arguments, quoted as in a shell: at most 128, and no two that
+    change the same key. A single - reads them from standard input, one a line. Deleting an absent key is no error.
+
+    A CONDITION is KEY FIELD OPERATOR OPERAND. FIELD is value, version, create_revision, revision or lease, and OPERATOR
+    is ==, !=, < or >. An absent key has version 0. Like delete, a condition and get accept --prefix, --start and --end.
     """
     if lines == ("-",):
         lines = tuple(line for line in _read_value("-").decode("utf-8", "surrogateescape").split("\n") if line.strip())
@@ -135,13 +243,13 @@ def transaction(invocation: Invocation, lines: tuple[str, ...]) -> None:
         raise CliError(
             "BAD_COMMAND", f"the transaction has {len(lines)} commands, 1 to {MAX_TRANSACTION_COMMANDS} are allowed"
         )
-    commands = []
-    for number, line in enumerate(lines, start=1):
-        try:
-            commands.append(_command_of(line))
-        except (click.UsageError, ValueError) as error:
-            why = error.format_message() if isinstance(error, click.UsageError) else error
-            raise click.UsageError(f"command {number}, {line[:40]!r}: {why}") from error
+    if others and not conditions:
+        raise click.UsageError("--else needs --if")
+    commands = _parsed("command", lines, _command_of)
+    if conditions or not all(isinstance(command, KvCommand) for command in commands):
+        compares = _parsed("condition", conditions, _compare_of)
+        _run_if(invocation, compares, commands, _parsed("--else command", others, _command_of))
+        return
     results = with_client(invocation, lambda client: client.kv_transaction(commands), changes="the transaction")
     revision = results[0].revision
     fields = [_result_fields(command.key, result) for command, result in zip(commands, results, strict=True)]
@@ -149,70 +257,241 @@ def transaction(invocation: Invocation, lines: tuple[str, ...]) -> None:
     invocation.out.result("kv.transaction", data, lambda: invocation.out.line(f"ok  revision {revision}"))
 
 
-def _command_of(line: str) -> KvCommand:
-    """Parse a command of a transaction with the parameters of its subcommand. Raises: UsageError, ValueError."""
-    from raftkit_core.types.kv import CompareAndSet, Delete, Put
-
-    name, *words = split_words(line) or [""]
-    subcommand = {"put": put, "delete": delete, "cas": cas}.get(name)
-    if subcommand is None:
-        raise click.UsageError("it must begin with put, delete or cas")
-    parser = click.Command(
-        name, params=[each for each in subcommand.params if each.expose_value], add_help_option=False
+def _run_if(
+    invocation: Invocation, compares: list[Compare], then: list[IfOperation], otherwise: list[IfOperation]
+) -> None:
+    if any(isinstance(command, CompareAndSet) for command in (*then, *otherwise)):
+        raise click.UsageError(
+            "cas cannot be mixed with --if, get, leases or ranges: write --if 'KEY value == EXPECTED'"
+        )
+    result = with_client(
+        invocation, lambda client: record_calls(client).kv_if(compares, then, otherwise), changes="the transaction"
     )
-    given = parser.make_context(name, words).params
-    if subcommand is put:
-        return Put(given["key"], _bytes_of(given["value"]), given["if_revision"])
-    if subcommand is delete:
-        return Delete(given["key"], given["if_revision"])
-    return CompareAndSet(given["key"], _expected(given["values"], given["absent"]), _bytes_of(given["values"][-1]))
+    if not result.succeeded and not otherwise:
+        raise PreconditionFailed(
+            "a condition does not hold", hint="nothing was changed; see: raftkit kv list --details"
+        )
+
+    def human() -> None:
+        invocation.out.line(f"{'ok' if result.succeeded else 'else'}  revision {result.revision}")
+        if reads := [each for each in result.results if isinstance(each, RangeResult)]:
+            _show_keys(invocation, [record for each in reads for record in each.records], details=True)
+
+    data = {"revision": result.revision, "succeeded": result.succeeded, "results": [*map(_outcome, result.results)]}
+    invocation.out.result("kv.transaction", data, human)
+
+
+def _outcome(result: OperationResult) -> dict[str, Any]:
+    if isinstance(result, RangeResult):
+        return {"type": "get", "items": [_fields(record, details=True) for record in result.records]}
+    if isinstance(result, DeleteResult):
+        return {"type": "delete", "deleted": result.deleted}
+    assert isinstance(result, PutResult), "the command line nests no transactions"
+    return {"type": "put", "previous_revision": result.previous_revision}
+
+
+def _parsed(what: str, lines: Sequence[str], parse: Callable[[str], Any]) -> list[Any]:
+    """Parse each of ``lines``. Raises: UsageError that names the line."""
+    found = []
+    for number, line in enumerate(lines, start=1):
+        try:
+            found.append(parse(line))
+        except (click.UsageError, ValueError) as error:
+            why = error.format_message() if isinstance(error, click.UsageError) else error
+            raise click.UsageError(f"{what} {number}, {line[:40]!r}: {why}") from error
+    return found
+
+
+def _arguments(subcommand: click.Command, words: list[str], *without: str) -> dict[str, Any]:
+    """Parse ``words`` with the subcommand's own parameters, except for those named in ``without``."""
+    params = [each for each in subcommand.params if each.expose_value and each.name not in without]
+    return click.Command(subcommand.name, params=params, add_help_option=False).make_context(None, words).params
+
+
+def _keys_of(words: list[str]) -> Keys:
+    selected = _selected(**_arguments(delete, words, "if_revision", "atomic", "dry_run"))
+    return selected.key_range() if isinstance(selected, Selection) else selected
+
+
+def _command_of(line: str) -> KvCommand | IfOperation:
+    """Parse a command of a transaction with the parameters of its subcommand. Raises: UsageError, ValueError."""
+    match split_words(line):
+        case ["put", *words]:
+            given = _arguments(put, words)
+            if given["ttl"] is not None:
+                raise click.UsageError("a transaction takes --lease, but no --ttl")
+            key, value, if_revision = given["key"], _bytes_of(given["value"]), given["if_revision"]
+            if given["lease"] is None:
+                return Put(key, value, if_revision)
+            return PutRecord(key, value, given["lease"], if_revision=if_revision)
+        case ["delete", *words]:
+            given = _arguments(delete, words, "atomic", "dry_run")
+            if not isinstance(selected := _selected(**given), Selection):
+                return Delete(selected, given["if_revision"])
+            if not (selected.prefix or selected.needs_ranges):
+                raise click.UsageError("the prefix is empty; is a variable empty?")
+            return DeleteRange(selected.key_range())
+        case ["cas", *words]:
+            given = _arguments(cas, words)
+            return CompareAndSet(
+                given["key"], _expected(given["values"], given["absent"]), _bytes_of(given["values"][-1])
+            )
+        case ["get", *words]:
+            return Range(_keys_of(words))
+    raise click.UsageError("it must begin with put, delete, cas or get")
+
+
+def _compare_of(line: str) -> Compare:
+    """Parse a condition of a transaction. Raises: UsageError, ValueError."""
+    words = split_words(line)
+    if len(words) < 4:
+        raise click.UsageError("write KEY FIELD OPERATOR OPERAND, such as 'owner version == 0'")
+    field = click.Choice(get_args(Field)).convert(words[-3], None, None)
+    operator: Any = click.Choice(["==", "!=", "<", ">"]).convert("==" if words[-2] == "=" else words[-2], None, None)
+    operand = _bytes_of(words[-1]) if field == "value" else click.INT.convert(words[-1], None, None)
+    return Compare(_keys_of(words[:-3]), field, operator, operand)
 
 
 @kv.command("list")
 @click.argument("prefix", type=_Text(), shell_complete=keys, default="")
 @click.option("--limit", type=click.IntRange(min=1), default=None, metavar="N", help="At most N keys. [default: all]")
-@click.option("--after", metavar="KEY", help="Only keys after KEY.")
+@click.option("--after", type=_Text(), metavar="KEY", help="Only keys after KEY.")
+@_start
+@_end
 @click.option("--keys-only", is_flag=True, help="Keys without values.")
+@click.option("--count", is_flag=True, help="Only the number of keys.")
+@_details
 @consistency_option
 @pass_invocation
 def list_keys(
     invocation: Invocation,
-    prefix: str,
+    /,
     limit: int | None,
-    after: str | None,
     keys_only: bool,
+    count: bool,
+    details: bool,
     consistency: Consistency,
+    **given: Any,
 ) -> None:
     """Keys that begin with PREFIX, in order. With --json also the revision of the list, for kv watch --from."""
-    revisions: list[int] = []
+    selected, out = Selection(**given), invocation.out
+    if count:
+        if limit is not None or details:
+            raise click.UsageError("--count cannot be combined with --limit or --details")
+        number = with_client(invocation, lambda client: count_keys(client, selected, consistency), limit_s=FOREVER_S)
+        out.result("kv.list", {"prefix": selected.prefix, "count": number}, lambda: out.line(str(number)))
+        return
 
-    async def work(client: ClusterClient) -> list[KeyValue]:
-        found: list[KeyValue] = []
-        start = after
-        while limit is None or len(found) < limit:
-            wanted = PAGE if limit is None else min(PAGE, limit - len(found))
-            page = await client.kv_list(prefix, limit=wanted, after=start, consistency=consistency)
-            found += page
-            if isinstance(page, KeyList):
-                revisions.append(page.revision)
-            if len(page) < wanted:
-                break
-            start = page[-1].key
-        return found
+    async def work(client: ClusterClient) -> list[Page]:
+        return [page async for page in pages(client, selected, consistency, records=details, limit=limit)]
 
-    found = with_client(invocation, work, limit_s=max(60.0, invocation.timeout_s))
-    items = [{"key": item.key, "revision": item.revision} if keys_only else _fields(item) for item in found]
+    listed = with_client(invocation, work, limit_s=FOREVER_S)
+    found = [item for page in listed for item in page.items]
+    if out.as_json:
+        items = [_fields(item, details, has_value=not keys_only) for item in found]
+        revisions = [page.revision for page in listed if page.revision is not None]
+        revision = {"revision": min(revisions)} if revisions else {}
+        out.result("kv.list", {"prefix": selected.prefix, "count": len(items), "items": items, **revision})
+    elif keys_only and not details:
+        for item in found:
+            out.line(printable(item.key) if is_terminal(sys.stdout) else item.key)
+    else:
+        _show_keys(invocation, found, details, has_value=not keys_only)
 
-    def human() -> None:
-        if keys_only:
-            for item in found:
-                invocation.out.line(printable(item.key) if is_terminal(sys.stdout) else item.key)
-        else:
-            rows = [(printable(item.key), str(item.revision), _one_line(item.value)) for item in found]
-            invocation.out.table(("KEY", "REVISION", "VALUE"), rows, spare=("REVISION",))
 
-    revision = {"revision": min(revisions)} if revisions else {}
-    invocation.out.result("kv.list", {"prefix": prefix, "count": len(items), "items": items, **revision}, human)
+def _show_keys(
+    invocation: Invocation, found: Sequence[KeyValue | KeyRecord], details: bool, has_value: bool = True
+) -> None:
+    def row(item: KeyValue | KeyRecord) -> list[str]:
+        cells = [printable(item.key), str(item.revision)]
+        if details and isinstance(item, KeyRecord):
+            cells += [str(item.create_revision), str(item.version), str(item.lease or "-")]
+        return [*cells, _one_line(item.value) if has_value else ""]
+
+    headers = ["KEY", "REVISION", *(("CREATED", "VERSION", "LEASE") if details else ()), "VALUE" if has_value else ""]
+    invocation.out.named_rows(headers, list(map(row, found)))
+
+
+@kv.command("export")
+@click.argument("prefix", type=_Text(), shell_complete=keys, default="")
+@click.option(
+    "-o",
+    "--output",
+    "path",
+    type=click.Path(path_type=Path, dir_okay=False, allow_dash=True),
+    help="Write to this new file. [default: standard output]",
+)
+@consistency_option
+@pass_invocation
+def export(invocation: Invocation, prefix: str, path: Path | None, consistency: Consistency) -> None:
+    """Write the keys that begin with PREFIX as JSON Lines, for kv import.
+
+    Each line has key, value (or value_b64 if it is not text), and ttl_ms if the key expires. Keys are read in pages, so
+    writes in the meantime may be partly included. For a backup of one moment, use raftkit snapshot save.
+    """
+    from raftkit_cli.remote.key_transfer import export_keys, new_file
+
+    out, path = invocation.out, None if path == Path("-") else path
+    if path is None and out.as_json:
+        raise click.UsageError("--json prints one document, so the keys need a file: --output FILE")
+    with nullcontext(sys.stdout.buffer) if path is None else new_file(path) as file:
+        count = with_client(
+            invocation, lambda client: export_keys(client, prefix, consistency, file, out), limit_s=FOREVER_S
+        )
+    data = {"prefix": prefix, "file": str(path), "count": count}
+    out.result("kv.export", data, lambda: out.note(f"{_keys(count)} exported"))
+
+
+@kv.command("import")
+@click.argument("path", metavar="FILE", type=click.Path(path_type=Path, dir_okay=False, allow_dash=True))
+@click.option("--lease-ttl", type=Duration(), metavar="TIME", help="The time to live of etcd's keys that have a lease.")
+@click.option("--skip-leased", is_flag=True, help="Leave out the keys that expire.")
+@click.option("--dry-run", is_flag=True, help="Only check the file; ask no cluster.")
+@pass_invocation
+def import_keys(invocation: Invocation, path: Path, lease_ttl: float | None, skip_leased: bool, dry_run: bool) -> None:
+    """Put the keys of FILE (- reads standard input), from kv export or from etcdctl.
+
+    \b
+    raftkit kv import keys.jsonl
+    etcdctl get --prefix '' -w json | raftkit kv import - --skip-leased
+
+    The whole file is checked before anything is written. Existing keys are overwritten, and other keys stay. The import
+    is not atomic; after a failure, run it again.
+    """
+    from raftkit_cli.remote.key_files import BadItem, read_items
+    from raftkit_cli.remote.key_transfer import Importer, Spool, UnknownTtl
+
+    out, name = invocation.out, "standard input" if path == Path("-") else str(path)
+    ttl_ms = None if lease_ttl is None else round(lease_ttl * 1000)
+    if ttl_ms is not None and (skip_leased or not MIN_LEASE_TTL_MS <= ttl_ms <= MAX_LEASE_TTL_MS):
+        raise click.UsageError(f"give --skip-leased or a --lease-ttl from {MIN_LEASE_TTL_MS}ms to 285 years")
+    with ExitStack() as stack:
+        source = _standard_input() if path == Path("-") else stack.enter_context(path.open("rb"))
+        spool = Spool(stack.enter_context(tempfile.TemporaryFile()))
+        try:
+            items = read_items(stack.enter_context(text_stream(source)))
+            spool.fill(items, out, lease_ttl_ms=ttl_ms, skip_leased=skip_leased)
+        except BadItem as error:
+            remedy = 'each line is like {"key": "greeting", "value": "hello"}, or the file is from etcdctl get -w json'
+            if isinstance(error, UnknownTtl):
+                remedy = "give such keys a time to live with --lease-ttl TIME, or leave them out with --skip-leased"
+            raise CliError("BAD_REQUEST", f"{name}, {error}", hint=f"nothing was written; {remedy}") from error
+        if spool.count == 0 and spool.skipped == 0:
+            out.warn(f"{name} has no keys")
+        elif spool.count > 1 and not spool.has_values:
+            out.warn(f"all values in {name} are empty; was it made with --keys-only?")
+        if not dry_run:
+            with_client(
+                invocation,
+                lambda client: Importer(client, out).run(spool),
+                changes="the import",
+                hint="run the same command again",
+                limit_s=FOREVER_S,
+            )
+    skipped = f", {spool.skipped} skipped" if spool.skipped else ""
+    text = f"would import {_keys(spool.count)}" if dry_run else f"ok  {_keys(spool.count)} imported"
+    data = {"count": spool.count, "skipped": spool.skipped, "dry_run": dry_run}
+    out.result("kv.import", data, lambda: out.line(text + skipped))
 
 
 @kv.command("watch")
@@ -272,8 +551,9 @@ def _show_event(invocation: Invocation, event: KvEvent) -> None:
     }
 
     def human() -> None:
-        shown = "" if event.value is None else f"  {_one_line(event.value)}"
-        invocation.out.line(f"{event.revision:>8}  {kind:6}  {printable(event.key)}{shown}")
+        start = f"{event.revision:>8}  {kind:6}  "
+        named = start + printable(event.key)
+        invocation.out.line(named if event.value is None else beside(named, _one_line(event.value), len(start) + 2))
 
     invocation.out.streamed("kv.watch", data, human)
 
@@ -289,12 +569,16 @@ def _read_value(argument: str) -> bytes:
     """The argument, or standard input for ``-``. Raises: CliError, UsageError."""
     if argument != "-":
         return _bytes_of(argument)
-    if sys.stdin is None:
-        raise click.UsageError("- stands for standard input, which is closed")
     try:
-        return read_stream(sys.stdin.buffer, MAX_ENTRY_BYTES)
+        return read_stream(_standard_input(), MAX_ENTRY_BYTES)
     except TooLarge as error:
         raise CliError("REQUEST_TOO_LARGE", f"standard input cannot be used: {error}") from error
+
+
+def _standard_input() -> BinaryIO:
+    if sys.stdin is None:
+        raise click.UsageError("- stands for standard input, which is closed")
+    return sys.stdin.buffer
 
 
 def _bytes_of(argument: str) -> bytes:
@@ -323,11 +607,18 @@ def _result_fields(key: str, result: WriteResult) -> dict[str, Any]:
     }
 
 
-def _fields(item: KeyValue) -> dict[str, Any]:
-    return {"key": item.key, **bytes_fields(item.value), "revision": item.revision}
+def _fields(item: KeyValue | KeyRecord, details: bool = False, has_value: bool = True) -> dict[str, Any]:
+    fields = {"key": item.key, **(bytes_fields(item.value) if has_value else {}), "revision": item.revision}
+    if details and isinstance(item, KeyRecord):
+        fields |= {"create_revision": item.create_revision, "version": item.version, "lease": item.lease}
+    return fields
 
 
-def _one_line(value: bytes, width: int = 60) -> str:
+def _keys(count: int) -> str:
+    return "1 key" if count == 1 else f"{count} keys"
+
+
+def _one_line(value: bytes) -> str:
     """A value for a table: printable, on one line, shortened if necessary."""
-    text = printable(value.decode("utf-8", "backslashreplace"))
-    return text if len(text) <= width else f"{text[: width - 1]}…"
+    # A character has at most four bytes, so the rest of a long value cannot be shown.
+    return cut(printable(value[: 8 * VALUE_COLUMNS].decode("utf-8", "backslashreplace")), VALUE_COLUMNS)

@@ -50,6 +50,15 @@ def read_text(path: Path) -> str:
     return decode_text(read_bytes(path))
 
 
+def text_stream(stream: BinaryIO) -> io.TextIOWrapper:
+    """Decode a buffered stream while it is read, as :func:`decode_text` does. Bytes that are not UTF-8 become lone
+    surrogates, so that the reader can name their line."""
+    buffered = stream if isinstance(stream, io.BufferedReader) else io.BufferedReader(stream)  # type: ignore[type-var]
+    mark, encoding = _encoding_of(buffered.peek(len(codecs.BOM_UTF8)))
+    buffered.read(len(mark))
+    return io.TextIOWrapper(buffered, encoding, errors="surrogateescape")
+
+
 def read_lines(path: Path) -> Iterator[tuple[int, str]]:
     """Number and text of each line that is not blank, decoded as by :func:`decode_text`.
 
@@ -58,16 +67,15 @@ def read_lines(path: Path) -> Iterator[tuple[int, str]]:
     with path.open("rb") as file:
         if os.fstat(file.fileno()).st_size > LINES_BYTES_MAX:
             raise TooLarge(LINES_BYTES_MAX)
-        mark, encoding = _encoding_of(file.peek(len(codecs.BOM_UTF8)))
-        size = len(file.read(len(mark)))
-        with io.TextIOWrapper(file, encoding, errors="surrogateescape") as text:
+        size = 0
+        with text_stream(file) as text:
             for number in count(1):
                 try:
                     line = text.readline(LINE_BYTES_MAX + 1)
                     # Raises if the line has bytes that are invalid in the file's encoding.
                     line_bytes = len(line.encode())
                 except UnicodeError:
-                    raise _no_text(number, encoding) from None
+                    raise _no_text(number, text.encoding) from None
                 if not line:
                     return
                 _refuse_nulls(line)

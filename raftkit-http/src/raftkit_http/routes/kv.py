@@ -193,12 +193,10 @@ async def read_keys(call: Call, keys: Sequence[str], policy: ReadPolicy) -> list
     # Count the response towards ``max_unsent_bytes`` already while it is encoded. Otherwise many WebSockets that read
     # at the same moment could all pass that limit.
     with call.api.sending(call.host, size):
-        return await encoded(call, found)
+        return await encoded(call, found, KeyValueBody.of)
 
 
-async def encoded(
-    call: Call, found: Sequence[KeyValue | KeyRecord | None], body_of: Callable[[Any], Any] = KeyValueBody.of
-) -> list[Any]:
+async def encoded(call: Call, found: Sequence[KeyValue | KeyRecord | None], body_of: Callable[[Any], Any]) -> list[Any]:
     """Encode keys and their values for the response. Other asyncio tasks may run after every ``STEP_ITEMS`` items or
     ``STEP_BYTES`` bytes."""
     items: list[Any] = []
@@ -248,4 +246,4 @@ async def _make_list(call: Call, query: ListKeys) -> ListAnswer:
             break
         count += 1
     more = count < len(found) or len(found) >= query.limit or size >= MAX_LIST_BYTES
-    return ListAnswer(items=await encoded(call, found[:count]), more=more, revision=revision)
+    return ListAnswer(items=await encoded(call, found[:count], KeyValueBody.of), more=more, revision=revision)

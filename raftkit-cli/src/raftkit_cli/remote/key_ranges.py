@@ -1,0 +1,135 @@
+"""Reads, counts and deletes any number of keys, in pages and batches."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import NamedTuple, cast
+
+from raftkit_cli.invocation.output import Output
+from raftkit_cli.node.offline import Meter
+from raftkit_core.admin.client import ClusterClient, Consistency
+from raftkit_core.client.calls import KeyCalls, WriteCalls
+from raftkit_core.errors import ConfigError, LevelTooLow, RaftError, TooManyKeys
+from raftkit_core.offline.store import Progress
+from raftkit_core.types.keys import MAX_KEYS_AT_ONCE, KeyRange, KeyRecord, Range
+from raftkit_core.types.kv import KeyList, KeyValue
+
+PAGE = 1000
+
+
+class RecordCalls(WriteCalls, KeyCalls):
+    """The methods of a client that supports level 3 of ``kv/1``."""
+
+
+def record_calls(client: ClusterClient) -> RecordCalls:
+    """Return ``client`` with these methods. Raises: ConfigError if it comes from a plugin that lacks them."""
+    if not (isinstance(client, WriteCalls) and isinstance(client, KeyCalls)):
+        raise ConfigError(f"{type(client).__name__} has no leases and ranges", hint="talk to the cluster over http")
+    return cast(RecordCalls, client)
+
+
+class Selection(NamedTuple):
+    """The keys that begin with ``prefix``, lie in the range from ``start`` to before ``end``, and follow ``after``."""
+
+    prefix: str = ""
+    start: str | None = None
+    end: str | None = None
+    after: str | None = None
+
+    @property
+    def needs_ranges(self) -> bool:
+        return self.start is not None or self.end is not None
+
+    def key_range(self) -> KeyRange:
+        whole = KeyRange.of_prefix(self.prefix)
+        ends = [end for end in (whole.end, None if self.end is None else self.end.encode()) if end is not None]
+        selected = KeyRange(max(whole.start, (self.start or "").encode()), min(ends, default=None))
+        return selected if self.after is None else selected.after(self.after)
+
+
+class Page(NamedTuple):
+    """Some keys, and the revision that they reflect; None if the client does not tell."""
+
+    items: Sequence[KeyValue | KeyRecord]
+    revision: int | None
+
+
+async def pages(
+    client: ClusterClient, keys: Selection, consistency: Consistency, *, records: bool, limit: int | None = None
+) -> AsyncIterator[Page]:
+    """Yield the first ``limit`` (None: all) selected keys in order. With ``records`` or a range, the items are records,
+    which need level 3."""
+    while limit is None or limit > 0:
+        if records or keys.needs_ranges:
+            query = Range(keys.key_range(), limit=min(limit or MAX_KEYS_AT_ONCE, MAX_KEYS_AT_ONCE))
+            result = await record_calls(client).kv_range(query, consistency=consistency)
+            page, more = Page(result.records, result.revision), result.more
+        else:
+            wanted = min(limit or PAGE, PAGE)
+            items = await client.kv_list(keys.prefix, limit=wanted, after=keys.after, consistency=consistency)
+            page, more = Page(items, items.revision if isinstance(items, KeyList) else None), len(items) >= wanted
+        yield page
+        if not more or not page.items:
+            return
+        keys = keys._replace(after=page.items[-1].key)
+        limit = None if limit is None else limit - len(page.items)
+
+
+async def counted_at_once(client: ClusterClient, keys: Selection, consistency: Consistency) -> int | None:
+    """Return the number of selected keys; None if the cluster or the client does not support ranges."""
+    try:
+        query = Range(keys.key_range(), count_only=True)
+        return (await record_calls(client).kv_range(query, consistency=consistency)).count
+    except (LevelTooLow, ConfigError):
+        return None
+
+
+async def count_keys(client: ClusterClient, keys: Selection, consistency: Consistency) -> int:
+    """Return the number of selected keys. A cluster without ranges has to send them all."""
+    if (count := await counted_at_once(client, keys, consistency)) is not None:
+        return count
+    return sum([len(page.items) async for page in pages(client, keys, consistency, records=False)])
+
+
+class Deleted(NamedTuple):
+    keys: int
+    revision: int
+    batches: int
+
+
+async def delete_keys(client: ClusterClient, keys: Selection, out: Output, *, atomic: bool) -> Deleted:
+    """Delete the selected keys in one step. If they are too many for that, delete them in batches, or with ``atomic``
+    raise TooManyKeys."""
+    calls, selected = record_calls(client), keys.key_range()
+    try:
+        result = await calls.kv_delete_range(selected)
+        return Deleted(result.deleted, result.revision, 1)
+    except TooManyKeys as error:
+        if atomic:
+            error.hint = "without --atomic they are deleted in batches"
+            raise
+    total, meter = await count_keys(client, keys, "linearizable"), Meter(out)
+    out.warn(f"{total} keys are too many or too large for one atomic step, so they are deleted in batches")
+    done = Deleted(0, 0, 0)
+    with partly_done(out, lambda: done.keys, "deleted"):
+        while True:
+            result = await calls.kv_delete_range(selected, limit=MAX_KEYS_AT_ONCE)
+            done = Deleted(done.keys + result.deleted, result.revision, done.batches + 1)
+            if not result.more:
+                return done
+            meter(Progress("keys deleted", done.keys, total))
+
+
+@contextmanager
+def partly_done(out: Output, count: Callable[[], int], verb: str) -> Iterator[None]:
+    """If the block fails after it has changed ``count()`` keys, say so. Its error then no longer claims that nothing
+    happened."""
+    try:
+        yield
+    except BaseException as error:
+        if count():
+            out.warn(f"keys {verb} before this stopped: at least {count()}")
+            if isinstance(error, RaftError):
+                error.outcome, error.hint = "unknown", f"{error.hint or 'raftkit status'}; then run the command again"
+        raise

@@ -1,0 +1,227 @@
+"""Copies keys between a cluster and a file: the work of ``raftkit kv export`` and ``raftkit kv import``."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import struct
+import tempfile
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import IO
+
+import msgspec
+
+from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.output import Output
+from raftkit_cli.node.offline import Meter, check_free
+from raftkit_cli.remote.key_files import BadItem, Item, line_of
+from raftkit_cli.remote.key_ranges import Selection, counted_at_once, pages, partly_done, record_calls
+from raftkit_core.admin.client import ClusterClient, Consistency
+from raftkit_core.errors import BadCommand, ConfigError, LevelTooLow, PreconditionFailed, RequestTooLarge
+from raftkit_core.offline.store import Progress
+from raftkit_core.types.keys import KeyRecord
+from raftkit_core.types.kv import MAX_TRANSACTION_COMMANDS, Put
+from raftkit_core.util.durable_files import sync_file, sync_folder
+
+WRITERS = 16
+"""The number of concurrent requests of an import."""
+ROUND_KEYS = WRITERS * MAX_TRANSACTION_COMMANDS
+ROUND_BYTES = 4 * 1024 * 1024
+"""An import writes so many keys or bytes concurrently, and waits for all of them before it goes on."""
+TRANSACTION_BYTES = 256 * 1024
+UNUSED_REVISION = 1
+"""No key has this revision, because it is the log index of an entry of Raft itself."""
+
+_LENGTH = struct.Struct(">I")
+
+
+@contextmanager
+def new_file(path: Path) -> Iterator[IO[bytes]]:
+    """Yield a file that gets the name ``path`` only if the block succeeds. Raises: CliError, OSError."""
+    check_free(path)
+    try:
+        descriptor, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, str(path)) from error
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            yield file
+            file.flush()
+            sync_file(descriptor)
+        Path(name).replace(path)
+        sync_folder(path.parent)
+    finally:
+        Path(name).unlink(missing_ok=True)
+
+
+async def export_keys(
+    client: ClusterClient, prefix: str, consistency: Consistency, file: IO[bytes], out: Output
+) -> int:
+    """Write the keys with ``prefix`` to ``file``, and return their number."""
+    keys, meter, done = Selection(prefix), Meter(out), 0
+    total = await counted_at_once(client, keys, consistency)
+    async for page in pages(client, keys, consistency, records=total is not None):
+        leases = [item.lease if isinstance(item, KeyRecord) else 0 for item in page.items]
+        ttls = await _ttls_of(client, set(leases), consistency)
+        # A lease that is gone has taken its keys with it.
+        kept = [(item, ttls[lease]) for item, lease in zip(page.items, leases, strict=True) if lease in ttls]
+        file.writelines(line_of(item.key, item.value, ttl_ms) for item, ttl_ms in kept)
+        done += len(kept)
+        meter(Progress("keys exported", done, total or 0))
+    file.flush()
+    return done
+
+
+async def _ttls_of(client: ClusterClient, leases: set[int], consistency: Consistency) -> dict[int, int]:
+    """Return the time to live of each of ``leases`` that still exists, and 0 for the id 0."""
+    ttls, listed_up_to = {0: 0}, 0
+    for lease in sorted(leases):
+        if lease > listed_up_to:
+            listed = await record_calls(client).lease_list(after=lease - 1, consistency=consistency)
+            if not listed:
+                break
+            ttls |= {each.id: each.ttl_ms for each in listed if each.id in leases}
+            listed_up_to = listed[-1].id
+    return ttls
+
+
+class Spool:
+    """The checked keys of an import, in a temporary ``file``. Standard input cannot be read a second time, and a file
+    could change in between."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self._file = file
+        self.count = 0
+        self.skipped = 0
+        self.has_values = False
+        self.largest: dict[bool, Item] = {}
+        """The largest key that expires (True), and the largest that does not (False)."""
+
+    def fill(self, items: Iterable[Item], out: Output, *, lease_ttl_ms: int | None, skip_leased: bool) -> None:
+        """Read all ``items``. ``lease_ttl_ms`` is for those whose time to live is unknown. Raises: BadItem."""
+        meter, sizes = Meter(out), {True: 0, False: 0}
+        for item in items:
+            if skip_leased and item.ttl_ms != 0:
+                self.skipped += 1
+                continue
+            if item.ttl_ms is None:
+                if lease_ttl_ms is None:
+                    raise UnknownTtl(f"{item.position}: the key {item.key[:60]!r} has a lease of unknown length")
+                item = item._replace(ttl_ms=lease_ttl_ms)
+            if (size := len(item.key.encode()) + len(item.value)) > sizes[expires := item.ttl_ms != 0]:
+                sizes[expires], self.largest[expires] = size, item
+            encoded = msgspec.msgpack.encode(item)
+            self._file.write(_LENGTH.pack(len(encoded)) + encoded)
+            self.count += 1
+            self.has_values |= bool(item.value)
+            if self.count % 1000 == 0:
+                meter(Progress("keys checked", self.count, 0))
+
+    def rounds(self) -> Iterator[tuple[int, list[Item]]]:
+        """Yield groups of different keys, each with the number of items that it stands for. Of two items for one key,
+        the later one counts."""
+        decode = msgspec.msgpack.Decoder(Item).decode
+        self._file.seek(0)
+        items: dict[str, Item] = {}
+        count = size = 0
+        for number in range(1, self.count + 1):
+            (length,) = _LENGTH.unpack(self._file.read(_LENGTH.size))
+            item = decode(self._file.read(length))
+            items[item.key], count, size = item, count + 1, size + length
+            if count == ROUND_KEYS or size >= ROUND_BYTES or number == self.count:
+                yield count, list(items.values())
+                items, count, size = {}, 0, 0
+
+
+class UnknownTtl(BadItem):
+    """A key has a lease, but neither the file nor the user says how long it lasts."""
+
+
+class Importer:
+    """Writes the keys of a spool, in transactions where the cluster has them."""
+
+    def __init__(self, client: ClusterClient, out: Output) -> None:
+        self._client = client
+        self._out = out
+        self._has_transactions = True
+        self._written = 0
+
+    async def run(self, spool: Spool) -> None:
+        await self._check(spool)
+        meter, done = Meter(self._out), 0
+        with partly_done(self._out, lambda: self._written, "imported"):
+            for count, items in spool.rounds():
+                batches = _batches(items)
+                writers = [self._write_all(batches) for _ in range(WRITERS)]
+                for failure in await asyncio.gather(*writers, return_exceptions=True):
+                    if failure is not None:
+                        raise failure
+                done += count
+                meter(Progress("keys imported", done, spool.count))
+
+    async def _check(self, spool: Spool) -> None:
+        """Let the cluster check the largest keys, with a condition that cannot hold. Only the nodes know their limit on
+        the size of a command, and whether keys can expire. Raises: CliError, LevelTooLow."""
+        for item in spool.largest.values():
+            try:
+                with suppress(PreconditionFailed):
+                    await self._put(item, UNUSED_REVISION)
+            except (BadCommand, RequestTooLarge) as error:
+                raise CliError(
+                    "REQUEST_TOO_LARGE",
+                    f"{item.position}: the cluster refuses the key {item.key[:60]!r}: {error.message}",
+                    hint="nothing was written; shorten its value, or raise max_entry_bytes on every node",
+                ) from error
+            except LevelTooLow as error:
+                error.message = f"{item.position}: the key {item.key[:60]!r} expires, but {error.message}"
+                error.hint = f"{error.hint}; or leave such keys out: --skip-leased"
+                raise
+
+    async def _write_all(self, batches: Iterator[Sequence[Item]]) -> None:
+        """Write batches until none is left. Several writers share ``batches``."""
+        for batch in batches:
+            await self._write(batch)
+
+    async def _write(self, batch: Sequence[Item]) -> None:
+        if len(batch) > 1 and self._has_transactions:
+            try:
+                await self._client.kv_transaction([Put(item.key, item.value) for item in batch])
+            except (LevelTooLow, ConfigError):
+                self._has_transactions = False
+            except (BadCommand, RequestTooLarge):  # the nodes' max_entry_bytes is smaller than usual
+                await self._write(batch[: len(batch) // 2])
+                await self._write(batch[len(batch) // 2 :])
+                return
+            else:
+                self._written += len(batch)
+                return
+        for item in batch:
+            await self._put(item)
+            self._written += 1
+
+    async def _put(self, item: Item, if_revision: int | None = None) -> None:
+        if item.ttl_ms:
+            ttl = item.ttl_ms / 1000
+            await record_calls(self._client).kv_put(item.key, item.value, if_revision=if_revision, ttl=ttl)
+        else:
+            await self._client.kv_put(item.key, item.value, if_revision=if_revision)
+
+
+def _batches(items: Iterable[Item]) -> Iterator[Sequence[Item]]:
+    """Group ``items`` for transactions. A key that expires cannot be part of one."""
+    batch: list[Item] = []
+    size = 0
+    for item in items:
+        if item.ttl_ms:
+            yield [item]
+            continue
+        item_size = len(item.key) + len(item.value)
+        if batch and (len(batch) == MAX_TRANSACTION_COMMANDS or size + item_size > TRANSACTION_BYTES):
+            yield batch
+            batch, size = [], 0
+        batch.append(item)
+        size += item_size
+    if batch:
+        yield batch

@@ -1,0 +1,128 @@
+"""``raftkit lease``: grants, renews, shows and revokes the leases of keys."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+
+import click
+
+from raftkit_cli.invocation.options import Duration, Invocation, SubcommandGroup, pass_invocation
+from raftkit_cli.invocation.output import human_bytes, human_ms, is_terminal, printable
+from raftkit_cli.remote.client import FOREVER_S, with_client
+from raftkit_cli.remote.key_ranges import record_calls
+from raftkit_core.admin.client import ClusterClient
+from raftkit_core.errors import RaftError
+from raftkit_core.types.keys import LeaseStatus
+
+RETRY_S = 0.5
+"""The longest pause before a keep-alive that has failed is sent again."""
+
+_id = click.argument("lease_id", metavar="ID", type=click.IntRange(min=1))
+
+
+@click.group(cls=SubcommandGroup, name="lease", no_args_is_help=True)
+def lease() -> None:
+    """Let groups of keys expire together.
+
+    Attach a key with raftkit kv put KEY VALUE --lease ID. When the lease ends, its keys are deleted.
+    """
+
+
+@lease.command("grant")
+@click.argument("ttl", type=Duration())
+@pass_invocation
+def grant(invocation: Invocation, ttl: float) -> None:
+    """Create a lease that ends TTL (such as 30s) after its last keep-alive, and print its id."""
+    granted = with_client(invocation, lambda client: record_calls(client).lease_grant(ttl), changes="the grant")
+    data = {"id": granted.id, "ttl_ms": granted.ttl_ms}
+    invocation.out.result("lease.grant", data, lambda: invocation.out.line(str(granted.id)))
+
+
+@lease.command("keep-alive")
+@_id
+@click.option("--once", is_flag=True, help="Renew it once, and end.")
+@pass_invocation
+def keep_alive(invocation: Invocation, lease_id: int, once: bool) -> None:
+    """Renew a lease again and again, until interrupted. Exit 3 if it has ended.
+
+    After the first renewal, the command outlasts failures of nodes and of the network. With --json each renewal is a
+    document on a line of its own.
+    """
+    out = invocation.out
+
+    def show(status: LeaseStatus) -> None:
+        text = f"lease {status.id} lasts {human_ms(status.remaining_ms)} more"
+        out.streamed("lease.keep-alive", _fields(status), lambda: out.line(text))
+
+    async def work(client: ClusterClient) -> None:
+        calls = record_calls(client)
+        show(status := await calls.lease_keep_alive(lease_id))
+        pause = interval = status.ttl_ms / 3000
+        while not once:
+            await asyncio.sleep(pause)
+            try:
+                show(await calls.lease_keep_alive(lease_id, timeout=min(invocation.timeout_s, max(interval, RETRY_S))))
+                pause = interval
+            except RaftError as error:
+                if not error.retryable and error.outcome != "unknown":
+                    raise
+                out.note(f"not renewed, trying again: {error.message}")
+                pause = min(interval, RETRY_S)
+
+    invocation.is_endless = not once
+    with_client(invocation, work, limit_s=None if once else FOREVER_S)
+
+
+@lease.command("show")
+@_id
+@pass_invocation
+def show(invocation: Invocation, lease_id: int) -> None:
+    """Show the remaining time and the keys of a lease. Exit 3 if it has ended."""
+    status = with_client(invocation, lambda client: record_calls(client).lease_status(lease_id, keys=True))
+
+    def human() -> None:
+        invocation.out.line(f"lease {status.id}: {human_ms(status.remaining_ms)} of {human_ms(status.ttl_ms)} left")
+        for key in status.keys:
+            invocation.out.line(printable(key) if is_terminal(sys.stdout) else key)
+
+    invocation.out.result("lease.show", _fields(status) | {"keys": list(status.keys)}, human)
+
+
+@lease.command("list")
+@click.option("--limit", type=click.IntRange(min=1), default=None, metavar="N", help="At most N leases. [default: all]")
+@pass_invocation
+def list_leases(invocation: Invocation, limit: int | None) -> None:
+    """List the leases, oldest first. Each key that was put with --ttl has one of its own."""
+    found = with_client(
+        invocation, lambda client: record_calls(client).lease_list(limit=limit or sys.maxsize), limit_s=FOREVER_S
+    )
+    leases = [
+        {"id": each.id, "ttl_ms": each.ttl_ms, "key_count": each.key_count, "size_bytes": each.size_bytes}
+        for each in found
+    ]
+
+    def human() -> None:
+        rows = [
+            (str(each.id), human_ms(each.ttl_ms), str(each.key_count), human_bytes(each.size_bytes)) for each in found
+        ]
+        invocation.out.table(("ID", "TTL", "KEYS", "SIZE"), rows)
+
+    invocation.out.result("lease.list", {"leases": leases}, human)
+
+
+@lease.command("revoke")
+@_id
+@pass_invocation
+def revoke(invocation: Invocation, lease_id: int) -> None:
+    """End a lease now, and delete its keys. Exit 3 if it has ended already."""
+    result = with_client(
+        invocation, lambda client: record_calls(client).lease_revoke(lease_id), changes="the revocation"
+    )
+    data = {"id": lease_id, "revision": result.revision, "deleted": result.deleted}
+    text = f"ok  revision {result.revision}, keys deleted: {result.deleted}"
+    invocation.out.result("lease.revoke", data, lambda: invocation.out.line(text))
+
+
+def _fields(status: LeaseStatus) -> dict[str, object]:
+    return {"id": status.id, "ttl_ms": status.ttl_ms, "remaining_ms": status.remaining_ms}
