@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 from raftkit_core import Replicated, command, query
 
 
@@ -58,3 +60,36 @@ class Reminders(Replicated, name="reminders/1"):
     @query
     def due(self, name: str) -> int | None:
         return self.timer_due_ms(name)
+
+
+class Crowd(Replicated, name="crowd/1"):
+    fired: int
+    called: set[int]
+
+    @command
+    def schedule(self, count: int, due_ms: int, work_ms: int) -> None:
+        for _ in range(count):
+            self.after(ms=due_ms - self.time_ms).fire(work_ms)
+
+    @command
+    def fire(self, work_ms: int) -> None:
+        if work_ms:
+            time.sleep(work_ms / 1000)
+        self.fired += 1
+
+    @command
+    def call(self, ticket: int) -> int:
+        self.called.add(ticket)
+        return self.log_index
+
+    @query
+    def is_called(self, ticket: int) -> bool:
+        return ticket in self.called
+
+    @query
+    def fired_count(self) -> int:
+        return self.fired
+
+    @query
+    def now(self) -> int:
+        return self.time_ms
