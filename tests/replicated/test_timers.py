@@ -7,7 +7,7 @@ from random import Random
 
 import msgspec
 import pytest
-from reminders import Reminders
+from reminders import Crowd, Reminders
 
 from raftkit_core import Config, Replicated, command, query
 from raftkit_core.errors import BadCommand, CommandRejected, ConfigError
@@ -15,8 +15,9 @@ from raftkit_core.replicated import timers
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.replicated.timers import Fire
 from raftkit_core.state_machine.simple import SimpleStateMachine
-from raftkit_core.testing import advance, rehearse
+from raftkit_core.testing import Simulation, advance, rehearse
 from raftkit_core.testing.cluster import memory_cluster
+from raftkit_core.testing.conformance.machine_case import meta_at
 
 pytestmark = pytest.mark.virtual_time
 
@@ -88,6 +89,14 @@ async def test_an_entry_that_fires_too_early_or_twice_does_nothing():
         assert await Reminders(raft).names() == ["a"]
         with pytest.raises(BadCommand, match="only the leader fires timers"):
             raft.decode_command(msgspec.msgpack.encode(Fire()))
+
+
+async def test_many_timers_fire_in_few_rounds_on_a_slow_network():
+    async with Simulation(machine=Crowd) as sim:
+        app = Crowd(sim.raft(await sim.leader()))
+        sim.hub.weather.latency = (0.04, 0.05)
+        await app.schedule(1000, await app.now() + 500, 0)
+        await app.fired_count().until(lambda count: count == 1000, timeout=3)
 
 
 async def test_timers_and_ids_are_refused_until_the_cluster_follows_the_new_rules():
@@ -375,6 +384,23 @@ def test_the_hash_of_a_timer_depends_on_its_arguments_but_not_on_their_order():
 
     assert hashes({"a": 1, "b": 2}) == hashes({"b": 2, "a": 1})
     assert not set(hashes({"a": 1})) & set(hashes({"a": 2}))
+
+
+async def test_a_snapshot_has_the_timers_of_the_moment_at_which_it_began():
+    machine, restored = machine_type(Reminders)(), machine_type(Reminders)()
+
+    def run(method, *arguments):
+        machine.apply(Reminders.__raftkit__.methods[method].call(arguments, {}))
+
+    for number in range(5):
+        run("remind", str(number), 10 + number)
+    digest, chunks = machine.digest(), machine.snapshot()
+    machine.time_ms = 10
+    machine.apply(Fire())
+    for method, *arguments in (("cancel", "1"), ("remind", "2", 7), ("remind", "2", 8), ("remind", "new", 1)):
+        run(method, *arguments)
+    await restored.restore(meta_at(30), chunks)
+    assert restored.digest() == digest != machine.digest()
 
 
 # --- rehearsal ------------------------------------------------------------------------------------------------------

@@ -7,10 +7,10 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import pytest
-from benchmarks.cluster import get, raftkit_servers
-from benchmarks.measure import cpu_seconds
 from reminders import Crowd
 
+from benchmarks.cluster import get, raftkit_servers
+from benchmarks.measure import cpu_seconds
 from raftkit_http import Client
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]

@@ -12,6 +12,7 @@ from functools import partial
 from heapq import merge
 from itertools import chain, islice, takewhile
 from typing import Any
+from weakref import WeakSet
 from zlib import crc32
 
 import msgspec
@@ -30,6 +31,7 @@ LAST_ID_FRAME = "<last id>"
 """Names of snapshot frames. No attribute can have these names."""
 
 _DIGITS = 16
+_SHARDS = 64
 _encode = msgspec.msgpack.encode
 
 
@@ -66,14 +68,52 @@ class Timer(msgspec.Struct, frozen=True, array_like=True, gc=False):
 _decode_timers = msgspec.msgpack.Decoder(list[Timer]).decode
 
 
+class _Table:
+    """Timers by key, spread over several dicts. Growing one dict of a million would block the event loop."""
+
+    def __init__(self) -> None:
+        self._shards: list[dict[bytes, Timer]] = [{} for _ in range(_SHARDS)]
+        self.count = 0
+
+    def __getitem__(self, key: bytes) -> Timer:
+        return self._shards[hash(key) % _SHARDS][key]
+
+    def get(self, key: bytes) -> Timer | None:
+        return self._shards[hash(key) % _SHARDS].get(key)
+
+    def add(self, timer: Timer) -> None:
+        self._shards[hash(timer.key) % _SHARDS][timer.key] = timer
+        self.count += 1
+
+    def pop(self, key: bytes) -> Timer | None:
+        timer = self._shards[hash(key) % _SHARDS].pop(key, None)
+        self.count -= timer is not None
+        return timer
+
+
+class _View:
+    """The timers as they were at one moment, for reading them piece by piece while commands are applied."""
+
+    def __init__(self, table: _Table, positions: list[list[str]]) -> None:
+        self._table = table
+        self._positions = positions
+        self.removed: dict[bytes, Timer] = {}
+        """For each key, the first timer that was removed since that moment."""
+
+    def __iter__(self) -> Iterator[Timer]:
+        for key in map(_key_at, chain.from_iterable(self._positions)):
+            yield self.removed.get(key) or self._table[key]
+
+
 class Timers:
     """The pending timers by key, and the last id. ``freeing`` names the commands that free space."""
 
     def __init__(self, freeing: Collection[str]) -> None:
         self._freeing = freeing
-        self._timers: dict[bytes, Timer] = {}
+        self._timers = _Table()
         self._freeing_order, self._other_order = OrderedKeys(), OrderedKeys()
         """The positions of the timers whose commands free space, and of all others."""
+        self._views: WeakSet[_View] = WeakSet()
         self._last_id = 0
         self._hash = 0
         """The sum of the hashes of all timers."""
@@ -82,9 +122,6 @@ class Timers:
         self._changes: dict[bytes, Timer | None] = {}
         self._added = 0
         self._new_last_id = 0
-
-    def __len__(self) -> int:
-        return len(self._timers)
 
     # --- within a method ----------------------------------------------------------------------------------------------
 
@@ -107,7 +144,7 @@ class Timers:
                 f"the timer for {timer.method}() takes {size_bytes} bytes, MAX_TIMER_BYTES is {MAX_TIMER_BYTES}",
                 hint="keep the data in an attribute, and pass its id",
             )
-        if len(self._timers) + self._added >= MAX_TIMERS and self.get(timer.key) is None:
+        if self._timers.count + self._added >= MAX_TIMERS and self.get(timer.key) is None:
             raise CommandRejected(
                 f"there are too many timers, MAX_TIMERS is {MAX_TIMERS}",
                 hint="cancel timers that are no longer needed, or let one timer handle many items",
@@ -148,12 +185,14 @@ class Timers:
         self.has_changes, self._changes, self._added, self._new_last_id = False, {}, 0, 0
 
     def _insert(self, timer: Timer) -> None:
-        self._timers[timer.key] = timer
+        self._timers.add(timer)
         self._order_of(timer).add(timer.position())
         self._hash += timer.hashed()
 
     def _remove(self, key: bytes) -> None:
-        if (timer := self._timers.pop(key, None)) is not None:
+        if (timer := self._timers.pop(key)) is not None:
+            for view in self._views or ():
+                view.removed.setdefault(key, timer)
             self._order_of(timer).remove(timer.position())
             self._hash -= timer.hashed()
 
@@ -190,7 +229,12 @@ class Timers:
         if not self._last_id:
             return iter(())
         last_id = frame(LAST_ID_FRAME, _encode(self._last_id))
-        return chain([last_id], frames_of(TIMERS_FRAME, list(self._timers.values()), _encode))
+        return chain([last_id], frames_of(TIMERS_FRAME, self._view(), _encode))
+
+    def _view(self) -> _View:
+        view = _View(self._timers, self._freeing_order.parts() + self._other_order.parts())
+        self._views.add(view)
+        return view
 
     def load(self, name: str, encoded: Any) -> None:
         """Load a snapshot frame if it is one of :meth:`frames`. Raises: msgspec.DecodeError, ValueError."""
@@ -198,14 +242,14 @@ class Timers:
             self._last_id = msgspec.msgpack.decode(encoded, type=int)
         elif name == TIMERS_FRAME:
             for timer in _decode_timers(encoded):
-                if timer.key in self._timers:
+                if self._timers.get(timer.key) is not None:
                     raise ValueError("two timers have the same key")
                 self._insert(timer)
 
     def copy(self) -> Timers:
         other = Timers(self._freeing)
         other._last_id = self._last_id
-        for timer in self._timers.values():
+        for timer in self._view():
             other._insert(timer)
         return other
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from math import inf
 
 from raftkit_core.errors import BadCommand, Fatal, NoSpace, RaftError
 from raftkit_core.runtime.raft_core import TICKS_PER_HEARTBEAT, RaftCore
@@ -18,9 +17,8 @@ from raftkit_core.util.checkpoint import checkpoint
 
 log = logging.getLogger("raftkit.runtime")
 
-MIN_ROUND = 8
 MAX_ROUND = 256
-"""Bounds of the number of commands in a round. A round is proposed at once, and applied before the next one begins."""
+"""Maximum number of commands in a round. A round is proposed at once, and applied before the next one begins."""
 
 
 def has_timers(machine: RaftStateMachine) -> bool:
@@ -74,10 +72,10 @@ class TimerService:
         """Propose the due commands in rounds, until none is left.
 
         Every node applies a round in one step of its event loop. So rounds grow only while they take little longer than
-        the fastest one, whose time is mostly that of disk and network. Slow commands then cause no election.
+        a round of one command, whose time is mostly that of disk and network. Slow commands then cause no election.
         """
         core = self._core
-        limit, fastest, has_space = MIN_ROUND, inf, core.write_limit.refusal is None
+        limit, single, has_space = 1, 0.0, core.write_limit.refusal is None
         while self._is_in_charge():
             commands = await core.worker.between_batches(
                 lambda: self._machine.due_commands(self._time.now_ms(), limit, has_space)  # noqa: B023 - runs at once
@@ -97,7 +95,6 @@ class TimerService:
             elif any(isinstance(each, RaftError) for each in results):
                 return
             seconds = core.clock.monotonic() - began
-            fastest = min(fastest, seconds)
-            is_quick = seconds - fastest < self._heartbeat / 2
-            limit = min(2 * limit, MAX_ROUND) if is_quick else max(limit // 2, MIN_ROUND)
+            single = seconds if limit == 1 else min(single, seconds)
+            limit = min(2 * limit, MAX_ROUND) if seconds - single < self._heartbeat / 2 else limit // 2
             await checkpoint()
