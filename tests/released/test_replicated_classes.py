@@ -2,15 +2,18 @@
 
 import asyncio
 import json
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from random import Random
 
 import clean_commands
 import pytest
+from kitchen import Kitchen
 from lending import Lending, NoCopyLeft
 from mixed_cluster import TODAY, Release, eventually, lead, start, started
 
+from raftkit_core.errors import CommandRejected
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.testing.conformance.machine_case import meta_at, stream
 from raftkit_http import Client
@@ -90,4 +93,34 @@ async def test_a_class_is_upgraded_node_by_node_under_writes(python_0_1_13, tmp_
             _, _, loans, readers, *_ = json.loads(await Lending(client).everything())
         assert [loan["index"] for loan in loans] == lent
         assert "too late" not in readers
+        assert not (await cluster.agreed()).diverged
+
+
+async def test_timers_are_refused_alike_beside_0_1_13_and_fire_after_the_upgrade(python_0_1_13, tmp_path):
+    old, new = (Release(python, "import:kitchen:Kitchen") for python in (python_0_1_13, TODAY))
+    with started(tmp_path, new, old, old) as cluster:
+        await eventually(cluster.leader)
+        async with Client(cluster.addresses, timeout=60) as client, Client([cluster.addresses[0]], timeout=60) as at_n1:
+            kitchen = Kitchen(client, timeout=60)
+            await lead(cluster, "n2")
+            with pytest.raises(AttributeError):
+                await kitchen.boil(1)
+            await Kitchen(at_n1).now()  # an older leader gives the committed time
+            await lead(cluster, "n1")
+            with pytest.raises(CommandRejected, match="needs level 4"):
+                await Kitchen(at_n1).boil(1)
+            before_ms = await Kitchen(at_n1).now()
+            await Kitchen(at_n1).now().until(lambda now_ms: now_ms > before_ms + 500, timeout=60)
+            await cluster.agreed()
+            for node_id in ("n2", "n3"):
+                await cluster.nodes[node_id].stop()
+                start(cluster, node_id, new)
+                await lead(cluster, node_id)
+            async with asyncio.timeout(120):
+                while True:
+                    with suppress(CommandRejected):
+                        assert await kitchen.boil(200) == 1, "the refused commands changed nothing"
+                        break
+                    await asyncio.sleep(1)
+            assert await kitchen.boiled().until(timeout=60) == 1
         assert not (await cluster.agreed()).diverged

@@ -29,10 +29,14 @@ async def running(folder):
         yield Fragile(raft, timeout=30)
 
 
-async def storage(folder, *arguments):
-    store = ["--id", "n1", "--data-dir", str(folder), "--state-machine", f"import:{__name__}:Fragile"]
-    done = await asyncio.to_thread(CliRunner().invoke, cli, ["--yes", "storage", *map(str, arguments), *store])
+async def raftkit(*arguments):
+    arguments = ["--yes", *map(str, arguments), "--state-machine", f"import:{__name__}:Fragile"]
+    done = await asyncio.to_thread(CliRunner().invoke, cli, arguments)
     assert done.exit_code == 0, done.output
+
+
+async def storage(folder, *arguments):
+    await raftkit("storage", *arguments, "--id", "n1", "--data-dir", folder)
 
 
 async def test_a_restored_cluster_has_the_timers_of_the_backup_and_gives_no_id_again(tmp_path):
@@ -41,7 +45,8 @@ async def test_a_restored_cluster_has_the_timers_of_the_backup_and_gives_no_id_a
     await storage(tmp_path / "old", "backup", tmp_path / "backup")
     async with running(tmp_path / "old") as app:
         given = await app.ids(1000)
-    await storage(tmp_path / "new", "restore", tmp_path / "backup", "--new-cluster")
+    await storage(tmp_path / "new", "restore", tmp_path / "backup")
+    await raftkit("recover", f"n1={tmp_path / 'new'}")
     async with running(tmp_path / "new") as app:
         assert await app.due("later") == due_ms
         assert await app.ids(1) > given[-1:]

@@ -8,7 +8,7 @@ from reminders import Reminders
 
 from raftkit_core import Config, Node, Replicated, command, open_raft, query
 from raftkit_core.errors import ConfigError, Stopped, WaitTimeout
-from raftkit_core.testing import rehearse
+from raftkit_core.testing import Simulation, rehearse
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.ports import free_ports
 from raftkit_http import Client, SyncClient
@@ -81,6 +81,16 @@ async def test_a_wait_outlasts_a_failover_and_ends_with_its_node():
         await cluster.stop(follower.id)
         with pytest.raises(Stopped):
             await never
+
+
+@pytest.mark.virtual_time
+async def test_a_wait_on_a_simulation_continues_when_its_node_crashes():
+    async with Simulation(machine=Reminders) as sim:
+        await Reminders(sim).remind("a", 3000)
+        rung = asyncio.create_task(Reminders(sim).has_rung("a").until(timeout=10))
+        await asyncio.sleep(1)
+        sim.crash(await sim.leader())
+        assert await rung
 
 
 @pytest.mark.virtual_time

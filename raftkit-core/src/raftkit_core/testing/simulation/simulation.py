@@ -7,14 +7,16 @@ nodes can be killed. It runs on a :class:`~raftkit_core.testing.VirtualTimeLoop`
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable
+from contextlib import suppress
 from functools import wraps
 from typing import Any
 
 from raftkit_core.config import AnyReadPolicy, Config, chosen_policy
-from raftkit_core.errors import LogReversion
+from raftkit_core.errors import Fatal, LogReversion, QuorumNotEnough
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.replicated.machine import MachineChoice, machine_maker
+from raftkit_core.services.watched_queries import comparable
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.interface import RaftLogStorage
 from raftkit_core.testing.linearizability import DurableWrite, Report
@@ -26,6 +28,7 @@ from raftkit_core.testing.simulation.sim_client import SimClient, SimClients
 from raftkit_core.testing.simulation.sim_cluster import SimCluster
 from raftkit_core.testing.simulation.sim_disk import SimDisk, SimLogStorage
 from raftkit_core.types.ids import NodeId
+from raftkit_core.util.lasting_watch import LastingWatch
 
 
 class Simulation(SimCluster):
@@ -174,6 +177,22 @@ class Simulation(SimCluster):
         """A read at ``node``, by default the leader. Raises: RaftError."""
         asked = await self.leader() if node is None else node
         return await self.raft(asked).read(fn_or_query, chosen_policy(consistency, policy), timeout=timeout)
+
+    def watch_query(self, query: Any, policy: AnyReadPolicy | None = None) -> AsyncGenerator[Any, None]:
+        """Yield the result of ``query``, and each changed result. Like a client, this continues at another node if the
+        leader fails. Raises while iterating: WaitTimeout if there is no leader for 30 s; what the query raises."""
+
+        async def results() -> AsyncGenerator[list[Any], None]:
+            last = None
+            while True:
+                with suppress(Fatal, QuorumNotEnough):
+                    async for result in self.raft(await self.leader()).watch_query(query, policy):
+                        if last != (encoded := comparable(result)):
+                            last = encoded
+                            yield [result]
+                await asyncio.sleep(SAMPLE_SECONDS)
+
+        return LastingWatch(results)
 
     async def disturb(self, seconds: float, *, profile: str = "swarm") -> None:
         """Inject random faults for ``seconds``, as ``raftkit sim`` does.
