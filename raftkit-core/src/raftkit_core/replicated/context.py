@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Hashable
+import sys
+from collections.abc import Collection, Hashable
 from math import ceil
 from typing import Any, Self, cast
 
@@ -87,13 +88,13 @@ def yield_names(cls: type) -> None:
             setattr(cls, name, inspect.Parameter.empty)  # an attribute without a first value
 
 
-def _annotated_names(cls: type) -> Any:
-    try:
-        return inspect.get_annotations(cls)
-    except (NameError, TypeError):  # from Python 3.14 on, this evaluates the annotations
-        import annotationlib  # type: ignore[import-not-found, unused-ignore]
+def _annotated_names(cls: type) -> Collection[str]:
+    if sys.version_info >= (3, 14):
+        import annotationlib
 
+        # Other formats would evaluate and cache the annotations, while a method may still hide the name of a type.
         return annotationlib.get_annotations(cls, format=annotationlib.Format.STRING)
+    return inspect.get_annotations(cls)
 
 
 def _machine_of(instance: Context) -> Any:
