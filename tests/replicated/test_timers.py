@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from collections import deque
 from contextlib import suppress
 from random import Random
 
@@ -9,13 +10,13 @@ import msgspec
 import pytest
 from reminders import Crowd, Reminders
 
-from raftkit_core import Config, Replicated, command, query
+from raftkit_core import Config, Part, Replicated, command, query
 from raftkit_core.errors import BadCommand, CommandRejected, ConfigError
 from raftkit_core.replicated import timers
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.replicated.timers import Fire
 from raftkit_core.state_machine.simple import SimpleStateMachine
-from raftkit_core.testing import Simulation, advance, rehearse
+from raftkit_core.testing import Simulation, advance, check_upgrade, rehearse
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.conformance.machine_case import meta_at
 
@@ -433,3 +434,60 @@ def test_a_rehearsal_checks_that_the_command_of_a_timer_is_deterministic():
     app.later().result()
     with pytest.raises(AssertionError, match=r"Dice.roll\(\) depends on chance"):
         advance(app, ms=1)
+
+
+def test_the_check_of_an_upgrade_covers_pending_and_fired_timers():
+    class Added(Reminders, new_in={2: ["ring.volume"]}):
+        @command
+        def ring(self, name: str, volume: int = 3) -> None:
+            super().ring(name)
+
+    class Edited(Reminders):
+        @command
+        def ring(self, name: str) -> None:
+            super().ring(name.upper())
+
+    def use(app):
+        app.remind("a", 60_000).result()
+        app.remind("b", 600_000).result()
+        advance(app, seconds=60)
+
+    check_upgrade(Reminders, Added, use)
+    with pytest.raises(AssertionError, match="the states differ after Fire"):
+        check_upgrade(Reminders, Edited, use)
+
+
+def test_each_part_has_its_own_keys_and_its_holder_can_schedule_its_commands():
+    class Bell(Part):
+        rings: int
+
+        @command
+        def set(self, ms: int) -> None:
+            self.after(ms=ms, key="key").ring(deque([1]))
+
+        @command
+        def ring(self, counts: deque[int]) -> None:
+            self.rings += sum(counts)
+
+    class Tower(Replicated):
+        left: Bell
+        right: Bell
+        counts: deque[int]
+
+        @command
+        def set(self) -> bool:
+            self.left.set(5)
+            self.right.set(5)
+            self.counts.append(10)
+            self.after(ms=5).right.ring(self.counts)
+            self.counts.append(100)
+            return self.cancel_timer("key")
+
+        @query
+        def rings(self) -> tuple[int, int]:
+            return self.left.rings, self.right.rings
+
+    tower = rehearse(Tower)
+    assert tower.set().result() is False
+    advance(tower, ms=5)
+    assert tower.rings().result() == (1, 11)

@@ -72,6 +72,8 @@ class Rehearsal:
         self.machine.reset()
         self.commands: list[MethodCall] = []
         """All commands that were run so far."""
+        self.entries: list[tuple[int, Any]] = []
+        """The cluster time and the command of each log entry that a cluster would have, including fired timers."""
         self._name = kind.__name__
         self._step_ms = step_ms
         self._other = self._copy()
@@ -105,7 +107,8 @@ class Rehearsal:
     def _run_twice(self, method: str, body: bytes) -> Any:
         """Run the encoded command ``body`` on both copies of the state, and return its result or its refusal."""
         name, function = f"{self._name}.{method}()", self.machine.schema.methods[method].function
-        self.machine.log_index += 1
+        self.entries.append((self.machine.time_ms, self.machine.codec.decode_command(body)))
+        self.machine.log_index = len(self.entries)
         self._other.log_index, self._other.time_ms = self.machine.log_index, self.machine.time_ms
         with _sets_as(_Forwards, function), _watched(function) as seen:
             result = self._apply(self.machine, body)

@@ -10,10 +10,18 @@ from raftkit_core.clock import SystemClock
 from raftkit_core.errors import CommandRejected
 from raftkit_core.replicated.base import Replicated
 from raftkit_core.replicated.machine import machine_maker
-from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.state_machine.interface import AppliedEntry, RaftStateMachine
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.system.outcomes import HashingMachine
-from raftkit_core.testing.conformance.machine_case import apply, batch_of, chunks_of, fingerprint, meta_at, stream
+from raftkit_core.testing.conformance.machine_case import (
+    MadeBatch,
+    apply,
+    chunks_of,
+    fingerprint,
+    log_id,
+    meta_at,
+    stream,
+)
 from raftkit_core.testing.rehearsal import Rehearsal
 from raftkit_core.types.adapter import AdapterContext
 
@@ -31,18 +39,22 @@ def check_upgrade(old: Any, new: Any, commands: Any) -> None:
     snapshots.
 
     ``commands`` are commands of ``old``, ideally one of every kind and some that are rejected. For a replicated class,
-    pass a function instead. It gets an object of ``old``, and must call its methods and take their results.
+    pass a function instead. It gets an object of ``old``, and must call its methods and take their results. Timers that
+    it fires with ``advance`` are compared too.
 
     Call this from a plain test function, without a running event loop. Raises: AssertionError, naming what differs.
     """
     if callable(commands):
         rehearsal = Rehearsal(old)
         commands(old(rehearsal))
-        commands = rehearsal.commands
-    asyncio.run(_check(machine_maker(old), machine_maker(new), list(commands)))
+        entries = rehearsal.entries
+    else:
+        entries = [(index * 10, command) for index, command in enumerate(commands, start=1)]
+    asyncio.run(_check(machine_maker(old), machine_maker(new), entries))
 
 
-async def _check(old: Make, new: Make, commands: Sequence[Any]) -> None:
+async def _check(old: Make, new: Make, entries: Sequence[tuple[int, Any]]) -> None:
+    """``entries`` has the cluster time and the command of each log entry."""
     older = await _opened(old)
     level = older.cluster_level
     newer = await _opened(new, level)
@@ -51,14 +63,14 @@ async def _check(old: Make, new: Make, commands: Sequence[Any]) -> None:
     before, after = (Levels.of(machine).with_annotated_types() for machine in (older, newer))
     difference = after.difference(before.description(level), level)
     assert difference is None, f"{difference.what}; {difference.hint}"
-    for index, command in enumerate(commands, start=1):
+    for index, (time_ms, command) in enumerate(entries, start=1):
         body = older.codec.encode_command(command)
-        results = [await _result(machine, index, body, older) for machine in (older, newer)]
+        results = [await _result(machine, index, time_ms, body, older) for machine in (older, newer)]
         assert results[0] == results[1], f"{command} gives {results[0]}, and {results[1]} with the newer code"
         assert await fingerprint(older) == await fingerprint(newer), f"the states differ after {command}"
     for what, source, make in (("newer", older, new), ("older", newer, old)):
         taker = await _opened(make, level)
-        await taker.restore_all(meta_at(len(commands)), stream(await chunks_of(source)), {})
+        await taker.restore_all(meta_at(len(entries)), stream(await chunks_of(source)), {})
         assert await fingerprint(taker) == await fingerprint(source), f"the {what} code restores another state"
         await taker.close()
     await older.close()
@@ -74,9 +86,12 @@ async def _opened(make: Make, level: int | None = None) -> RaftStateMachine[Any,
     return machine
 
 
-async def _result(machine: RaftStateMachine[Any, Any], index: int, body: bytes, reader: RaftStateMachine) -> Any:
+async def _result(
+    machine: RaftStateMachine[Any, Any], index: int, time_ms: int, body: bytes, reader: RaftStateMachine
+) -> Any:
     """Apply one command to ``machine``, and return the result as the codec of ``reader`` decodes it."""
-    (result,) = await apply(machine, batch_of(index, [machine.codec.decode_command(body)]))
+    entry = AppliedEntry(log_id(index), time_ms, machine.codec.decode_command(body))
+    (result,) = await apply(machine, MadeBatch([entry], index))
     if isinstance(result, CommandRejected):
         return f"a refusal: {result.message}"
     return reader.codec.decode_result(machine.codec.encode_result(result))
