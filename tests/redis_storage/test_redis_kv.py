@@ -9,10 +9,11 @@ from typing import Any
 
 import pytest
 
-from raftkit_core.errors import StorageCorrupt, StorageError, StorageFull, StorageLocked, StoreLostWrites
+from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError, StorageFull, StorageLocked, StoreLostWrites
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.plugins import load_plugins
 from raftkit_core.testing.conformance.machine_case import apply, batch_of, batches_of, chunks_of, meta_at, stream
+from raftkit_core.types.keys import Grant, KeyRange, PutRecord, Range, Revoke
 from raftkit_core.types.kv import Delete, Get, ListKeys, Put
 from raftkit_redis.kv_machine import RedisKvStateMachine
 from raftkit_redis.kv_session import VIEWS_MAX
@@ -223,3 +224,67 @@ async def test_at_the_memory_limit_it_opens_and_applies_batches_that_need_no_mem
             await apply(machine, batch_of(5, puts(1)))
     async with opened(store) as machine:
         assert [item.key for item in await machine.query(ListKeys())] == ["k000000", "k000002"]
+
+
+LEASED = [Grant(5000), PutRecord("k000000", b"w", lease=4)]
+
+
+async def test_level_3_raises_the_format_and_rewrites_no_row(store: Any, redis_server: Any) -> None:
+    start = f"{{{store.prefix}}}:kv"
+    async with opened(store) as machine:
+        await apply(machine, batch_of(1, puts(3)))
+        rows = redis_server.command("HGETALL", f"{start}:data:0")
+        for level, form in ((2, b"1"), (3, b"2")):
+            machine.cluster_level = level
+            await apply(machine, batch_of(10 + level, []))
+            assert redis_server.command("HGET", f"{start}:meta", "format") == form
+            assert redis_server.command("HGETALL", f"{start}:data:0") == rows
+    redis_server.command("HSET", f"{start}:meta", "format", "3")
+    with pytest.raises(IdentityError, match="has format 3, and this version reads up to 2"):
+        await make(store).open(store.context())
+
+
+async def test_only_a_completed_restore_of_level_3_rows_raises_the_format(store: Any, redis_server: Any) -> None:
+    source = KvStateMachine()
+    await apply(source, batch_of(1, puts(3)))
+    plain, source.cluster_level = await chunks_of(source), 3
+    await apply(source, batch_of(4, LEASED))
+    async with opened(store) as machine:
+        with pytest.raises(StorageCorrupt):
+            await machine.restore(meta_at(9), stream(await chunks_of(source), StorageCorrupt("cut off")))
+        for chunks, form in ((plain, b"1"), (await chunks_of(source), b"2")):
+            await machine.restore(meta_at(9), stream(chunks))
+            assert redis_server.command("HGET", f"{{{store.prefix}}}:kv:meta", "format") == form
+
+
+async def test_a_lease_ends_at_the_memory_limit_and_leaves_no_row(start_redis: Any, store_at: Any) -> None:
+    server = start_redis()
+    store = store_at(server)
+    async with opened(store) as machine:
+        machine.cluster_level = 3
+        await apply(machine, batch_of(1, [*puts(3), *LEASED]))
+        server.command("CONFIG", "SET", "maxmemory", "1")
+        await apply(machine, batch_of(6, [Revoke(4)]))
+    assert sorted(server.command("HKEYS", f"{{{store.prefix}}}:kv:data:0")) == [b"k000001", b"k000002"]
+
+
+async def test_a_leased_key_is_deleted_at_the_memory_limit(start_redis: Any, store_at: Any) -> None:
+    """Such a deletion also rewrites the row of the lease."""
+    server = start_redis()
+    async with opened(store_at(server)) as machine:
+        machine.cluster_level = 3
+        await apply(machine, batch_of(1, [*puts(3), *LEASED]))
+        server.command("CONFIG", "SET", "maxmemory", "1")
+        await apply(machine, batch_of(6, [Delete("k000000")]))
+        assert await machine.query(Get("k000000")) is None
+
+
+async def test_a_view_counts_the_keys_of_its_moment(store: Any) -> None:
+    async with opened(store) as machine:
+        await apply(machine, batch_of(1, puts(1500)))
+        view = machine.snapshot()
+        changes = [*(Delete(put.key) for put in puts(1200)), *puts(1600)[1400:], Delete("absent")]
+        await apply(machine, batch_of(1501, changes))
+        assert [await view.count(keys) for keys in (KeyRange(), KeyRange(b"k000100", b"k001450"))] == [1500, 1350]
+        await view.aclose()
+        assert (await machine.query(Range(count_only=True))).count == 400

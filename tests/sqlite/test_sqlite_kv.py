@@ -7,19 +7,22 @@ import os
 import random
 import re
 import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from raftkit_core.clock import SystemClock
 from raftkit_core.errors import BadAdapterUrl, IdentityError, StorageCorrupt, StorageError, UnknownOption
+from raftkit_core.kv.format import encode_rows
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.plugins import load_plugins
 from raftkit_core.testing.conformance.log_case import opened as opened_log
 from raftkit_core.testing.conformance.machine_case import apply, batch_of, chunks_of, meta_at, stream
 from raftkit_core.types.adapter import AdapterContext
+from raftkit_core.types.keys import Grant, PutRecord, Range, Revoke
 from raftkit_core.types.kv import Get, KeyValue, ListKeys, Put
-from raftkit_sqlite import SqliteKvStateMachine, SqliteLogStorage, kv_views
+from raftkit_sqlite import SqliteKvStateMachine, SqliteLogStorage, kv_rows
 
 
 def context(data_dir: Path | None = None) -> AdapterContext:
@@ -192,8 +195,8 @@ async def test_a_list_limited_by_max_bytes_reads_no_extra_row_and_ends_its_trans
     machine = await made(tmp_path / "kv.db", 0)
     await apply(machine, batch_of(2, [Put(f"k{number:02}", b"x" * 100) for number in range(50)]))
     checked: list[bytes] = []
-    original = kv_views.check_row
-    monkeypatch.setattr(kv_views, "check_row", lambda path, key, *row: (checked.append(key), original(path, key, *row)))
+    original = kv_rows.check_row
+    monkeypatch.setattr(kv_rows, "check_row", lambda path, key, *row: (checked.append(key), original(path, key, *row)))
     assert len(await machine.query(ListKeys(max_bytes=250))) == 3
     assert len(checked) == 3
     await apply(machine, batch_of(52, [Put("k00", b"new")]))
@@ -214,4 +217,90 @@ async def test_queries_give_the_same_results_as_on_the_memory_machine(tmp_path: 
                     query = ListKeys(prefix, limit=limit, after=after, max_bytes=max_bytes)
                     assert await machine.query(query) == memory.query(query), query
     assert machine.query(Get("\ud800")) is None
+    await machine.close()
+
+
+def raw(path: Path, statement: str) -> list[tuple[object, ...]]:
+    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+        return connection.execute(statement).fetchall()
+
+
+LEASED = [Grant(5000), PutRecord("k0", b"w", lease=4), Put("k1", b"w")]
+
+
+async def test_level_3_raises_the_format_and_rewrites_no_row(tmp_path: Path) -> None:
+    path = tmp_path / "kv.db"
+    machine = await made(path)
+    rows = raw(path, "SELECT * FROM data_0")
+    for level, form in ((2, 1), (3, 2)):
+        machine.cluster_level = level
+        await apply(machine, batch_of(10 + level, []))
+        assert raw(path, "PRAGMA user_version") == [(form,)]
+        assert raw(path, "SELECT * FROM data_0") == rows
+    await machine.close()
+    raw(path, "PRAGMA user_version=3")
+    with pytest.raises(IdentityError, match="has format 3, this raftkit-sqlite knows up to 2"):
+        await machine.open(context())
+
+
+async def test_only_a_completed_restore_of_level_3_rows_raises_the_format(tmp_path: Path) -> None:
+    source, machine = await made(tmp_path / "source.db"), await made(tmp_path / "kv.db")
+    plain, source.cluster_level = await chunks_of(source), 3
+    await apply(source, batch_of(4, LEASED))
+    with pytest.raises(StorageCorrupt):
+        await machine.restore(meta_at(9), stream(await chunks_of(source), StorageCorrupt("cut off")))
+    for chunks, form in ((plain, 1), (await chunks_of(source), 2)):
+        await machine.restore(meta_at(9), stream(chunks))
+        assert raw(tmp_path / "kv.db", "PRAGMA user_version") == [(form,)]
+    await source.close()
+    await machine.close()
+
+
+async def test_the_rows_of_format_2_are_pinned_and_an_ended_lease_leaves_none(tmp_path: Path) -> None:
+    machine, select = await made(tmp_path / "kv.db"), "SELECT hex(key), hex(value), revision FROM data_0 ORDER BY key"
+    machine.cluster_level = 3
+    await apply(machine, batch_of(4, LEASED))
+    others = [("6B31", "95C4017706020200", 0), ("6B32", "76", 3)]
+    assert raw(machine.path, select) == [
+        ("6B30", "95C4017705010204", 0),
+        *others,
+        ("FF4B00000000000000046B30", "", 0),
+        ("FF4C0000000000000004", "94CD13880103C2", 0),
+    ]
+    await apply(machine, batch_of(7, [Revoke(4)]))
+    assert raw(machine.path, select) == others
+    await machine.close()
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        "UPDATE data_0 SET value = x'95C4017705010200' WHERE key = x'6B30'",
+        "UPDATE data_0 SET value = x'94CD13880000C2' WHERE key > x'FF4C'",
+        "DELETE FROM data_0 WHERE key BETWEEN x'FF4B' AND x'FF4C'",
+    ],
+    ids=["lease-of-a-key", "totals-of-a-lease", "key-of-a-lease"],
+)
+async def test_damage_never_lets_a_key_outlive_its_lease(damage: str, tmp_path: Path) -> None:
+    machine = await made(tmp_path / "kv.db")
+    machine.cluster_level = 3
+    await apply(machine, batch_of(4, LEASED))
+    raw(machine.path, damage)
+    with pytest.raises(StorageCorrupt):
+        await apply(machine, batch_of(7, [Revoke(4)]))
+    await machine.close()
+
+
+async def test_a_range_during_restores_has_the_revision_of_the_state_that_it_shows(tmp_path: Path) -> None:
+    machine = await made(tmp_path / "kv.db", 1)
+
+    async def restore_often() -> None:
+        for index in range(2, 22):
+            await machine.restore(meta_at(index), stream(encode_rows([("k0", b"v", index)])))
+
+    restores = asyncio.ensure_future(restore_often())
+    while not restores.done():
+        found = await machine.query(Range())
+        assert [record.revision for record in found.records] == [found.revision]
+    await restores
     await machine.close()

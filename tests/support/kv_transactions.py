@@ -10,7 +10,8 @@ import pytest
 
 from raftkit_core import Node, open_raft
 from raftkit_core.errors import PreconditionFailed
-from raftkit_core.kv.format import encode_rows
+from raftkit_core.kv.format import encode_state
+from raftkit_core.types.keys import KeyRecord
 from raftkit_core.types.kv import CompareAndSet, Delete, KvCommand, KvEvent, Put, Transaction, WriteResult
 from raftkit_core.types.operations import OpenSession
 from raftkit_core.types.session import SessionSerial
@@ -20,26 +21,28 @@ class Model:
     """Keys and events, computed without the rules of the machines."""
 
     def __init__(self) -> None:
-        self.cells: dict[str, tuple[bytes, int]] = {}
+        self.cells: dict[str, KeyRecord] = {}
         self.events: list[tuple[str, bytes | None, int]] = []
 
     def holds(self, command: KvCommand) -> bool:
-        value, revision = self.cells.get(command.key, (None, 0))
+        held = self.cells.get(command.key)
+        value, revision = (held.value, held.revision) if held else (None, 0)
         if isinstance(command, CompareAndSet):
             return command.expected == value
         return command.if_revision in (None, revision)
 
     def apply(self, command: KvCommand, index: int) -> WriteResult:
-        _, before = self.cells.pop(command.key, (None, 0))
+        held = self.cells.pop(command.key, None)
+        before, created, version = (held.revision, held.create_revision, held.version) if held else (0, index, 0)
         value = None if isinstance(command, Delete) else command.value
         if value is not None:
-            self.cells[command.key] = value, index
+            self.cells[command.key] = KeyRecord(command.key, value, index, created, version + 1)
         is_changed = value is not None or before > 0
         self.events += [(command.key, value, index)] * is_changed
         return WriteResult(index, before, is_changed)
 
     def digest(self) -> str:
-        return hashlib.sha256(b"".join(encode_rows((key, *self.cells[key]) for key in sorted(self.cells)))).hexdigest()
+        return hashlib.sha256(b"".join(encode_state(self.cells[key] for key in sorted(self.cells)))).hexdigest()
 
 
 def random_transaction(chance: Random) -> Transaction:

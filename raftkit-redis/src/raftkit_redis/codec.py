@@ -22,7 +22,10 @@ from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.vote import Vote
 
 FORMAT = 1
-"""Version of everything this package writes to Redis; a test compares it with stored data."""
+"""Version of the layout of a log and of a new key-value state; a test compares it with stored data."""
+KV_LEVEL_3_FORMAT = 2
+"""Version of a key-value state that may contain the rows of level 3 of ``kv/1``. The layout is the same, but earlier
+releases would misread these rows, so they must refuse the state."""
 
 _CRC_BYTES = 4
 _REVISION_BYTES = 8
@@ -114,12 +117,11 @@ def decode_cell(key: bytes, blob: bytes) -> tuple[bytes, int]:
     value = blob[_REVISION_BYTES + _CRC_BYTES :]
     if zlib.crc32(value, zlib.crc32(key, zlib.crc32(head))) != int.from_bytes(crc, "big"):
         raise _damaged("state machine", f"the cell of key {key!r}", "its checksum does not match")
-    return value, int.from_bytes(head, "big")
+    return value, revision_of(head)
 
 
 def revision_of(blob: bytes) -> int:
-    """Return a key's revision (the log index of its last change) from the first bytes of its stored value. The checksum
-    is not verified, because that would need the whole value."""
+    """Return the revision at the start of a cell, without verifying the checksum."""
     return int.from_bytes(blob[:_REVISION_BYTES], "big")
 
 

@@ -1,33 +1,39 @@
 """``redis-kv://``: the key-value machine ``kv/1``, durable in one Redis server.
 
-The contract is ``raftkit_core.state_machine.interface``. A batch needs two round trips. The first reads the values of
-the keys that the batch touches. The second is a single script that writes the new values, the last applied log id, the
-membership and raftkit's own records, such as client sessions. No other process can write in between; the script checks
-that.
+The contract is ``raftkit_core.state_machine.interface``. A batch of puts needs two round trips. The first reads the
+rows that the batch touches; ranges and leases need further reads. The last is a single script that writes the new rows,
+the last applied log id, the membership and raftkit's own records, such as client sessions. No other process can write
+in between; the script checks that.
 """
 
 from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
+
 from raftkit_core.errors import StorageError, StoreLostWrites
+from raftkit_core.kv.apply import apply_entries
 from raftkit_core.kv.base import KvMachineBase
 from raftkit_core.kv.codec import KvCodec
-from raftkit_core.kv.format import RowDecoder
-from raftkit_core.kv.rules import Cell, apply_to_cells, check_query, check_revision, cut, is_enough, key_range, keys_of
+from raftkit_core.kv.format import StateDecoder
+from raftkit_core.kv.queries import RECORD_QUERIES, RecordQuery, answer
+from raftkit_core.kv.rules import check_query
+from raftkit_core.kv.table import KvTable, TableRow, changes_of, needs_level_3, rows_of
 from raftkit_core.state_machine.interface import AppliedState, ApplyBatch
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.identity import StoreIdentity
-from raftkit_core.types.kv import KV_MACHINE, KV_NEW_IN, Get, KeyValue, ListKeys
+from raftkit_core.types.keys import KV_LEVELS, RECORDS_LEVEL, IfResult, RangeResult
+from raftkit_core.types.kv import KV_MACHINE, Get, KeyValue, ListKeys
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.digest import digest_of
 from raftkit_redis import codec, kv_scripts
 from raftkit_redis.kv_session import VIEWS_MAX, KvSession
-from raftkit_redis.kv_view import PAGE_ROWS, View, items_of, read_page
+from raftkit_redis.kv_view import CurrentRows, StateChanged, View
 from raftkit_redis.link import Argument
 from raftkit_redis.options import RedisOptions
 from raftkit_redis.reader import FencedReader
@@ -36,6 +42,8 @@ from raftkit_redis.uncancelled import uncancelled
 
 LOAD_BYTES = 1024 * 1024
 """Maximum number of bytes that one Lua script writes while a snapshot is restored (plus one row)."""
+_LOAD_ROWS = 5000
+"""Number of rows at which that script is sent, however small they are."""
 _DECODE_BYTES = 64 * 1024
 """Bytes of a snapshot that are decoded at a time before other asyncio tasks may run."""
 _SUBJECT = "state machine"
@@ -47,7 +55,7 @@ class RedisKvStateMachine(KvMachineBase):
     """The key-value state machine in Redis. Changes run one at a time, in their own tasks, so that a cancelled caller
     cannot interrupt them."""
 
-    new_in = KV_NEW_IN
+    new_in = KV_LEVELS
     durable = True
 
     def __init__(self, options: RedisOptions) -> None:
@@ -58,12 +66,15 @@ class RedisKvStateMachine(KvMachineBase):
         self._failure: StorageError | None = None
         self._is_closed = False
         self._lock = asyncio.Lock()
+        self._applied = -1
         self._generation = 0
         self._generations = {0}
         """The numbers of the copies of the state ("generations") that may exist in Redis: the current copy, older ones
         that open views still read, and the one that a snapshot restore is filling. Each restore creates a new copy."""
         self._loading: int | None = None
         self._free_slots = list(range(VIEWS_MAX))
+        self._query_views = asyncio.Semaphore(VIEWS_MAX // 2)
+        """Makes queries wait for a view instead of failing, and leaves slots for snapshots and digests."""
         self._views: dict[int, int] = {}
         """For each open view (a point-in-time reader), maps its slot number to the generation (copy of the state) that
         it reads."""
@@ -102,6 +113,7 @@ class RedisKvStateMachine(KvMachineBase):
                 )
                 await connection.change_identity(codec.encode_identity(identity))
             state = await self._ask(kv_scripts.STATE, [connection.names.records], [])
+            self._applied = index_of(codec.decode_log_id("applied", state[2]))
             self._generation = int(state[4])
             self._generations = {self._generation, *map(int, bytes(state[5]).split(b","))}
             await self._tidy(connection.names.views)  # remove leftovers of an earlier process
@@ -143,97 +155,73 @@ class RedisKvStateMachine(KvMachineBase):
             connection = self._alive()
             await self._end_abandoned()
             self._loading = None
-            results, changed = apply_to_cells(batch.entries, await self._cells(keys_of(batch.entries)))
-            records = batch.seal(results)
-            removed = [key.encode() for key, cell in changed.items() if cell is None]
-            put = [part for key, cell in changed.items() if cell is not None for part in _row(key, *cell)]
+            update = await apply_entries(self._current_rows(), batch.entries, self.cluster_level)
+            records = batch.seal(update.results)
+            removed, stored = changes_of(update)
+            put = _encoded(stored)
             gone = [key for key, value in records if value is None]
             kept = [part for key, value in records if value is not None for part in _record(key, value)]
             views = [slot for slot, generation in self._views.items() if generation == self._generation]
             keys = [*connection.names.cells(self._generation), connection.names.records]
-            if changed:
+            if removed or stored:
                 self._kept.update(views)
                 keys += [key for slot in views for key in connection.names.view(slot)]
             arguments: list[Argument] = [
                 codec.encode_log_id("applied", batch.last_log_id),
                 batch.last_log_id.index,
                 b"" if batch.membership is None else codec.encode_membership(batch.membership),
+                _format(self.cluster_level >= RECORDS_LEVEL),
                 len(removed),
-                len(put) // 2,
+                len(stored),
                 len(gone),
             ]
             await self._change(kv_scripts.APPLY, keys, [*arguments, *removed, *put, *gone, *kept])
-            return results
-
-    async def _cells(self, keys: Mapping[str, bool]) -> dict[str, Cell | None]:
-        """Read the cells (value and revision) of ``keys``, which maps each key to whether its value is needed. For a
-        key that maps to False, only the revision is read, and the value is empty."""
-        if not keys:
-            return {}
-        ordered = sorted(keys, key=keys.__getitem__, reverse=True)  # keys whose value is needed come first
-        whole = sum(keys.values())
-        blobs = await self._blobs(whole, [key.encode() for key in ordered])
-        assert blobs is not None, "only this handle changes the generation, under the lock"
-        found: dict[str, Cell | None] = {}
-        for at, (key, blob) in enumerate(zip(ordered, blobs, strict=True)):
-            if not blob:
-                found[key] = None
-            else:
-                found[key] = codec.decode_cell(key.encode(), blob) if at < whole else (b"", codec.revision_of(blob))
-        return found
-
-    async def _blobs(self, whole: int, keys: Sequence[bytes], generation: int | None = None) -> list[bytes] | None:
-        """Read the stored values of ``keys``. The first ``whole`` keys are read completely; for the others, only the
-        leading bytes with the revision are read.
-
-        ``generation`` is the copy of the state to read (default: the current one). Returns None if a snapshot restore
-        has replaced that copy.
-        """
-        generation = self._generation if generation is None else generation
-        arguments: list[Argument] = [generation, whole, *keys]
-        response = await self._ask(kv_scripts.CELLS, [self._opened().names.cells(generation)[0]], arguments)
-        return response[3:] if len(response) > 2 else None
+            self._applied = batch.last_log_id.index
+            return update.results
 
     # --- Reading ----------------------------------------------------------------------------------------------------
 
-    def query(self, query: Any) -> Awaitable[KeyValue | list[KeyValue] | None]:
-        """Answer :class:`Get` with a :class:`KeyValue` or None, :class:`ListKeys` with a list. Raises:
-        CommandRejected."""
+    def query(self, query: Any) -> Awaitable[Any]:
+        """Answer any query of ``kv/1``. Raises: CommandRejected."""
+        if isinstance(query, RECORD_QUERIES):
+            return self._answer(query)
         question = check_query(query)
         return self._get(question.key) if isinstance(question, Get) else self._list(question)
 
     async def _get(self, key: str) -> KeyValue | None:
-        encoded = key.encode("utf-8", "surrogatepass")
-        blob = await self._read_now(lambda generation: self._blobs(1, [encoded], generation))
-        if not blob[0]:
-            return None
-        value, revision = codec.decode_cell(encoded, blob[0])
-        return KeyValue(key=key, value=value, revision=revision)
+        [record], _ = await self._read(lambda table: table.records([key]))
+        return record and KeyValue(key=key, value=record.value, revision=record.revision)
 
     async def _list(self, query: ListKeys) -> list[KeyValue]:
-        start, is_inclusive, end = key_range(query)
-        first = (b"[" if is_inclusive else b"(") + start
-        last: str | bytes = "+" if end is None else b"(" + end
-        connection, reader, most = self._opened(), self._reading(), min(PAGE_ROWS, query.limit)
-        page = await self._read_now(
-            lambda generation: read_page(reader, connection, generation, None, first, last, most)
-        )
-        found = items_of(page)
-        if page.next_first is None or is_enough(found, query):
-            return cut(found, query)
-        # The list needs several pages, so read it from a point-in-time view, which concurrent writes do not change.
-        view = self.snapshot()
-        try:
-            return await view.list_keys(first, last, query)
-        finally:
-            await view.aclose()
-
-    async def _read_now(self, read: Callable[[int], Awaitable[T | None]]) -> T:
-        """Call ``read`` with the number of the current copy of the state. Retry if it returns None, which means that a
-        snapshot restore has replaced that copy."""
-        while (found := await read(self._generation)) is None:
-            await self._begun()
+        found, _ = await self._read(lambda table: table.list_keys(query))
         return found
+
+    async def _answer(self, query: RecordQuery) -> Any:
+        result, applied = await self._read(lambda table: answer(table, query, 0))
+        return _at_revision(result, max(applied, 0))  # only the first read tells which state it has met
+
+    async def _read(self, read: Callable[[KvTable], Awaitable[T]]) -> tuple[T, int]:
+        """Run ``read`` on one unchanging state. Returns its result and the applied index of that state.
+
+        Most queries finish between two batches, so first try without a view.
+        """
+        rows = self._current_rows()
+        try:
+            found = await read(rows)
+        except StateChanged:
+            pass
+        else:
+            return found, self._applied if rows.applied is None else rows.applied
+        async with self._query_views:
+            async with self._lock:
+                view, applied = self.snapshot(), self._applied
+            try:
+                return await read(view), applied
+            finally:
+                await view.aclose()
+
+    def _current_rows(self) -> CurrentRows:
+        return CurrentRows(self._reading(), self._opened(), self._generation)
 
     def digest(self) -> Awaitable[str]:
         return digest_of(self.snapshot())
@@ -249,7 +237,7 @@ class RedisKvStateMachine(KvMachineBase):
         connection, reader = self._opened(), self._reading()
         if not self._free_slots:
             raise StorageError(
-                f"{self!r}: {VIEWS_MAX} snapshots, digests or lists are open already", subject=_SUBJECT, verb="read"
+                f"{self!r}: {VIEWS_MAX} snapshots, digests or queries are open already", subject=_SUBJECT, verb="read"
             )
         slot = self._free_slots.pop()
         self._views[slot] = self._generation
@@ -319,9 +307,11 @@ class RedisKvStateMachine(KvMachineBase):
         """
         try:
             generation = await uncancelled(self._begin_load())
+            has_level_3 = False
             async for rows in _decoded(chunks, index_of(meta.last_log_id)):
-                await uncancelled(self._load(generation, rows))
-            await uncancelled(self._switch(generation, meta, records))
+                has_level_3 |= needs_level_3(rows)
+                await uncancelled(self._load(generation, _encoded(rows)))
+            await uncancelled(self._switch(generation, meta, records, has_level_3))
         except BaseException:
             if self._failure is None and not self._is_closed:
                 await uncancelled(self._abandon_load())
@@ -343,7 +333,9 @@ class RedisKvStateMachine(KvMachineBase):
             self._require_loading(generation)
             await self._change(kv_scripts.LOAD, self._alive().names.cells(generation), rows)
 
-    async def _switch(self, generation: int, meta: SnapshotMeta, records: Mapping[bytes, bytes]) -> None:
+    async def _switch(
+        self, generation: int, meta: SnapshotMeta, records: Mapping[bytes, bytes], has_level_3: bool
+    ) -> None:
         async with self._lock:
             self._require_loading(generation)
             arguments: list[Argument] = [
@@ -351,10 +343,11 @@ class RedisKvStateMachine(KvMachineBase):
                 index_of(meta.last_log_id),
                 codec.encode_membership(meta.membership),
                 generation,
+                _format(has_level_3),
             ]
             blobs = [part for key, value in records.items() for part in _record(key, value)]
             await self._change(kv_scripts.SWITCH, [self._alive().names.records], [*arguments, *blobs])
-            self._generation, self._loading = generation, None
+            self._applied, self._generation, self._loading = index_of(meta.last_log_id), generation, None
             await self._tidy([])
 
     async def _abandon_load(self) -> None:
@@ -411,19 +404,18 @@ class RedisKvStateMachine(KvMachineBase):
         return error
 
 
-async def _decoded(chunks: AsyncIterator[bytes], last_index: int) -> AsyncIterator[list[Argument]]:
-    """Decode a snapshot, and yield its keys and encoded values in lists of about ``LOAD_BYTES``. Raises:
+async def _decoded(chunks: AsyncIterator[bytes], last_index: int) -> AsyncIterator[list[TableRow]]:
+    """Decode a snapshot, and yield its rows in lists of about ``LOAD_BYTES`` or ``_LOAD_ROWS``. Raises:
     StorageCorrupt."""
-    decoder = RowDecoder()
-    pending: list[Argument] = []
+    decoder = StateDecoder(last_index)
+    pending: list[TableRow] = []
     size = 0
     async for chunk in chunks:
         for start in range(0, len(chunk), _DECODE_BYTES):
-            for key, value, revision in decoder.feed(chunk[start : start + _DECODE_BYTES]):
-                check_revision(revision, last_index)
-                pending += _row(key, value, revision)
-                size += len(key) + len(value)
-            if size >= LOAD_BYTES:
+            for row in rows_of(decoder.feed(chunk[start : start + _DECODE_BYTES])):
+                pending.append(row)
+                size += len(row[0]) + len(row[1])
+            if size >= LOAD_BYTES or len(pending) >= _LOAD_ROWS:
                 yield pending
                 pending, size = [], 0
             else:
@@ -433,9 +425,21 @@ async def _decoded(chunks: AsyncIterator[bytes], last_index: int) -> AsyncIterat
         yield pending
 
 
-def _row(key: str, value: bytes, revision: int) -> tuple[bytes, bytes]:
-    encoded = key.encode()
-    return encoded, codec.encode_cell(encoded, value, revision)
+def _at_revision(result: Any, revision: int) -> Any:
+    """Return the answer to a query with ``revision`` as the index of the state that it was read from."""
+    if isinstance(result, IfResult):
+        return IfResult(revision, result.succeeded, tuple(_at_revision(each, revision) for each in result.results))
+    return replace(result, revision=revision) if isinstance(result, RangeResult) else result
+
+
+def _encoded(rows: Iterable[TableRow]) -> list[Argument]:
+    """Return the key and the cell of each row, in one flat list."""
+    return [part for key, value, revision in rows for part in (key, codec.encode_cell(key, value, revision))]
+
+
+def _format(has_level_3: bool) -> Argument:
+    """The format that a script must set; empty to keep the current one."""
+    return codec.KV_LEVEL_3_FORMAT if has_level_3 else b""
 
 
 def _record(key: bytes, value: bytes) -> tuple[bytes, bytes]:

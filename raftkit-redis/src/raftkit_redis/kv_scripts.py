@@ -1,11 +1,12 @@
 """The Lua scripts of ``redis-kv``: each changes the state in one atomic step, or not at all.
 
-A *cell* is the stored value of a key, with its revision. A *generation* is a numbered copy of the whole state; each
-snapshot restore creates one. *Records* are raftkit's own state, such as client sessions.
+A *cell* is the stored value of a row (see ``raftkit_core.kv.table``), with its revision. A *generation* is a numbered
+copy of the whole state; each snapshot restore creates one. *Records* are raftkit's own state, such as client sessions.
 
 ``KEYS[1]`` is the meta hash, with the same fields for the holder as in ``scripts``. Its other fields:
 
 =========== ====================================================================================================
+format      1, or 2 once the state may contain the rows of level 3 of ``kv/1``; it never falls
 applied     log id of the last applied entry, encoded by ``codec``; ``""`` for none
 membership  the membership as of that entry, encoded by ``codec``; ``""`` for none
 applied_at  index of ``applied`` as text, -1 for none
@@ -94,42 +95,50 @@ return {'OK', held[4], size}
 )
 """Returns the memory that the state uses, as Redis estimates it from a sample. KEYS: meta, data, keys."""
 
-CELLS = Script(
-    "kv-cells",
+_READ = (
     OWNED
     + """
--- owner, generation, how many whole cells; keys of whole cells, keys of cells whose revision is enough
-if redis.call('HGET', KEYS[1], 'generation') ~= ARGV[2] then return {'OK', held[4]} end
-local answer, whole = {'OK', held[4], 'HERE'}, tonumber(ARGV[3])
-for i = 4, #ARGV do
-  local cell = redis.call('HGET', KEYS[2], ARGV[i]) or ''
-  if i > whole + 3 then cell = string.sub(cell, 1, 8) end
-  answer[#answer + 1] = cell
+local generation, at = unpack(redis.call('HMGET', KEYS[1], 'generation', 'applied_at'))
+if not generation or not at then return {'BROKEN', 'a field of the meta hash is gone'} end
+local function answer(...) return {'OK', held[4], generation, at, ...} end
+"""
+)
+# Common start of the scripts that read rows. KEYS: meta, data, keys, and for a view the hash and zset with its saved
+# cells. A range is given as its first key and the key after its end.
+
+CELLS = Script(
+    "kv-cells",
+    _READ
+    + """
+-- owner, most bytes, keys
+local cells, left = {}, tonumber(ARGV[2])
+for i = 3, #ARGV do
+  local cell = KEYS[4] and redis.call('HGET', KEYS[4], ARGV[i]) or redis.call('HGET', KEYS[2], ARGV[i]) or ''
+  cells[i - 2], left = cell, left - #cell
+  if left <= 0 then break end
 end
-return answer
+return answer(cells)
 """,
 )
-"""Returns the stored values of the given keys, with ``""`` for a missing key. Returns no values if a snapshot restore
-has replaced the requested copy of the state. KEYS: meta, data."""
+"""Returns the cells of the first keys, up to the size limit, with ``""`` for a missing key."""
 
 RANGE = Script(
     "kv-range",
-    OWNED
+    _READ
     + """
--- owner, first, last (both as ZRANGEBYLEX takes them), most rows, most bytes, generation or '' for that of a view
-if ARGV[6] ~= '' and redis.call('HGET', KEYS[1], 'generation') ~= ARGV[6] then return {'OK', held[4]} end
+-- owner, start, end, most rows, most bytes
 local function page(keys, data)
-  local found = redis.call('ZRANGEBYLEX', keys, ARGV[2], ARGV[3], 'LIMIT', 0, ARGV[4])
-  local rows, size, done = {}, 0, #found < tonumber(ARGV[4]) and 1 or 0
-  for i, key in ipairs(found) do
+  local found = redis.call('ZRANGEBYLEX', keys, '[' .. ARGV[2], '(' .. ARGV[3], 'LIMIT', 0, ARGV[4])
+  local rows, left = {}, tonumber(ARGV[5])
+  for _, key in ipairs(found) do
+    if left <= 0 then return rows, 0 end
     local cell = redis.call('HGET', data, key)
     if not cell then return nil end
-    size = size + #key + #cell
-    if i > 1 and size > tonumber(ARGV[5]) then done = 0 break end
+    left = left - #key - #cell
     rows[#rows + 1] = key
     rows[#rows + 1] = cell
   end
-  return rows, done
+  return rows, #found < tonumber(ARGV[4]) and 1 or 0
 end
 local rows, done = page(KEYS[3], KEYS[2])
 if not rows then return {'BROKEN', 'a key has no cell'} end
@@ -138,25 +147,60 @@ if KEYS[4] then
   kept, kept_done = page(KEYS[5], KEYS[4])
   if not kept then return {'BROKEN', 'a key of a view has no cell'} end
 end
-return {'OK', held[4], rows, done, kept, kept_done}
+return answer(rows, done, kept, kept_done)
 """,
 )
-"""Reads one page of a key range. KEYS: meta, data, keys, and optionally the hash and zset with the old values that were
-saved for a view (a point-in-time reader). Returns the first rows of the state and the first saved rows, each with a
-flag that tells whether the range is complete. Without a view, it returns no rows if a snapshot restore has replaced the
-requested copy of the state."""
+"""Reads one page of a range. Returns the first rows of the state and the first rows that were saved for the view, each
+with a flag that tells whether the range is complete."""
+
+COUNT = Script(
+    "kv-count",
+    _READ
+    + """
+-- owner, start, end, most saved cells to look at
+local first, stop, count = '[' .. ARGV[2], ARGV[3], 0
+if KEYS[4] then
+  local kept = redis.call('ZRANGEBYLEX', KEYS[5], first, '(' .. stop, 'LIMIT', 0, ARGV[4])
+  if #kept == tonumber(ARGV[4]) then stop = kept[#kept] .. string.char(0) end
+  for _, key in ipairs(kept) do
+    count = count + math.min(redis.call('HSTRLEN', KEYS[4], key), 1) - redis.call('HEXISTS', KEYS[2], key)
+  end
+end
+return answer(count + redis.call('ZLEXCOUNT', KEYS[3], first, '(' .. stop), stop)
+""",
+)
+"""Counts the rows at the start of a range. Returns their number, and the key before which the count stopped."""
+
+KEYS_IN = Script(
+    "kv-keys-in",
+    _READ
+    + """
+-- owner; start and end of each range
+local found = {}
+for i = 2, #ARGV, 2 do
+  found[#found + 1] = redis.call('ZRANGEBYLEX', KEYS[3], '[' .. ARGV[i], '(' .. ARGV[i + 1])
+  for _, key in ipairs(found[#found]) do
+    if redis.call('HEXISTS', KEYS[2], key) == 0 then return {'BROKEN', 'a key has no cell'} end
+  end
+end
+return answer(found)
+""",
+)
+"""Returns all keys of several ranges of the current state."""
 
 APPLY = Script(
     "kv-apply",
     _CHANGE
     + """
--- 4 applied, 5 its index, 6 membership, how many: 7 removed keys, 8 cells, 9 removed records; then these, then records
+-- 4 applied, 5 its index, 6 membership, 7 format or '', how many: 8 removed keys, 9 cells, 10 removed records;
+-- then these, then records
 local at = tonumber(redis.call('HGET', KEYS[1], 'applied_at'))
 if not at then return {'BROKEN', 'applied_at is gone'} end
 if tonumber(ARGV[5]) <= at then return {'BEHIND', string.format('%.0f', at)} end
-local first_put = 10 + tonumber(ARGV[7])
-local first_record = first_put + 2 * tonumber(ARGV[8])
-if first_put == first_record then"""
+local first_put = 11 + tonumber(ARGV[8])
+local first_record = first_put + 2 * tonumber(ARGV[9])
+-- At the memory limit, still accept a batch that deletes. The deletion of a leased key also stores its lease.
+if first_put == first_record or first_put > 11 then"""
     + AT_LIMIT
     + """end
 
@@ -167,18 +211,19 @@ local function keep(data, keys, key)
   end
 end
 for view = 5, #KEYS, 2 do
-  for i = 10, first_put - 1 do keep(KEYS[view], KEYS[view + 1], ARGV[i]) end
+  for i = 11, first_put - 1 do keep(KEYS[view], KEYS[view + 1], ARGV[i]) end
   for i = first_put, first_record - 1, 2 do keep(KEYS[view], KEYS[view + 1], ARGV[i]) end
 end
-each(10, first_put - 1, function(...)
+each(11, first_put - 1, function(...)
   redis.call('HDEL', KEYS[2], ...)
   redis.call('ZREM', KEYS[3], ...)
 end)
 each(first_put, first_record - 1, function(...) redis.call('HSET', KEYS[2], ...) end)
 for i = first_put, first_record - 1, 2 do redis.call('ZADD', KEYS[3], 0, ARGV[i]) end
-store(KEYS[4], first_record, first_record + tonumber(ARGV[9]), #ARGV)
+store(KEYS[4], first_record, first_record + tonumber(ARGV[10]), #ARGV)
 redis.call('HSET', KEYS[1], 'seq', seq, 'applied', ARGV[4], 'applied_at', ARGV[5])
 if ARGV[6] ~= '' then redis.call('HSET', KEYS[1], 'membership', ARGV[6]) end
+if ARGV[7] ~= '' then redis.call('HSET', KEYS[1], 'format', ARGV[7]) end
 return {'OK', seq}
 """,
 )
@@ -203,11 +248,12 @@ SWITCH = Script(
     "kv-switch",
     _CHANGE
     + """
--- 4 applied, 5 its index, 6 membership, 7 generation, 8.. records
+-- 4 applied, 5 its index, 6 membership, 7 generation, 8 format or '', 9.. records
 redis.call('DEL', KEYS[2])
-store(KEYS[2], 8, 8, #ARGV)
+store(KEYS[2], 9, 9, #ARGV)
 redis.call('HSET', KEYS[1], 'seq', seq, 'applied', ARGV[4], 'applied_at', ARGV[5], 'membership', ARGV[6],
   'generation', ARGV[7])
+if ARGV[8] ~= '' then redis.call('HSET', KEYS[1], 'format', ARGV[8]) end
 return {'OK', seq}
 """,
 )

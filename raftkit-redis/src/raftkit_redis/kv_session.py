@@ -8,7 +8,7 @@ from typing import Any
 from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.kv import KV_MACHINE
-from raftkit_redis import kv_scripts
+from raftkit_redis import codec, kv_scripts
 from raftkit_redis.holder import Holder
 from raftkit_redis.link import Argument
 from raftkit_redis.options import RedisOptions
@@ -16,7 +16,7 @@ from raftkit_redis.scripts import IDENTITY, Script
 from raftkit_redis.session import FencedSession, Seen
 
 VIEWS_MAX = 8
-"""Maximum number of views (point-in-time readers for snapshots, digests and long lists) that are open at once. Each
+"""Maximum number of views (point-in-time readers for snapshots, digests and long queries) that are open at once. Each
 view gets a slot, a number below this limit that is part of its Redis key names. The names are thus fixed, so leftovers
 of a crash can be found and removed."""
 
@@ -53,6 +53,7 @@ class KvSession(FencedSession):
     peek = kv_scripts.PEEK
     claim = kv_scripts.CLAIM
     role = ":kv"
+    newest_format = codec.KV_LEVEL_3_FORMAT
 
     def __init__(self, options: RedisOptions, context: AdapterContext) -> None:
         super().__init__(options, context, None)

@@ -71,6 +71,7 @@ class FencedSession:
     claim: ClassVar[Script] = scripts.CLAIM
     role: ClassVar[str] = ""
     """Suffix of the connection's client name in Redis."""
+    newest_format: ClassVar[int] = codec.FORMAT
 
     def __init__(self, options: RedisOptions, context: AdapterContext, high_water_mark: HighWaterMark | None) -> None:
         self.options = options
@@ -206,9 +207,9 @@ class FencedSession:
         )
 
     def _seen(self, form: bytes, owner: bytes, holder: bytes, identity_blob: bytes, me: Holder) -> Seen:
-        if int(form) != codec.FORMAT:
+        if not codec.FORMAT <= int(form) <= self.newest_format:
             raise IdentityError(
-                f"{self.options.location} has format {int(form)}, and this version reads format {codec.FORMAT}",
+                f"{self.options.location} has format {int(form)}, and this version reads up to {self.newest_format}",
                 hint="use the raftkit-redis version that wrote it, or another prefix",
             )
         identity = codec.decode_identity(identity_blob)

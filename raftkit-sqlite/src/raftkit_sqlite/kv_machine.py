@@ -17,16 +17,20 @@ from typing import Any
 from raftkit_core.errors import StorageError
 from raftkit_core.kv.base import KvMachineBase
 from raftkit_core.kv.codec import KvCodec
-from raftkit_core.kv.format import RowDecoder
+from raftkit_core.kv.format import StateDecoder
+from raftkit_core.kv.queries import RECORD_QUERIES, RecordQuery, answer
 from raftkit_core.kv.rules import check_query
+from raftkit_core.kv.table import key_value_of
 from raftkit_core.state_machine.interface import AppliedState, ApplyBatch
 from raftkit_core.types.adapter import AdapterContext
-from raftkit_core.types.kv import KV_NEW_IN, Get, KeyValue, ListKeys
+from raftkit_core.types.keys import KV_LEVELS
+from raftkit_core.types.kv import Get, KeyValue, ListKeys
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.digest import digest_of
 from raftkit_sqlite.database import Database
-from raftkit_sqlite.kv_session import KvSession, SqliteKvOptions, check_neighbours, check_row, table_of
+from raftkit_sqlite.kv_rows import Rows
+from raftkit_sqlite.kv_session import KvSession, SqliteKvOptions, table_of
 from raftkit_sqlite.kv_views import Readers, View
 from raftkit_sqlite.translate import translate
 
@@ -36,7 +40,7 @@ _SUBJECT = "state machine"
 class SqliteKvStateMachine(KvMachineBase):
     """Keys and values in the file ``path``; a relative path is in the node's ``data_dir``, if it has one."""
 
-    new_in = KV_NEW_IN
+    new_in = KV_LEVELS
     durable = True
 
     def __init__(self, path: str | Path, options: SqliteKvOptions | None = None) -> None:
@@ -122,35 +126,40 @@ class SqliteKvStateMachine(KvMachineBase):
     def apply(self, batch: ApplyBatch) -> Awaitable[Sequence[Any]]:
         """Raises: StorageError; after that, every further batch fails too."""
         store, database = self._opened()
-        return database.run(lambda connection: store.apply(connection, batch))
+        return database.run(partial(store.apply, batch=batch, level=self.cluster_level))
 
     # --- Reading ----------------------------------------------------------------------------------------------------
 
-    def query(self, query: Any) -> KeyValue | Awaitable[list[KeyValue]] | None:
-        """Answer :class:`Get` at once, :class:`ListKeys` as an awaitable.
+    def query(self, query: Any) -> Any:
+        """Answer :class:`Get` at once, all other queries as an awaitable.
 
         Raises: CommandRejected, StorageError.
         """
+        if isinstance(query, RECORD_QUERIES):
+            return self._answer(query)
         question = check_query(query)
         return self._get(question.key) if isinstance(question, Get) else self._list(question)
 
     def _get(self, key: str) -> KeyValue | None:
         store, _ = self._opened()
         assert self._key_connection is not None, "opened with the store"
-        encoded = key.encode("utf-8", "surrogatepass")
-        select = f"SELECT value, revision, crc FROM {table_of(store.position.generation)} WHERE key = ?"
+        rows = Rows(self._key_connection, self._path, table_of(store.position.generation))
         try:
-            rows = self._key_connection.execute(
-                select, (encoded,)
-            ).fetchall()  # fetch all: the transaction ends with the last row
-            if not rows:
-                check_neighbours(self._key_connection, self._path, table_of(store.position.generation), encoded)
-                return None
+            cell = rows.cell(key.encode("utf-8", "surrogatepass"))
         except sqlite3.Error as error:
             raise translate(error, self._path, subject=_SUBJECT, verb="read") from error
-        value, revision, crc = rows[0]
-        check_row(self._path, encoded, value, revision, crc)
-        return KeyValue(key=key, value=value, revision=revision)
+        return cell and key_value_of(key, *cell)
+
+    async def _answer(self, query: RecordQuery) -> Any:
+        store, _ = self._opened()
+        view = self.snapshot()
+        try:
+            # A batch or a restore may have been committed a moment ago, so only the view knows what it shows.
+            position = await view.read(store.read_position)
+            view.generation = position.generation
+            return await answer(view, query, max(index_of(position.applied), 0))
+        finally:
+            await view.aclose()
 
     async def _list(self, query: ListKeys) -> list[KeyValue]:
         view = self.snapshot()
@@ -199,12 +208,11 @@ class SqliteKvStateMachine(KvMachineBase):
         Raises: StorageCorrupt for a bad stream, with the state unchanged; StorageError.
         """
         store, database = self._opened()
-        decoder = RowDecoder()
-        last_index = index_of(meta.last_log_id)
+        decoder = StateDecoder(index_of(meta.last_log_id))
         try:
             await database.run(store.begin_load)
             async for chunk in chunks:
-                await database.run(partial(store.load, decoder=decoder, chunk=chunk, last_index=last_index))
+                await database.run(partial(store.load, decoder=decoder, chunk=chunk))
             decoder.finish()
             await database.run(lambda connection: store.switch(connection, meta, records))
         except BaseException:

@@ -3,12 +3,14 @@
 Rows are in the table ``data_G``; ``meta`` has the current generation G, the number of the copy of the state that is in
 use. A snapshot restore fills the next generation and switches to it in one small transaction. Unused generations are
 dropped, at the latest when the file is opened.
+
+A file begins in format 1, which every release reads. Format 2 has the same tables, but may contain the rows of level 3
+of ``kv/1``. The transaction that first needs format 2 also sets it, and no existing row changes.
 """
 
 from __future__ import annotations
 
 import sqlite3
-import struct
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any
@@ -17,17 +19,21 @@ from zlib import crc32
 import msgspec
 
 from raftkit_core.errors import IdentityError, StorageError
-from raftkit_core.kv.format import RowDecoder
-from raftkit_core.kv.rules import Cell, apply_to_cells, check_revision, keys_of
+from raftkit_core.kv.apply import apply_entries
+from raftkit_core.kv.format import StateDecoder
+from raftkit_core.kv.store import run_now
+from raftkit_core.kv.table import changes_of, needs_level_3, rows_of
 from raftkit_core.state_machine.interface import AppliedState, ApplyBatch
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.ids import NodeId
+from raftkit_core.types.keys import RECORDS_LEVEL
 from raftkit_core.types.kv import KV_MACHINE
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_sqlite import schema
 from raftkit_sqlite.file_session import FileSession
+from raftkit_sqlite.kv_rows import Rows
 from raftkit_sqlite.records import meta_checksum
 from raftkit_sqlite.translate import corrupt
 
@@ -36,7 +42,6 @@ BUSY_MS = 1000
 
 _POSITION = "position"
 _SUBJECT = "state machine"
-_HEAD = struct.Struct(">QI")
 
 
 class SqliteKvOptions(msgspec.Struct, frozen=True):
@@ -88,22 +93,11 @@ FORM = schema.FileForm(
         _create_table(0),
     ),
     "sqlite-kv:kv.db",
+    newest_format=2,
 )
-
-_BESIDE = "SELECT i.key, r.key FROM {{table}} i LEFT JOIN {{table}} r ON r.rowid = i.rowid WHERE i.key {}"
-_NEIGHBOURS = (
-    f"SELECT 1, * FROM ({_BESIDE.format('>= ?1 ORDER BY i.key LIMIT 1')}) UNION ALL "
-    f"SELECT 0, * FROM ({_BESIDE.format('< ?1 ORDER BY i.key DESC LIMIT 1')})"
-)
-"""A query for the nearest keys after and before a given key. It reads each of them twice, from the index and from the
-table row, so that the two copies can be compared."""
 
 _position_decoder = msgspec.msgpack.Decoder(Position)
 _store_decoder = msgspec.msgpack.Decoder(KvStore)
-
-
-def row_checksum(key: bytes, value: bytes, revision: int) -> int:
-    return crc32(value, crc32(key, crc32(_HEAD.pack(revision, len(key)))))
 
 
 class KvSession(FileSession):
@@ -120,6 +114,9 @@ class KvSession(FileSession):
         self._loading: int | None = None
         """The number of the table that a snapshot restore is filling, with unsynced transactions; None if no restore is
         running."""
+        self._loads_level_3 = False
+        """Whether that restore has added a row that needs format 2."""
+        self._format = FORM.format
 
     # --- Opening ----------------------------------------------------------------------------------------------------
 
@@ -148,7 +145,8 @@ class KvSession(FileSession):
             answer = [str(row[0]) for row in connection.execute("PRAGMA integrity_check(3)")]
             if answer != ["ok"]:
                 raise corrupt(self._path, subject=_SUBJECT, verb="open", what="; ".join(answer))
-        self.position = self._meta(connection, _POSITION, _position_decoder, subject=_SUBJECT, start=self._crc_start)
+        (self._format,) = connection.execute("PRAGMA user_version").fetchone()
+        self.position = self.read_position(connection)
         connection.execute(f"SELECT 1 FROM {table_of(self.position.generation)} LIMIT 1").fetchall()
         self.drop_unused(connection)
 
@@ -169,6 +167,11 @@ class KvSession(FileSession):
 
     # --- Reading ----------------------------------------------------------------------------------------------------
 
+    def read_position(self, connection: sqlite3.Connection) -> Position:
+        """Return the position that ``connection`` sees; any thread may call this with its own connection. Raises:
+        StorageCorrupt, sqlite3.Error."""
+        return self._meta(connection, _POSITION, _position_decoder, subject=_SUBJECT, start=self._crc_start)
+
     def applied_state(self, connection: sqlite3.Connection) -> AppliedState:
         """Raises: StorageCorrupt, sqlite3.Error."""
         records: dict[bytes, bytes] = {}
@@ -185,27 +188,11 @@ class KvSession(FileSession):
         )
         return int((pages - free) * page_bytes)
 
-    def _cell(self, connection: sqlite3.Connection, key: str, whole: bool) -> Cell | None:
-        table = table_of(self.position.generation)
-        encoded = key.encode()
-        if not whole:
-            row = connection.execute(f"SELECT revision FROM {table} WHERE key = ?", (encoded,)).fetchone()
-            if row is not None:
-                return b"", row[0]
-            check_neighbours(connection, self._path, table, encoded)
-            return None
-        row = connection.execute(f"SELECT value, revision, crc FROM {table} WHERE key = ?", (encoded,)).fetchone()
-        if row is None:
-            check_neighbours(connection, self._path, table, encoded)
-            return None
-        check_row(self._path, encoded, *row)
-        return row[0], row[1]
-
     # --- Applying ---------------------------------------------------------------------------------------------------
 
-    def apply(self, connection: sqlite3.Connection, batch: ApplyBatch) -> list[Any]:
-        """Apply ``batch``. One transaction, durable on return, writes the changed keys, the last applied log id, the
-        membership and raftkit's own records, such as client sessions.
+    def apply(self, connection: sqlite3.Connection, batch: ApplyBatch, level: int) -> Sequence[Any]:
+        """Apply ``batch`` by the rules of feature version ``level``. One transaction, durable on return, writes the
+        changed rows, the last applied log id, the membership and raftkit's own records, such as client sessions.
 
         Raises: StorageError.
         """
@@ -218,13 +205,18 @@ class KvSession(FileSession):
             self.position.membership if batch.membership is None else batch.membership,
             self.position.generation,
         )
-        results: list[Any] = []
+        rows = self._rows(connection, after.generation)
+        results: Sequence[Any] = ()
 
         def body() -> None:
-            cells = {key: self._cell(connection, key, whole) for key, whole in keys_of(batch.entries).items()}
-            made, changed = apply_to_cells(batch.entries, cells)
-            results.extend(made)
-            self._store_cells(connection, changed)
+            nonlocal results
+            update = run_now(apply_entries(rows, batch.entries, level))
+            results = update.results
+            removed, stored = changes_of(update)
+            if level >= RECORDS_LEVEL:
+                self._raise_format(connection)
+            rows.remove(removed)
+            rows.store(stored)
             self._store_records(connection, batch.seal(results))
             self._save_meta(connection, _POSITION, schema.encode(after), start=self._crc_start)
 
@@ -232,18 +224,14 @@ class KvSession(FileSession):
         self.position = after
         return results
 
-    def _store_cells(self, connection: sqlite3.Connection, changed: Mapping[str, Cell | None]) -> None:
-        table = table_of(self.position.generation)
-        removed = [(key.encode(),) for key, cell in changed.items() if cell is None]
-        if removed:
-            connection.executemany(f"DELETE FROM {table} WHERE key = ?", removed)
-        rows = [_row(key, *cell) for key, cell in changed.items() if cell is not None]
-        if rows:
-            connection.executemany(
-                f"INSERT INTO {table} VALUES (?, ?, ?, ?) ON CONFLICT (key) DO UPDATE "
-                "SET value = excluded.value, revision = excluded.revision, crc = excluded.crc",
-                rows,
-            )
+    def _rows(self, connection: sqlite3.Connection, generation: int) -> Rows:
+        return Rows(connection, self._path, table_of(generation))
+
+    def _raise_format(self, connection: sqlite3.Connection) -> None:
+        """Set format 2 as part of the open transaction. If that fails, nothing is written any more."""
+        if self._format < FORM.newest_format:
+            connection.execute(f"PRAGMA user_version={FORM.newest_format}")
+            self._format = FORM.newest_format
 
     def _store_records(self, connection: sqlite3.Connection, records: Iterable[tuple[bytes, bytes | None]]) -> None:
         for key, value in records:
@@ -264,19 +252,16 @@ class KvSession(FileSession):
         # Turn off sync-on-commit during the restore. An interrupted restore is discarded anyway, and the transaction
         # that completes a restore syncs everything.
         self._sync_every_commit(connection, False)
-        self._loading = generation
+        self._loading, self._loads_level_3 = generation, False
 
-    def load(self, connection: sqlite3.Connection, decoder: RowDecoder, chunk: bytes, last_index: int) -> None:
+    def load(self, connection: sqlite3.Connection, decoder: StateDecoder, chunk: bytes) -> None:
         """Add the rows that ``chunk`` completes. Raises: StorageCorrupt if the stream is damaged, StorageError."""
         self._require_alive()
         if self._loading is None:
             raise StorageError(f"{self._path}: the restore was interrupted by another change")
-        rows = []
-        for key, value, revision in decoder.feed(chunk):
-            check_revision(revision, last_index)
-            rows.append(_row(key, value, revision))
-        insert = f"INSERT INTO {table_of(self._loading)} VALUES (?, ?, ?, ?)"
-        self._transaction(connection, lambda: connection.executemany(insert, rows), subject=_SUBJECT)
+        table, rows = self._rows(connection, self._loading), list(rows_of(decoder.feed(chunk)))
+        self._loads_level_3 |= needs_level_3(rows)
+        self._transaction(connection, lambda: table.store(rows), subject=_SUBJECT)
 
     def switch(self, connection: sqlite3.Connection, meta: SnapshotMeta, records: Mapping[bytes, bytes]) -> None:
         """Complete a snapshot restore: in one durable transaction, make the loaded table the current one, and save the
@@ -288,6 +273,8 @@ class KvSession(FileSession):
         self._sync_every_commit(connection, True)
 
         def body() -> None:
+            if self._loads_level_3:
+                self._raise_format(connection)
             connection.execute("DELETE FROM records")
             self._store_records(connection, records.items())
             self._save_meta(connection, _POSITION, schema.encode(after), start=self._crc_start)
@@ -319,41 +306,3 @@ class KvSession(FileSession):
         if unused and self.failure is None:
             drops = [f"DROP TABLE {name}" for name in unused]
             self._transaction(connection, lambda: [connection.execute(drop) for drop in drops], subject=_SUBJECT)
-
-
-def check_row(path: Path, key: bytes, value: bytes, revision: int, crc: int) -> None:
-    """Verify the checksum of a key's row. Raises: StorageCorrupt."""
-    try:
-        is_right = row_checksum(key, value, revision) == crc
-    except (TypeError, struct.error):  # damage may also change the type of a value
-        is_right = False
-    if not is_right:
-        raise corrupt(path, subject=_SUBJECT, verb="read", what=f"the row of key {key!r} has another checksum")
-
-
-def check_neighbours(connection: sqlite3.Connection, path: Path, table: str, key: bytes) -> None:
-    """Check the index around ``key``.
-
-    If a key in the index is damaged, searches for that key and for some other keys find nothing. Every such search ends
-    next to the damaged key. The damage is detected there, because that key differs from the key in its table row, or is
-    out of order.
-
-    Raises: StorageCorrupt, sqlite3.Error.
-    """
-    found = connection.execute(_NEIGHBOURS.format(table=table), (key,)).fetchall()
-    is_right = all(
-        type(indexed) is bytes and indexed == stored and (indexed < key) != is_after
-        for is_after, indexed, stored in found
-    )
-    if is_right and not any(not is_after for is_after, _, _ in found):
-        # The query found no smaller key. Either there is none, or SQLite stopped at a damaged key that now reads as
-        # NULL. To distinguish the two cases, check that the table's first key is not smaller than `key`.
-        first = connection.execute(f"SELECT key FROM {table} ORDER BY key LIMIT 1").fetchone()
-        is_right = first is None or (type(first[0]) is bytes and first[0] >= key)
-    if not is_right:
-        raise corrupt(path, subject=_SUBJECT, verb="read", what=f"its index is damaged near the key {key!r}")
-
-
-def _row(key: str, value: bytes, revision: int) -> tuple[bytes, bytes, int, int]:
-    encoded = key.encode()
-    return encoded, value, revision, row_checksum(encoded, value, revision)

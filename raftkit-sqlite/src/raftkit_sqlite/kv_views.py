@@ -9,18 +9,19 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from collections.abc import AsyncIterator, Callable, Generator, Iterator
-from contextlib import closing
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Sequence
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 from urllib.parse import quote
 
 from raftkit_core.errors import StorageError
-from raftkit_core.kv.format import Row, encode_rows
-from raftkit_core.kv.rules import cut, key_range
-from raftkit_core.types.kv import KeyValue, ListKeys
+from raftkit_core.kv.format import encode_state
+from raftkit_core.kv.rules import Cell
+from raftkit_core.kv.store import run_now
+from raftkit_core.kv.table import SNAPSHOT_SPANS, KvTable, Page, Span, item_of
 from raftkit_core.util.loop_thread import LastingExecutor
-from raftkit_sqlite.kv_session import check_neighbours, check_row, table_of
+from raftkit_sqlite.kv_rows import Rows
+from raftkit_sqlite.kv_session import table_of
 from raftkit_sqlite.translate import translate
 
 _BUSY_S = 0.1
@@ -97,16 +98,16 @@ class Readers:
         self._idle.clear()
 
 
-class View(AsyncIterator[bytes]):
-    """A reader of the state as it was when this object was created. It yields chunks in the snapshot format of
-    ``kv/1``.
+class View(KvTable, AsyncIterator[bytes]):
+    """A reader of the state as it was when this object was created. It reads rows for queries, and yields
+    chunks in the snapshot format of ``kv/1``.
 
     Its connection is returned at the end of the stream, by ``aclose``, or when the view is garbage-collected.
     """
 
     def __init__(self, readers: Readers, generation: int) -> None:
         self._readers = readers
-        self._table = table_of(generation)
+        self.generation = generation
         self._chunks: Generator[bytes, None, None] = _nothing()
         self._connection: sqlite3.Connection | None = None
         try:
@@ -117,7 +118,7 @@ class View(AsyncIterator[bytes]):
         except sqlite3.Error as error:
             self._release()
             raise translate(error, readers.path, subject="state machine", verb="read") from error
-        self._chunks = _chunks_of(_state(self._connection, readers.path, self._table))
+        self._chunks = _chunks_of(Rows(self._connection, readers.path, table_of(generation)))
 
     async def __anext__(self) -> bytes:
         chunk = await self._readers.run(self._next)
@@ -125,9 +126,22 @@ class View(AsyncIterator[bytes]):
             raise StopAsyncIteration
         return chunk
 
-    async def list_keys(self, query: ListKeys) -> list[KeyValue]:
-        """Answer ``query`` from the state that this view shows."""
-        return await self._readers.run(lambda: self._guarded(lambda: self._listed(query)))
+    async def cells(self, keys: Sequence[bytes]) -> Sequence[Cell | None]:
+        return await self._read_rows(lambda rows: rows.cells(keys))
+
+    async def page(self, span: Span, limit: int, max_bytes: int) -> Page:
+        return await self._read_rows(lambda rows: rows.page(span, limit, max_bytes))
+
+    async def count_rows(self, span: Span) -> int:
+        return await self._read_rows(lambda rows: rows.count_rows(span))
+
+    async def _read_rows(self, read: Callable[[Rows], Coroutine[Any, Any, Result]]) -> Result:
+        path, table = self._readers.path, table_of(self.generation)
+        return await self.read(lambda connection: run_now(read(Rows(connection, path, table))))
+
+    async def read(self, work: Callable[[sqlite3.Connection], Result]) -> Result:
+        """Run ``work`` in the view's transaction, in the readers' thread. Raises: StorageError or a subclass."""
+        return await self._readers.run(lambda: self._guarded(lambda: work(self._open_connection())))
 
     async def aclose(self) -> None:
         if self._connection is not None and not self._readers.is_closed:
@@ -157,24 +171,10 @@ class View(AsyncIterator[bytes]):
         except sqlite3.Error as error:
             raise translate(error, self._readers.path, subject="state machine", verb="read") from error
 
-    def _listed(self, query: ListKeys) -> list[KeyValue]:
+    def _open_connection(self) -> sqlite3.Connection:
         if self._connection is None:
-            return []
-        start, is_inclusive, end = key_range(query)
-        where = f"WHERE key {'>=' if is_inclusive else '>'} ?"
-        parameters: tuple[bytes | int, ...] = (start,)
-        if end is not None:
-            where, parameters = f"{where} AND key < ?", (*parameters, end)
-        where, parameters = f"{where} ORDER BY key LIMIT ?", (*parameters, min(query.limit, (1 << 63) - 1))
-        rows = _select(self._connection, self._readers.path, self._table, where, parameters)
-        with closing(rows):  # an unfinished cursor would keep the transaction open
-            items = (KeyValue(key=key.decode(), value=value, revision=revision) for key, value, revision in rows)
-            found = cut(items, query)
-        # Check the index at both ends of the result: a damaged key in the index could have made the search start at the
-        # wrong key or end too early.
-        for boundary in (start, *(item.key.encode() + b"\0" for item in found[-1:])):
-            check_neighbours(self._connection, self._readers.path, self._table, boundary)
-        return found
+            raise StorageError("the view is closed", subject="state machine", verb="read")
+        return self._connection
 
 
 # These generators are not methods of `View`. As methods they would form a reference cycle with the view, which would
@@ -185,23 +185,8 @@ def _nothing() -> Generator[bytes, None, None]:
     yield from ()
 
 
-def _chunks_of(rows: Iterator[Row]) -> Generator[bytes, None, None]:
-    yield from encode_rows(rows)
-
-
-def _state(connection: sqlite3.Connection, path: Path, table: str) -> Iterator[Row]:
-    for key, value, revision in _select(connection, path, table, "ORDER BY key"):
-        yield key.decode(), value, revision
-
-
-def _select(
-    connection: sqlite3.Connection, path: Path, table: str, rest: str, parameters: tuple[bytes | int, ...] = ()
-) -> Generator[tuple[bytes, bytes, int], None, None]:
-    for key, value, revision, crc in connection.execute(
-        f"SELECT key, value, revision, crc FROM {table} {rest}", parameters
-    ):
-        check_row(path, key, value, revision, crc)
-        yield key, value, revision
+def _chunks_of(rows: Rows) -> Generator[bytes, None, None]:
+    yield from encode_state(item_of(row) for span in SNAPSHOT_SPANS for row in rows.stream(span))
 
 
 __all__ = ["View"]
