@@ -12,7 +12,8 @@
         def refusal(self):
             return [Add(amount=1)], Add(amount=-5)
 
-The cases for clause M5 (durable machines) are in ``machine_durability``.
+The cases for clause M5 (durable machines) are in ``machine_durability``, and those for M6 (level 3 of ``kv/1``) in
+``kv_machine``.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ import pytest
 from raftkit_core.errors import BadCommand, CommandRejected, StorageCorrupt
 from raftkit_core.state_machine.interface import checked_encoder_of
 from raftkit_core.testing.conformance.kit import same_bytes
+from raftkit_core.testing.conformance.kv_machine import KvMachineCases
 from raftkit_core.testing.conformance.machine_case import (
     Opener,
     apply,
@@ -46,7 +48,7 @@ CHUNK_BYTES_MAX = 1024 * 1024
 VOLUME = 10_000
 
 
-class StateMachineConformance(MachineDurabilityCases):
+class StateMachineConformance(MachineDurabilityCases, KvMachineCases):
     """The kit for state machines. A subclass sets ``url`` or overrides :meth:`opener`.
 
     Unless the machine is ``kv/1``, the subclass also overrides :meth:`commands` and :meth:`refusal`.
