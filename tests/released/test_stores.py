@@ -243,6 +243,65 @@ async def test_a_store_with_locks_in_redis_opens_whole(binary: Path, place: Path
             await check_with_locks(name, nodes, said[name])
 
 
+# --- the step to level 3 of kv/1 ------------------------------------------------------------------------------------
+
+
+async def start_using_leases(raft: Raft, said: dict[str, Any]) -> int:
+    """Attach an old key to a lease, which raises the level. Returns the lease."""
+    await raft.wait(20).any_leader()
+    lease = await raft.lease_grant(600, timeout=30)
+    await raft.kv_put("k01", b"leased", lease=lease.id, timeout=30)
+    await check_leases(raft, said, lease.id)
+    return lease.id
+
+
+async def check_leases(raft: Raft, said: dict[str, Any], lease: int) -> None:
+    """Every old key counts as created at its last change before the level rose."""
+    found = [
+        (record.key, record.value.hex(), record.create_revision, record.version, record.lease)
+        for record in (await raft.kv_range(timeout=30)).records
+    ]
+    assert found == [
+        (key, b"leased".hex(), revision, 2, lease) if key == "k01" else (key, value, revision, 1, 0)
+        for key, value, revision in said["items"]
+    ]
+    assert (await raft.lease_status(lease, keys=True, timeout=30)).keys == ("k01",)
+
+
+def test_an_old_store_gets_leases_and_keeps_them_in_a_backup_and_in_a_move(
+    binary: Path, place: Path, said: dict[str, Any]
+) -> None:
+    async def rise() -> int:
+        async with opened("killed", place) as nodes:
+            return await start_using_leases(nodes[0], said["killed"])
+
+    async def run(folder: str, storage: str, machine: str) -> None:
+        options = {"storage": storage, "state_machine": machine, "data_dir": place / folder, "config": CONFIG}
+        async with open_raft("n1", network="memory:killed", **options) as raft:
+            await raft.wait(20).current_leader("n1")
+            await check_leases(raft, said["killed"], lease)
+
+    lease, old = asyncio.run(rise()), store_options("killed", "killed/n1")
+    raftkit("storage", "verify", *old)
+    raftkit("storage", "backup", "leases.backup", *old, "--state-machine", "sqlite-kv:kv.db")
+    raftkit("--yes", "storage", "restore", "leases.backup", *store_options("killed", "restored"))
+    raftkit("--yes", "recover", "n1=restored", "--cluster", "released", "--state-machine", "sqlite-kv:kv.db")
+    asyncio.run(run("restored", "sqlite:raft.db", "sqlite-kv:kv.db"))
+    with redis(binary, place / "redis" / "server") as port:
+        url = f"redis://127.0.0.1:{port}/0?prefix=moved"
+        way = ("--from", "sqlite:raft.db", "--to", url, "--to-data-dir", "moved", "--state-machine", "sqlite-kv:kv.db")
+        raftkit("--yes", "storage", "migrate", *way, *old)
+        asyncio.run(run("moved", url, url.replace("redis:", "redis-kv:")))
+
+
+async def test_an_old_store_in_redis_gets_leases(binary: Path, place: Path, said: dict[str, Any]) -> None:
+    with redis(binary, place / "redis" / "server") as port:
+        async with opened("redis", place, port) as nodes:
+            lease = await start_using_leases(nodes[0], said["redis"])
+        async with opened("redis", place, port) as nodes:
+            await check_leases(nodes[0], said["redis"], lease)
+
+
 # --- the files beside the stores ------------------------------------------------------------------------------------
 
 
