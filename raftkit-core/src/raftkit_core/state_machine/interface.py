@@ -1,4 +1,4 @@
-"""The interface that state machines implement. Its rules are numbered M1 to M5 in :class:`RaftStateMachine`."""
+"""The interface that state machines implement. Its rules are numbered M1 to M6 in :class:`RaftStateMachine`."""
 
 from __future__ import annotations
 
@@ -234,6 +234,8 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
       the membership and the records.
     - **M5** A durable machine stores data, applied position, membership and ``batch.seal(results)`` in one transaction.
       It is durable when ``apply`` returns, and ``applied_state`` returns what was stored last.
+    - **M6** A ``kv/1`` machine that names level 3 in ``new_in`` gives the same results, changes, answers and snapshots
+      as the built-in ``kv``.
     """
 
     name: ClassVar[str]
