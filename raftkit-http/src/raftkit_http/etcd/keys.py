@@ -9,6 +9,7 @@ from aiohttp import web
 from msgspec.structs import astuple, replace
 
 from raftkit_core.config import ReadPolicy
+from raftkit_core.kv.queries import is_read_only
 from raftkit_core.types.keys import (
     Compare,
     DeleteRange,
@@ -84,7 +85,7 @@ async def post_range(call: Call) -> web.Response:
         call.require_response_budget()
         result = await _read_whole(call, query)
         _check_revision(request.revision, result.revision)
-        return await _respond(call, result)
+        return await _respond(call, result, result.revision)
 
 
 async def post_put(call: Call) -> web.Response:
@@ -96,13 +97,23 @@ async def post_delete_range(call: Call) -> web.Response:
 
 
 async def post_txn(call: Call) -> web.Response:
-    return await _change(call, _if(await read_request(call, TxnRequest, call.command_limit_bytes)))
+    require_kv(call.raft)
+    command = _if(await read_request(call, TxnRequest, call.command_limit_bytes))
+    if not is_read_only(command):
+        call.caller.require("write")
+        return await _change(call, command)
+    await confirm_position(call, ReadPolicy.READ_INDEX)
+    async with call.api.listing:
+        call.require_response_budget()
+        result: IfResult = await call.raft.read(command, ReadPolicy.STALE, timeout=call.remaining)
+        return await _respond(call, result, result.revision)
 
 
 async def _change(call: Call, command: PutRecord | DeleteRange | If) -> web.Response:
     if isinstance(command, If) or command.previous:
         call.require_response_budget()
-    return await _respond(call, await write(call, command))
+    result: Result = await write(call, command)
+    return await _respond(call, result, result.revision - 1)
 
 
 async def _read_whole(call: Call, query: Range) -> RangeResult:
@@ -215,16 +226,16 @@ def _operation(operation: RequestOp) -> Range | PutRecord | DeleteRange | If:
 # --- results to responses ---------------------------------------------------------------------------------------------
 
 
-async def _respond(call: Call, result: Result) -> web.Response:
-    fields = await _Translation(result.revision).fields(result)
+async def _respond(call: Call, result: Result, revision_before: int) -> web.Response:
+    fields = await _Translation(revision_before).fields(result)
     return json_response({"header": header(call.raft, result.revision), **fields})
 
 
 class _Translation:
-    """Translates the result of one request, which has the log index ``revision``."""
+    """Translates the result of one request, which ran on the state of ``revision_before``."""
 
-    def __init__(self, revision: int) -> None:
-        self._seen = revision - 1
+    def __init__(self, revision_before: int) -> None:
+        self._seen = revision_before
         """The revision of the state after the operations so far. It advances with the first change, so that a watch
         that continues a read within a transaction does not miss the later changes of that transaction."""
 

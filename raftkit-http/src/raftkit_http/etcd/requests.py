@@ -25,7 +25,6 @@ MAX_FIELDS = 16_384
 """Maximum number of fields and list items in a request. The largest valid transaction has fewer."""
 
 Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
-LeaseId = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 Enum = int | str
 
 _WORD_BOUNDARY = re.compile(r"(?<=[a-z])(?=[A-Z])")
@@ -54,7 +53,7 @@ class RangeRequest(msgspec.Struct, frozen=True):
 class PutRequest(msgspec.Struct, frozen=True):
     key: bytes = b""
     value: bytes = b""
-    lease: LeaseId = 0
+    lease: Int64 = 0
     prev_kv: bool = False
     ignore_value: bool = False
     ignore_lease: bool = False
@@ -99,7 +98,7 @@ class GrantRequest(msgspec.Struct, frozen=True):
 class LeaseRequest(msgspec.Struct, frozen=True):
     """A request about one lease. Only ``timetolive`` reads ``keys``."""
 
-    id: LeaseId = 0
+    id: Int64 = 0
     keys: bool = False
 
 

@@ -22,7 +22,7 @@ def etcd_routes() -> list[Route]:
         _route("POST", "/v3/kv/range", "read", "Read keys", keys.post_range),
         _route("POST", "/v3/kv/put", "write", "Write a key", keys.post_put),
         _route("POST", "/v3/kv/deleterange", "write", "Delete keys", keys.post_delete_range),
-        _route("POST", "/v3/kv/txn", "write", "Run a transaction", keys.post_txn),
+        _route("POST", "/v3/kv/txn", "read", "Run a transaction; one that writes needs the role write", keys.post_txn),
         _route("POST", "/v3/watch", "read", "Watch keys", watch.post_watch, long_lived=True),
         _route("POST", "/v3/lease/grant", "write", "Grant a lease", leases.post_grant),
         _route("POST", "/v3/lease/keepalive", "write", "Renew a lease", leases.post_keep_alive),
