@@ -1,0 +1,122 @@
+"""What the gateway cannot serve gets an explicit error in etcd's form, and changes nothing."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from served_gateway import EVERY_KEY, b64, gateway
+
+from raftkit_core.testing.counting import Counter
+from raftkit_http.etcd import keys
+from raftkit_http.server.grpc_refusal import HTTP2_PREFACE
+
+KEY = {"key": b64("a")}
+BINARY = {"key": b64(b"\xff")}
+PUT = {"request_put": KEY}
+
+UNSUPPORTED: list[tuple[str, Any, str]] = [
+    ("kv/put", BINARY, "not UTF-8"),
+    ("kv/range", BINARY, "not UTF-8"),
+    ("kv/deleterange", BINARY, "not UTF-8"),
+    ("kv/txn", {"compare": [BINARY], "failure": [PUT]}, "not UTF-8"),
+    ("watch", {"create_request": BINARY}, "not UTF-8"),
+    ("kv/txn", {"success": [PUT, {"request_range": KEY | {"revision": 1}}]}, "at a revision"),
+    ("lease/grant", {"TTL": 60, "ID": 7}, "lease ids"),
+    ("watch", {"cancel_request": {}}, "create_request"),
+    ("watch", {"progress_request": {}}, "create_request"),
+    *((path, {}, path) for path in ("kv/compaction", "lock/lock", "cluster/member/add", "auth/enable")),
+]
+INVALID: list[tuple[str, Any, str]] = [
+    ("kv/put", b"{", "JSON"),
+    ("kv/put", b"[]", "object"),
+    ("kv/put", b'{"key": "YQ==", "key": "Yg=="}', "twice"),
+    ("kv/put", {"key": "a"}, "base64"),
+    ("kv/put", {"key": 5}, "key"),
+    ("kv/put", {"key": b64("k" * 4097)}, "4096"),
+    ("kv/put", KEY | {"value": b64(bytes(1_100_000))}, "max_entry_bytes"),
+    ("kv/put", KEY | {"lease": "one"}, "lease"),
+    ("kv/put", KEY | {"lease": 2**63}, "lease"),
+    ("kv/range", KEY | {"limit": 1.5}, "limit"),
+    ("kv/range", KEY | {"sort_order": "UP"}, "NONE, ASCEND, DESCEND"),
+    ("kv/range", {"key": b64(bytes(20_000))}, "larger than"),
+    ("kv/txn", {"compare": [KEY | {"target": 9}]}, "target"),
+    ("kv/txn", {"success": [PUT | {"request_range": KEY}]}, "more than one request"),
+    ("kv/txn", {"success": [{"request_range": KEY}] * 129}, "128"),
+    ("kv/txn", {"success": [{}] * 20_000}, "fields"),
+    ("kv/txn", b'{"success": [{"request_txn": ' * 20 + b"{}" + b"}]}" * 20, "nested"),
+    ("kv/txn", {"success": [PUT, {"request_delete_range": EVERY_KEY}]}, "duplicate key"),
+    ("lease/keepalive", b'{"ID": 4}{"ID": 5}', "one JSON object"),
+    ("watch", {"create_request": KEY | {"filters": ["ALL"]}}, "NOPUT"),
+]
+
+
+@pytest.mark.parametrize(
+    ("cases", "expected"), [(UNSUPPORTED, (501, 12)), (INVALID, (400, 3))], ids=["unsupported", "invalid"]
+)
+async def test_a_refusal_names_its_reason(cases: list[tuple[str, Any, str]], expected: tuple[int, int]) -> None:
+    async with gateway() as node:
+        for path, body, words in cases:
+            status, error = await node.post(path, body)
+            assert (status, error.get("code")) == expected, (path, words, error)
+            assert words in error["message"]
+            assert error["error"] == error["message"]
+        assert "kvs" not in await node.ok("kv/range", EVERY_KEY)
+        assert "leases" not in await node.ok("lease/leases")
+
+
+async def test_a_lease_that_was_never_granted_is_not_found() -> None:
+    async with gateway() as node:
+        for lease in (-(2**63), -1, 1, 2**63 - 1):
+            for path, body in (("kv/put", KEY | {"lease": lease}), ("lease/revoke", {"ID": lease})):
+                status, error = await node.post(path, body)
+                assert (status, error["code"], error["error"]) == (404, 5, "etcdserver: requested lease not found")
+            assert "TTL" not in (await node.ok("lease/keepalive", {"ID": lease}))["result"]
+            assert (await node.ok("lease/timetolive", {"ID": lease}))["TTL"] == "-1"
+
+
+async def test_only_the_current_revision_can_be_read() -> None:
+    async with gateway() as node:
+        await node.ok("kv/put", KEY)
+        current = int((await node.ok("kv/put", KEY | {"value": b64("new")}))["header"]["revision"])
+        assert (await node.ok("kv/range", KEY | {"revision": current}))["kvs"][0]["value"] == b64("new")
+        for revision, words in ((current - 1, "has been compacted"), (current + 1, "is a future revision")):
+            status, error = await node.post("kv/range", KEY | {"revision": revision})
+            assert (status, error["code"], error["error"]) == (400, 11, f"etcdserver: mvcc: required revision {words}")
+
+
+@pytest.mark.parametrize(("bound", "value"), [("MAX_RANGE_KEYS", 3), ("MAX_LIST_BYTES", 250)])
+async def test_a_range_too_large_for_one_response_is_refused_rather_than_cut(
+    monkeypatch: pytest.MonkeyPatch, bound: str, value: int
+) -> None:
+    monkeypatch.setattr(keys, bound, value)
+    async with gateway() as node:
+        for name in "abcde":
+            await node.raft.kv_put(name, bytes(100))
+        for limit in (0, 4):
+            status, error = await node.post("kv/range", EVERY_KEY | {"limit": limit})
+            assert (status, error["code"]) == (429, 8)
+        page = await node.ok("kv/range", EVERY_KEY | {"limit": 2})
+        assert (len(page["kvs"]), page["more"], page["count"]) == (2, True, "5")
+        assert (await node.ok("kv/range", EVERY_KEY | {"count_only": True}))["count"] == "5"
+
+
+async def test_a_cluster_without_keys_says_so() -> None:
+    async with gateway(state_machine=f"import:{Counter.__module__}:Counter") as node:
+        for path in ("kv/range", "kv/put", "kv/txn", "lease/grant", "lease/keepalive", "lease/leases", "watch"):
+            status, error = await node.post(path, KEY)
+            assert (status, error["code"]) == (412, 9)
+            assert "has no keys" in error["message"]
+
+
+async def test_a_grpc_call_gets_the_status_unimplemented() -> None:
+    empty_settings, headers_of_stream_1 = bytes([0, 0, 0, 4, 0, 0, 0, 0, 0]), bytes([0, 0, 1, 1, 4, 0, 0, 0, 1, 0x83])
+    async with gateway() as node:
+        reader, writer = await asyncio.open_connection("127.0.0.1", int(node.url.rpartition(":")[2]))
+        writer.write(HTTP2_PREFACE + empty_settings)
+        assert await reader.readexactly(9) == empty_settings
+        writer.write(headers_of_stream_1)
+        assert b"\x0bgrpc-status\x0212" in await reader.readuntil(b"raftkit does not support gRPC")
+        writer.close()
+        await writer.wait_closed()
