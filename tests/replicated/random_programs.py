@@ -516,7 +516,7 @@ def random_class(random, has_added=False):
     root = Type(None, None, "record", {name: any_type(random, known, random.randint(1, 3)) for name in "abcd"})
     try:
         firsts = {name: first_value(random, each) for name, each in root.parts.items()}
-    except msgspec.ValidationError:  # Raw in a TypedDict, or a record as a key in a deque: no such class is accepted
+    except msgspec.DecodeError:  # Raw in a TypedDict, or a record as a key in a deque: no such class is accepted
         return random_class(random, has_added)
 
     def inner(self, seed, held):

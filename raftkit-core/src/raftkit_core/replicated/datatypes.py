@@ -108,6 +108,8 @@ class _Describer:
         """The annotation and description of each record so far, because a record may refer to itself."""
 
     def describe(self, annotation: Any, is_in_model: bool = False) -> Any:
+        if is_in_model and (stored := models.stored_type(annotation)) is not None:
+            annotation = stored
         annotation, metadata = unwrapped(annotation)
         if isinstance(annotation, TypeVar):
             return self.describe(annotation.__bound__ or Any, is_in_model)
@@ -122,13 +124,13 @@ class _Describer:
             return _MAPPINGS[kind](key, value, annotation=annotation)
         if isinstance(kind, type) and issubclass(kind, PurePath):
             return PathType(annotation=annotation)
-        if is_in_model and (stored := models.stored_type(kind)) is not None:
+        if is_in_model and (stored := models.stored_type(kind)) is not None:  # it was inside Annotated
             return inner(stored)
         if (known := next((info for each, info in self._records if each == annotation), None)) is not None:
             return known
         if models.is_model(kind):
             return self._model(kind)
-        is_collection = kind.__module__ in ("builtins", "collections.abc") and bool(arguments)
+        is_collection = getattr(kind, "__module__", "") in ("builtins", "collections.abc") and bool(arguments)
         outer = kind[tuple(... if each is ... else Any for each in arguments)] if is_collection else annotation
         limits = [each for each in metadata if isinstance(each, msgspec.Meta)]
         info: Any = members_of(inspect.type_info(Annotated[outer, *limits] if limits else outer))[0]

@@ -25,12 +25,15 @@ _STORED_AS: dict[str, type] = {
 
 def is_model(kind: Any) -> bool:
     base = getattr(sys.modules.get("pydantic.main"), "BaseModel", None)
-    return base is not None and isinstance(kind, type) and issubclass(kind, base)
+    # The models of pydantic before 2.10 lack __pydantic_fields__. They count as unknown types.
+    return isinstance(kind, type) and issubclass(kind, base or ()) and hasattr(kind, "__pydantic_fields__")
 
 
-def stored_type(kind: Any) -> type | None:
+def stored_type(kind: Any) -> Any:
     """Return the type in which a model's field of the class ``kind`` is stored, such as ``str`` for a URL. Return None
     unless ``kind`` is one of the classes that pydantic can read and msgspec cannot."""
+    if kind is getattr(sys.modules.get("pydantic.types"), "JsonValue", NotImplemented):
+        return Any
     bases = (each for each in getattr(kind, "__mro__", ()) if each.__module__.startswith(("pydantic.", "ipaddress")))
     return next((_STORED_AS[each.__name__] for each in bases if each.__name__ in _STORED_AS), None)
 

@@ -245,7 +245,8 @@ class Schema:
         """The annotation of each attribute that holds a part."""
         self.classes = [owner]
         """The class and the classes of all its parts."""
-        declared = _hints(owner, owner.__name__, names)
+        self.annotations = declared = _annotations(owner, names)
+        """The annotations of the class and its bases, with the type variables of the class that has each."""
         for key, annotation in declared.items():
             self._declare(key, substituted(annotation, _variables(owner, declaring_class(owner, key))))
         self.commands = {key: each for key, each in self.methods.items() if not each.marked.is_query}
@@ -470,10 +471,30 @@ def _variables(owner: type, base: type) -> Mapping[Any, Any]:
     return variables_by_class(owner)[base] if _is_part(base) else {}
 
 
+def _annotations(owner: type, names: Mapping[str, Any]) -> dict[str, Any]:
+    """Resolve the annotations of ``owner`` and its bases. A part has resolved its own already, and ``names`` must not
+    shadow what they refer to: the subclass's module may have another ``T``."""
+    if not _is_part(owner):
+        return _hints(owner, owner.__name__, names)
+    found: dict[str, Any] = {}
+    for base in reversed(owner.__mro__):
+        own = inspect.get_annotations(base)
+        if base is not owner and _is_part(base):
+            found |= {name: _schema_of(base).annotations[name] for name in own}
+        else:
+            alone = type(base.__name__, (), {"__annotations__": own, "__module__": base.__module__})
+            found |= _hints(alone, owner.__name__, names)
+    return found
+
+
 def _methods(owner: type, methods: Mapping[str, Marked], names: Mapping[str, Any]) -> Iterator[Method]:
     for name, marked in methods.items():
         base = next((each for each in owner.__mro__ if vars(each).get(name) is marked), owner)
-        hints, variables = _hints(marked.function, f"{owner.__name__}.{name}", names), _variables(owner, base)
+        if base is not owner and _is_part(base):
+            hints = _schema_of(base).methods[name].hints
+        else:
+            hints = _hints(marked.function, f"{owner.__name__}.{name}", names)
+        variables = _variables(owner, base)
         yield Method(owner.__name__, name, marked, {key: substituted(each, variables) for key, each in hints.items()})
 
 
@@ -529,7 +550,7 @@ def _check(type_: Any, where: str, *, is_state: bool = False) -> None:
     try:
         info = type_info(type_)
         decoder(type_)
-    except (TypeError, NameError) as error:
+    except (TypeError, NameError, RecursionError) as error:
         hint = _UNIONS if "custom type" in str(error) and "union" in str(error) else _TYPES
         raise _refused(f"{where} cannot be replicated: {error}", hint) from error
     for each in types_in(info):
@@ -571,7 +592,7 @@ def _remedy(kind: type) -> str:
     return f"declare {bases[0]} in place of its subclass" if bases else _TYPES
 
 
-_TYPES = "use int, str, list, dict, deque …, a msgspec.Struct, a dataclass or a pydantic model"
+_TYPES = "use int, str, list, dict, deque …, a msgspec.Struct, a dataclass or a model of pydantic 2.11 or newer"
 _UNIONS = "a deque, path or pydantic model can form a union only with None; put it into a field of a tagged struct"
 
 
