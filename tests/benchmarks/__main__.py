@@ -18,7 +18,7 @@ from pathlib import Path
 
 from . import results
 from .baselines import etcd
-from .cases import beside_etcd, classes, groups, large_state, lock_queue, operating
+from .cases import beside_etcd, classes, containers, groups, large_state, lock_queue, operating
 from .measure import FULL, SMOKE, Pace, Row, tell
 
 CASES: dict[str, Callable[[Pace], Awaitable[list[Row]]]] = {
@@ -26,6 +26,7 @@ CASES: dict[str, Callable[[Pace], Awaitable[list[Row]]]] = {
     "reads": beside_etcd.reads,
     "locks": beside_etcd.locks,
     "classes": classes.beside_pysyncobj,
+    "containers": containers.containers,
     "choices": operating.choices,
     "operating": operating.operating,
     "lock-queue": lock_queue.lock_queue,

@@ -251,12 +251,17 @@ class StateDict(dict[Any, Any], Tracked):
 
     def committed(self) -> tuple[list[Any], list[Any]]:
         """Return the committed keys and their values as two lists. The lists are in insertion order, unless the current
-        call has touched this dict."""
+        call has touched this dict or :meth:`lost_order` returns something."""
         if not self.before:
-            return list(self.keys()), list(dict.values(self))
+            return list(dict.keys(self)), list(dict.values(self))
         pairs = [pair for pair in dict.items(self) if pair[0] not in self.before]
         pairs += [pair for pair in self.before.items() if pair[1] is not ABSENT]
         return [key for key, _ in pairs], [value for _, value in pairs]
+
+    def lost_order(self) -> Iterator[Any] | None:
+        """If a rollback has left the keys out of order, return the committed keys from the newest to the oldest; else
+        None. Removed keys and repetitions are among them. Later changes do not affect the iterator."""
+        return reversed(self._order) if self._is_unsorted and self._order is not None else None
 
 
 class LendingDict(StateDict):

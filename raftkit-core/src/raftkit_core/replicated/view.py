@@ -4,7 +4,7 @@ commands."""
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import groupby
+from itertools import groupby, islice
 from typing import Any
 
 import msgspec
@@ -19,6 +19,8 @@ from raftkit_core.state_machine.nesting import with_stack_headroom
 SMALL_ITEMS = 64
 """A container in a dict gets frames of its own if it has more items than this."""
 
+SORTED_IN_A_STEP = 8192
+
 _CONTAINERS = (StateDict, StateSet, StateDeque)
 
 
@@ -29,11 +31,35 @@ class View:
     def __init__(self, root: StateDict) -> None:
         self.root = root
         self._kept: dict[int, tuple[Container, tuple[list[Any], list[Any] | None]]] = {}
+        self._lost_orders: dict[int, Iterator[Any] | None] = {}
 
     def keep(self, container: Container) -> None:
         """Save the committed content of ``container``, which is about to change."""
         if id(container) not in self._kept:
             self._kept[id(container)] = container, container.committed()
+            if isinstance(container, StateDict):
+                self._lost_orders[id(container)] = container.lost_order()
+
+    def _sort(self, container: StateDict) -> Iterator[None]:
+        """Put the view's copy of ``container`` in insertion order if a rollback has disturbed that, in short steps."""
+        if container.lost_order() is not None:
+            self.keep(container)
+        if (order := self._lost_orders.pop(id(container), None)) is None:
+            return
+        items, unsorted = self._items(container), dict[Any, Any]()
+        while step := dict(islice(items, SORTED_IN_A_STEP)):
+            unsorted |= step
+            yield
+        keys, values = list[Any](), list[Any]()
+        while newest := list(islice(order, SORTED_IN_A_STEP)):
+            for key in newest:
+                if key in unsorted:
+                    keys.append(key)
+                    values.append(unsorted.pop(key))
+            yield
+        keys.reverse()
+        values.reverse()
+        self._kept[id(container)] = container, (keys, values)
 
     def content(self, container: Container) -> tuple[list[Any], list[Any] | None]:
         kept = self._kept.get(id(container))
@@ -44,6 +70,9 @@ class View:
         change-tracking containers."""
         if not isinstance(value, _CONTAINERS):
             return value
+        if isinstance(value, StateDict):
+            for _ in self._sort(value):
+                pass
         keys, values = self.content(value)
         if values is None:
             return deque_data(keys, getattr(value, "maxlen", None))
@@ -64,14 +93,19 @@ class View:
         elif not isinstance(value, StateDict):
             maxlen = getattr(value, "maxlen", None)
             yield from parts_of(self.content(value)[0], lambda items: encode(deque_data(items, maxlen)))
-        elif not value.entries.value.tracked or not self._length(value):
-            yield from parts_of(self._items(value), self._encode_items)
         else:
-            for is_large, items in groupby(self._items(value), lambda item: self._is_large(item[1])):
-                if is_large:
-                    yield from (encode({key: msgspec.Raw(part)}) for key, each in items for part in self._parts(each))
-                else:
-                    yield from parts_of(items, self._encode_items)
+            yield from (encode({}) for _ in self._sort(value))  # each frame lets other tasks run
+            yield from self._parts_of_dict(value)
+
+    def _parts_of_dict(self, container: StateDict) -> Iterator[bytes]:
+        if not container.entries.value.tracked or not self._length(container):
+            yield from parts_of(self._items(container), self._encode_items)
+            return
+        for is_large, items in groupby(self._items(container), lambda item: self._is_large(item[1])):
+            if is_large:
+                yield from (encode({key: msgspec.Raw(part)}) for key, each in items for part in self._parts(each))
+            else:
+                yield from parts_of(items, self._encode_items)
 
     def _length(self, container: Container) -> int:
         kept = self._kept.get(id(container))
