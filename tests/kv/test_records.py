@@ -292,7 +292,7 @@ async def test_a_watch_of_records_fails_where_a_store_has_dropped_the_previous_v
     [
         (DeleteRange("key"), 3),
         (If([Compare("key", "version", "==", 0)], [Put("key", b"")]), 3),
-        (Put("multi_key/if", b""), 3),
+        (Put("transaction/if", b""), 3),
         (DeleteRange(ALL_KEYS), 2),
         (If([], [If([], [], [Range()])]), 2),
         (Revoke(1), 2),

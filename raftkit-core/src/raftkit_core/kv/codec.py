@@ -40,9 +40,8 @@ from raftkit_core.types.kv import (
 
 _CERTAINLY_SHORT = MAX_KEY_BYTES // 4
 """A key with at most this many characters cannot exceed ``MAX_KEY_BYTES`` in UTF-8, so its size needs no check."""
-_TRANSACTION_TAG = msgspec.msgpack.encode(Transaction.__struct_config__.tag)
-_MULTI_KEY_TAG = b"multi_key/"
-"""The start of the tags of the commands of level 3 that may touch many keys."""
+_TRANSACTION_TAG = b"transaction"
+"""The start of the tag of every command that may touch several keys, so that one search finds them all."""
 _TAGGED_RESULT = msgspec.msgpack.encode("type")
 """What follows the first byte of a result of level 3."""
 _SHORTEST_BYTES = len(msgspec.msgpack.encode(Put("k", b"")))
@@ -123,40 +122,33 @@ class KvCodec(MsgspecCodec):
         return self._decode_tagged(body) if body.startswith(_TAGGED_RESULT, 1) else super().decode_result(body)
 
 
-_decode_unchecked = msgspec.msgpack.Decoder(RecordCommand).decode
+_decode_record_command = msgspec.msgpack.Decoder(RecordCommand).decode
 
 
 def batch_length(payloads: Sequence[bytes], size_bytes: int) -> int:
-    """Return how many of the first ``payloads`` fit into one batch.
+    """Return how many of the first ``payloads``, which have ``size_bytes`` in all, fit into one batch.
 
     Transactions must not take the batch beyond ``BATCH_COMMANDS`` commands. They are not decoded, so their size is
     estimated, and never too low. A command on a range or a lease may touch more keys than that, so it ends the batch.
     """
-    if len(payloads) == 1:
-        return 1
-    joined = b"".join(payloads)
-    if _MULTI_KEY_TAG in joined or (size_bytes > BATCH_COMMANDS * _SHORTEST_BYTES and _TRANSACTION_TAG in joined):
+    if len(payloads) > 1 and _TRANSACTION_TAG in b"".join(payloads):
         commands = 0
         for position, payload in enumerate(payloads):
-            if _MULTI_KEY_TAG in payload and (count := _cost_of(payload)) != 0:
-                if count is None:
-                    return position + 1
-                commands += count
-            else:
-                most = MAX_TRANSACTION_COMMANDS if _TRANSACTION_TAG in payload else 1
-                commands += min(most, len(payload) // _SHORTEST_BYTES)
+            cost = _cost_of(payload) if _TRANSACTION_TAG in payload else 1
+            if cost is None:
+                return position + 1
+            commands += cost
             if commands > BATCH_COMMANDS:
                 return position
     return len(payloads)
 
 
 def _cost_of(payload: bytes) -> int | None:
-    """Return how many plain commands a command of level 3 counts for; None if that depends on the state, and 0 if
-    ``payload`` has no such command."""
+    """Return how many plain commands ``payload`` counts for at most; None if that depends on the state."""
     try:
-        parts = list(parts_of(_decode_unchecked(decode_envelope(payload).body)))
+        parts = list(parts_of(_decode_record_command(decode_envelope(payload).body)))
     except DECODE_ERRORS:
-        return 0
+        return min(MAX_TRANSACTION_COMMANDS, len(payload) // _SHORTEST_BYTES)
     if any(isinstance(part, Revoke | ExpireLeases) or isinstance(named_keys(part), KeyRange) for part in parts):
         return None
     return min(_PART_COST * len(parts), BATCH_COMMANDS)

@@ -121,7 +121,7 @@ class PutRecord(msgspec.Struct, frozen=True, tag="put_record", array_like=True, 
     previous: bool = False
 
 
-class DeleteRange(msgspec.Struct, frozen=True, tag="multi_key/delete", array_like=True):
+class DeleteRange(msgspec.Struct, frozen=True, tag="transaction/delete", array_like=True):
     """Delete ``keys``. ``previous`` asks for the deleted records. Result: :class:`DeleteResult`.
 
     Without a ``limit``, all keys are deleted at once, or the command is refused with ``TooManyKeys``. With a ``limit``,
@@ -166,7 +166,7 @@ class Compare(msgspec.Struct, frozen=True, array_like=True):
     operand: int | bytes
 
 
-class If(msgspec.Struct, frozen=True, tag="multi_key/if", array_like=True):
+class If(msgspec.Struct, frozen=True, tag="transaction/if", array_like=True):
     """Run the operations ``then`` if all ``compares`` hold, and ``otherwise`` if not. Result: :class:`IfResult`.
 
     All comparisons, including nested ones, see the state before this command. A read sees the operations before it. A
@@ -188,13 +188,13 @@ class Grant(msgspec.Struct, frozen=True, tag="grant_lease", array_like=True):
     ttl_ms: int
 
 
-class Revoke(msgspec.Struct, frozen=True, tag="multi_key/revoke", array_like=True):
+class Revoke(msgspec.Struct, frozen=True, tag="transaction/revoke", array_like=True):
     """End a lease and delete its keys. Result: :class:`DeleteResult`, or ``LeaseNotFound``."""
 
     lease: LeaseId
 
 
-class ExpireLeases(msgspec.Struct, frozen=True, tag="multi_key/expire", array_like=True):
+class ExpireLeases(msgspec.Struct, frozen=True, tag="transaction/expire", array_like=True):
     """End the first of ``leases``, as many as the bounds of one command allow; unknown ones are skipped. The leader
     writes this command when their time is over. Result: :class:`DeleteResult`."""
 
