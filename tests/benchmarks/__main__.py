@@ -18,7 +18,7 @@ from pathlib import Path
 
 from . import results
 from .baselines import etcd
-from .cases import beside_etcd, classes, containers, groups, large_state, lock_queue, operating
+from .cases import beside_etcd, classes, containers, groups, large_state, lock_queue, many_keys, operating
 from .measure import FULL, SMOKE, Pace, Row, tell
 
 CASES: dict[str, Callable[[Pace], Awaitable[list[Row]]]] = {
@@ -31,6 +31,7 @@ CASES: dict[str, Callable[[Pace], Awaitable[list[Row]]]] = {
     "operating": operating.operating,
     "lock-queue": lock_queue.lock_queue,
     "large-state": large_state.large_state,
+    "many-keys": many_keys.many_keys,
     "groups": groups.idle_groups,
 }
 
