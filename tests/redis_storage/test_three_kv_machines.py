@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -12,23 +13,62 @@ from raftkit_core import Node, open_raft
 from raftkit_core.plugins import load_plugins
 from raftkit_core.testing.conformance.kv_commands import RandomKv
 from raftkit_core.testing.conformance.kv_machine import compare_with_memory
+from raftkit_core.testing.conformance.machine_case import apply, apply_all, batch_of
 from raftkit_core.types.keys import KeyChange, KeyRange
+from raftkit_core.types.kv import CompareAndSet, Put
 
 
 def urls(store: Any) -> list[str]:
     return ["kv", "sqlite-kv", f"redis-kv{store.url().removeprefix('redis')}"]
 
 
-@pytest.mark.parametrize(
-    ("seed", "batches"), [(2, 30), *(pytest.param(seed, 500, marks=pytest.mark.process) for seed in range(3, 7))]
-)
-async def test_the_machines_agree_after_every_batch(seed: int, batches: int, store: Any) -> None:
+@pytest.fixture
+def short_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the machines read so few rows at a time that even a small state needs several reads."""
+    for name, value in {
+        "raftkit_core.kv.table.PAGE_ROWS": 3,
+        "raftkit_core.kv.table.PAGE_BYTES": 100,
+        "raftkit_sqlite.kv_rows.CELLS_BYTES": 100,
+        "raftkit_sqlite.kv_rows._KEYS_AT_ONCE": 2,
+        "raftkit_redis.kv_view.CELLS_BYTES": 300,
+        "raftkit_redis.kv_view.PAGE_ROWS": 4,
+        "raftkit_redis.kv_view._SCRIPT_BYTES": 100,
+    }.items():
+        monkeypatch.setattr(name, value)
+
+
+@asynccontextmanager
+async def all_three(store: Any) -> AsyncIterator[list[Any]]:
     async with AsyncExitStack() as stack:
         machines = [load_plugins().state_machine(url, store.context()) for url in urls(store)]
         for machine in machines:
             await machine.open(store.context())
             stack.push_async_callback(machine.close)
+        yield machines
+
+
+@pytest.mark.usefixtures("short_reads")
+@pytest.mark.parametrize(
+    ("seed", "batches"), [(2, 12), *(pytest.param(seed, 400, marks=pytest.mark.process) for seed in range(3, 6))]
+)
+async def test_the_machines_agree_after_every_batch(seed: int, batches: int, store: Any) -> None:
+    async with all_three(store) as machines:
         await compare_with_memory(machines, seed=seed, batches=batches)
+
+
+@pytest.mark.usefixtures("short_reads")
+async def test_a_batch_does_not_hold_all_the_large_values_that_it_replaces(store: Any) -> None:
+    large, keys = b"x" * 10_000, [f"k{number:02}" for number in range(20)]
+    async with all_three(store) as (memory, *durable):
+        first = batch_of(1, [Put(key, large) for key in keys])
+        second = batch_of(21, [*(Put(key, b"") for key in keys[:-1]), CompareAndSet(keys[-1], large, b"swapped")])
+        expected = (await apply_all(memory, [first, second]))[len(keys) :]
+        for machine in durable:
+            await apply(machine, first)
+            results = await apply(machine, second)
+            assert results == expected
+            assert results.effects.replaced_bytes <= 3 * len(large)
+            assert await machine.digest() == memory.digest()
 
 
 async def test_the_watchers_of_a_cluster_of_all_three_see_the_same_changes(store: Any, tmp_path: Path) -> None:

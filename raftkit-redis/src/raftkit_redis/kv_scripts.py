@@ -114,13 +114,14 @@ CELLS = Script(
 local cells, left = {}, tonumber(ARGV[2])
 for i = 3, #ARGV do
   local cell = KEYS[4] and redis.call('HGET', KEYS[4], ARGV[i]) or redis.call('HGET', KEYS[2], ARGV[i]) or ''
-  cells[i - 2], left = cell, left - #cell
+  cells[i - 2], left = struct.pack('>BI4', 0xc6, #cell) .. cell, left - #cell
   if left <= 0 then break end
 end
-return answer(cells)
+return answer(struct.pack('>BI4', 0xdd, #cells) .. table.concat(cells))
 """,
 )
-"""Returns the cells of the first keys, up to the size limit, with ``""`` for a missing key."""
+"""Returns the cells of the first keys, up to the size limit, with ``""`` for a missing key. They come as one
+MessagePack array, which decodes many times faster than a Redis array of as many strings."""
 
 RANGE = Script(
     "kv-range",

@@ -9,6 +9,8 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from typing import Any
 
+import msgspec
+
 from raftkit_core.errors import StorageError
 from raftkit_core.kv.format import encode_state
 from raftkit_core.kv.rules import Cell
@@ -22,6 +24,8 @@ from raftkit_redis.scripts import Script
 
 _SCRIPT_BYTES = 4 * 1024 * 1024
 """Maximum size that one script reads by key (plus one row), because a running script blocks Redis."""
+
+_unpack_cells = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
 class StateChanged(Exception):
@@ -46,8 +50,8 @@ class _Rows(KvTable):
         found: list[Cell | None] = []
         size_bytes = 0
         while size_bytes < CELLS_BYTES and (part := keys[len(found) : len(found) + PAGE_ROWS]):
-            _, _, blobs = await self._ask(kv_scripts.CELLS, [_SCRIPT_BYTES, *part])
-            size_bytes += sum(map(len, blobs))
+            _, _, packed = await self._ask(kv_scripts.CELLS, [_SCRIPT_BYTES, *part])
+            blobs, size_bytes = _unpack_cells(packed), size_bytes + len(packed)
             found += [codec.decode_cell(key, blob) if blob else None for key, blob in zip(part, blobs, strict=False)]
         return found
 
