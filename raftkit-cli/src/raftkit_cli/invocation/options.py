@@ -24,6 +24,7 @@ else:  # click.ParamType is generic only in newer versions of click
     _DurationType = _AssignmentType = click.ParamType
 
 DEFAULT_TIMEOUT_S = 5.0
+LEASE_ID = click.IntRange(min=1, max=2**53 - 1)
 
 
 class Invocation:

@@ -13,7 +13,14 @@ import click
 
 from raftkit_cli.completion import keys
 from raftkit_cli.invocation.failures import CliError
-from raftkit_cli.invocation.options import Duration, Invocation, SubcommandGroup, consistency_option, pass_invocation
+from raftkit_cli.invocation.options import (
+    LEASE_ID,
+    Duration,
+    Invocation,
+    SubcommandGroup,
+    consistency_option,
+    pass_invocation,
+)
 from raftkit_cli.invocation.output import beside, bytes_fields, cut, is_terminal, printable
 from raftkit_cli.invocation.words import split_words
 from raftkit_cli.remote.client import FOREVER_S, with_client
@@ -87,7 +94,7 @@ _as_prefix = click.option("--prefix", is_flag=True, help="All keys that begin wi
 @click.argument("value")
 @_if_revision
 @click.option("--ttl", type=Duration(), metavar="TIME", help="Delete the key after this time, such as 30s.")
-@click.option("--lease", type=click.IntRange(min=1), metavar="ID", help="Delete the key when this lease ends.")
+@click.option("--lease", type=LEASE_ID, metavar="ID", help="Delete the key when this lease ends.")
 @pass_invocation
 def put(
     invocation: Invocation, key: str, value: str, if_revision: int | None, ttl: float | None, lease: int | None
@@ -443,7 +450,7 @@ def export(invocation: Invocation, prefix: str, path: Path | None, consistency: 
 
 
 @kv.command("import")
-@click.argument("path", metavar="FILE", type=click.Path(path_type=Path, dir_okay=False, allow_dash=True))
+@click.argument("path", metavar="FILE", type=click.Path(path_type=Path, exists=True, dir_okay=False, allow_dash=True))
 @click.option("--lease-ttl", type=Duration(), metavar="TIME", help="The time to live of etcd's keys that have a lease.")
 @click.option("--skip-leased", is_flag=True, help="Leave out the keys that expire.")
 @click.option("--dry-run", is_flag=True, help="Only check the file; ask no cluster.")

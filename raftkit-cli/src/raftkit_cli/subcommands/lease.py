@@ -7,7 +7,7 @@ import sys
 
 import click
 
-from raftkit_cli.invocation.options import Duration, Invocation, SubcommandGroup, pass_invocation
+from raftkit_cli.invocation.options import LEASE_ID, Duration, Invocation, SubcommandGroup, pass_invocation
 from raftkit_cli.invocation.output import human_bytes, human_ms, is_terminal, printable
 from raftkit_cli.remote.client import FOREVER_S, with_client
 from raftkit_cli.remote.key_ranges import record_calls
@@ -18,7 +18,7 @@ from raftkit_core.types.keys import LeaseStatus
 RETRY_S = 0.5
 """The longest pause before a keep-alive that has failed is sent again."""
 
-_id = click.argument("lease_id", metavar="ID", type=click.IntRange(min=1))
+_id = click.argument("lease_id", metavar="ID", type=LEASE_ID)
 
 
 @click.group(cls=SubcommandGroup, name="lease", no_args_is_help=True)
