@@ -355,7 +355,9 @@ def _compare_of(line: str) -> Compare:
         raise click.UsageError("write KEY FIELD OPERATOR OPERAND, such as 'owner version == 0'")
     field = click.Choice(get_args(Field)).convert(words[-3], None, None)
     operator: Any = click.Choice(["==", "!=", "<", ">"]).convert("==" if words[-2] == "=" else words[-2], None, None)
-    operand = _bytes_of(words[-1]) if field == "value" else click.INT.convert(words[-1], None, None)
+    if field != "value" and not words[-1].isdecimal():
+        raise click.UsageError(f"{field} is compared with a number, not with {words[-1][:40]!r}")
+    operand = _bytes_of(words[-1]) if field == "value" else int(words[-1])
     return Compare(_keys_of(words[:-3]), field, operator, operand)
 
 
