@@ -15,7 +15,7 @@ from catalogue import Catalogue
 
 from raftkit_core import Node, Replicated, command, open_raft, query
 from raftkit_core.admin.tokens import new_token
-from raftkit_core.errors import AccessDenied, BadCommand, BadRequest, CommandRejected, NotFound
+from raftkit_core.errors import AccessDenied, BadCommand, BadRequest, CommandRejected, ConfigError, NotFound
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.security import Security
 from raftkit_http import Client, SyncClient
@@ -110,6 +110,24 @@ async def test_a_class_is_not_called_on_a_cluster_with_another_machine(machine, 
             with pytest.raises((BadCommand, BadRequest), match=f"the cluster runs {name}, not Basket/1"):
                 await call
         assert (await client.status()).applied == applied
+
+
+def test_a_class_is_refused_by_every_handle_of_a_node_with_another_machine() -> None:
+    def check(connection) -> None:
+        with pytest.raises(ConfigError, match="the node runs Catalogue/1, not Basket/1"):
+            Basket(connection)
+
+    async def check_inside(raft) -> None:
+        async with raft.open_session() as session, raft.leadership() as term:
+            for connection in (raft, session, term):
+                check(connection)
+
+    with open_raft("n1", storage="memory:", network="memory:basket", state_machine=Catalogue) as raft:
+        raft.initialize({"n1": Node("memory:basket/n1")})
+        with raft.open_session() as session:
+            check(raft)
+            check(session)
+        raft.run(check_inside)
 
 
 async def test_concurrent_first_calls_ask_for_the_machine_once() -> None:

@@ -32,6 +32,10 @@ class SyncNodeSession(BlockingSession):
     def _run(self, call: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
         return cast(T, call(self._session)) if self._thread.is_current else super()._run(call)
 
+    @property
+    def _machine_name(self) -> str:
+        return cast(SyncRaft, self._owner)._machine_name
+
     def close(self, *, timeout: float = WRITE_TIMEOUT) -> Any:
         """Close the session. Idempotent."""
         return self._session.close(timeout=timeout) if self._thread.is_current else super().close(timeout=timeout)
@@ -76,6 +80,10 @@ class SyncRaft(SyncCalls):
     @property
     def id(self) -> str:
         return self._raft.id
+
+    @property
+    def _machine_name(self) -> str:
+        return self._raft.machine.name
 
     @contextmanager
     def _running(self) -> Iterator[tuple[Raft, LoopThread]]:

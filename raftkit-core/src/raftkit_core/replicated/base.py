@@ -111,7 +111,8 @@ class Replicated(Context):
         name = type(self).__name__
         if not callable(getattr(connection, "write", None)):
             raise ConfigError(f"{connection!r} reaches no cluster", hint=f"write {name}(raft) or {name}(client)")
-        machine = getattr(getattr(connection, "machine", None), "name", None)
+        # Only an embedded node and its sessions and terms know this. A remote client asks before the first call.
+        machine = getattr(getattr(connection, "machine", None), "name", getattr(connection, "_machine_name", None))
         if machine not in (None, self.__raftkit__.name):
             raise ConfigError(
                 f"the node runs {machine}, not {self.__raftkit__.name}",

@@ -115,6 +115,10 @@ class LeadershipTerm:
         self.token = core.worker.system.tokens.base + noop.index
 
     @property
+    def _machine_name(self) -> str:
+        return self._core.worker.machine.name
+
+    @property
     def is_valid(self) -> bool:
         """Whether this node still leads and its read lease is valid. The lease is the time after a quorum's last
         response during which no other leader can be elected."""

@@ -364,6 +364,7 @@ class HeldSessions:
             OpenSession(round(ttl * 1000), owner=this_process()), timeout
         )
         session = Session(self._forwarder.call, self._send_write, opened, core.config, core.clock, sent_at=sent_at)
+        session._machine_name = core.worker.machine.name
         self._held = [held for held in self._held if not held.is_closed] + [session]
         return session
 
@@ -380,6 +381,8 @@ class HeldSessions:
 
 class Session(WriteCalls, ClientSession):
     """A session of an application that runs a node. Created by ``Raft.open_session``."""
+
+    _machine_name: str | None = None
 
     def __init__(
         self,
