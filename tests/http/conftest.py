@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import sys
+from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
 import trustme
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 
 from raftkit_core.types.security import Security
 
@@ -25,7 +30,27 @@ class Authority:
     def node(self, node_id: str, *names: str, file: str | None = None) -> Security:
         """Issue a certificate and key for ``node_id``, 127.0.0.1 and localhost, or for ``names`` if any are given."""
         cert = self.ca.issue_cert(*(names or (node_id, "127.0.0.1", "localhost")))
-        base = file or node_id
+        return self._write(cert, file or node_id)
+
+    def named(self, node_id: str) -> Security:
+        """Issue a certificate and key for 127.0.0.1 that has ``node_id`` as a URI, as ``raftkit certs dev`` does."""
+        key = ec.generate_private_key(ec.SECP256R1())
+        names = [x509.UniformResourceIdentifier(f"raftkit:node:{node_id}"), x509.IPAddress(ip_address("127.0.0.1"))]
+        model = x509.load_pem_x509_certificate(self.ca.issue_cert(node_id).cert_chain_pems[0].bytes())
+        builder = x509.CertificateBuilder(
+            model.issuer,
+            model.subject,
+            key.public_key(),
+            model.serial_number,
+            model.not_valid_before_utc.replace(tzinfo=None),
+            model.not_valid_after_utc.replace(tzinfo=None),
+            [each for each in model.extensions if not isinstance(each.value, x509.SubjectAlternativeName)],
+        ).add_extension(x509.SubjectAlternativeName(names), critical=True)
+        signed = builder.sign(load_pem_private_key(self.ca.private_key_pem.bytes(), None), hashes.SHA256())
+        key_pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+        return self._write(trustme.LeafCert(key_pem, signed.public_bytes(Encoding.PEM), []), node_id)
+
+    def _write(self, cert: trustme.LeafCert, base: str) -> Security:
         cert_file, key_file = self.folder / f"{base}.crt", self.folder / f"{base}.key"
         cert_file.write_bytes(b"".join(blob.bytes() for blob in cert.cert_chain_pems))
         cert.private_key_pem.write_to_path(str(key_file))

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from raftkit_core.replicated.parts import Part
     from raftkit_core.replicated.procedures import procedure
     from raftkit_core.services.controls import LeadershipTerm
+    from raftkit_core.types.autopilot import AutopilotPolicy
     from raftkit_core.types.condition import WriteCondition
     from raftkit_core.types.log_id import LogId
     from raftkit_core.types.membership import (
@@ -52,6 +53,7 @@ __all__ = [
     "AddNodes",
     "AddVoterIds",
     "AddVoters",
+    "AutopilotPolicy",
     "ChangeMembers",
     "Config",
     "LeaderId",
@@ -90,6 +92,7 @@ _HOMES = {
     "AddNodes": "types.membership",
     "AddVoterIds": "types.membership",
     "AddVoters": "types.membership",
+    "AutopilotPolicy": "types.autopilot",
     "ChangeMembers": "types.membership",
     "Config": "config",
     "LeaderId": "types.vote",

@@ -3,6 +3,7 @@
 ::
 
     [node]           id = "n1"  cluster = "demo"  data_dir = "data/n1"
+                     join = ["https://db:7401"]  tags = { zone = "b" }
     [storage]        url = "sqlite:n1.db"  snapshots = "file:snapshots"
     [network]        url = "http://0.0.0.0:7401?advertise=https://n1:7401"
     [state_machine]  name = "kv"
@@ -31,6 +32,7 @@ import msgspec
 
 from raftkit_core.config import AnySnapshotPolicy, Config, LogBytesSinceLast, LogsSinceLast, Never
 from raftkit_core.errors import ConfigError
+from raftkit_core.types.autopilot import tags_problem
 from raftkit_core.types.ids import is_node_id
 from raftkit_core.types.membership import Node
 from raftkit_core.types.security import Security
@@ -60,6 +62,8 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
     token_file: Path | None = None
     client_ca: Path | None = None
     security: Security = Security()
+    join: list[str] = []
+    tags: dict[str, str] = {}
 
     def config(self, overrides: Mapping[str, Any] | None = None) -> Config:
         """Build the ``Config`` from the section ``[raft]`` and the key ``cluster`` of ``[node]``.
@@ -90,6 +94,8 @@ class _NodeSection(msgspec.Struct, frozen=True):
     id: str | None = None
     cluster: str | None = None
     data_dir: str | None = None
+    join: list[str] = []
+    tags: dict[str, str] = {}
 
 
 class _StorageSection(msgspec.Struct, frozen=True):
@@ -225,6 +231,8 @@ class _Reader:
                 Config(cluster=node.cluster)
             except ConfigError as error:
                 raise ConfigError(f"[node] {error.message}", hint=error.hint) from None
+        if (problem := tags_problem(node.tags)) is not None:
+            raise ConfigError(f"[node] {problem}", hint='write tags = { zone = "b" }')
         return NodeFile(
             origin=origin,
             node_id=node.id,
@@ -242,6 +250,8 @@ class _Reader:
             token_file=self._optional_path("[client] token_file", client.token_file),
             client_ca=self._optional_path("[client] ca", client.ca),
             security=self._security(),
+            join=node.join,
+            tags=node.tags,
         )
 
     def _check_names(self) -> None:

@@ -22,6 +22,7 @@ from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.kv.watch import ChangeRing, KvWatch
 from raftkit_core.runtime.stats import NodeStats
 from raftkit_core.state_machine.interface import AppliedEntry, MsgspecCodec
+from raftkit_core.types.autopilot import AutopilotStatus, DiscoveredNode
 from raftkit_core.types.entry import NORMAL, Entries, Envelope, encode_envelope
 from raftkit_core.types.keys import RECORDS_LEVEL, LeaseStatus, ListLeases
 from raftkit_core.types.kv import KV_MACHINE, KeyValue, ListKeys
@@ -44,6 +45,7 @@ from raftkit_core.types.operations import (
     CloseSession,
     Evict,
     Evicted,
+    GetAutopilot,
     IfMembership,
     KeepSession,
     LockReleased,
@@ -54,6 +56,7 @@ from raftkit_core.types.operations import (
     SessionClosed,
     SessionKept,
     SessionOpened,
+    SetAutopilot,
     TransferDone,
     TransferLeader,
 )
@@ -116,6 +119,8 @@ class FakeRaft:
         self.changes = ChangeRing()
         self.is_storage_stalled = False
         self.is_stopping = False
+        self.joining = None
+        self.admin = self
         self.is_leader = True
         self.session_count = 2
         self.measured = NodeStats()
@@ -283,6 +288,8 @@ class FakeRaft:
 
     async def call(self, operation: Operation, timeout: float = 5.0) -> Any:
         await self._gate()
+        if isinstance(operation, GetAutopilot):
+            return AutopilotStatus(leader=self.id)
         self.operations.append(operation)
         if isinstance(operation, TransferLeader):
             self.leader = operation.to or self.id
@@ -294,6 +301,8 @@ class FakeRaft:
                 return SessionKept(30_000)
             case CloseSession():
                 return SessionClosed(True)
+            case SetAutopilot(policy):
+                return AutopilotStatus(leader=self.id, policy=policy)
             case Evict():
                 return Evicted(15_000)
             case AcquireLock():
@@ -303,6 +312,9 @@ class FakeRaft:
         self.membership = self._changed(operation)
         self.index += 1
         return MembershipDone(LogId(LeaderId(1, self.id), self.index), self.membership)
+
+    async def discover(self, seed: str) -> list[DiscoveredNode]:
+        return [DiscoveredNode(address=seed, id=self.id, node=Node(seed))]
 
     async def granted_places(self, session: SessionRef, *, after: int = 0, timeout: float) -> list[Granted]:
         await self._gate()

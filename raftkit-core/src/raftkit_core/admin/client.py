@@ -16,6 +16,7 @@ from raftkit_core.admin.status import (
 )
 from raftkit_core.errors import ConfigError, Fatal, NeedsRejoin, QuorumNotEnough
 from raftkit_core.locks.api import LockClient
+from raftkit_core.types.autopilot import AutopilotPolicy, AutopilotStatus, DiscoveredNode
 from raftkit_core.types.kv import KeyList, KeyValue, KvCommand, KvEvent, WriteResult
 from raftkit_core.types.membership import Node
 from raftkit_core.types.methods import MethodList
@@ -62,6 +63,8 @@ class ClusterClient(LockClient, ABC):
         status = await self.status_of(address)
         if status.fatal is not None:
             raise Fatal(f"{status.id} has stopped: {status.fatal}")
+        if status.joining is not None:
+            raise QuorumNotEnough(f"{status.id} is joining: {status.joining}")
         if status.needs_rejoin is not None:
             raise NeedsRejoin(f"{status.id} must rejoin: {status.needs_rejoin}")
         if status.leader is None:
@@ -98,6 +101,20 @@ class ClusterClient(LockClient, ABC):
         Raises: ConfigError if this client does not support it.
         """
         raise ConfigError(f"{type(self).__name__} cannot move a member", hint="remove the member and add it again")
+
+    async def set_autopilot(self, policy: AutopilotPolicy | None, *, dry_run: bool = False) -> AutopilotStatus:
+        """Set the policy of autopilot; None turns it off. A dry run changes nothing, and returns the status as it would
+        be under ``policy``. Raises: BadRequest; LevelTooLow while a member does not support autopilot."""
+        raise ConfigError(f"{type(self).__name__} does not know autopilot", hint="talk to the cluster over http")
+
+    async def autopilot_status(self) -> AutopilotStatus:
+        """Return the policy, the health of the members, and autopilot's next step or what blocks it."""
+        raise ConfigError(f"{type(self).__name__} does not know autopilot", hint="talk to the cluster over http")
+
+    async def discover(self, seed: str) -> list[DiscoveredNode]:
+        """Let the first node that answers resolve the peer address ``seed``, and ask the node at each of its addresses
+        who it is."""
+        raise ConfigError(f"{type(self).__name__} cannot discover nodes", hint="talk to the cluster over http")
 
     @abstractmethod
     async def transfer_leader(self, to: str | None = None) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from raftkit_core.types.autopilot import AutopilotStatus
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.membership import Node
 from raftkit_core.types.metrics import NodeEvent
@@ -63,6 +64,9 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     ``membership_id`` identifies the current membership; pass it as ``if_membership`` to make a change conditional.
     Nodes before 0.1.14 report none. ``other_clusters`` lists the nodes of different clusters with the same name that
     this node has had contact with in the last 10 seconds.
+
+    ``joining`` says why a node with ``join`` is not ready yet. ``autopilot`` is set only on the leader, while autopilot
+    is on.
     """
 
     id: str
@@ -99,6 +103,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     uptime_ms: int = 0
     membership_id: str | None = None
     other_clusters: list[OtherCluster] = []
+    joining: str | None = None
+    autopilot: AutopilotStatus | None = None
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -79,6 +79,9 @@ class SyncAdmin(Blocking):
     add_learner = blocking(ClusterAdmin.add_learner)
     change_membership = blocking(ClusterAdmin.change_membership)
     remove_nodes = blocking(ClusterAdmin.remove_nodes)
+    set_autopilot = blocking(ClusterAdmin.set_autopilot)
+    autopilot_status = blocking(ClusterAdmin.autopilot_status)
+    discover = blocking(ClusterAdmin.discover)
 
 
 class BlockingSession(SyncWriteCalls):

@@ -12,6 +12,7 @@ from raftkit_core.admin.status import MembershipResult
 from raftkit_core.config import AnyReadPolicy, ReadPolicy, read_policy
 from raftkit_core.errors import BadCommand, BadRequest, ConfigError, OutcomeUnknown, RaftError
 from raftkit_core.kv.checks import ttl_ms_of
+from raftkit_core.types.autopilot import AutopilotPolicy, AutopilotStatus, DiscoveredNode
 from raftkit_core.types.keys import (
     ALL_KEYS,
     Compare,
@@ -232,6 +233,31 @@ class ClusterAdmin(Protocol):
     async def remove_nodes(self, node_ids: list[str], *, if_membership: str | None = None) -> MembershipResult:
         """Remove learners; ids that are not members are ignored. Voters leave through :meth:`change_membership`."""
 
+    async def set_autopilot(self, policy: AutopilotPolicy | None, *, dry_run: bool = False) -> AutopilotStatus:
+        """Let the leader maintain the members by ``policy``; None turns autopilot off, and no step starts after that.
+        A dry run changes nothing, and returns the status as it would be under ``policy``.
+
+        Raises: BadRequest; LevelTooLow while a member does not support autopilot.
+        """
+
+    async def autopilot_status(self) -> AutopilotStatus:
+        """Return the policy, the health of the members, and autopilot's next step or what blocks it."""
+
+    async def discover(self, seed: str) -> list[DiscoveredNode]:
+        """Resolve the peer address ``seed``, and ask the node at each of its addresses who it is. The node that gets
+        this call does so itself, also before it belongs to a cluster."""
+
+
+def checked_policy(policy: object) -> AutopilotPolicy | None:
+    """Return ``policy`` in the form in which it is stored. Raises: BadRequest if it is no valid policy."""
+    if policy is None:
+        return None
+    if not isinstance(policy, AutopilotPolicy):
+        raise BadRequest(f"policy must be an AutopilotPolicy or None, not {type(policy).__name__}")
+    if (problem := policy.problem()) is not None:
+        raise BadRequest(f"the policy is invalid: {problem}")
+    return AutopilotPolicy(**msgspec.structs.asdict(policy) | {"admit": tuple(policy.admit)})
+
 
 def check_text(**arguments: object) -> None:
     """Raise ``BadRequest`` for a key or prefix that is neither ``str`` nor None. Without this check, a read with such a
@@ -258,4 +284,4 @@ def _converted(result: Any, result_type: type[T]) -> T:
     return msgspec.convert(msgspec.to_builtins(result, builtin_types=(bytes,)), result_type, str_keys=True)
 
 
-__all__ = ["ClusterAdmin", "KeyCalls", "ReadCalls", "WriteCalls", "check_text", "kv_result"]
+__all__ = ["ClusterAdmin", "KeyCalls", "ReadCalls", "WriteCalls", "check_text", "checked_policy", "kv_result"]

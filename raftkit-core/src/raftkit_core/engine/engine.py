@@ -33,7 +33,7 @@ from raftkit_core.types.entropy import Entropy
 from raftkit_core.types.entry import MEMBERSHIP, NORMAL, Entry, encode_first_membership, entries_of
 from raftkit_core.types.ids import IoId, NodeId, RequestId
 from raftkit_core.types.log_id import LogId, index_of, log_id_lt, max_log_id
-from raftkit_core.types.membership import ChangeMembers, Membership
+from raftkit_core.types.membership import ChangeMembers, Membership, ReplaceLearner
 from raftkit_core.types.messages import (
     AppendEntriesRequest,
     AppendEntriesResponse,
@@ -326,7 +326,7 @@ class Engine:
 
     def handle_change_membership(
         self,
-        change: ChangeMembers,
+        change: ChangeMembers | ReplaceLearner,
         *,
         retain: bool,
         force: bool,

@@ -7,6 +7,8 @@ from collections.abc import AsyncIterator, Awaitable, Iterator
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Protocol
 
+from raftkit_core.errors import ConfigError
+from raftkit_core.types.autopilot import Announcement, AnnounceResponse
 from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.membership import Node
@@ -67,6 +69,11 @@ class RaftService(Protocol):
     def admits(self, node_id: NodeId) -> bool:
         """Whether ``node_id``, whose certificate was checked, may connect now. Only transports that authenticate peers
         call this method: at each handshake, and again for later requests such as votes."""
+        ...
+
+    async def announce(self, announcement: Announcement) -> AnnounceResponse:
+        """Answer an announcement. It needs no handshake, and its sender need not be a member. A transport that
+        authenticates peers must first check that the sender is ``announcement.node_id``."""
         ...
 
     def append_entries(self, request: AppendEntriesRequest, peer: PeerIdentity) -> Awaitable[AppendEntriesResponse]: ...
@@ -209,6 +216,20 @@ class RaftNetworkFactory(ABC):
         """Return ``node`` with its addresses in the spelling that memberships store. This matters for transports that
         accept several spellings of one address. Invalid addresses stay unchanged."""
         return node
+
+    async def resolve(self, seed: str) -> list[str]:
+        """Return the current address of every node that the peer address ``seed`` stands for, such as the IP addresses
+        of a DNS name. Raises: RPCError."""
+        return [seed]
+
+    async def announce(self, address: str, announcement: Announcement, timeout: float) -> AnnounceResponse:
+        """Optional: pass ``announcement`` to ``RaftService.announce`` of whichever node serves its group at
+        ``address``, and return the response within ``timeout`` seconds. A transport that authenticates peers must
+        check that the responder is ``node_id`` of the response.
+
+        Without this method, ``join`` is a configuration error. Raises: RPCError; the receiver's error.
+        """
+        raise ConfigError(f"the transport {type(self).__name__} cannot announce a node")
 
     def reload(self) -> None:
         """Read certificates and similar files again. Connections stay open."""

@@ -13,7 +13,19 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
 from weakref import WeakKeyDictionary
 
-from raftkit_core.errors import AddressInUse, ConfigError, NetworkError, RPCError, Unreachable, to_info
+import msgspec
+
+from raftkit_core.errors import (
+    AddressInUse,
+    ConfigError,
+    NetworkError,
+    RaftError,
+    RPCError,
+    RPCTimeout,
+    Unreachable,
+    from_info,
+    to_info,
+)
 from raftkit_core.network.calls import CallLane, Connection, Link, remote_error
 from raftkit_core.network.disturbances import DROP, KIND_NAMES, Disturbances
 from raftkit_core.network.interface import RaftNetworkFactory, RaftService
@@ -34,6 +46,7 @@ from raftkit_core.network.wire import (
     encode_request,
     request_kind,
 )
+from raftkit_core.types.autopilot import Announcement, AnnounceResponse
 from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.ids import NodeId, is_node_id
 from raftkit_core.types.membership import Node
@@ -60,6 +73,8 @@ class MemoryHub(Disturbances):
         super().__init__()
         self.name = name
         self.serving: dict[NodeId, MemoryNetworkFactory] = {}
+        self.names: dict[str, list[NodeId]] = {}
+        """Seed names that stand for several nodes, as in DNS: ``memory:NAME/db`` resolves to ``names["db"]``."""
         self.due: list[_Pipe] = []
         """The pipes (each one direction of a connection) that have frames ready for delivery."""
         self.is_delivering = False
@@ -446,6 +461,39 @@ class MemoryNetworkFactory(RaftNetworkFactory):
 
     def validate_address(self, peer: str) -> None:
         self._address_of(peer)
+
+    async def resolve(self, seed: str) -> list[str]:
+        name = self._address_of(seed)
+        return [f"memory:{self.name}/{node_id}" for node_id in self.hub.names.get(name, [name])]
+
+    async def announce(self, address: str, announcement: Announcement, timeout: float) -> AnnounceResponse:
+        target = self._address_of(address)
+        try:
+            async with asyncio.timeout(timeout):
+                await self._carry(self.node_id, target)
+                server = self.hub.serving.get(target)
+                if server is None or announcement.group not in server.services:
+                    raise Unreachable(f"no node serves group {announcement.group!r} at {address}")
+                self.hub.counts["announce"] += 1
+                response = await server.receive_announcement(msgspec.msgpack.encode(announcement))
+                await self._carry(target, self.node_id)
+        except TimeoutError:
+            raise RPCTimeout(f"{address} did not answer within {timeout:g} s") from None
+        return response
+
+    async def receive_announcement(self, body: bytes) -> AnnounceResponse:
+        announcement = msgspec.msgpack.decode(body, type=Announcement)
+        try:
+            return await self.services[announcement.group].announce(announcement)
+        except RaftError as error:
+            raise from_info(to_info(error)) from None
+
+    async def _carry(self, src: NodeId, dst: NodeId) -> None:
+        """Wait as long as a message from ``src`` to ``dst`` takes; for ever if it is lost. Raises: Unreachable."""
+        fault = self.hub.fault(src, dst)
+        if fault == "refused":
+            raise Unreachable(f"{dst} cannot be reached from {src}")
+        await (asyncio.sleep(self.hub.latency) if fault is None else asyncio.Event().wait())
 
     async def stop_serving(self, group: str) -> None:
         if self.services.pop(group, None) is None:

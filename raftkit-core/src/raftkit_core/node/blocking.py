@@ -161,6 +161,7 @@ class SyncRaft(SyncCalls):
     initialize = blocking(Raft.initialize)
     set_members = blocking(Raft.set_members)
     transfer_leader = blocking(Raft.transfer_leader)
+    set_autopilot = blocking(Raft.set_autopilot)
     stopped = blocking(Raft.stopped)
 
     def leadership(self, *, timeout: float = 365 * 86400.0) -> AbstractContextManager[LeadershipTerm]:

@@ -6,16 +6,19 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
 from raftkit_core.admin.status import MembershipResult, MemberStatus
-from raftkit_core.client.calls import ClusterAdmin
-from raftkit_core.errors import BadRequest
+from raftkit_core.client.calls import ClusterAdmin, checked_policy
+from raftkit_core.errors import BadRequest, LevelTooLow
+from raftkit_core.types.autopilot import AutopilotPolicy, AutopilotStatus, DiscoveredNode
 from raftkit_core.types.log_id import parse_log_id
 from raftkit_core.types.membership import Node, RemoveNodes, ReplaceAllVoters
 from raftkit_core.types.operations import (
     AddLearner,
     ChangeMembership,
+    GetAutopilot,
     IfMembership,
     MembershipDone,
     Operation,
+    SetAutopilot,
     TransferDone,
     TransferLeader,
 )
@@ -25,8 +28,11 @@ class ForwardingAdmin(ClusterAdmin):
     """Transfers leadership and changes the membership from any node. It sends each operation through ``call``, a
     function that runs the operation on the leader."""
 
-    def __init__(self, call: Callable[[Operation], Awaitable[Any]]) -> None:
+    def __init__(
+        self, call: Callable[[Operation], Awaitable[Any]], discover: Callable[[str], Awaitable[list[DiscoveredNode]]]
+    ) -> None:
         self._call = call
+        self._discover = discover
 
     async def transfer_leader(self, to: str | None = None) -> str:
         done: TransferDone = await self._call(TransferLeader(to))
@@ -47,6 +53,27 @@ class ForwardingAdmin(ClusterAdmin):
 
     async def remove_nodes(self, node_ids: list[str], *, if_membership: str | None = None) -> MembershipResult:
         return await self._change(ChangeMembership(RemoveNodes(_node_ids(node_ids))), if_membership)
+
+    async def set_autopilot(self, policy: AutopilotPolicy | None, *, dry_run: bool = False) -> AutopilotStatus:
+        return await self._autopilot(SetAutopilot(checked_policy(policy), bool(dry_run)))
+
+    async def autopilot_status(self) -> AutopilotStatus:
+        return await self._autopilot(GetAutopilot())
+
+    async def discover(self, seed: str) -> list[DiscoveredNode]:
+        return await self._discover(seed)
+
+    async def _autopilot(self, operation: SetAutopilot | GetAutopilot) -> AutopilotStatus:
+        try:
+            status: AutopilotStatus = await self._call(operation)
+        except BadRequest as error:
+            if not error.message.startswith("unknown operation"):
+                raise
+            raise LevelTooLow(
+                "the leader runs an older raftkit, which has no autopilot",
+                hint="upgrade every node: raftkit status names their releases",
+            ) from error
+        return status
 
     async def _change(self, change: AddLearner | ChangeMembership, if_membership: str | None) -> MembershipResult:
         try:

@@ -20,6 +20,7 @@ from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.network.shared import shared_networks
 from raftkit_core.node.opening import opening
 from raftkit_core.node.raft import Raft
+from raftkit_core.node.sigterm import allow_leaving
 from raftkit_core.plugins import load_plugins
 from raftkit_core.plugins.manager import LoadedPlugins
 from raftkit_core.plugins.registry import AdapterChoice
@@ -58,6 +59,8 @@ async def open_raft(
     instruments: Sequence[Instrument] = (),
     security: Security | None = None,
     lock_ttl: float = SESSION_SECONDS,
+    join: Sequence[str] | None = None,
+    tags: Mapping[str, str] | None = None,
 ) -> Raft:
     """Return an object that starts a node. Use it as ``async with open_raft(…) as raft``, with ``await`` in a notebook,
     or with a plain ``with`` in a program without an event loop. See :class:`OpeningRaft`.
@@ -70,6 +73,11 @@ async def open_raft(
     ``initial_cluster`` is used only if all nodes have new addresses; see :meth:`Raft.find_members`. ``plugins`` are
     further plugin objects, or an already loaded set. ``security`` names certificates and tokens. ``lock_ttl`` is the
     number of seconds for which the cluster keeps this program's locks after the program has died.
+
+    With ``join``, a list of peer addresses or DNS names, the node announces itself to the cluster that it finds there,
+    whose autopilot may admit it. Such a node never initializes a cluster by itself, so ``join`` excludes
+    ``initial_cluster``. ``tags`` are announced too: ``zone`` spreads the voters, and ``vote=never`` makes a read
+    replica.
 
     Raises, when it is started: ConfigError, PluginError, StorageError, IdentityError, NeedsRejoin, AddressInUse.
     """
@@ -87,6 +95,12 @@ async def open_raft(
             f"a node needs {', '.join(missing)}", hint="give it as an argument, or in raftkit.toml (config_file=…)"
         )
     members = initial_cluster or file.initial_cluster
+    join = file.join if join is None else join
+    if members and join:
+        raise ConfigError(
+            "join and initial_cluster exclude each other: a node that joins must never begin a cluster by itself",
+            hint="keep join, and begin the cluster once: raftkit cluster init",
+        )
     if members:
         _check_members(node_id, members)
     config = config or file.config()
@@ -129,8 +143,12 @@ async def open_raft(
         entropy=entropy,
         instruments=observers,
         lock_ttl=lock_ttl,
+        join=join,
+        tags=file.tags if tags is None else tags,
     )
     try:
+        if join:
+            allow_leaving()
         if members:
             check_bootstrap_marker(raft, folder)
             raft.run_beside(_bootstrap(raft, dict(members)), f"bootstrap-{node_id}")

@@ -7,13 +7,15 @@ are inherited from the base classes.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from pathlib import Path
 from random import Random
 from typing import Any, overload
 
-from raftkit_core.admin.status import NodeReport
+from msgspec.structs import replace
+
+from raftkit_core.admin.status import NodeReport, NodeStatus
 from raftkit_core.client.calls import ClusterAdmin, ReadCalls, WriteCalls, check_text
 from raftkit_core.clock import Clock, SystemClock
 from raftkit_core.config import AnyReadPolicy, Config, ReadPolicy, chosen_policy
@@ -27,6 +29,8 @@ from raftkit_core.node.admin import RaftAdmin
 from raftkit_core.node.cluster_admin import ForwardingAdmin
 from raftkit_core.node.keys import RaftKeys
 from raftkit_core.node.parts import Adapters, NodeParts, assemble, close_node, opened
+from raftkit_core.services.autopilot.announcer import Announcer, JoinSettings, join_settings
+from raftkit_core.services.autopilot.driver import Autopilot
 from raftkit_core.services.client_address import ClientAddress
 from raftkit_core.services.controls import LeadershipTerm, hold_leadership
 from raftkit_core.services.dispatch import OperationRunner
@@ -49,8 +53,10 @@ from raftkit_core.services.writes import NEWER_COMMANDS, Envelopes, HeldSessions
 from raftkit_core.sessions.client import WRITE_TIMEOUT, ClientSession, OpeningSession
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
+from raftkit_core.system.machine import AUTOPILOT_LEVEL
 from raftkit_core.system.outcomes import HashingMachine
 from raftkit_core.types.adapter import AdapterContext
+from raftkit_core.types.autopilot import AutopilotPolicy, AutopilotStatus
 from raftkit_core.types.condition import WriteCondition
 from raftkit_core.types.ids import DEFAULT_GROUP, NodeId, is_node_id
 from raftkit_core.types.keys import KeyRange
@@ -70,7 +76,12 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, RaftKeys, LockClient):
     """
 
     def __init__(
-        self, parts: NodeParts, adapters: Adapters, data_dir: Path | None, lock_ttl: float = SESSION_SECONDS
+        self,
+        parts: NodeParts,
+        adapters: Adapters,
+        data_dir: Path | None,
+        lock_ttl: float = SESSION_SECONDS,
+        join: JoinSettings | None = None,
     ) -> None:
         super().__init__(parts, adapters)
         core, identity, levels = self._core, self._identity, self._levels
@@ -93,6 +104,20 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, RaftKeys, LockClient):
         self._leases = LeaseService(
             core, self._reads, envelopes, lambda query, timeout: self.read(query, ReadPolicy.STALE, timeout=timeout)
         )
+        self._autopilot = Autopilot(
+            core,
+            identity,
+            adapters.network,
+            self._members,
+            self._events,
+            own_node=lambda: self._announcer.own_node(),
+            reach_level=lambda timeout: raising.reach_locks(timeout, AUTOPILOT_LEVEL),
+            confirm_leadership=lambda timeout: self._reads.ensure(ReadPolicy.READ_INDEX, timeout),
+        )
+        self._service.on_announcement = self._autopilot.receive
+        self._announcer: Announcer = Announcer(
+            core, identity, adapters.network, join or JoinSettings(), self._events, self._autopilot.receive
+        )
         self._operations = OperationRunner(
             core,
             self.machine,
@@ -105,6 +130,7 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, RaftKeys, LockClient):
             self._member,
             self._space,
             self._leases,
+            self._autopilot,
         )
         self._forwarder = Forwarder(core, self._operations.run)
         raising = self._raising = LevelRaising(core, levels, identity, self._forwarder, self._events)
@@ -139,10 +165,13 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, RaftKeys, LockClient):
         instruments: Instruments | None = None,
         owns_network: bool = True,
         lock_ttl: float = SESSION_SECONDS,
+        join: Sequence[str] = (),
+        tags: Mapping[str, str] | None = None,
     ) -> Raft:
         """Open the adapters, recover, serve peers and run. If anything fails, all adapters are closed again.
 
         Each adapter has 60 seconds to open. Recovery takes as long as the log needs; limit it with ``asyncio.timeout``.
+        ``join`` and ``tags`` are as in :func:`raftkit_core.open_raft`.
 
         Raises: StorageError, IdentityError, NeedsRejoin, AddressInUse, PluginError, Fatal.
         """
@@ -151,6 +180,7 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, RaftKeys, LockClient):
                 f"{node_id!r} is not a node id", hint="use 1 to 63 of [A-Za-z0-9._-], first a letter or digit"
             )
         check_lock_ttl(lock_ttl)
+        joining = join_settings(join, tags, network)
         config = Config() if config is None else config
         clock = SystemClock() if clock is None else clock
         entropy = Random() if entropy is None else entropy
@@ -175,7 +205,7 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, RaftKeys, LockClient):
                     ended=lambda: handle[0]._ended(),
                     data_dir=data_dir,
                 )
-            raft = cls(parts, adapters, data_dir, lock_ttl)
+            raft = cls(parts, adapters, data_dir, lock_ttl, joining)
             handle.append(raft)
             raft._core.prepare()
             await raft._service.processes.check_own_address()
@@ -191,6 +221,10 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, RaftKeys, LockClient):
         if has_timers(state_machine):
             raft.run_beside(TimerService(raft._core, raft._reads.time, raft._writes).run(), f"timers-{node_id}")
         raft._client_address.announce(client_address)
+        raft.run_beside(raft._autopilot.observe(), f"autopilot-health-{node_id}")
+        raft.run_beside(raft._autopilot.act(), f"autopilot-{node_id}")
+        if joining.seeds:
+            raft.run_beside(raft._announcer.run(), f"announcer-{node_id}")
         return raft
 
     def run_beside(self, job: Coroutine[Any, Any, None], name: str) -> None:
@@ -549,7 +583,23 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, RaftKeys, LockClient):
     def admin(self) -> ClusterAdmin:
         """Methods that transfer leadership and change the membership. They work on any node, and have the same
         arguments and results as those of a remote client."""
-        return ForwardingAdmin(self.call)
+        return ForwardingAdmin(self.call, self._announcer.discover)
+
+    async def set_autopilot(self, policy: AutopilotPolicy | None, *, dry_run: bool = False) -> AutopilotStatus:
+        """Set the policy of autopilot, or turn it off, from any node; see :meth:`ClusterAdmin.set_autopilot`."""
+        return await self.admin.set_autopilot(policy, dry_run=dry_run)
+
+    @property
+    def joining(self) -> str | None:
+        """Why this node, which was started with ``join``, is not ready yet; None once it is, and without ``join``."""
+        return self._announcer.joining
+
+    async def status(self, *, digest: bool = False) -> NodeStatus:
+        """Return the status of this node, without waiting for its queued work or its disk. With ``digest``, the status
+        includes a hash of the state machine's state, for which the whole state is read."""
+        status = await super().status(digest=digest)
+        is_piloting = self.is_leader and self.fatal is None and self._autopilot.store.policy is not None
+        return replace(status, joining=self.joining, autopilot=self._autopilot.status() if is_piloting else None)
 
     async def call(self, operation: Operation, *, timeout: float = MEMBERSHIP_TIMEOUT) -> Any:
         """Run an operation of :mod:`raftkit_core.types.operations` here, or forward it to the leader.
@@ -593,6 +643,12 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, RaftKeys, LockClient):
         """Whether a shutdown has begun: running requests are finished, and no new ones should be sent here."""
         return self._closing is not None
 
+    async def leave(self) -> None:
+        """Tell autopilot that this node is about to stop, and wait up to 10 seconds while a standby takes its vote. The
+        node stays a member. :meth:`shutdown` begins with this. Idempotent; does nothing without ``join``."""
+        self._core.check_loop()
+        await self._announcer.leave()
+
     async def shutdown(self) -> None:
         """Transfer leadership if possible, stop, and close everything. Idempotent; ends within a bounded time."""
         self._core.check_loop()
@@ -601,6 +657,7 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, RaftKeys, LockClient):
         await asyncio.shield(self._closing)
 
     async def _close(self, closer: object) -> None:
+        await self._announcer.leave()
         for task in self._background_tasks:
             task.cancel()
         if self._background_tasks:

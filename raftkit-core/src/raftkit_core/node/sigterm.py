@@ -15,11 +15,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from types import FrameType
 
+from raftkit_core.types.autopilot import LEAVE_SECONDS
 from raftkit_core.util.loop_thread import close_all, do_other_threads_run
 
 EXIT_STATUS = 128 + signal.SIGTERM
 LIMIT_SECONDS = 20.0
-"""The process ends at the latest this long after SIGTERM."""
+"""The process ends at the latest this long after SIGTERM, plus the time to leave if a node has ``join``."""
 THREADS_SECONDS = 2.0
 """Seconds that other threads get to finish after the main thread has ended and all nodes are closed."""
 
@@ -30,6 +31,7 @@ class _Sigterm:
     def __init__(self) -> None:
         self._ends: list[Callable[[], object] | None] = []
         self._is_received = False
+        self._leave_seconds = 0.0
         self._process = os.getpid()
         """Id of the process that opened the nodes. A forked child runs none of them, so SIGTERM ends the child at
         once."""
@@ -52,6 +54,10 @@ class _Sigterm:
             if not self._ends:
                 self._restore()
 
+    def allow_leaving(self) -> None:
+        """Extend the limit after SIGTERM by the time that a voter may wait for a standby."""
+        self._leave_seconds = LEAVE_SECONDS
+
     def exit_if_last(self) -> None:
         """Raise ``SystemExit``, unless another node still handles SIGTERM and may need time to shut down."""
         if not any(self._ends):
@@ -62,7 +68,7 @@ class _Sigterm:
         if not self._ends or os.getpid() != self._process:
             signal.raise_signal(signal.SIGTERM)
         self._is_received = True
-        _end_after(LIMIT_SECONDS)
+        _end_after(self._leave_seconds + LIMIT_SECONDS)
         # The main thread has ended, and Python is waiting for the other threads.
         if not threading.main_thread().is_alive():
             self.main_thread_ended()
@@ -123,5 +129,6 @@ with suppress(RuntimeError):  # the main thread has ended already
     threading._register_atexit(_sigterm.main_thread_ended)  # type: ignore[attr-defined]
 atexit.register(_sigterm.end_process)
 
+allow_leaving = _sigterm.allow_leaving
 handled_by = _sigterm.handled_by
 exit_if_last = _sigterm.exit_if_last

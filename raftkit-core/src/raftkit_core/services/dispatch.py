@@ -9,6 +9,7 @@ from typing import Any
 from raftkit_core.admin.status import NodeReport
 from raftkit_core.errors import ForwardToLeader
 from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.autopilot.driver import Autopilot
 from raftkit_core.services.divergence.member import Member
 from raftkit_core.services.leases import LeaseService
 from raftkit_core.services.locks import LockService
@@ -26,6 +27,7 @@ from raftkit_core.types.operations import (
     CloseSession,
     CompareState,
     Evict,
+    GetAutopilot,
     GetReport,
     IfMembership,
     InspectLease,
@@ -40,6 +42,7 @@ from raftkit_core.types.operations import (
     PrepareLevels,
     ReleaseLock,
     RequestLevel,
+    SetAutopilot,
     SetClientAddress,
     TransferDone,
     TransferLeader,
@@ -65,6 +68,7 @@ class OperationRunner:
         member: Member,
         space: SpaceMonitor,
         leases: LeaseService,
+        autopilot: Autopilot,
     ) -> None:
         self._core = core
         self._machine = machine
@@ -77,6 +81,7 @@ class OperationRunner:
         self._member = member
         self._space = space
         self._leases = leases
+        self._autopilot = autopilot
 
     async def run(self, operation: Operation, timeout: float) -> Any:
         match operation:
@@ -110,6 +115,8 @@ class OperationRunner:
                 return await self._leases.keep(operation, timeout)
             case InspectLease():
                 return await self._leases.inspect(operation, timeout)
+            case SetAutopilot() | GetAutopilot():
+                return await self._autopilot.run(operation, timeout)
             case PrepareLevels():
                 return await self._prepare_levels(operation)
             case RequestLevel():

@@ -28,6 +28,7 @@ from raftkit_core.errors import (
 from raftkit_core.runtime.leader_contact import can_fail_over
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.sessions.retry import Attempts
+from raftkit_core.types.autopilot import AutopilotStatus
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.keys import LeaseStatus
 from raftkit_core.types.locks import Entered
@@ -41,6 +42,7 @@ from raftkit_core.types.operations import (
     CompareState,
     Evict,
     Evicted,
+    GetAutopilot,
     GetReport,
     IfMembership,
     InspectLease,
@@ -59,6 +61,7 @@ from raftkit_core.types.operations import (
     SessionClosed,
     SessionKept,
     SessionOpened,
+    SetAutopilot,
     SetClientAddress,
     SpaceReport,
     StateReport,
@@ -89,6 +92,8 @@ RESULTS: dict[type[Any], type[Any]] = {
     AcquireLock: Entered,
     ReleaseLock: LockReleased,
     Evict: Evicted,
+    SetAutopilot: AutopilotStatus,
+    GetAutopilot: AutopilotStatus,
     KeepLease: LeaseStatus,
     InspectLease: LeaseStatus,
 }
@@ -110,6 +115,8 @@ NAMES: dict[str, type[Any]] = {
     "enter_place": AcquireLock,
     "leave_place": ReleaseLock,
     "evict": Evict,
+    "set_autopilot": SetAutopilot,
+    "get_autopilot": GetAutopilot,
     "keep_lease": KeepLease,
     "inspect_lease": InspectLease,
 }
@@ -249,7 +256,8 @@ class Forwarder:
         leader was found before the deadline.
         """
         if isinstance(
-            operation, OpenSession | KeepSession | CloseSession | ReleaseLock | Evict | KeepLease | InspectLease
+            operation,
+            OpenSession | KeepSession | CloseSession | ReleaseLock | Evict | KeepLease | InspectLease | GetAutopilot,
         ):
             return await self.call_again(lambda: operation, timeout)
         loop = asyncio.get_running_loop()

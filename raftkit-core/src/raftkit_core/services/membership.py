@@ -5,13 +5,14 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 
 import msgspec
 from msgspec.structs import replace
 
 from raftkit_core.engine.engine import Engine
+from raftkit_core.engine.handlers.membership import next_membership
 from raftkit_core.errors import (
     ChangeMembershipError,
     ConfigError,
@@ -20,6 +21,7 @@ from raftkit_core.errors import (
     NotAllowed,
     OutcomeUnknown,
     QuorumNotEnough,
+    RaftError,
     RPCError,
     RPCTimeout,
     StorageError,
@@ -47,6 +49,7 @@ from raftkit_core.types.membership import (
     RemoveNodes,
     ReplaceAllNodes,
     ReplaceAllVoters,
+    ReplaceLearner,
     SetNodes,
 )
 from raftkit_core.types.messages import HelloResponse
@@ -75,6 +78,8 @@ class MembershipChanges:
         self._service = service
         self._network = network
         self._wait = wait
+        self.before_change: Callable[[Collection[NodeId], Collection[NodeId], float], Awaitable[None]] | None = None
+        """Awaited with the ids that an operator's change is about to add and to remove, and a timeout."""
 
     @property
     def _id(self) -> NodeId:
@@ -196,7 +201,7 @@ class MembershipChanges:
         Raises: as change_membership; Unreachable if the node does not answer when asked for that id.
         """
         _check_condition(if_membership)
-        self._check_leader()
+        self.check_leader()
         node = self._network.canonical(node)
         self._network.validate_address(node.peer)
         if not is_node_id(node_id):
@@ -217,7 +222,7 @@ class MembershipChanges:
                 await self._wait_caught_up(node_id, timeout)
         return done
 
-    def _check_leader(self) -> None:
+    def check_leader(self) -> None:
         """Raise ``ForwardToLeader`` unless this node leads. Call it first: a follower may not know the current
         membership."""
         self._core.check_running()
@@ -268,7 +273,7 @@ class MembershipChanges:
         _check_condition(if_membership)
         if not isinstance(change, ChangeMembers):
             change = ReplaceAllVoters(tuple(sorted(set(change))))
-        self._check_leader()
+        self.check_leader()
         if isinstance(change, AddVoters | AddNodes | SetNodes | ReplaceAllNodes):
             nodes = {node_id: self._network.canonical(node) for node_id, node in change.nodes.items()}
             for node in nodes.values():
@@ -319,13 +324,53 @@ class MembershipChanges:
     ) -> ClientWriteResponse:
         if store_ids is None:
             store_ids = await self._store_ids_for(change, timeout)
+        state = self._core.engine.state.membership
+        if self.before_change is not None and after in (None, state.effective.log_id):
+            before = state.effective.membership.nodes.keys()
+            result = next_membership(state, change, retain=retain, store_ids=store_ids)
+            if isinstance(result, Membership):
+                await self.before_change(result.nodes.keys() - before, before - result.nodes.keys(), timeout)
+        return await self._propose(
+            lambda now: self._core.engine.handle_change_membership(
+                change, retain=retain, force=force, store_ids=store_ids, after=after, now=now
+            ),
+            timeout,
+        )
+
+    async def change_checked(
+        self,
+        change: ChangeMembers | ReplaceLearner,
+        after: LogId | None,
+        check: Callable[[], RaftError | None],
+        proposed: Callable[[], None],
+        *,
+        timeout: float,
+    ) -> None:
+        """Leader only: make a change of autopilot. It is never forced, keeps demoted voters as learners, and bars no
+        id. ``check`` may refuse it at the last moment, and ``proposed`` is called once it is in the log.
+
+        Raises: as change_membership; the error that ``check`` returns.
+        """
+
+        def propose(now: float) -> LogId | RaftError:
+            outcome = check() or self._core.engine.handle_change_membership(
+                change, retain=True, force=False, store_ids={}, after=after, now=now
+            )
+            if isinstance(outcome, LogId):
+                proposed()
+            return outcome
+
+        done = await self._propose(propose, timeout)
+        if isinstance(change, ReplaceAllVoters):
+            await self._leave_joint(done, change, retain=True, force=False, timeout=timeout)
+
+    async def _propose(self, append: Callable[[float], LogId | RaftError], timeout: float) -> ClientWriteResponse:
+        """Call ``append`` between two events of the engine, and wait until the entry that it appends is applied."""
         future: asyncio.Future[ClientWriteResponse] = asyncio.get_running_loop().create_future()
         deadline = self._core.clock.monotonic() + timeout
 
         def propose(now: float) -> None:
-            proposed = self._core.engine.handle_change_membership(
-                change, retain=retain, force=force, store_ids=store_ids, after=after, now=now
-            )
+            proposed = append(now)
             if isinstance(proposed, LogId):
                 self._core.waiting.wait_for_all(proposed, [ClientWrite([b""], [None], [future], [0.0], deadline)])
             elif not future.done():
@@ -376,7 +421,7 @@ class MembershipChanges:
         named = goal.items() if isinstance(goal, Mapping) else ()
         nodes = {node_id: self._network.canonical(node) for node_id, node in named}
         voters = tuple(sorted(nodes)) or tuple(sorted(set(goal)))
-        self._check_leader()
+        self.check_leader()
         known = self._core.engine.effective.nodes
         for node_id, node in nodes.items():
             if node_id in known:
@@ -389,7 +434,7 @@ class MembershipChanges:
                 if if_membership is not None and added.membership is not None:
                     effective = self._core.engine.state.membership.effective
                     if_membership = effective.condition_after(added.log_id, added.membership)
-        self._check_leader()
+        self.check_leader()
         report_step(f"change the voters to {', '.join(voters)}")
         done = await self._change(
             ReplaceAllVoters(voters), retain=False, force=False, timeout=timeout, after=if_membership
@@ -408,7 +453,7 @@ class MembershipChanges:
 
         Raises: as change_membership; ChangeMembershipError if ``node_id`` is no member.
         """
-        self._check_leader()
+        self.check_leader()
         known = self._core.engine.effective.nodes.get(node_id)
         if known is None:
             raise ChangeMembershipError(f"{node_id} is not a member")

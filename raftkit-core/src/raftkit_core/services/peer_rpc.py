@@ -20,6 +20,7 @@ from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.store_identity import Identity, MemberProcesses
 from raftkit_core.storage.interface import RaftSnapshotStorage
 from raftkit_core.system.levels import ClusterLevels
+from raftkit_core.types.autopilot import Announcement, AnnounceResponse
 from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.ids import PROTOCOL_MAX, PROTOCOL_MIN, NodeId, RequestId
 from raftkit_core.types.levels import CodeLevels
@@ -106,6 +107,8 @@ class PeerService:
         """Set by :meth:`attach`."""
         self.other_clusters: OtherClusters
         """Set by :meth:`attach`."""
+        self.on_announcement: Callable[[Announcement], Awaitable[AnnounceResponse]]
+        """Answers announcements; set before the transport serves this node."""
         self._receiving: _Reception | None = None
         self._is_finding_offset = False
         """Whether this node is looking up how many bytes it already has of a snapshot that a leader is about to
@@ -279,6 +282,9 @@ class PeerService:
         if not members or node_id in members or (vote.committed and node_id == vote.node_id):
             return True
         return not core.engine.hears_leader(core.clock.monotonic())
+
+    async def announce(self, announcement: Announcement) -> AnnounceResponse:
+        return await self.on_announcement(announcement)
 
     def _check_common(
         self,

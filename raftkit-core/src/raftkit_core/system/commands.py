@@ -7,6 +7,7 @@ from typing import Annotated, TypeAlias
 
 import msgspec
 
+from raftkit_core.types.autopilot import AutopilotPolicy
 from raftkit_core.types.decoding import strictly
 from raftkit_core.types.locks import Enter
 from raftkit_core.types.session import MAX_SERIAL, MAX_TTL_MS, MIN_TTL_MS, Owner
@@ -91,6 +92,20 @@ class NoteWallClock(msgspec.Struct, frozen=True, array_like=True, tag="wall_cloc
     wall_ms: int
 
 
+class SetPolicy(msgspec.Struct, frozen=True, array_like=True, tag="autopilot_policy"):
+    """Set the policy of autopilot for the cluster with the id ``cluster_id``; None turns autopilot off."""
+
+    cluster_id: str
+    policy: AutopilotPolicy | None
+
+
+class SetBarred(msgspec.Struct, frozen=True, array_like=True, tag="autopilot_barred"):
+    """Keep autopilot from admitting the nodes ``ids``, or allow it again."""
+
+    ids: tuple[str, ...]
+    is_barred: bool
+
+
 # The result of Enter (a lock request) is normally ``(token, slot)``: the fencing token, which is 0 while the request
 # waits, and a number from 0 that distinguishes simultaneous holders. The result is None if the lock is taken and the
 # request must not wait, and ``TooManyPlaces`` if there are too many lock requests.
@@ -105,6 +120,8 @@ SystemCommand: TypeAlias = (
     | OpenOwnedSession
     | EvictSession
     | NoteWallClock
+    | SetPolicy
+    | SetBarred
 )
 
 _encoder = msgspec.msgpack.Encoder()

@@ -225,7 +225,7 @@ class ClusterLevels:
         reached = self._system.level(SYSTEM_MACHINE)
         behind = self._behind(SYSTEM_MACHINE, level, count_unheard=must_be_reached)
         if reached < level and (behind or must_be_reached):
-            what = "locks, elections and registrations" if level == LOCKS_LEVEL else "evictions"
+            what = "locks, elections and registrations" if level == LOCKS_LEVEL else "evictions and autopilot"
             why = f" ({', '.join(behind)})" if behind else ""
             raise LevelTooLow(
                 f"{what} need level {level} of {SYSTEM_MACHINE}, the cluster is at {reached}{why}; nothing was written",

@@ -22,6 +22,7 @@ from raftkit_core.errors import CommandRejected, StorageCorrupt
 from raftkit_core.locks.state import LOCK_RECORD, LockRecord, LockTable
 from raftkit_core.sessions.state import RESULT_RECORD, SESSION_RECORD, Details, Sessions
 from raftkit_core.state_machine.levels import Levels
+from raftkit_core.system.autopilot import AutopilotState
 from raftkit_core.system.commands import (
     CloseSession,
     EvictSession,
@@ -32,12 +33,15 @@ from raftkit_core.system.commands import (
     OpenSession,
     RaiseLevel,
     RaiseTokens,
+    SetBarred,
+    SetPolicy,
     SystemCommand,
     decode_system_command,
     encode_system_command,
     encode_system_result,
 )
 from raftkit_core.system.outcomes import OUTCOMES_LEVEL
+from raftkit_core.types.autopilot import AutopilotPolicy
 from raftkit_core.types.entry import ENVELOPE_VERSION, Envelope, decode_envelope, encode_envelope
 from raftkit_core.types.locks import Enter
 from raftkit_core.types.log_id import LogId
@@ -49,6 +53,8 @@ LOCKS_LEVEL = 3
 """The feature version of the system machine that added locks and fencing tokens."""
 EVICTION_LEVEL = 4
 """The feature version of the system machine that added eviction, the owners of sessions and the ages of locks."""
+AUTOPILOT_LEVEL = EVICTION_LEVEL
+"""The same feature version added the policy of autopilot and the barred ids."""
 
 SYSTEM_LEVELS = Levels(
     SYSTEM_MACHINE,
@@ -56,7 +62,16 @@ SYSTEM_LEVELS = Levels(
     {
         2: [],
         LOCKS_LEVEL: [Enter, Leave, RaiseTokens, LockRecord],
-        EVICTION_LEVEL: [OpenOwnedSession, Owner, EvictSession, NoteWallClock, (LockRecord, "wall_ms")],
+        EVICTION_LEVEL: [
+            OpenOwnedSession,
+            Owner,
+            EvictSession,
+            NoteWallClock,
+            (LockRecord, "wall_ms"),
+            SetPolicy,
+            AutopilotPolicy,
+            SetBarred,
+        ],
     },
 )
 """What each feature version of the system machine added. New commands need a new version."""
@@ -72,6 +87,9 @@ TOKENS_RECORD = b"tokens"
 
 WALL_RECORD = b"wall"
 """Key of the stored record that contains the offset from entry timestamps (cluster time) to wall-clock time."""
+
+AUTOPILOT_RECORD = b"autopilot"
+"""Key of the stored record that contains the policy of autopilot and the barred ids."""
 
 OUTCOMES_RECORD = b"outcomes"
 """Key of the stored record that contains the running hash of what each applied entry did. Nodes compare the hash to
@@ -123,6 +141,7 @@ class SystemMachine:
         self._are_tokens_sealed = True
         self._wall_offset_ms: int | None = None
         self._is_wall_sealed = True
+        self.autopilot = self._sealed_autopilot = AutopilotState()
         self.hashes_outcomes = False
         self.outcome_hash = self._sealed_hash = 0
         """A running CRC-32 of what each applied entry did. Nodes compare it to detect that their states differ; see
@@ -167,7 +186,7 @@ class SystemMachine:
             # them here too, or the nodes' states would differ.
             return _unknown(log_id)
         if (
-            isinstance(command, OpenOwnedSession | EvictSession | NoteWallClock)
+            isinstance(command, OpenOwnedSession | EvictSession | NoteWallClock | SetPolicy | SetBarred)
             and self.level(SYSTEM_MACHINE) < EVICTION_LEVEL
         ):
             return _unknown(log_id)
@@ -189,6 +208,9 @@ class SystemMachine:
             case EvictSession():
                 return self.sessions.evict(command.session)
             case NoteWallClock():
+                return None
+            case SetPolicy() | SetBarred():
+                self.autopilot = self.autopilot.after(command)
                 return None
             case CloseSession():
                 return self._end(log_id, [command.session]) == 1
@@ -259,6 +281,9 @@ class SystemMachine:
         if not self._is_wall_sealed:
             self._is_wall_sealed = True
             changes += self._wall_records().items()
+        if self.autopilot is not self._sealed_autopilot:
+            self._sealed_autopilot = self.autopilot
+            changes.append((AUTOPILOT_RECORD, self._autopilot_records().get(AUTOPILOT_RECORD)))
         return changes
 
     def drop_changes(self) -> None:
@@ -273,6 +298,9 @@ class SystemMachine:
     def _wall_records(self) -> dict[bytes, bytes]:
         return {} if self._wall_offset_ms is None else {WALL_RECORD: msgspec.msgpack.encode(self._wall_offset_ms)}
 
+    def _autopilot_records(self) -> dict[bytes, bytes]:
+        return {} if self.autopilot == AutopilotState() else {AUTOPILOT_RECORD: msgspec.msgpack.encode(self.autopilot)}
+
     def _records(self) -> dict[bytes, bytes]:
         """The state as key-value records, without the record for cluster time."""
         return (
@@ -281,6 +309,7 @@ class SystemMachine:
             | self._level_records()
             | self._token_records()
             | self._wall_records()
+            | self._autopilot_records()
             | self._outcome_records()
         )
 
@@ -318,7 +347,8 @@ class SystemMachine:
         levels = _starting_with(LEVEL_RECORD, records)
         places = _starting_with(LOCK_RECORD, records)
         sessions = _starting_with(SESSION_RECORD, records) | _starting_with(RESULT_RECORD, records)
-        known = levels.keys() | places.keys() | sessions.keys() | {TOKENS_RECORD, WALL_RECORD, OUTCOMES_RECORD}
+        single = {TOKENS_RECORD, WALL_RECORD, OUTCOMES_RECORD, AUTOPILOT_RECORD}
+        known = levels.keys() | places.keys() | sessions.keys() | single
         unknown = [key for key in records if key not in known]
         if unknown:
             raise StorageCorrupt(
@@ -333,11 +363,15 @@ class SystemMachine:
         tokens = _decode(records[TOKENS_RECORD], Tokens) if TOKENS_RECORD in records else Tokens()
         wall_offset_ms = _decode(records[WALL_RECORD], int) if WALL_RECORD in records else None
         outcome_hash = _decode(records[OUTCOMES_RECORD], int) if OUTCOMES_RECORD in records else 0
+        autopilot = (
+            _decode(records[AUTOPILOT_RECORD], AutopilotState) if AUTOPILOT_RECORD in records else AutopilotState()
+        )
         restored = Sessions.from_records(sessions), LockTable.from_records(places)
         self.sessions, self.places = restored
         self._levels, self._is_level_sealed = reached, True
         self.tokens, self._are_tokens_sealed = tokens, True
         self._wall_offset_ms, self._is_wall_sealed = wall_offset_ms, True
+        self.autopilot = self._sealed_autopilot = autopilot
         self.time_ms = self._sealed_time_ms = time_ms
         self.hashes_outcomes = self.level(SYSTEM_MACHINE) >= OUTCOMES_LEVEL
         self.outcome_hash = self._sealed_hash = outcome_hash

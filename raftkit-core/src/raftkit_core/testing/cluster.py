@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from random import Random
 from typing import Any
@@ -90,8 +90,11 @@ class MemoryCluster:
         config: Config | None = None,
         instruments: Iterable[Instrument] = (),
         machine: MachineChoice | None = None,
+        join: Sequence[str] = (),
+        tags: Mapping[str, str] | None = None,
     ) -> Raft:
-        """Start ``node_id`` on its disk. ``machine`` replaces the cluster's state machine for this node."""
+        """Start ``node_id`` on its disk. ``machine`` replaces the cluster's state machine for this node. ``join``
+        and ``tags`` are as in ``open_raft``."""
         assert node_id not in self.rafts, f"{node_id} runs already"
         self._starts += 1
         disk = self.disk(node_id)
@@ -105,6 +108,8 @@ class MemoryCluster:
             clock=self.clock,
             entropy=Random(f"{self._seed}/{node_id}/{self._starts}"),
             instruments=Instruments(instruments),
+            join=join,
+            tags=tags,
         )
         self.rafts[node_id] = raft
         return raft

@@ -8,9 +8,11 @@ from hashlib import sha256
 from typing import Any
 
 from raftkit_core.errors import IdentityError
+from raftkit_core.types.autopilot import Announcement, AnnounceResponse
 from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.ids import DEFAULT_GROUP, NodeId
 from raftkit_core.types.log_id import LogId
+from raftkit_core.types.membership import Node
 from raftkit_core.types.messages import (
     AppendEntriesRequest,
     AppendEntriesResponse,
@@ -108,6 +110,12 @@ class RecordingService:
         return HelloResponse(self.cluster, self.cluster_id, self.group, self.node_id, self.store_id, False)
 
     # --- Messages ---------------------------------------------------------------------------------------------------
+
+    async def announce(self, announcement: Announcement) -> AnnounceResponse:
+        default = AnnounceResponse(node_id=self.node_id, node=Node("", store_id=self.store_id))
+        sender = PeerIdentity(announcement.node_id, announcement.node.store_id or "")
+        response: AnnounceResponse = await self._respond("announce", announcement, sender, default)
+        return response
 
     def append_entries(self, request: AppendEntriesRequest, peer: PeerIdentity) -> Awaitable[AppendEntriesResponse]:
         last: LogId | None = request.entries[-1].log_id if request.entries else request.prev_log_id

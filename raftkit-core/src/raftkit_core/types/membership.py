@@ -194,6 +194,14 @@ class ReplaceAllNodes(msgspec.Struct, frozen=True, tag="ReplaceAllNodes"):
     nodes: dict[NodeId, Node]
 
 
+class ReplaceLearner(msgspec.Struct, frozen=True):
+    """Replace the whole record of a learner, including its store id. The change is refused for a voter. Only autopilot
+    makes it, so it is no part of ``ChangeMembers``, which is sent between nodes."""
+
+    id: NodeId
+    node: Node
+
+
 ChangeMembers: TypeAlias = (
     AddVoterIds | AddVoters | RemoveVoters | ReplaceAllVoters | AddNodes | SetNodes | RemoveNodes | ReplaceAllNodes
 )

@@ -95,8 +95,8 @@ class RaftServerMetrics(msgspec.Struct, frozen=True):
 class NodeEvent(msgspec.Struct, frozen=True):
     """An event on a node. ``number`` grows with every event, also across restarts.
 
-    ``kind``: role, leader, election, membership, snapshot, stall, divergence, space or fatal. ``at_ms`` is the node's
-    own wall clock.
+    ``kind``: role, leader, election, membership, snapshot, stall, divergence, space, autopilot or fatal. ``at_ms`` is
+    the node's own wall clock.
     """
 
     number: int
@@ -116,6 +116,8 @@ class NodeCounters(msgspec.Struct):
     snapshots: int = 0
     storage_stalls: int = 0
     plugin_stalls: int = 0
+    autopilot_steps: int = 0
+    announcements_refused: int = 0
 
 
 __all__ = ["NodeCounters", "NodeEvent", "PeerMetrics", "RaftDataMetrics", "RaftMetrics", "RaftServerMetrics"]

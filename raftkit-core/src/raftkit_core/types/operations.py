@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from raftkit_core.types.autopilot import AutopilotPolicy
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.locks import Enter
@@ -238,6 +239,17 @@ class InspectLease(msgspec.Struct, frozen=True, array_like=True, tag="inspect_le
     keys: bool = False
 
 
+class SetAutopilot(msgspec.Struct, frozen=True, array_like=True, tag="set_autopilot"):
+    """Set the policy of autopilot; None turns it off. A dry run writes nothing. Result: ``AutopilotStatus``."""
+
+    policy: AutopilotPolicy | None
+    dry_run: bool = False
+
+
+class GetAutopilot(msgspec.Struct, frozen=True, array_like=True, tag="get_autopilot"):
+    """Ask the leader for the status of autopilot. Result: ``AutopilotStatus``."""
+
+
 Operation = (
     Write
     | AddLearner
@@ -256,6 +268,8 @@ Operation = (
     | AcquireLock
     | ReleaseLock
     | Evict
+    | SetAutopilot
+    | GetAutopilot
     | KeepLease
     | InspectLease
 )
@@ -268,6 +282,7 @@ __all__ = [
     "CloseSession",
     "Evict",
     "Evicted",
+    "GetAutopilot",
     "IfMembership",
     "KeepSession",
     "LockReleased",
@@ -277,6 +292,7 @@ __all__ = [
     "SessionClosed",
     "SessionKept",
     "SessionOpened",
+    "SetAutopilot",
     "TransferDone",
     "TransferLeader",
 ]

@@ -142,6 +142,13 @@ class NodeCollector(Collector):
         yield gauge("needs_rejoin", "1 if this node must rejoin.", status.needs_rejoin is not None)
         is_named = any(alarm.node == status.id for alarm in status.diverged)
         yield gauge("diverged", "1 if the state of this node differs from that of others, or from its past.", is_named)
+        yield gauge("joining", "1 while this node, started with join, is not ready.", status.joining is not None)
+        if (autopilot := status.autopilot) is not None and autopilot.policy is not None:
+            yield gauge("autopilot_goal_voters", "Leader: the wanted number of voters.", autopilot.policy.voters)
+            yield gauge("autopilot_goal_met", "Leader: 1 if the wanted voters are healthy.", autopilot.is_goal_met)
+            yield gauge("autopilot_failure_tolerance", "Leader: further voters that may fail.", autopilot.tolerance)
+            is_critical = autopilot.critical_zone is not None
+            yield gauge("autopilot_zone_critical", "Leader: 1 if losing one zone would cost the quorum.", is_critical)
         yield gauge("term", "Current term.", status.term)
         yield gauge("last_log_index", "Index of the last log entry.", status.last_log_index)
         yield gauge("commit_index", "Index of the last committed entry.", status.committed)
@@ -187,6 +194,8 @@ class NodeCollector(Collector):
         yield counter("snapshots", "Snapshots built or received.", counters.snapshots)
         yield counter("storage_stalls", "Log writes that took too long.", counters.storage_stalls)
         yield counter("plugin_stalls", "How often plugin code held the node up.", counters.plugin_stalls)
+        yield counter("autopilot_steps", "Membership changes that autopilot began here.", counters.autopilot_steps)
+        yield counter("announcements_refused", "Announcements refused as leader.", counters.announcements_refused)
         yield counter("proposals_committed", "Commands applied on this node.", figures.applied_commands)
         yield gauge("storage_stalled", "1 while a log write takes too long.", measured.is_storage_stalled)
         yield gauge("watches", "Watches served by this node.", measured.watches)

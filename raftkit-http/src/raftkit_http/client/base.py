@@ -19,7 +19,15 @@ import msgspec
 
 from raftkit_core.admin.client import LINES_SHOWN, SESSIONS_SHOWN, ClusterClient
 from raftkit_core.admin.status import MembershipResult, NodeReport, NodeStatus, PlacesStatus, SessionsStatus
-from raftkit_core.client.calls import ClusterAdmin, KeyCalls, ReadCalls, WriteCalls, check_text, kv_result
+from raftkit_core.client.calls import (
+    ClusterAdmin,
+    KeyCalls,
+    ReadCalls,
+    WriteCalls,
+    check_text,
+    checked_policy,
+    kv_result,
+)
 from raftkit_core.config import AnyReadPolicy, ReadPolicy, chosen_policy, read_policy
 from raftkit_core.errors import (
     BadCommand,
@@ -32,6 +40,7 @@ from raftkit_core.errors import (
     UnknownOption,
 )
 from raftkit_core.kv.codec import KvCodec
+from raftkit_core.types.autopilot import AutopilotPolicy, AutopilotStatus, DiscoveredNode
 from raftkit_core.types.keys import (
     ALL_KEYS,
     KV_LEVELS,
@@ -65,6 +74,7 @@ from raftkit_http.client.endpoints import Endpoints
 from raftkit_http.client.exchange import Lost, NotSent, Outgoing, exchange, make_session
 from raftkit_http.client.retry import Attempt, send_change, unreachable
 from raftkit_http.client.watch import Follower
+from raftkit_http.protocol.autopilot_schema import DiscoveredAnswer
 from raftkit_http.protocol.record_schema import LeasesAnswer, RangeAnswer, range_body
 from raftkit_http.protocol.results import HasResult, exact_result, json_result
 from raftkit_http.protocol.schema import (
@@ -292,6 +302,19 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
     async def transfer_leader(self, to: str | None = None) -> str:
         done = await self._call(json_post("/v1/leader/transfer", {"to": to}), TransferAnswer, changes=True)
         return done.leader
+
+    async def set_autopilot(self, policy: AutopilotPolicy | None, *, dry_run: bool = False) -> AutopilotStatus:
+        outgoing = json_post("/v1/autopilot", {"policy": checked_policy(policy), "dry_run": bool(dry_run)})
+        with _older_node_errors("run autopilot"):
+            return await self._call(outgoing, AutopilotStatus, changes=not dry_run)
+
+    async def autopilot_status(self) -> AutopilotStatus:
+        with _older_node_errors("run autopilot"):
+            return await self._call(Outgoing(method="GET", path="/v1/autopilot"), AutopilotStatus)
+
+    async def discover(self, seed: str) -> list[DiscoveredNode]:
+        with _older_node_errors("discover nodes"):
+            return (await self._call(json_post("/v1/discover", {"seed": seed}), DiscoveredAnswer)).nodes
 
     async def trigger_snapshot(self, address: str | None = None) -> None:
         await self._call(json_post("/v1/snapshot", {}), dict, changes=True, only=address)

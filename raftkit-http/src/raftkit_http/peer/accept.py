@@ -17,6 +17,7 @@ from raftkit_core.network.serving import ServedConnection
 from raftkit_core.network.wire import CONTROL_KINDS, DATA_KINDS, FrameError
 from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.ids import MAX_FRAME_BYTES, NodeId
+from raftkit_http.peer.announce import AnnouncementReceiver
 from raftkit_http.peer.snapshots import SnapshotReceiver
 from raftkit_http.protocol.certificates import certified_ids
 from raftkit_http.protocol.frames import SWITCHING, UPGRADE_HEADERS, FrameProtocol
@@ -75,12 +76,14 @@ class PeerEndpoint:
         """Number of connections that were closed because of an invalid frame."""
         self._accepted: dict[_Accepted, None] = {}
         self._snapshots = SnapshotReceiver(self.services.get, self._admit)
+        self._announcements = AnnouncementReceiver(self.services.get, _certificate_of if certified else None)
 
     def routes(self) -> list[web.RouteDef]:
         """The routes for the listener."""
         return [
             web.get("/raft/v1/{group}/{lane:control|data}", self._connect, allow_head=False),
             web.put("/raft/v1/{group}/snapshot/{id}", self._snapshots.handle),
+            web.post("/raft/v1/{group}/announce", self._announcements.handle),
         ]
 
     async def stop(self, group: str) -> None:

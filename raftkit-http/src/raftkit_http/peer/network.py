@@ -22,6 +22,7 @@ from raftkit_core.network.calls import CallLane, Connection, Link
 from raftkit_core.network.interface import RaftNetworkFactory, RaftService
 from raftkit_core.network.lanes import LaneNetwork
 from raftkit_core.network.wire import AppendEncoder, SnapshotOffer
+from raftkit_core.types.autopilot import Announcement, AnnounceResponse
 from raftkit_core.types.ids import DEFAULT_GROUP, NodeId
 from raftkit_core.types.membership import Node
 from raftkit_core.types.messages import InstallSnapshotRequest, InstallSnapshotResponse
@@ -29,6 +30,7 @@ from raftkit_core.types.snapshot import SnapshotSource
 from raftkit_http.api.starting import StartingServer
 from raftkit_http.client.exchange import no_redirects
 from raftkit_http.peer.accept import LANES, PeerEndpoint
+from raftkit_http.peer.announce import CertifiedResponse, resolve_seed, send_announcement
 from raftkit_http.peer.connect import dial_frames
 from raftkit_http.peer.snapshots import Pace, send_snapshot
 from raftkit_http.protocol.settings import Address, HttpSettings, IpNetwork, parse_peer_address, why_refused, with_port
@@ -257,6 +259,13 @@ class HttpNetworkFactory(RaftNetworkFactory):
         client = None if node.client is None else with_port(node.client)
         return Node(with_port(node.peer), client, node.store_id, node.tags)
 
+    async def resolve(self, seed: str) -> list[str]:
+        return await resolve_seed(_PeerResolver(self.settings.peer_networks), self._peer_address(seed))
+
+    async def announce(self, address: str, announcement: Announcement, timeout: float) -> AnnounceResponse:
+        tls = None if self._tls is None or self.calling_tls is None else self._tls.announcing
+        return await send_announcement(self.session, self._peer_address(address), announcement, timeout, tls)
+
     def _peer_address(self, peer: str) -> Address:
         return parse_peer_address(peer, scheme=self.settings.listen.scheme, networks=self.settings.peer_networks)
 
@@ -342,4 +351,5 @@ def _peer_session(networks: tuple[IpNetwork, ...]) -> aiohttp.ClientSession:
         auto_decompress=False,
         requote_redirect_url=False,
         trace_configs=[no_redirects()],
+        response_class=CertifiedResponse,
     )

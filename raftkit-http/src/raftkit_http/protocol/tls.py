@@ -2,7 +2,7 @@
 
 A peer proves its identity with a certificate of the cluster's CA that contains its node id: as the URI
 ``raftkit:node:ID``, or, without such a URI, as a DNS name equal to the id. Both sides check it. TLS 1.2 is the oldest
-version, host names are always checked, and there is no fallback to plain text.
+version, and there is no fallback to plain text. Host names are checked, except when a node announces itself to a seed.
 """
 
 from __future__ import annotations
@@ -41,6 +41,8 @@ class TlsContexts:
         self._stamp: Stamp = ()
         self._served: dict[ssl.VerifyMode, ssl.SSLContext] = {}
         self._client: ssl.SSLContext
+        self.announcing: ssl.SSLContext
+        """As :attr:`client`, but without the check of the host name. The caller must check the node's URI."""
         self.expiry = Expiry()
         """When the certificate in use and its CA expire."""
         self._read()
@@ -110,14 +112,15 @@ class TlsContexts:
         stamp = _stamp_of(self._security)
         if self._refused is not None and self._refused[0] == stamp and self._own.is_good:
             raise self._refused[1]
-        client = _client_context(self._security)
+        client, announcing = _client_context(self._security), _client_context(self._security)
+        announcing.check_hostname = False
         served = {verify: _server_context(self._security, verify) for verify in self._served}
         if self._peer_host is not None:
             called = _server_context(self._security, ssl.CERT_REQUIRED)
             own = examine(_client_context(self._security), called, self._peer_host)
             self._check_renewed(stamp, own)
             self._own = own
-        self._client, self._stamp = client, stamp
+        self._client, self.announcing, self._stamp = client, announcing, stamp
         self._served.update(served)
         self.expiry = read_expiry(self._security.cert, self._security.ca)
 

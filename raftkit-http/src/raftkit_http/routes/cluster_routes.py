@@ -6,6 +6,7 @@ from raftkit_core.admin.status import MembershipResult, NodeStatus, PlacesStatus
 from raftkit_http.api.middleware import Route
 from raftkit_http.protocol import schema
 from raftkit_http.routes import cluster, overview, snapshot_file
+from raftkit_http.routes.autopilot import autopilot_routes
 
 
 def cluster_routes() -> list[Route]:
@@ -149,6 +150,7 @@ def cluster_routes() -> list[Route]:
             query=("if_membership",),
             answers={"membership": MembershipResult},
         ),
+        *autopilot_routes(),
         Route(
             "POST",
             "/v1/leader/transfer",

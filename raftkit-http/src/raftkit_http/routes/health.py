@@ -43,6 +43,8 @@ def readiness_problem(call: Call) -> RaftError | None:
     metrics, config = call.raft.metrics().value, call.raft.config
     if call.api.closing or call.raft.is_stopping or not metrics.running:
         return Stopped(f"{call.raft.id} is shutting down", hint="ask another node")
+    if (joining := call.raft.joining) is not None:
+        return QuorumNotEnough(f"{call.raft.id} is joining: {joining}", hint="see: raftkit autopilot show")
     if metrics.needs_rejoin is not None:
         return NeedsRejoin(f"{call.raft.id} must rejoin: {metrics.needs_rejoin}")
     try:

@@ -38,6 +38,7 @@ from raftkit_core.types.membership import (
     RemoveVoters,
     ReplaceAllNodes,
     ReplaceAllVoters,
+    ReplaceLearner,
     SetNodes,
 )
 
@@ -72,7 +73,7 @@ class MembershipHandler:
 
     def change(
         self,
-        change: ChangeMembers,
+        change: ChangeMembers | ReplaceLearner,
         *,
         retain: bool,
         force: bool,
@@ -130,7 +131,7 @@ class MembershipHandler:
 
 
 def next_membership(
-    state: MembershipState, change: ChangeMembers, *, retain: bool, store_ids: Mapping[NodeId, str]
+    state: MembershipState, change: ChangeMembers | ReplaceLearner, *, retain: bool, store_ids: Mapping[NodeId, str]
 ) -> Membership | ChangeMembershipError:
     """Return the membership that results from ``change``, or the error that refuses the change.
 
@@ -181,7 +182,7 @@ def _bind(node: Node, store_id: str) -> Node:
     return Node(node.peer, node.client, store_id, node.tags)
 
 
-def _goal(current: Membership, change: ChangeMembers) -> tuple[NodeId, ...] | None:
+def _goal(current: Membership, change: ChangeMembers | ReplaceLearner) -> tuple[NodeId, ...] | None:
     """The voters after ``change``; None if it does not affect voters."""
     last = set(current.configs[-1]) if current.configs else set()
     match change:
@@ -197,7 +198,9 @@ def _goal(current: Membership, change: ChangeMembers) -> tuple[NodeId, ...] | No
             return None
 
 
-def _apply_to_nodes(current: Membership, change: ChangeMembers) -> dict[NodeId, Node] | ChangeMembershipError:
+def _apply_to_nodes(
+    current: Membership, change: ChangeMembers | ReplaceLearner
+) -> dict[NodeId, Node] | ChangeMembershipError:
     nodes = dict(current.nodes)
     match change:
         case AddVoters(nodes=added) | AddNodes(nodes=added):
@@ -209,6 +212,10 @@ def _apply_to_nodes(current: Membership, change: ChangeMembers) -> dict[NodeId, 
                 # Keep the store id of an existing member. If the id could be replaced here, a voter that lost its data
                 # would count towards quorums again.
                 nodes[node_id] = node if known is None else Node(node.peer, node.client, known.store_id, node.tags)
+        case ReplaceLearner(id=node_id, node=node):
+            if current.is_voter(node_id):
+                return StoreIdChange(f"{node_id} is a voter, so its store must not change")
+            nodes[node_id] = node
         case RemoveNodes(ids=ids):
             for node_id in ids:
                 if current.is_voter(node_id):

@@ -1,0 +1,303 @@
+"""Announces a node with ``join`` to its cluster's leader, which it finds through seed addresses and known members.
+
+Nothing here creates a cluster or changes the node's data: a node that finds no leader only waits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Literal, NamedTuple, TypeVar
+
+from msgspec.structs import replace
+
+from raftkit_core.errors import ConfigError, Fatal, RaftError, RPCTimeout, Unreachable
+from raftkit_core.network.interface import RaftNetworkFactory
+from raftkit_core.runtime.events import EventLog
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.autopilot.admission import call_timeout
+from raftkit_core.services.autopilot.policy import PolicyStore
+from raftkit_core.services.store_identity import Identity
+from raftkit_core.types.autopilot import (
+    LEAVE_SECONDS,
+    MANAGED_TAG,
+    VOTE_TAG,
+    Announcement,
+    AnnounceResponse,
+    DiscoveredNode,
+    tags_problem,
+)
+from raftkit_core.types.log_id import index_of
+from raftkit_core.types.membership import Node
+from raftkit_core.util.timeouts import within
+
+log = logging.getLogger("raftkit.runtime")
+
+ADDRESSES_MAX = 64
+"""Most addresses that are probed at once."""
+SLOW_FACTOR = 3
+"""A node that is refused, or already ready, announces itself this many times less often."""
+
+T = TypeVar("T")
+Intent = Literal["probe", "join", "leave"]
+
+
+class JoinSettings(NamedTuple):
+    """The seed addresses and the tags of a node. Without seeds, the node never announces itself."""
+
+    seeds: tuple[str, ...] = ()
+    tags: Mapping[str, str] = {}
+
+
+def join_settings(join: Sequence[str], tags: Mapping[str, str] | None, network: RaftNetworkFactory) -> JoinSettings:
+    """Check the arguments ``join`` and ``tags`` of a node. Raises: ConfigError."""
+    if not isinstance(join, list | tuple) or not all(type(seed) is str for seed in join):
+        raise ConfigError(f"join must be a list of addresses, not {join!r}", hint='write it like ["https://db:7401"]')
+    if (problem := tags_problem({} if tags is None else tags)) is not None:
+        raise ConfigError(problem, hint='write them like {"zone": "b"}')
+    if tags and not join:
+        raise ConfigError("tags are announced, so they need join", hint="add join, or give the tags in initial_cluster")
+    for seed in join:
+        _check_seed(seed, network)
+    return JoinSettings(tuple(join), dict(tags or {}))
+
+
+def _check_seed(seed: str, network: RaftNetworkFactory) -> None:
+    if getattr(type(network), "announce", RaftNetworkFactory.announce) is RaftNetworkFactory.announce:
+        raise ConfigError(
+            f"the transport {type(network).__name__} cannot announce a node, which joining needs",
+            hint="use another transport, or name the members: initial_cluster, raftkit member add",
+        )
+    network.validate_address(seed)
+
+
+class Announcer:
+    """Announces this node whenever it hears no leader, is not ready yet, or its record in the membership is
+    outdated."""
+
+    def __init__(
+        self,
+        core: RaftCore,
+        identity: Identity,
+        network: RaftNetworkFactory,
+        settings: JoinSettings,
+        events: EventLog,
+        receive: Callable[[Announcement], Awaitable[AnnounceResponse]],
+    ) -> None:
+        self._core = core
+        self._engine = core.engine
+        self._identity = identity
+        self._network = network
+        self._settings = settings
+        self._events = events
+        self._receive = receive
+        self._store = PolicyStore(core, identity)
+        # A read replica with data has joined before, and the cluster never needs its vote.
+        self._is_ready = not settings.seeds or (VOTE_TAG in settings.tags and not core.engine.state.is_pristine)
+        self._is_accepted = False
+        """Whether a leader has accepted an announcement of this process."""
+        self._is_refused = False
+        self._reason = "it has not yet found its cluster"
+        self._leaving: asyncio.Task[None] | None = None
+
+    def own_node(self) -> Node:
+        """The record that this node should have in the membership."""
+        tags = {**self._settings.tags, MANAGED_TAG: "true"} if self._settings.seeds else {}
+        return replace(self._network.advertised(), store_id=self._identity.current.store_id, tags=tags)
+
+    @property
+    def joining(self) -> str | None:
+        """Why this node is not ready; None if it is. Once ready, it stays so unless it is cut off and refused."""
+        self._is_ready = self._is_ready or self._is_ready_by_log()
+        return None if self._is_ready and (not self._is_refused or self._is_led()) else self._reason
+
+    def _is_ready_by_log(self) -> bool:
+        """Whether this node votes in a committed, uniform configuration, or is a member while autopilot is off."""
+        state, me = self._engine.state.membership, self._identity.current
+        record = state.committed.membership.nodes.get(me.node_id)
+        if record is None or record.store_id not in (None, me.store_id) or not state.is_settled or not self._is_led():
+            return False
+        if state.committed.membership.is_voter(me.node_id):
+            return not state.committed.membership.is_joint
+        is_applied = self._core.worker.applied_index >= index_of(state.committed.log_id)
+        return is_applied and (self._store.policy is None or record.store_id is None)
+
+    def _is_led(self) -> bool:
+        """Whether this node leads, or has heard its leader within an election timeout."""
+        engine, heard_at = self._engine, self._engine.state.last_contact
+        if engine.is_leader or engine.known_leader is None or heard_at is None:
+            return engine.is_leader
+        return self._core.clock.monotonic() - heard_at <= engine.config.election_timeout_max
+
+    def _is_recorded(self) -> bool:
+        record, own = self._engine.effective.nodes.get(self._engine.config.id), self.own_node()
+        return record is not None and (record.peer, record.store_id, record.tags) == (own.peer, own.store_id, own.tags)
+
+    # --- joining ------------------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Announce this node whenever that is needed, until it leaves or stops."""
+        while self._core.fatal is None and self._leaving is None:
+            # The first announcement also tells the leader that a former process of this node is no longer leaving.
+            if self.joining is not None or not (self._is_accepted and self._is_led() and self._is_recorded()):
+                await self._join()
+            is_slow = self._is_refused or (self._is_ready and self._is_led() and not self._is_recorded())
+            await asyncio.sleep(self._engine.config.election_timeout_max * (SLOW_FACTOR if is_slow else 1))
+
+    async def _join(self) -> None:
+        try:
+            response = await self._tell_leader("join")
+        except Fatal:
+            return
+        except RaftError as error:
+            self._note(error.message, is_refused=False)
+            return
+        if response.refusal is not None:
+            self._note(f"{response.node_id} refuses it: {response.refusal}", is_refused=True)
+            return
+        self._is_accepted, self._is_refused = True, False
+        if response.waiting is None:
+            self._is_ready = True
+        else:
+            self._reason = response.waiting
+
+    def _note(self, reason: str, *, is_refused: bool) -> None:
+        """Record why an announcement failed. A refusal is reported once."""
+        if is_refused and reason != self._reason:
+            log.warning("node %s cannot join: %s", self._engine.config.id, reason)
+            self._events.add("autopilot", f"cannot join: {reason}")
+        elif reason != self._reason and not self._is_ready:
+            log.info("node %s waits to join: %s", self._engine.config.id, reason)
+        self._reason, self._is_refused = reason, is_refused
+
+    async def _tell_leader(self, intent: Intent) -> AnnounceResponse:
+        """Send an announcement to the leader, and return its response or another node's refusal. Raises: RaftError."""
+        engine = self._engine
+        known = engine.effective.nodes.get(engine.known_leader or "") if self._is_led() else None
+        if engine.is_leader:
+            response = await self._receive(self._announcement(intent))
+        else:
+            found = await self._find_leader() if known is None else known.peer
+            if isinstance(found, AnnounceResponse):
+                return found
+            # The leader may need two calls back before it responds.
+            response = await self._send(found, intent, 3 * call_timeout(self._core))
+        if response.refusal is None and response.leader != response.node_id:
+            raise Unreachable(f"{response.node_id} no longer leads")
+        return response
+
+    async def _find_leader(self) -> str | AnnounceResponse:
+        """Probe the seeds and the known members. Returns the leader's address, or a refusal if no node knows a leader
+        and some refuse this node. Raises: Unreachable."""
+        me = self._identity.current
+        members = [node.peer for member, node in self._engine.effective.nodes.items() if member != me.node_id]
+        outcomes = await self._probe(self._settings.seeds, members)
+        others = [
+            each
+            for each in outcomes.values()
+            if isinstance(each, AnnounceResponse) and each.node.store_id != me.store_id
+        ]
+        ours = [each for each in others if each.refusal is None and each.cluster_id is not None]
+        if len(clusters := sorted({each.cluster_id or "" for each in ours})) > 1:
+            raise Unreachable(f"its seeds belong to different clusters ({', '.join(clusters)}), so it joins none")
+        leaders = [(each.term, each.leader_address) for each in ours if each.leader_address is not None]
+        if leaders:
+            return max(leaders)[1]
+        if ours:
+            raise Unreachable(f"none of {', '.join(sorted({each.node_id for each in ours}))} knows a leader")
+        if refusals := [each for each in others if each.refusal is not None]:
+            return refusals[0]
+        errors = [f"{address}: {each.message}" for address, each in outcomes.items() if isinstance(each, RaftError)]
+        if errors and not others:
+            raise Unreachable(f"no other node answers ({'; '.join(errors[:3])})")
+        raise Unreachable("no node that it has found belongs to a cluster; to begin one: raftkit cluster init")
+
+    # --- leaving ------------------------------------------------------------------------------------------------------
+
+    async def leave(self) -> None:
+        """Tell the leader that this node stops, and wait while a standby is about to take its vote. Idempotent."""
+        if self._leaving is None and self._settings.seeds and self._store.policy is not None:
+            self._leaving = asyncio.ensure_future(self._leave())
+        if self._leaving is not None:
+            await asyncio.shield(self._leaving)
+
+    async def _leave(self) -> None:
+        timeout = self._engine.config.election_timeout_max
+        with suppress(TimeoutError):
+            # Without a leader, no swap will happen. But wait for one election, which the swap itself may cause.
+            async with asyncio.timeout(LEAVE_SECONDS), asyncio.timeout(2 * timeout) as leaderless:
+                while self._core.fatal is None:
+                    with suppress(RaftError):
+                        response = await self._tell_leader("leave")
+                        if response.waiting is None:
+                            return
+                        leaderless.reschedule(asyncio.get_running_loop().time() + 2 * timeout)
+                    await asyncio.sleep(timeout / 8)
+
+    # --- calls --------------------------------------------------------------------------------------------------------
+
+    async def discover(self, seed: str) -> list[DiscoveredNode]:
+        """Probe every address of ``seed``. Raises: ConfigError."""
+        self._core.check_running()
+        if type(seed) is not str:
+            raise ConfigError(f"seed must be an address, not {type(seed).__name__}")
+        _check_seed(seed, self._network)
+        return [
+            DiscoveredNode(address=address, error=each.message)
+            if isinstance(each, RaftError)
+            else DiscoveredNode(address=address, id=each.node_id, node=each.node, trace=each.trace, error=each.refusal)
+            for address, each in (await self._probe([seed], ())).items()
+        ]
+
+    async def _probe(self, seeds: Sequence[str], known: Iterable[str]) -> dict[str, AnnounceResponse | RaftError]:
+        """Resolve ``seeds``, and probe their addresses and the ``known`` ones. Returns the outcomes by address."""
+        timeout = call_timeout(self._core)
+        outcomes: dict[str, AnnounceResponse | RaftError] = {}
+        addresses = list(known)
+
+        async def resolve(seed: str) -> None:
+            try:
+                addresses.extend(await self._call(self._network.resolve(seed), 2 * timeout, f"resolving {seed}"))
+            except RaftError as error:
+                outcomes[seed] = error
+
+        async def probe(address: str) -> None:
+            try:
+                outcomes[address] = await self._send(address, "probe", timeout)
+            except RaftError as error:
+                outcomes[address] = error
+
+        await asyncio.gather(*map(resolve, seeds))
+        await asyncio.gather(*map(probe, list(dict.fromkeys(addresses))[:ADDRESSES_MAX]))
+        return dict(sorted(outcomes.items()))
+
+    def _announcement(self, intent: Intent) -> Announcement:
+        me = self._identity.current
+        return Announcement(
+            intent=intent,
+            cluster=me.cluster,
+            cluster_id=me.cluster_id,
+            group=me.group,
+            node_id=me.node_id,
+            node=replace(self.own_node(), tags=dict(self._settings.tags)),
+            start=self._identity.start,
+            last_log_index=self._engine.state.log.last_index,
+        )
+
+    async def _send(self, address: str, intent: Intent, timeout: float) -> AnnounceResponse:
+        sent = self._network.announce(address, self._announcement(intent), timeout)
+        return await self._call(sent, timeout, f"an announcement to {address}")
+
+    async def _call(self, call: Awaitable[T], timeout: float, what: str) -> T:
+        """Await a call of the transport, which may be a faulty plugin. Raises: RaftError."""
+        try:
+            return await within(call, timeout, what)
+        except TimeoutError as error:
+            raise RPCTimeout(str(error)) from error
+        except RaftError:
+            raise
+        except Exception as error:
+            log.debug("%s failed", what, exc_info=error)
+            raise Unreachable(f"{what} failed: {type(error).__name__}: {error}") from error

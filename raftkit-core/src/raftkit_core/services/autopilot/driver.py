@@ -1,0 +1,252 @@
+"""Runs autopilot on the leader: observes the members, asks the planner, and proposes one step at a time."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
+
+from raftkit_core.client.calls import checked_policy
+from raftkit_core.errors import Fatal, MembershipChanged, QuorumWouldBeLost, RaftError
+from raftkit_core.network.interface import RaftNetworkFactory
+from raftkit_core.runtime.events import EventLog
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.autopilot.admission import Admission
+from raftkit_core.services.autopilot.health import HealthTracker
+from raftkit_core.services.autopilot.planner import Situation, Step, Wait
+from raftkit_core.services.autopilot.policy import PolicyStore
+from raftkit_core.services.autopilot.report import status_of, why_not_ready, why_not_stop
+from raftkit_core.services.membership import MembershipChanges
+from raftkit_core.services.store_identity import Identity
+from raftkit_core.types.autopilot import MANAGED_TAG, Announcement, AnnounceResponse, AutopilotPolicy, AutopilotStatus
+from raftkit_core.types.ids import NodeId
+from raftkit_core.types.membership import Node, ReplaceAllVoters
+from raftkit_core.types.operations import GetAutopilot, SetAutopilot
+
+log = logging.getLogger("raftkit.runtime")
+
+STEP_SECONDS = 10.0
+"""Timeout of one step. A step that fails is planned again."""
+
+
+class Autopilot:
+    """The autopilot of one node. It answers announcements on every node, and acts only while the node leads."""
+
+    def __init__(
+        self,
+        core: RaftCore,
+        identity: Identity,
+        network: RaftNetworkFactory,
+        members: MembershipChanges,
+        events: EventLog,
+        own_node: Callable[[], Node],
+        reach_level: Callable[[float], Awaitable[None]],
+        confirm_leadership: Callable[[float], Awaitable[object]],
+    ) -> None:
+        self._core = core
+        self._engine = core.engine
+        self._identity = identity
+        self._members = members
+        self._events = events
+        self._own_node = own_node
+        self._reach_level = reach_level
+        self._confirm_leadership = confirm_leadership
+        self.store = PolicyStore(core, identity)
+        self._health = HealthTracker(core.engine)
+        self._admission = Admission(core, identity, network, self.store, events)
+        self._wanted = asyncio.Event()
+        """Set when the planner should run."""
+        self._failure: tuple[object, str] | None = None
+        """The change that was tried last, if it failed, and the reason."""
+        members.before_change = self._update_bars
+
+    # --- tasks --------------------------------------------------------------------------------------------------------
+
+    async def observe(self) -> None:
+        """Observe the members regularly. This is a task of its own, so that a slow step leaves no gap."""
+        while self._core.fatal is None:
+            await asyncio.sleep(self._health.interval)
+            if self._engine.is_leader:
+                self._health.observe(self._core.clock.monotonic())
+                self._wake()
+
+    async def act(self) -> None:
+        """Take the planner's steps, until the node stops."""
+        with suppress(Fatal):
+            while True:
+                await self._wanted.wait()
+                self._wanted.clear()
+                if isinstance(step := self._decide(), Step):
+                    await self._try(step)
+
+    def _wake(self) -> None:
+        if self.store.policy is not None:
+            self._wanted.set()
+
+    # --- steps --------------------------------------------------------------------------------------------------------
+
+    def _situation(self, policy: AutopilotPolicy, *, dry_run: bool = False) -> Situation:
+        observations = self._health.observe(self._core.clock.monotonic())
+        announced = self._admission.announced(policy, observations, dry_run=dry_run)
+        return Situation(policy, self._engine.effective, self._engine.config.id, observations, announced)
+
+    def _decide(self) -> Step | Wait:
+        policy = self.store.policy
+        if policy is None or not self._engine.is_leader or self._core.fatal is not None:
+            return Wait()
+        if not self.store.is_current:
+            return Wait("the leader has not yet applied the log up to the newest policy")
+        if not self._engine.state.membership.is_settled:
+            return Wait("a membership change is under way")
+        return self._situation(policy).plan()
+
+    async def _try(self, step: Step) -> None:
+        try:
+            await self._take(step)
+        except Fatal:
+            raise
+        except RaftError as error:
+            if self._failure is None or self._failure[0] != step.change:
+                self._report(f"could not finish a step of autopilot ({step.rule}): {error.message}")
+            self._failure = (step.change, error.message)
+        else:
+            self._failure = None
+            self._wanted.set()
+
+    async def _take(self, step: Step) -> None:
+        engine = self._engine
+        leadership, membership, policy = engine.noop_log_id, engine.state.membership.effective, self.store.policy
+        await self._confirm_contact(step)
+
+        def check() -> RaftError | None:
+            again = self._decide()
+            is_same = (engine.noop_log_id, self.store.policy) == (leadership, policy)
+            if not is_same or not isinstance(again, Step) or again.change != step.change:
+                return MembershipChanged("the situation has changed since the step was planned; nothing was changed")
+            return None
+
+        def proposed() -> None:
+            self._events.counters.autopilot_steps += 1
+            self._report(f"takes a step of autopilot ({step.rule}): {step.reason}")
+
+        await self._members.change_checked(step.change, membership.log_id, check, proposed, timeout=STEP_SECONDS)
+
+    async def _confirm_contact(self, step: Step) -> None:
+        """Wait until a majority of the old and of the new voters, and every promoted node, has answered a message that
+        was sent after the step was planned. Raises: QuorumWouldBeLost."""
+        engine, clock = self._engine, self._core.clock
+        began, old = clock.monotonic(), engine.effective.voter_ids
+        new = step.change.ids if isinstance(step.change, ReplaceAllVoters) else old
+        self._core.call(engine.handle_trigger_heartbeat)
+        while True:
+            silent = {node for node in (*old, *new) if (engine.acked_at(node) or float("-inf")) < began}
+            silent.discard(engine.config.id)
+            if silent <= set(old) and all(2 * len(silent.intersection(each)) < len(each) for each in (old, new)):
+                return
+            if clock.monotonic() - began > engine.config.election_timeout_max:
+                raise QuorumWouldBeLost(f"{', '.join(sorted(silent))} did not answer a heartbeat; nothing was changed")
+            await asyncio.sleep(self._core.config.heartbeat_interval_ms / 4000)
+
+    def _report(self, text: str) -> None:
+        log.info("node %s %s", self._engine.config.id, text)
+        self._events.add("autopilot", text)
+
+    # --- announcements ------------------------------------------------------------------------------------------------
+
+    async def receive(self, announcement: Announcement) -> AnnounceResponse:
+        """Answer an announcement. Raises: BadRequest, Overloaded, Fatal."""
+        self._core.check_running()
+        self._admission.check(announcement)
+        engine, clock = self._engine, self._core.clock
+        if announcement.intent == "probe" or not engine.is_leader:
+            return self._response(refusal=self._admission.foreign(announcement))
+        if not self.store.is_current:
+            return self._response(waiting="the leader has not yet applied the log up to the newest policy")
+        refusal = await self._admission.receive(announcement, self._health.observe(clock.monotonic()))
+        policy = self.store.policy
+        if refusal is not None or policy is None or not engine.is_leader:
+            return self._response(refusal=refusal)
+        self._wake()
+        situation = self._situation(policy)
+        if not engine.state.membership.is_settled:
+            waiting: str | None = "a membership change is under way"
+        elif announcement.intent == "leave":
+            waiting = why_not_stop(situation, announcement.node_id)
+        else:
+            waiting = why_not_ready(situation, situation.plan(), announcement.node_id)
+        return self._response(waiting=waiting)
+
+    def _response(self, *, refusal: str | None = None, waiting: str | None = None) -> AnnounceResponse:
+        engine, me = self._engine, self._identity.current
+        is_led = engine.is_leader or engine.hears_leader(self._core.clock.monotonic())
+        leader = engine.known_leader if is_led else None
+        leader_node = self._own_node() if leader == me.node_id else engine.effective.nodes.get(leader or "")
+        trace = me.needs_rejoin or None
+        if me.cluster_id is not None or not engine.state.is_pristine:
+            trace = f"{me.node_id} belongs to cluster {me.cluster_id}"
+        return AnnounceResponse(
+            node_id=me.node_id,
+            node=self._own_node(),
+            cluster_id=me.cluster_id,
+            trace=trace,
+            term=engine.vote.term,
+            leader=leader,
+            leader_address=None if leader_node is None else leader_node.peer,
+            refusal=refusal,
+            waiting=waiting,
+        )
+
+    # --- operators ----------------------------------------------------------------------------------------------------
+
+    async def run(self, operation: SetAutopilot | GetAutopilot, timeout: float) -> AutopilotStatus:
+        """Leader only: run an operator's request. Raises: BadRequest, LevelTooLow; what a write raises."""
+        deadline = self._core.clock.monotonic() + timeout
+        policy = checked_policy(operation.policy) if isinstance(operation, SetAutopilot) else None
+        # A deposed leader, or one that has not applied its log, would report an outdated policy.
+        await self._confirm_leadership(timeout)
+        self._members.check_leader()
+        if isinstance(operation, GetAutopilot):
+            return self.status()
+        if operation.dry_run:
+            return self._dry_run(policy)
+        if policy is not None:
+            await self._reach_level(min(timeout / 2, STEP_SECONDS))
+        await self.store.set_policy(policy, max(deadline - self._core.clock.monotonic(), 0.001))
+        self._report("turns autopilot off" if policy is None else f"sets the policy of autopilot: {policy}")
+        self._wake()
+        if not self._engine.is_leader:  # the policy is set, so this must not fail
+            return AutopilotStatus(leader=self._engine.config.id, policy=policy)
+        return self.status()
+
+    def status(self) -> AutopilotStatus:
+        """Leader only: the status under the policy in force."""
+        policy = self.store.policy
+        decision = None if policy is None else self._decide()
+        if isinstance(decision, Step) and self._failure is not None and self._failure[0] == decision.change:
+            decision = Wait(f"the next step is to {decision.reason}, but it failed: {self._failure[1]}")
+        return self._status(policy, decision, dry_run=False)
+
+    def _dry_run(self, policy: AutopilotPolicy | None) -> AutopilotStatus:
+        """Leader only: the status as it would be under ``policy``."""
+        decision = None if policy is None else self._situation(policy, dry_run=True).plan()
+        return self._status(policy, decision, dry_run=True)
+
+    def _status(
+        self, policy: AutopilotPolicy | None, decision: Step | Wait | None, *, dry_run: bool
+    ) -> AutopilotStatus:
+        situation = self._situation(policy or AutopilotPolicy(), dry_run=dry_run)
+        applicants = self._admission.applicants(policy, situation.observations, dry_run=dry_run)
+        return status_of(situation, decision, applicants, self.store.barred)
+
+    async def _update_bars(self, added: Collection[NodeId], removed: Collection[NodeId], timeout: float) -> None:
+        """Bar the members that an operator is about to remove, so that they are not admitted again, and lift the bars
+        of those about to be added. A cluster that has never used autopilot or ``join`` writes nothing."""
+        nodes = self._engine.effective.nodes
+        may_return = [
+            member
+            for member in removed
+            if self.store.was_ever_on or MANAGED_TAG in nodes[member].tags or self._admission.has_announced(member)
+        ]
+        await self.store.set_barred(may_return, timeout, is_barred=True)
+        await self.store.set_barred(added, timeout, is_barred=False)

@@ -1,0 +1,88 @@
+"""The leader's observations of the members' health. They are only in memory."""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+
+from raftkit_core.engine.engine import Engine
+from raftkit_core.engine.progress import ProgressState
+from raftkit_core.services.autopilot.planner import Observation
+from raftkit_core.types.ids import NodeId
+from raftkit_core.types.log_id import LogId, index_of
+
+
+@dataclass(slots=True)
+class _History:
+    """The timers of one member with one store. It is healthy only once it holds the entry at ``admitted_index``."""
+
+    store_id: str | None
+    admitted_index: int
+    contact_at: float
+    healthy_since: float | None = None
+
+
+class HealthTracker:
+    """Measures for how long each member has been healthy or silent.
+
+    All timers restart with each leadership, while the leader has no quorum, and after a pause of its process. In those
+    times, the silence of a member says nothing about that member.
+    """
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._timeout = engine.config.election_timeout_max
+        self.interval = min(self._timeout / 2, 1.0)
+        """Seconds within which :meth:`observe` must be called again."""
+        self._leadership: LogId | None = None
+        self._observed_at = float("-inf")
+        self._histories: dict[NodeId, _History] = {}
+        self._commits: deque[tuple[float, int]] = deque()
+        """Recent commit indexes, each with the time at which it was seen."""
+
+    def observe(self, now: float) -> dict[NodeId, Observation]:
+        """Leader only: update the timers, and return an observation of every member."""
+        engine = self._engine
+        if self._must_restart(now):
+            self._histories.clear()
+            self._commits.clear()
+        self._leadership, self._observed_at = engine.noop_log_id, now
+        stored = engine.state.membership.effective
+        known, self._histories = self._histories, {}
+        for member, node in stored.membership.nodes.items():
+            history = known.get(member)
+            if history is None or history.store_id != node.store_id:
+                history = _History(node.store_id, index_of(stored.log_id), now)
+            self._histories[member] = history
+        due = self._committed_a_timeout_ago(now)
+        return {member: self._observe(member, history, due, now) for member, history in self._histories.items()}
+
+    def _must_restart(self, now: float) -> bool:
+        was_paused = now - self._observed_at > self.interval + self._timeout
+        return was_paused or self._engine.noop_log_id != self._leadership or not self._engine.hears_leader(now)
+
+    def _committed_a_timeout_ago(self, now: float) -> int:
+        commits = self._commits
+        if not commits or now - commits[-1][0] >= self.interval / 2:
+            commits.append((now, index_of(self._engine.state.committed)))
+        while len(commits) > 1 and commits[1][0] <= now - self._timeout:
+            commits.popleft()
+        return commits[0][1]
+
+    def _observe(self, member: NodeId, history: _History, due: int, now: float) -> Observation:
+        engine = self._engine
+        progress = (engine.progress or {}).get(member)
+        if progress is None:  # the leader itself
+            acked_at, held = now, engine.state.io.flushed_log_id
+        else:
+            acked_at, held = engine.acked_at(member) or float("-inf"), progress.matching
+        # A transfer that makes no progress ends by its own timeout.
+        receives_snapshot = progress is not None and progress.state is ProgressState.SNAPSHOT
+        history.contact_at = now if receives_snapshot else max(history.contact_at, acked_at)
+        answers = now - acked_at <= self._timeout
+        if not answers or index_of(held) < max(due, history.admitted_index):
+            history.healthy_since = None
+        elif history.healthy_since is None:
+            history.healthy_since = now
+        healthy_ms = None if history.healthy_since is None else int((now - history.healthy_since) * 1000)
+        return Observation(answers, int((now - history.contact_at) * 1000), healthy_ms)

@@ -1,0 +1,72 @@
+"""Reads and writes autopilot's replicated state: the policy and the barred ids."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.store_identity import Identity
+from raftkit_core.system.commands import SetBarred, SetPolicy
+from raftkit_core.system.machine import AUTOPILOT_LEVEL, SYSTEM_MACHINE, system_payload
+from raftkit_core.types.autopilot import AutopilotPolicy
+from raftkit_core.types.ids import NodeId
+from raftkit_core.types.log_id import LogId
+
+
+class PolicyStore:
+    """The policy and the barred ids, as far as this node has applied the log."""
+
+    def __init__(self, core: RaftCore, identity: Identity) -> None:
+        self._core = core
+        self._identity = identity
+        self._writes = 0
+        """Number of this node's writes that wait for their result."""
+        self._written: tuple[LogId | None, int] = (None, -1)
+        """The leadership, named by its first entry, and the end of the log when the last write here ended."""
+
+    @property
+    def policy(self) -> AutopilotPolicy | None:
+        """The policy in force; None while autopilot is off."""
+        return self._core.worker.system.autopilot.policy_of(self._identity.current.cluster_id)
+
+    @property
+    def was_ever_on(self) -> bool:
+        return bool(self._core.worker.system.autopilot.cluster_id)
+
+    @property
+    def barred(self) -> list[NodeId]:
+        """The ids that an operator has removed. An id is barred before its removal, which may fail, so a bar counts
+        only while the id is no member."""
+        members = self._core.engine.effective.nodes
+        return sorted(node_id for node_id in self._core.worker.system.autopilot.barred if node_id not in members)
+
+    @property
+    def is_current(self) -> bool:
+        """Leader only: whether the log has no change of this state that is still to be applied."""
+        first = self._core.engine.noop_log_id
+        if first is None or self._writes:
+            return False
+        leadership, index = self._written
+        return self._core.worker.applied_index >= (index if leadership == first else first.index)
+
+    async def set_policy(self, policy: AutopilotPolicy | None, timeout: float) -> None:
+        """Leader only. Raises: what a write raises."""
+        await self._write(SetPolicy(self._identity.current.cluster_id or "", policy), timeout)
+
+    async def set_barred(self, ids: Iterable[NodeId], timeout: float, *, is_barred: bool) -> None:
+        """Leader only: bar ``ids``, or lift their bars. Writes nothing if that would change nothing. Raises: what a
+        write raises."""
+        barred = self._core.worker.system.autopilot.barred
+        changed = tuple(sorted(node_id for node_id in ids if (node_id in barred) != is_barred))
+        if changed:
+            await self._write(SetBarred(changed, is_barred), timeout)
+
+    async def _write(self, command: SetPolicy | SetBarred, timeout: float) -> None:
+        if self._core.worker.system.level(SYSTEM_MACHINE) < AUTOPILOT_LEVEL:
+            return  # autopilot cannot be on, and older members would not know the command
+        self._writes += 1
+        try:
+            await self._core.propose(system_payload(command), timeout)
+        finally:
+            self._writes -= 1
+            self._written = (self._core.engine.noop_log_id, self._core.engine.state.log.last_index)

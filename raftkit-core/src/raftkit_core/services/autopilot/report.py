@@ -1,0 +1,74 @@
+"""Describes the planner's view for operators, and for the nodes that announce themselves."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from raftkit_core.services.autopilot.planner import Situation, Step, Wait
+from raftkit_core.types.autopilot import Applicant, AutopilotStatus, MemberHealth
+from raftkit_core.types.ids import NodeId
+
+
+def status_of(
+    situation: Situation, decision: Step | Wait | None, applicants: list[Applicant], barred: list[NodeId]
+) -> AutopilotStatus:
+    """Build the status. ``decision`` is None while autopilot is off."""
+    voters = situation.voters
+    is_met = len(voters) == situation.policy.voters and all(map(situation.is_healthy, voters))
+    return AutopilotStatus(
+        leader=situation.leader,
+        policy=None if decision is None else situation.policy,
+        next_step=decision.reason if isinstance(decision, Step) else None,
+        blocked=decision.reason if isinstance(decision, Wait) else None,
+        is_goal_met=decision is None or is_met,
+        tolerance=max(situation.tolerance(), 0),
+        critical_zone=_critical_zone(situation),
+        members=[
+            MemberHealth(
+                id=member,
+                voter=member in voters,
+                managed=situation.is_managed(member),
+                zone=situation.zone(member),
+                state=situation.state(member),
+                leaving=situation.is_leaving(member),
+                silent_ms=situation.observations[member].silent_ms,
+            )
+            for member in situation.nodes
+        ],
+        applicants=applicants,
+        barred=barred,
+    )
+
+
+def _critical_zone(situation: Situation) -> str | None:
+    """The zone with the most healthy voters, if the others are no quorum without them."""
+    zones = Counter(situation.zone(voter) for voter in situation.voters if situation.is_healthy(voter))
+    return next((zone for zone, count in zones.most_common() if zone and count > situation.tolerance()), None)
+
+
+def why_not_ready(situation: Situation, decision: Step | Wait, node_id: NodeId) -> str | None:
+    """Why an admitted node is not ready yet; None if it is. An orchestrator stops the next node as soon as this one is
+    ready, so a learner is ready only while the cluster does not need its vote."""
+    known, announced = situation.nodes.get(node_id), situation.announcements.get(node_id)
+    if known is None or announced is None or announced.node != known:
+        return "the membership does not record it yet" + (
+            "" if decision.reason is None else f"; autopilot: {decision.reason}"
+        )
+    if not situation.is_healthy(node_id):
+        return "it has not caught up yet"
+    if situation.membership.is_joint:
+        return "a membership change is under way"
+    voters = situation.voters
+    if node_id in voters or (len(voters) % 2 and all(map(situation.is_healthy, voters))):
+        return None
+    return "it is a learner, and the cluster has not regained its failure tolerance"
+
+
+def why_not_stop(situation: Situation, node_id: NodeId) -> str | None:
+    """Why a leaving node should not stop yet; None if it may."""
+    if node_id not in situation.voters:
+        return None
+    if situation.membership.is_joint:
+        return "a membership change is under way"
+    can_swap = situation.tolerance() >= 0 and any(map(situation.is_healthy, situation.standbys()))
+    return "a standby is about to take its vote" if can_swap else None

@@ -1,0 +1,192 @@
+"""The policy and the status of autopilot, and the announcements with which nodes ask to join a cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from fnmatch import fnmatchcase
+from typing import Literal
+
+import msgspec
+
+from raftkit_core.types.ids import NodeId
+from raftkit_core.types.membership import Node
+
+ZONE_TAG = "zone"
+VOTE_TAG = "vote"
+"""A node with the tag ``vote=never`` is a read replica: autopilot never promotes it."""
+RESERVED_TAGS = "raftkit."
+"""Prefix of the tags that only raftkit sets."""
+MANAGED_TAG = "raftkit.managed"
+"""Marks the members that announced themselves. Autopilot promotes and forgets no other learners."""
+
+MEMBERS_MAX = 16
+"""Autopilot admits no node to a cluster with this many members."""
+LEAVE_SECONDS = 10.0
+"""Longest time for which a stopping voter waits until a standby has taken its vote."""
+
+_TAGS_MAX = 16
+_PATTERNS_MAX = 64
+_TEXT_MAX = 128
+_TIMER_MS_MAX = 10 * 365 * 86_400_000
+
+
+class AutopilotPolicy(msgspec.Struct, frozen=True):
+    """What autopilot maintains: ``voters`` (3, 5 or 7) healthy voters.
+
+    ``admit`` has shell patterns, such as ``db-*``, for the ids of new nodes; members may rejoin without one. A learner
+    is promoted after it was healthy for ``stable_after_ms``. A voter is replaced after it was silent for
+    ``replace_after_ms``, and a learner is removed after it was silent for ``forget_after_ms``.
+    """
+
+    voters: int = 3
+    admit: tuple[str, ...] = ()
+    stable_after_ms: int = 10_000
+    replace_after_ms: int = 60_000
+    forget_after_ms: int = 86_400_000
+
+    def problem(self) -> str | None:
+        """Why this policy is invalid; None if it is valid."""
+        if type(self.voters) is not int or self.voters not in (3, 5, 7):
+            return f"voters must be 3, 5 or 7, not {self.voters!r}"
+        if type(self.admit) not in (tuple, list) or len(self.admit) > _PATTERNS_MAX:
+            return f"admit must be a list of at most {_PATTERNS_MAX} patterns, such as ['db-*']"
+        if not all(_is_text(pattern) for pattern in self.admit):
+            return f"each pattern of admit must have 1 to {_TEXT_MAX} printable characters"
+        for name, least in (("stable_after_ms", 0), ("replace_after_ms", 1000), ("forget_after_ms", 1000)):
+            value = getattr(self, name)
+            if type(value) is not int or not least <= value <= _TIMER_MS_MAX:
+                return f"{name} must be an integer from {least} to {_TIMER_MS_MAX} (ten years), not {value!r}"
+        if self.forget_after_ms < self.replace_after_ms:
+            return "forget_after_ms must not be less than replace_after_ms"
+        return None
+
+    def admits(self, node_id: NodeId) -> bool:
+        """Whether ``node_id`` matches a pattern of ``admit``."""
+        return any(fnmatchcase(node_id, pattern) for pattern in self.admit)
+
+
+def tags_problem(tags: object) -> str | None:
+    """Why a node must not announce ``tags``; None if it may."""
+    if not isinstance(tags, Mapping) or len(tags) > _TAGS_MAX:
+        return f"tags must be a table of at most {_TAGS_MAX} names and values"
+    for name, value in tags.items():
+        if not _is_text(name) or not _is_text(value):
+            return f"the name and the value of a tag must be texts of 1 to {_TEXT_MAX} printable characters"
+        if name.startswith(RESERVED_TAGS):
+            return f"the tag {name} is reserved, like all that begin with {RESERVED_TAGS}"
+        if name == VOTE_TAG and value != "never":
+            return f"the tag {VOTE_TAG} can only be never, not {value}"
+    return None
+
+
+def _is_text(value: object) -> bool:
+    return isinstance(value, str) and 0 < len(value) <= _TEXT_MAX and value.isprintable()
+
+
+class Announcement(msgspec.Struct, frozen=True, kw_only=True):
+    """A node's description of itself; the only request that a node accepts from a non-member.
+
+    ``node`` has its addresses, store id and tags, and ``start`` is the random name of its process. With the ``intent``
+    ``join`` or ``leave``, it tells the leader that it wants to be a member, or that it is about to stop. A ``probe``
+    only asks who the receiver is and who leads.
+    """
+
+    intent: Literal["probe", "join", "leave"]
+    cluster: str
+    cluster_id: str | None
+    group: str
+    node_id: NodeId
+    node: Node
+    start: str
+    last_log_index: int = -1
+
+
+class AnnounceResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """The response to an :class:`Announcement`: who answers, and whom it knows as leader.
+
+    ``trace`` says why the responder is not pristine, and ``refusal`` why the announced node is refused. Only the leader
+    sets ``waiting``: why the node is not ready yet or, if it is leaving, why it should not stop yet.
+    """
+
+    node_id: NodeId
+    node: Node
+    cluster_id: str | None = None
+    trace: str | None = None
+    term: int = 0
+    leader: NodeId | None = None
+    leader_address: str | None = None
+    refusal: str | None = None
+    waiting: str | None = None
+
+
+class DiscoveredNode(msgspec.Struct, frozen=True, kw_only=True):
+    """The node at one ``address`` of a seed. ``node`` has its advertised addresses and tags, as ``initialize`` needs
+    them. ``trace`` says why it is not pristine, and ``error`` why it gave no usable response."""
+
+    address: str
+    id: NodeId | None = None
+    node: Node | None = None
+    trace: str | None = None
+    error: str | None = None
+
+
+MemberState = Literal["stable", "healthy", "lagging", "silent", "dead", "lost"]
+
+
+class MemberHealth(msgspec.Struct, frozen=True, kw_only=True):
+    """One member, as the leader's autopilot sees it.
+
+    A member is ``healthy`` if it answers and durably holds what was committed an election timeout ago, and ``stable``
+    after ``stable_after_ms`` of health. It is ``lagging`` if it only answers. It is ``dead`` after it was ``silent``
+    for ``replace_after_ms``, and ``lost`` if a node with another store has taken its place.
+    """
+
+    id: NodeId
+    voter: bool
+    managed: bool
+    zone: str | None
+    state: MemberState
+    leaving: bool
+    silent_ms: int
+
+
+class Applicant(msgspec.Struct, frozen=True, kw_only=True):
+    """A node that announced itself recently and is no member yet, with the reason if it is refused."""
+
+    id: NodeId
+    peer: str
+    refusal: str | None = None
+
+
+class AutopilotStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The leader's view of autopilot. ``policy`` is None while it is off.
+
+    ``next_step`` says what is done next and why; ``blocked`` says what prevents the next step. Both are None if there
+    is nothing to do. The goal is met if there are exactly as many voters as the policy asks for, and all are healthy.
+    ``tolerance`` is the number of further voters that may fail. Losing ``critical_zone`` would cost the quorum.
+    ``barred`` has the ids that an operator has removed.
+    """
+
+    leader: NodeId
+    policy: AutopilotPolicy | None = None
+    next_step: str | None = None
+    blocked: str | None = None
+    is_goal_met: bool = True
+    tolerance: int = 0
+    critical_zone: str | None = None
+    members: list[MemberHealth] = []
+    applicants: list[Applicant] = []
+    barred: list[NodeId] = []
+
+
+__all__ = [
+    "LEAVE_SECONDS",
+    "MANAGED_TAG",
+    "AnnounceResponse",
+    "Announcement",
+    "Applicant",
+    "AutopilotPolicy",
+    "AutopilotStatus",
+    "DiscoveredNode",
+    "MemberHealth",
+]

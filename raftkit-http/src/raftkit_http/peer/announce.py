@@ -1,0 +1,175 @@
+"""Announcements over HTTP: ``POST /raft/v1/{group}/announce``, the only peer request that is open to non-members.
+
+With TLS, both sides need a certificate of the cluster's CA with the URI ``raftkit:node:ID``. The host name is not
+checked, because a seed's name stands for many nodes, and is called at each of its IP addresses.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any
+from urllib.parse import quote
+
+import aiohttp
+import msgspec
+from aiohttp import web
+from aiohttp.abc import AbstractResolver
+
+from raftkit_core.errors import (
+    AccessDenied,
+    BadRequest,
+    ErrorInfo,
+    Overloaded,
+    RaftError,
+    Unreachable,
+    from_info,
+    to_info,
+)
+from raftkit_core.network.interface import RaftService
+from raftkit_core.types.autopilot import Announcement, AnnounceResponse
+from raftkit_http.client.exchange import reason_of
+from raftkit_http.protocol.certificates import NODE_URI, uri_ids
+from raftkit_http.protocol.printable import quoted
+from raftkit_http.protocol.settings import Address
+from raftkit_http.server.access import audit_log
+
+BODY_BYTES_MAX = 32 * 1024
+BODY_DEADLINE = 5.0
+AUDITED_KEPT = 256
+"""Number of outcomes that are remembered, so that a node that repeats its announcement is logged only once."""
+MEDIA_TYPE = "application/msgpack"
+
+_UNDECODABLE = (msgspec.MsgspecError, ValueError, RecursionError)
+
+
+class AnnouncementReceiver:
+    """Receives announcements. ``certificate_of`` returns a request's client certificate; it is None without TLS."""
+
+    def __init__(
+        self,
+        find_service: Callable[[str], RaftService | None],
+        certificate_of: Callable[[web.Request], Mapping[str, Any] | None] | None,
+    ) -> None:
+        self._find_service = find_service
+        self._certificate_of = certificate_of
+        self._audited: dict[tuple[str | None, str], None] = {}
+
+    async def handle(self, request: web.Request) -> web.Response:
+        try:
+            response = await self._receive(request)
+        except RaftError as error:
+            if isinstance(error, AccessDenied | BadRequest | Overloaded):
+                self._audit(request, f"refused: {error.code}")
+            statuses = {AccessDenied: 403, BadRequest: 400, Overloaded: 429}
+            return _response(to_info(error), statuses.get(type(error), 503))
+        return _response(response, 200)
+
+    async def _receive(self, request: web.Request) -> AnnounceResponse:
+        # A web page can send neither this media type nor a request without Origin.
+        if "Origin" in request.headers or request.content_type != MEDIA_TYPE:
+            raise AccessDenied("announcements come from nodes")
+        certified = None if self._certificate_of is None else uri_ids(self._certificate_of(request))
+        if certified is not None and not certified:
+            raise AccessDenied(f"announcing needs a certificate with the URI {NODE_URI}ID")
+        try:
+            async with asyncio.timeout(BODY_DEADLINE):
+                announcement = msgspec.msgpack.decode(await _read(request.content), type=Announcement)
+        except (*_UNDECODABLE, TimeoutError, OSError, aiohttp.ClientError):
+            raise BadRequest("this is no announcement") from None
+        if certified is not None and announcement.node_id not in certified:
+            named = ", ".join(sorted(certified))
+            raise AccessDenied(f"the certificate is that of {named}, not of {quoted(announcement.node_id)}")
+        service = self._find_service(request.match_info["group"])
+        if service is None:
+            raise Unreachable(f"group {quoted(request.match_info['group'])} is not served here")
+        response = await service.announce(announcement)
+        if announcement.intent != "probe" or response.refusal is not None:
+            outcome = "received" if response.refusal is None else f"refused: {response.refusal}"
+            self._audit(request, f"{announcement.intent} of {announcement.node_id}, {outcome}")
+        return response
+
+    def _audit(self, request: web.Request, text: str) -> None:
+        if (request.remote, text) not in self._audited:
+            audit_log.info("announcement from %s: %s", request.remote, text)
+            self._audited[request.remote, text] = None
+            if len(self._audited) > AUDITED_KEPT:
+                del self._audited[next(iter(self._audited))]
+
+
+def _response(message: object, status: int) -> web.Response:
+    return web.Response(status=status, body=msgspec.msgpack.encode(message), content_type=MEDIA_TYPE)
+
+
+async def _read(content: aiohttp.StreamReader) -> bytes:
+    """Read a whole body. Raises: ValueError if it is too large."""
+    body = b""
+    while chunk := await content.read(BODY_BYTES_MAX):
+        body += chunk
+        if len(body) > BODY_BYTES_MAX:
+            raise ValueError("the body is too large")
+    return body
+
+
+async def resolve_seed(resolver: AbstractResolver, seed: Address) -> list[str]:
+    """Return a URL for each IP address of ``seed``. Raises: Unreachable."""
+    try:
+        found = await resolver.resolve(seed.host, seed.port, socket.AF_UNSPEC)
+    except (OSError, UnicodeError) as error:
+        raise Unreachable(f"{seed.host} cannot be resolved: {getattr(error, 'strerror', None) or error}") from error
+    return sorted({Address(each["host"], seed.port, seed.scheme).url for each in found})
+
+
+class CertifiedResponse(aiohttp.ClientResponse):
+    """A response that keeps the server's certificate. aiohttp releases the connection as soon as a short body has
+    arrived."""
+
+    certificate: Mapping[str, Any] | None = None
+
+    async def start(self, connection: aiohttp.connector.Connection) -> aiohttp.ClientResponse:
+        if connection.transport is not None:
+            self.certificate = connection.transport.get_extra_info("peercert")
+        return await super().start(connection)
+
+
+async def send_announcement(
+    session: aiohttp.ClientSession,
+    address: Address,
+    announcement: Announcement,
+    timeout: float,
+    tls: ssl.SSLContext | None,
+) -> AnnounceResponse:
+    """Send ``announcement`` with a session whose response class is :class:`CertifiedResponse`. Raises: Unreachable; the
+    receiver's error."""
+    try:
+        async with (
+            asyncio.timeout(timeout),
+            session.post(
+                f"{address.url}/raft/v1/{quote(announcement.group, safe='')}/announce",
+                data=msgspec.msgpack.encode(announcement),
+                headers={"Content-Type": MEDIA_TYPE, "Accept-Encoding": "identity"},
+                ssl=True if tls is None else tls,
+                allow_redirects=False,
+            ) as response,
+        ):
+            body = await _read(response.content)
+    except (aiohttp.ClientError, OSError, ValueError) as error:
+        raise Unreachable(f"cannot announce to {address.url}: {reason_of(error)}") from error
+    assert isinstance(response, CertifiedResponse), "the session makes such responses"
+    certified = None if tls is None else uri_ids(response.certificate)
+    if certified is not None and not certified:
+        raise Unreachable(f"the certificate at {address.url} has no URI {NODE_URI}ID")
+    with suppress(*_UNDECODABLE):
+        if response.status != 200:
+            raise from_info(msgspec.msgpack.decode(body, type=ErrorInfo))
+        decoded = msgspec.msgpack.decode(body, type=AnnounceResponse)
+        if certified is not None and decoded.node_id not in certified:
+            raise Unreachable(f"the certificate at {address.url} is not that of {quoted(decoded.node_id)}")
+        return decoded
+    raise Unreachable(
+        f"{address.url} takes no announcements (HTTP status {response.status}):"
+        " it is starting, runs an older raftkit, or is no peer address"
+    )
