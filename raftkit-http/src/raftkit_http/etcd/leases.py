@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 from aiohttp import web
 
+from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import LeaseNotFound
 from raftkit_core.types.keys import MAX_LEASE_TTL_MS, DeleteResult, Grant, Lease, Revoke
 from raftkit_http.api.middleware import Call
@@ -13,11 +14,11 @@ from raftkit_http.etcd.requests import Empty, GrantRequest, LeaseRequest, read_r
 from raftkit_http.etcd.responses import HEADERS, encoded, header, json_response, message, stream_result
 from raftkit_http.etcd.writing import write
 from raftkit_http.protocol.schema import JSON_TYPE
+from raftkit_http.routes.kv import confirm_position
 from raftkit_http.routes.write import require_kv
 
 MIN_TTL_SECONDS = 2
 """A shorter time to live is raised to this one, as etcd does with its default settings."""
-PAGE_LEASES = 1000
 
 
 async def post_grant(call: Call) -> web.Response:
@@ -73,10 +74,11 @@ async def post_leases(call: Call) -> web.Response:
     require_kv(call.raft)
     await read_request(call, Empty)
     leases: list[msgspec.Raw] = []
+    await confirm_position(call, ReadPolicy.READ_INDEX)
     async with call.api.listing:
         call.require_response_budget()
         after = 0
-        while page := await call.raft.lease_list(after=after, limit=PAGE_LEASES, timeout=call.remaining):
+        while page := await call.raft.lease_list(after=after, consistency=ReadPolicy.STALE, timeout=call.remaining):
             leases += await encoded(message(ID=lease.id) for lease in page)
             after = page[-1].id
         return json_response(message(header=header(call.raft), leases=leases))
