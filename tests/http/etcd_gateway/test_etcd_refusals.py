@@ -8,7 +8,9 @@ from typing import Any
 import pytest
 from served_gateway import EVERY_KEY, b64, gateway
 
+from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.testing.counting import Counter
+from raftkit_core.types.kv import KV_NEW_IN
 from raftkit_http.etcd import keys
 from raftkit_http.server.grpc_refusal import HTTP2_PREFACE
 
@@ -108,6 +110,17 @@ async def test_a_cluster_without_keys_says_so() -> None:
             status, error = await node.post(path, KEY)
             assert (status, error["code"]) == (412, 9)
             assert "has no keys" in error["message"]
+
+
+async def test_a_machine_below_level_3_says_so() -> None:
+    class Level2(KvStateMachine):
+        new_in = KV_NEW_IN
+
+    async with gateway(state_machine=Level2()) as node:
+        for path in ("kv/range", "kv/put", "lease/grant", "lease/keepalive", "watch"):
+            status, error = await node.post(path, KEY | {"create_request": KEY})
+            assert (status, error["code"]) == (412, 9)
+            assert "level 3" in error["message"]
 
 
 async def test_a_grpc_call_gets_the_status_unimplemented() -> None:
