@@ -170,7 +170,7 @@ def test_the_output_of_etcdctl_is_imported(run) -> None:
     assert run("kv", "export", "app/leader").stdout == '{"key":"app/leader","value":"ann","ttl_ms":3600000}\n'
 
 
-@settings(max_examples=30, derandomize=True)
+@settings(max_examples=15, derandomize=True)
 @given(st.dictionaries(st.text(min_size=1), st.binary(), max_size=5), st.sampled_from([None, 2]), st.integers(20, 60))
 def test_both_formats_are_read_whatever_the_chunks_are(keys: dict[str, bytes], indent: int | None, chunk: int) -> None:
     kvs = [

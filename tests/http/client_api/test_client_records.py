@@ -68,6 +68,7 @@ async def test_every_client_gets_what_an_embedded_node_gets(tmp_path: Path) -> N
     assert stories[1:] == [stories[0]] * 3
 
 
+@pytest.mark.process
 async def test_a_key_expires_and_a_lease_is_kept_through_a_follower(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2, machine="kv") as nodes:
         with SyncClient([nodes.urls[nodes.followers[0]]], discover=False, timeout=30) as client:
@@ -85,6 +86,7 @@ async def test_a_key_expires_and_a_lease_is_kept_through_a_follower(tmp_path: Pa
             await asyncio.to_thread(work)
 
 
+@pytest.mark.process
 async def test_a_range_is_never_cut_short_in_silence_and_large_results_arrive(tmp_path: Path) -> None:
     async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]], timeout=60) as client:
         await nodes.rafts["n1"].write_many([Put(f"{number}", b"v" * 1_000_000) for number in range(10)], timeout=60)
