@@ -23,6 +23,7 @@ from raftkit_core.types.entry import NORMAL, decode_envelope
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.keys import ExpireLeases, IfResult, KeyChange, ListLeases, Range, Revoke
 from raftkit_core.types.kv import KV_MACHINE
+from raftkit_core.types.log_id import index_of
 
 KEY_OPERATIONS = frozenset({"hold_lease", "put_ttl", "change_keys", "read_range", "watch_range"})
 TTLS = (0.3, 0.6, 1.2, 2.5)
@@ -162,14 +163,18 @@ class SimKeys:
 
     async def _read(self, raft: Raft, query: Range, timeout: float) -> None:
         """S62: the result is that of the model at its revision, and no earlier response had a later revision."""
-        acknowledged = self._acknowledged
+        sim, acknowledged = self._sim, self._acknowledged
         found = await raft.kv_range(query, timeout=timeout)
-        if not acknowledged <= found.revision <= raft._core.worker.applied_index:
-            self._sim.oracle.breach("S62", raft.id, f"reads at {found.revision}; a client was told {acknowledged}")
-        elif found != (due := read(self._records_at(found.revision), query, found.revision)):
-            self._sim.oracle.breach("S62", raft.id, f"answers {query} with {found}, not {due}")
         self._acknowledged = max(self._acknowledged, found.revision)
-        self._sim.trace.seen("range.read")
+        committed = index_of(raft._core.engine.state.committed)
+        if not acknowledged <= found.revision <= committed:
+            told = f"a client was told {acknowledged}, and {committed} is committed"
+            sim.oracle.breach("S62", raft.id, f"reads at {found.revision}; {told}")
+        # A durable machine may show a batch before it has finished it, and so before the oracle knows of it.
+        await sim.eventually(lambda: sim.oracle.committed_index >= found.revision, "the commit", timeout)
+        if found != (due := read(self._records_at(found.revision), query, found.revision)):
+            sim.oracle.breach("S62", raft.id, f"answers {query} with {found}, not {due}")
+        sim.trace.seen("range.read")
         self.judged += 1
 
     async def _watch(self, raft: Raft, commands: RandomCommands, random: Random) -> None:
