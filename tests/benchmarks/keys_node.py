@@ -67,6 +67,7 @@ class Measuring:
 
         await self.read()
         leader, began = self._raft, time.process_time()
+        assert leader.machine.cluster_level == max(leader.machine.new_in), "the newest rules must be measured"
         await asyncio.gather(*map(call, range(callers)))
         await self.read()
         return time.process_time() - began
