@@ -96,5 +96,8 @@ class TimerService:
                 return
             seconds = core.clock.monotonic() - began
             single = seconds if limit == 1 else min(single, seconds)
-            limit = min(2 * limit, MAX_ROUND) if seconds - single < self._heartbeat / 2 else limit // 2
+            if seconds - single < self._heartbeat / 2:
+                limit = min(2 * limit, MAX_ROUND)
+            elif seconds - single > core.engine.config.election_timeout_min / 2:
+                limit //= 2  # a smaller delay may be mere jitter, which must not shrink the rounds
             await checkpoint()
