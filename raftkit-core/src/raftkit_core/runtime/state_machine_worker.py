@@ -41,6 +41,8 @@ JOBS_KEPT = 64
 waiting callers would fill the memory while the machine hangs."""
 
 Found = TypeVar("Found")
+_RESULTS = (list, Sequence)
+"""The types of a finished batch's results. ``list`` comes first, because the test for an abstract class is slow."""
 
 
 class Listener(Protocol):
@@ -304,7 +306,7 @@ class StateMachineWorker:
             self.replay_check.begin(start)
         batch = self._prepare(entries, self.applied_index)
         results = self._apply(batch)
-        if type(results) is not list and not isinstance(results, Sequence):
+        if not isinstance(results, _RESULTS):
             return self._finish_later(batch, results)
         self._finish(batch, results)
         return None
@@ -358,7 +360,7 @@ class StateMachineWorker:
             raise self._apply_error(batch, error) from error
         if self._now() - began > STALL_SECONDS:
             self._stalls.ran(machine, "apply", began)
-        if type(results) is list:
+        if isinstance(results, _RESULTS):
             return results
         watched: Sequence[Any] | Awaitable[Sequence[Any]] = self._stalls.watched(results, machine, "apply")
         return watched
