@@ -12,6 +12,7 @@ import re
 import sys
 import time
 from contextlib import AbstractContextManager
+from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -155,6 +156,7 @@ class NodeLog:
                 self._out.note(f"{clock} {self._node_id} {text}")
 
 
+@lru_cache(maxsize=16)  # a running node asks for its own address many times a second
 def bare_address(url: str) -> str:
     """Convert a network URL to the form in which a membership lists the node: the advertised address with an explicit
     port."""
