@@ -28,6 +28,7 @@ from raftkit_core.admin.status import (
 from raftkit_core.client.calls import KeyCalls, WriteCalls
 from raftkit_core.offline.seed import inspect as inspect_snapshot
 from raftkit_core.testing.ports import free_urls
+from raftkit_core.types.autopilot import AutopilotPolicy, AutopilotStatus, DiscoveredNode
 from raftkit_core.types.keys import DeleteResult, Grant, Lease, LeaseStatus
 from raftkit_core.types.kv import KeyValue, KvEvent, Put, WriteResult
 from raftkit_core.types.membership import Node
@@ -72,6 +73,9 @@ class FakeCluster:
         self.snapshot_bytes = b""
         self.store_ids: dict[str, str] = {}
         """The store id of each node whose store differs from the one recorded in the membership."""
+        self.autopilot = AutopilotStatus(leader="n2")
+        self.discovered: list[list[DiscoveredNode]] = [[]]
+        """The results of successive calls of ``discover``. The last one repeats."""
         self.learner_behind = [30, 4]
         """How many entries a new learner is behind, in successive status reports. The last value repeats."""
 
@@ -114,6 +118,7 @@ class FakeCluster:
             state_machine="kv",
             digest="d" * 16,
             uptime_ms=60_000,
+            autopilot=self.autopilot if is_leader and self.autopilot.policy else None,
         )
 
     def _replication(self) -> dict[str, PeerStatus]:
@@ -248,6 +253,20 @@ class FakeClient(ClusterClient, WriteCalls, KeyCalls):
         held, voter = cluster.members[node_id]
         cluster.members[node_id] = (Node(node.peer, node.client, held.store_id, node.tags), voter)
         return cluster.result
+
+    async def set_autopilot(self, policy: AutopilotPolicy | None, *, dry_run: bool = False) -> AutopilotStatus:
+        cluster = self._called("set_autopilot", policy)
+        status = msgspec.structs.replace(cluster.autopilot, policy=policy)
+        if not dry_run:
+            cluster.autopilot = status
+        return status
+
+    async def autopilot_status(self) -> AutopilotStatus:
+        return self._called("autopilot_status").autopilot
+
+    async def discover(self, seed: str) -> list[DiscoveredNode]:
+        results = self._called("discover", seed).discovered
+        return results.pop(0) if len(results) > 1 else results[0]
 
     async def transfer_leader(self, to: str | None = None) -> str:
         cluster = self._called("transfer_leader", to)

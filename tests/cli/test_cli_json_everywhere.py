@@ -44,6 +44,9 @@ SUCCESS = {
     "member demote": ["n3"],
     "member remove": ["n3", "--yes"],
     "member rejoin": ["n3", "--yes"],
+    "autopilot set": ["--voters", "5"],
+    "autopilot show": [],
+    "autopilot off": [],
     "leader show": [],
     "leader transfer": ["n3"],
     "kv put": ["k", "v"],
@@ -105,7 +108,7 @@ SUCCESS = {
 }
 """Arguments that succeed against the fake cluster. The subcommands of NEED_PROCESSES succeed in test_cli_processes."""
 
-ASK_A_CLUSTER = ("status", "health", "ui", "cluster", "member", "leader", "kv", "lease", "call", "bench")
+ASK_A_CLUSTER = ("status", "health", "ui", "cluster", "member", "autopilot", "leader", "kv", "lease", "call", "bench")
 
 BEFORE = {
     "config": ["node", "init", "n1=10.0.0.1"],
@@ -164,7 +167,7 @@ def test_success_is_one_document(verb: str, raftkit: Any, tmp_path: Path, keeper
     [
         verb
         for verb in SUCCESS
-        if verb.split()[0] in ("status", "health", "member", "leader", "kv", "lease", "call")
+        if verb.split()[0] in ("status", "health", "member", "autopilot", "leader", "kv", "lease", "call")
         or verb in ("snapshot create", "snapshot save")
     ],
 )

@@ -42,6 +42,7 @@ class Root(LazyGroup):
         "ui": ("raftkit_cli.subcommands.ui:ui", "Show the address of the cluster's web page."),
         "cluster": ("raftkit_cli.subcommands.cluster:cluster", "Initialize a cluster, and list its events."),
         "member": ("raftkit_cli.subcommands.member:member", "List, add, promote, demote and remove members."),
+        "autopilot": ("raftkit_cli.subcommands.autopilot:autopilot", "Let the leader add, replace and remove members."),
         "leader": ("raftkit_cli.subcommands.leader:leader", "Show the leader, or transfer leadership."),
         "kv": ("raftkit_cli.subcommands.kv:kv", "Read and write keys."),
         "lease": ("raftkit_cli.subcommands.lease:lease", "Let groups of keys expire together."),

@@ -43,6 +43,8 @@ class Invocation:
         self.names_cluster = False
         """Whether ``--context`` or ``-c`` was given on the command line, not only in the environment."""
         self.token_file: Path | None = None
+        self.tokens: dict[Path | None, str | None] = {}
+        """The token files that were read. A command may make several clients, and a pipe can be read only once."""
         self.ca_file: Path | None = None
         self.timeout_s = DEFAULT_TIMEOUT_S
         self.no_input = False

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from raftkit_cli.invocation.endpoints import advertised
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.node.cert_files import Authority, is_host
 from raftkit_cli.node.settings import SHUTDOWN_LIMIT_S
 from raftkit_core.admin.tokens import new_token, read_tokens, write_private
 from raftkit_core.config_file import load_node_file
 from raftkit_core.errors import ConfigError
+from raftkit_core.types.autopilot import LEAVE_SECONDS
 from raftkit_core.util.text_files import read_text
 
 HOME = "/var/lib/raftkit"
@@ -20,15 +23,15 @@ HOME = "/var/lib/raftkit"
 USER = "raftkit"
 DEFAULT_PORT = 7401
 OPERATOR = "ops"
-STOP_SECONDS = round(2 * SHUTDOWN_LIMIT_S)
-"""Seconds until systemd kills a stopping node: twice the node's own time limit for its shutdown."""
+STOP_SECONDS = round(LEAVE_SECONDS + 2 * SHUTDOWN_LIMIT_S)
+"""Seconds until systemd kills a stopping node: its wait for a standby, and twice the time limit for its shutdown."""
 
 _CONFIG = """\
 [node]
 id = {node_id}
 cluster = {cluster}
 data_dir = "data"
-
+{join}
 [network]
 url = {network}
 
@@ -43,7 +46,7 @@ _BOOTSTRAP = """
 initial_cluster = {{ {members} }}
 """
 _UNIT = """\
-# Copy this to /etc/systemd/system/raftkit.service
+# install.sh copies this to /etc/systemd/system/raftkit.service
 [Unit]
 Description=raftkit node {node_id}
 Wants=network-online.target
@@ -68,6 +71,27 @@ ProtectSystem=full
 
 [Install]
 WantedBy=multi-user.target
+"""
+_INSTALL = """\
+#!/bin/sh
+# Starts this node as a service, now and at every boot. Run it as root: sh {home}/install.sh [WHEELS]
+# With WHEELS, a folder with raftkit's wheels, it first installs them in /opt/raftkit. It may be repeated.
+set -eu
+program={program}
+if [ $# -gt 0 ]; then
+    ls "$1"/raftkit_cli-*.whl >/dev/null
+    umask 022
+    python3 -m venv /opt/raftkit
+    /opt/raftkit/bin/pip install "$1"/*.whl 'raftkit-cli[all]'
+    program=/opt/raftkit/bin/raftkit
+    ln -sf "$program" /usr/local/bin/raftkit
+fi
+"$program" config check {home}/raftkit.toml >/dev/null
+id {user} >/dev/null 2>&1 || useradd --system {user}
+sed "s|^ExecStart=.* node run |ExecStart=$program node run |" {home}/raftkit.service \\
+    >/etc/systemd/system/raftkit.service
+systemctl daemon-reload
+systemctl enable --now raftkit
 """
 
 
@@ -114,13 +138,20 @@ def parse_machine(text: str) -> Machine:
 
 
 def write_machines(
-    out: Path, machines: Mapping[str, Machine], *, cluster: str | None, program: str, join: bool
+    out: Path,
+    machines: Mapping[str, Machine],
+    *,
+    cluster: str | None,
+    program: str,
+    join: bool,
+    autopilot: bool = False,
 ) -> dict[str, Path]:
     """Write a folder for each node below ``out``. Beside them go the CA, the file of accepted access tokens, and the
     operator's admin token.
 
     If ``join`` is true, the nodes do not start a cluster, but wait until they are added to one. If ``cluster`` is None,
-    the cluster name is taken from the nodes that are in ``out`` already.
+    the cluster name is taken from the nodes that are in ``out`` already. With ``autopilot``, every node gets the
+    addresses of all these nodes as seeds, and none starts a cluster.
 
     Raises: ConfigError; CliError if a folder exists already.
     """
@@ -142,7 +173,9 @@ def write_machines(
     if not tokens.exists():
         write_private(out / f"{OPERATOR}.token", new_token(tokens, OPERATOR, "admin") + "\n")
     read_tokens(tokens)
-    members = "" if join else ", ".join(f"{json.dumps(name)} = {json.dumps(at.url)}" for name, at in machines.items())
+    members = ", ".join(f"{json.dumps(name)} = {json.dumps(at.url)}" for name, at in machines.items())
+    networks = [load_node_file(path).network for path in others] if autopilot else []
+    seeds = [*map(advertised, filter(None, networks)), *(machine.url for machine in machines.values())]
     written = {}
     for node_id, machine in machines.items():
         cert, key = authority.issue(out / "certs", node_id, (machine.host,))
@@ -151,8 +184,9 @@ def write_machines(
                 node_id=json.dumps(node_id),
                 cluster=json.dumps(cluster, ensure_ascii=False),
                 network=json.dumps(machine.network),
+                join=f"join = {json.dumps(seeds)}\n" if autopilot else "",
             )
-            + (_BOOTSTRAP.format(members=members) if members else ""),
+            + ("" if join or autopilot else _BOOTSTRAP.format(members=members)),
             "ca.pem": read_text(out / "certs/ca.pem"),
             "node.pem": read_text(cert),
             "node.key": read_text(key),
@@ -164,4 +198,5 @@ def write_machines(
             write_private(folder / name, text)
         unit = _UNIT.format(node_id=node_id, program=program, home=HOME, user=USER, stop_seconds=STOP_SECONDS)
         (folder / "raftkit.service").write_text(unit)
+        (folder / "install.sh").write_text(_INSTALL.format(program=shlex.quote(program), home=HOME, user=USER))
     return written

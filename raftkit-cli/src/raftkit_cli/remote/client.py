@@ -49,8 +49,10 @@ def make_client(
         options["locks"] = True
     if lock_ttl is not None:
         options["lock_ttl"] = lock_ttl
-    token = read_token(invocation.token_file or target.token_file)
-    if token is not None:
+    path = invocation.token_file or target.token_file
+    if path not in invocation.tokens:
+        invocation.tokens[path] = read_token(path)
+    if (token := invocation.tokens[path]) is not None:
         options["token"] = token
     ca = invocation.ca_file or target.ca
     if ca is not None:

@@ -10,6 +10,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
+import msgspec
+
 from raftkit_cli.invocation.failures import CliError
 from raftkit_core.admin.client import ClusterClient
 from raftkit_core.admin.health import (
@@ -193,6 +195,7 @@ def as_data(cluster: ClusterStatus) -> dict[str, Any]:
         "joint": cluster.is_joint,
         "other_clusters": [{"node": each.node, "cluster_id": each.cluster_id} for each in cluster.other_clusters],
         "quorum": {"working": working, "needed": needed, "voters": voters},
+        "autopilot": msgspec.to_builtins(cluster.autopilot),
         "nodes": [_node_data(cluster, node_id) for node_id in cluster.answers],
     }
 
@@ -244,5 +247,6 @@ def _node_data(cluster: ClusterStatus, node_id: str) -> dict[str, Any]:
         "pending_writes": answer and answer.pending_writes,
         "fatal": answer and answer.fatal,
         "needs_rejoin": answer and answer.needs_rejoin,
+        "joining": answer and answer.joining,
         "digest": answer and answer.digest,
     }

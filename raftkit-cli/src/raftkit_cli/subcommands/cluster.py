@@ -17,10 +17,12 @@ from raftkit_cli.invocation.options import (
     check_node_id,
     pass_invocation,
     split_client,
+    split_endpoints,
 )
 from raftkit_cli.remote.client import with_client
 
 if TYPE_CHECKING:
+    from raftkit_core.types.membership import Node
     from raftkit_core.types.metrics import NodeEvent
 
 FOREVER_S = 10 * 365 * 86400.0
@@ -33,29 +35,40 @@ def cluster() -> None:
 
 
 @cluster.command("init")
-@click.argument("members", nargs=-1, required=True, type=NodeAssignment(), metavar="ID=URL…")
+@click.argument("members", nargs=-1, type=NodeAssignment(), metavar="[ID=URL…]")
+@click.option(
+    "--discover", multiple=True, metavar="URL[,URL]", help="Find the nodes at these addresses; a name may have several."
+)
+@click.option("--expect", type=click.IntRange(min=1), metavar="N", help="How many nodes --discover must find.")
+@click.option("--wait", type=Duration(), default="60s", show_default=True, help="How long --discover waits for them.")
 @pass_invocation
-def init(invocation: Invocation, members: tuple[tuple[str, str], ...]) -> None:
-    """Make the nodes ID=URL … the voters of a new cluster.
+def init(
+    invocation: Invocation,
+    members: tuple[tuple[str, str], ...],
+    discover: tuple[str, ...],
+    expect: int | None,
+    wait: float,
+) -> None:
+    """Make the nodes ID=URL …, or those that --discover finds, the voters of a new cluster.
 
-    Every node must be running with an empty store. Without -e the request goes to the listed nodes. The command is
-    needed only once, but repeating it is harmless.
+    Every node must be running with an empty store. Without -e the request goes to the given addresses. Run the command
+    once, and never from a start script: nodes that have lost their data would become a second cluster.
+
+    --discover waits until all addresses answer and belong to exactly --expect nodes. It stops with exit status 8 if one
+    of them belongs to a cluster.
 
     \b
     raftkit cluster init n1=http://127.0.0.1:7401 n2=http://127.0.0.1:7402 n3=http://127.0.0.1:7403
+    raftkit cluster init --discover https://db:7401 --expect 3
     """
     from raftkit_core.admin.client import ClusterClient
-    from raftkit_core.types.membership import Node
 
-    nodes = {node_id: Node(*split_client(url)) for node_id, url in members}
-    if len(nodes) != len(members):
-        raise click.UsageError("a node id is listed twice")
-    if len({node.peer for node in nodes.values()}) != len(nodes):
-        raise click.UsageError("two nodes have the same URL")
-    for node_id in nodes:
-        check_node_id(node_id)
-    if not invocation.endpoints:
-        invocation.endpoints = tuple(node.client_address for node in nodes.values())
+    seeds = split_endpoints(discover)
+    if bool(members) == bool(seeds):
+        raise click.UsageError("either name the nodes as ID=URL …, or find them with --discover URL --expect N")
+    if bool(seeds) != (expect is not None):
+        raise click.UsageError("--discover and --expect need each other")
+    nodes = _listed(invocation, members) if expect is None else _discovered(invocation, seeds, expect, wait)
     if len(nodes) == 2:
         invocation.out.warn("two voters tolerate no failure: neither can go on alone; three tolerate one")
 
@@ -73,6 +86,28 @@ def init(invocation: Invocation, members: tuple[tuple[str, str], ...]) -> None:
             "Look at it: raftkit status"
         ),
     )
+
+
+def _listed(invocation: Invocation, members: tuple[tuple[str, str], ...]) -> dict[str, Node]:
+    from raftkit_core.types.membership import Node
+
+    nodes = {node_id: Node(*split_client(url)) for node_id, url in members}
+    if len(nodes) != len(members):
+        raise click.UsageError("a node id is listed twice")
+    if len({node.peer for node in nodes.values()}) != len(nodes):
+        raise click.UsageError("two nodes have the same URL")
+    for node_id in nodes:
+        check_node_id(node_id)
+    invocation.endpoints = invocation.endpoints or tuple(node.client_address for node in nodes.values())
+    return nodes
+
+
+def _discovered(invocation: Invocation, seeds: tuple[str, ...], expected: int, wait_s: float) -> dict[str, Node]:
+    from raftkit_cli.remote.discovery import discover_members
+
+    invocation.endpoints = invocation.endpoints or seeds
+    find = partial(discover_members, seeds=seeds, expected=expected, wait_s=wait_s, report=invocation.out.note)
+    return with_client(invocation, find, limit_s=wait_s + len(seeds) * invocation.timeout_s)
 
 
 @cluster.command("events")

@@ -83,7 +83,7 @@ def add(
     """Add NODE at URL as a learner, and wait until it has caught up.
 
     Start it first: raftkit node run --id NODE --network URL …   Make it a voter at once by --voter, or afterwards by
-    raftkit member promote.
+    raftkit member promote. If NODE was removed before, autopilot accepts its id again.
     """
     from raftkit_core.types.membership import Node
 
@@ -97,7 +97,9 @@ def add(
     if node in before:
         raise CliError("CHANGE_MEMBERSHIP", f"{node} is a voter already", hint="raftkit member list")
     if voter:
-        _print_quorum_change(invocation, change)
+        _print_quorum_change(invocation, change, status)
+    if status.autopilot is not None and node in status.autopilot.barred:
+        invocation.out.note(f"{node} was removed and is barred; adding it lifts the bar")
     if dry_run:
         _report(invocation, "member.add", change, None, "")
         return
@@ -196,7 +198,7 @@ def promote(invocation: Invocation, nodes: tuple[str, ...], force: bool, dry_run
     before = _voters(status)
     after = sorted({*before, *nodes})
     change = _plan("promote", ", ".join(nodes), before, after)
-    _print_quorum_change(invocation, change)
+    _print_quorum_change(invocation, change, status)
     result = None
     if not dry_run:
         if after == before and not status.joint:
@@ -227,7 +229,7 @@ def demote(invocation: Invocation, nodes: tuple[str, ...], force: bool, dry_run:
     if not after:
         raise CliError("EMPTY_MEMBERSHIP", "no voter would be left", hint="promote another member first")
     change = _plan("demote", ", ".join(nodes), before, after)
-    _print_quorum_change(invocation, change)
+    _print_quorum_change(invocation, change, status)
     result = None
     if not dry_run:
         if after == before and not status.joint:
@@ -249,7 +251,11 @@ def demote(invocation: Invocation, nodes: tuple[str, ...], force: bool, dry_run:
 @_dry_run
 @pass_invocation
 def remove(invocation: Invocation, node: str, force: bool, dry_run: bool) -> None:
-    """Take NODE out of the cluster, voter or learner."""
+    """Take NODE out of the cluster, voter or learner.
+
+    Its id is barred: autopilot does not admit it again until raftkit member add takes it back.
+    """
+    from raftkit_core.types.autopilot import MANAGED_TAG
 
     status = _leader_status(invocation)
     if all(item.id != node for item in status.members):
@@ -263,7 +269,11 @@ def remove(invocation: Invocation, node: str, force: bool, dry_run: bool) -> Non
             hint="stop the node and delete its data folder if the cluster is no longer wanted",
         )
     change = _plan("remove", node, before, after)
-    _print_quorum_change(invocation, change)
+    _print_quorum_change(invocation, change, status)
+    if status.autopilot is not None or any(
+        item.id == node and MANAGED_TAG in item.node.tags for item in status.members
+    ):
+        invocation.out.note(f"removing {node} bars its id: it cannot join again until raftkit member add takes it back")
     if dry_run:
         _report(invocation, "member.remove", change, None, "")
         return
@@ -380,8 +390,8 @@ def _plan(action: str, node: str, before: list[str], after: list[str]) -> dict[s
     }
 
 
-def _print_quorum_change(invocation: Invocation, change: dict[str, Any]) -> None:
-    """Print how the change will affect the quorum."""
+def _print_quorum_change(invocation: Invocation, change: dict[str, Any], status: NodeStatus) -> None:
+    """Print how the change will affect the quorum, and whether autopilot will change the voters again."""
     for moment in ("before", "after"):
         voters = change[f"voters_{moment}"]
         invocation.out.note(
@@ -392,6 +402,10 @@ def _print_quorum_change(invocation: Invocation, change: dict[str, Any]) -> None
     if change["voters_before"] != change["voters_after"] and len(change["voters_after"]) <= 2:
         few = "two voters tolerate" if len(change["voters_after"]) == 2 else "one voter tolerates"
         invocation.out.warn(f"{few} no failure; three tolerate one")
+    policy = None if status.autopilot is None else status.autopilot.policy
+    after = change["voters_after"]
+    if policy is not None and after != change["voters_before"] and len(after) != policy.voters:
+        invocation.out.warn(f"autopilot will return to {policy.voters} voters if it can: raftkit autopilot show")
 
 
 def _report(

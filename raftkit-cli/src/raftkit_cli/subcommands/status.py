@@ -119,7 +119,7 @@ def _data(cluster: ClusterStatus, places: PlacesStatus | None) -> dict[str, Any]
 
 def _show_human(out: Output, cluster: ClusterStatus, places: PlacesStatus | None) -> None:
     from raftkit_cli.remote.releases import release_lines
-    from raftkit_core.admin.health import verdict
+    from raftkit_core.admin.health import autopilot_sentence, verdict
 
     state, sentence = verdict(cluster)
     leader = f"leader {cluster.leader}" if cluster.leader else "no leader"
@@ -129,10 +129,14 @@ def _show_human(out: Output, cluster: ClusterStatus, places: PlacesStatus | None
         head.append(leader)
     out.line("  ".join([*head, f"term {cluster.term}"]))
     out.line(sentence)
+    if cluster.autopilot is not None:
+        out.line(f"autopilot: {autopilot_sentence(cluster.autopilot)}")
     out.table(HEADERS, [_row(out, cluster, node_id) for node_id in cluster.answers], spare=SPARE)
     for text in release_lines(cluster):
         out.line(text)
     for node_id, answer in cluster.answers.items():
+        if answer is not None and answer.joining is not None:
+            out.line(f"{node_id} is joining: {answer.joining}")
         if answer is not None and answer.digest is not None:
             out.line(f"{node_id}  state at {_index(answer.applied)}: {answer.digest}")
     if places is not None and places.names:

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Collection
 
 from raftkit_core.admin.status import MemberStatus, NodeStatus, OtherCluster
+from raftkit_core.types.autopilot import MANAGED_TAG, VOTE_TAG, AutopilotStatus
 from raftkit_core.types.divergence import DIGEST, REPLAY, Divergence, one_for_each_node
 
 CONTACT_MS = 1000
@@ -76,6 +77,28 @@ class ClusterStatus:
         if source is None:
             source = max(self.reachable, key=lambda status: (status.term, status.committed or -1))
         return source.members
+
+    @property
+    def autopilot(self) -> AutopilotStatus | None:
+        """The status of autopilot; None if it is off or the leader did not answer."""
+        leader = self.leader_status
+        return None if leader is None else leader.autopilot
+
+    @property
+    def absent_standbys(self) -> list[str]:
+        """Learners that do not answer, and that autopilot will forget. They remain after nodes were replaced or scaled
+        down, and the cluster does not need them. A read replica is no standby."""
+        return [
+            member.id
+            for member in (self.members if self.autopilot is not None else ())
+            if not member.voter and MANAGED_TAG in member.node.tags and VOTE_TAG not in member.node.tags
+            if self.answers.get(member.id) is None and not self.works_unseen(member.id)
+        ]
+
+    def rejoins_by_itself(self, node_id: str) -> bool:
+        """Whether autopilot is about to take back a member that runs with a new store."""
+        applicants = () if self.autopilot is None else self.autopilot.applicants
+        return node_id in self.strangers and any(each.id == node_id and each.refusal is None for each in applicants)
 
     @property
     def is_joint(self) -> bool:
@@ -204,6 +227,21 @@ def split_sentence(status: NodeStatus, others: list[OtherCluster]) -> str:
     return f"more than one cluster is named {status.cluster}: {status.cluster_id} at {status.id}, {theirs}"
 
 
+def autopilot_sentence(status: AutopilotStatus) -> str:
+    """Say what autopilot does next, or what blocks it."""
+    if status.policy is None:
+        return "off"
+    if status.next_step is not None:
+        sentence = f"the next step is to {status.next_step}"
+    elif status.blocked is not None:
+        sentence = f"waiting: {status.blocked}"
+    else:
+        sentence = f"keeps {status.policy.voters} voters" + (", nothing to do" if status.is_goal_met else "")
+    if status.critical_zone is not None:
+        sentence += f"; losing zone {status.critical_zone} would cost the quorum"
+    return sentence
+
+
 def verdict(cluster: ClusterStatus) -> tuple[str, str]:
     """Return the state of the cluster (``healthy``, ``degraded``, ``diverged``, ``split``, ``no leader``, ``no quorum``
     or ``not initialized``) and a sentence that explains it."""
@@ -236,7 +274,8 @@ def _availability(cluster: ClusterStatus) -> tuple[str, str]:
     spare = max(0, working - needed - sum(m.voter and m.id in cluster.cut_off for m in cluster.members))
     tolerates = f"{working} of {voters} voters answer, tolerates {spare} more {'failure' if spare == 1 else 'failures'}"
     unseen = [f"{m.id} works, but refuses to say more" for m in cluster.members if cluster.works_unseen(m.id)]
-    return "degraded" if troubles else "healthy", "; ".join([tolerates, *troubles, *unseen])
+    absent = [f"the standby {node_id} does not answer" for node_id in cluster.absent_standbys]
+    return "degraded" if troubles else "healthy", "; ".join([tolerates, *troubles, *unseen, *absent])
 
 
 def _is_outdated(cluster: ClusterStatus) -> bool:
@@ -249,12 +288,14 @@ def _troubles(cluster: ClusterStatus) -> list[str]:
     troubles = []
     for member in cluster.members:
         node = cluster.answers.get(member.id)
-        if cluster.works_unseen(member.id):
+        if cluster.works_unseen(member.id) or member.id in cluster.absent_standbys:
             continue
         if node is None:
             troubles.append(f"{member.id} does not answer")
         elif node.fatal:
             troubles.append(f"{member.id} has stopped: {node.fatal}")
+        elif cluster.rejoins_by_itself(member.id):
+            troubles.append(f"{member.id} lost its store and is joining again")
         elif node.needs_rejoin:
             troubles.append(f"{member.id} needs to rejoin: {node.needs_rejoin}")
         elif member.id in cluster.strangers:
@@ -267,8 +308,11 @@ def _troubles(cluster: ClusterStatus) -> list[str]:
             troubles.append(f"{member.id} {warning}")
     if cluster.leader_status is not None and cluster.leader_status.refuses_writes:
         troubles.append("writes are refused for lack of space")
+    policy = None if cluster.autopilot is None else cluster.autopilot.policy
     if cluster.is_joint:
         troubles.append("a membership change is under way")
+    elif policy is not None and cluster.quorum()[2] != policy.voters:
+        troubles.append(f"the goal is {policy.voters} voters")
     return troubles
 
 
@@ -282,6 +326,11 @@ def first_step(status: NodeStatus) -> str:
     """Advice for a node that belongs to no cluster."""
     if status.needs_rejoin:
         return "see what is left of its cluster, at a node that has the data: raftkit -e URL status"
+    if status.joining is not None:
+        return (
+            "if its cluster exists: raftkit -e URL autopilot show, at a member; to begin a new one, once:"
+            " raftkit cluster init --discover URL --expect N"
+        )
     return (
         "new nodes begin a cluster: raftkit cluster init ID=URL ID=URL ID=URL; if they had data before, start a node"
         " that still has it first"
@@ -305,6 +354,7 @@ def next_step(cluster: ClusterStatus) -> str | None:
     if state == "no leader":
         return "check again in a second: raftkit status"
     gone = [m.id for m in cluster.members if cluster.answers.get(m.id) is None and not cluster.works_unseen(m.id)]
+    gone = [node_id for node_id in gone if node_id not in cluster.absent_standbys]
     if gone and cluster.leads_a_quorum and cluster.quorum()[0] < cluster.quorum()[1]:
         return "see what the nodes say of each other: raftkit ui"
     if state == "no quorum":
@@ -321,8 +371,8 @@ def next_step(cluster: ClusterStatus) -> str | None:
         stop = f"stop {_listed(kept, 'and')}, then: raftkit recover {stores}"
         return f"{start}; if a majority lost its data for good, {stop}"
     rejoin = [status.id for status in cluster.reachable if status.needs_rejoin or status.id in cluster.strangers]
-    if rejoin:
-        return f"raftkit member rejoin {rejoin[0]}"
+    if by_hand := [node_id for node_id in rejoin if not cluster.rejoins_by_itself(node_id)]:
+        return f"raftkit member rejoin {by_hand[0]}"
     if unbound := [m.id for m in cluster.members if m.id in gone and not m.voter and m.node.store_id is None]:
         return f"start {unbound[0]} with an empty data folder, then: raftkit member rejoin {unbound[0]}"
     if gone:
@@ -387,4 +437,4 @@ def contact_ms(cluster: ClusterStatus, node_id: str) -> int | None:
     return min(heard, default=None)
 
 
-__all__ = ["ClusterStatus", "contact_ms", "lag_entries", "next_step", "verdict"]
+__all__ = ["ClusterStatus", "autopilot_sentence", "contact_ms", "lag_entries", "next_step", "verdict"]

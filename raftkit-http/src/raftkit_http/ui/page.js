@@ -109,6 +109,7 @@ function heard(cluster) {
   takeEvents(cluster);
   sample(cluster, before);
   figures(cluster);
+  autopilot(cluster);
   members(cluster);
   places(cluster.places);
   charts();
@@ -203,6 +204,26 @@ function figures(cluster) {
   say($("f-lag"), worst < 0 ? "–" : count(worst));
 }
 
+// --- autopilot ------------------------------------------------------------------------------------------------------
+
+function autopilot(cluster) {
+  const leader = cluster.nodes.find((node) => node.id === cluster.leader);
+  const pilot = leader && leader.status && leader.status.autopilot;
+  $("autopilot").hidden = !pilot;
+  if (!pilot) return;
+  const {voters, admit, replace_after_ms: silence} = pilot.policy;
+  say($("autopilot-policy"), `keeps ${voters} voters · admits ${admit.join(", ") || "no new node"} · replaces after ${age(silence)}`);
+  say($("autopilot-step"), pilot.next_step ? `Next step: ${pilot.next_step}.` : pilot.blocked ? `Waiting: ${pilot.blocked}.` : "Nothing to do.");
+  $("autopilot-step").toggleAttribute("data-blocked", Boolean(pilot.blocked));
+  const notes = [
+    pilot.critical_zone && `Losing zone ${pilot.critical_zone} would cost the quorum.`,
+    ...pilot.applicants.map((one) => `${one.id} at ${one.peer} ${one.refusal ? `is refused: ${one.refusal}` : "asks to join"}`),
+    pilot.barred.length && `Barred: ${pilot.barred.join(", ")}`,
+  ].filter(Boolean);
+  if ($("autopilot-notes").textContent === notes.join("")) return;  // keeps the reader's selection
+  $("autopilot-notes").replaceChildren(...notes.map((text) => make("li", {text})));
+}
+
 // --- members --------------------------------------------------------------------------------------------------------
 
 const FACTS = [
@@ -214,7 +235,7 @@ function card(id) {
   const item = make("li", {class: "member"});
   item.style.setProperty("--node", colourOf(id));
   const parts = {item, name: make("h3", {text: id}), role: make("span", {class: "badge"}), voter: make("span", {class: "badge"}),
-    reach: make("span", {class: "badge"}), trouble: make("p", {class: "trouble", hidden: ""}), facts: {}};
+    zone: make("span", {class: "badge"}), reach: make("span", {class: "badge"}), trouble: make("p", {class: "trouble", hidden: ""}), facts: {}};
   parts.bar = draw("svg", {class: "bar", role: "img", preserveAspectRatio: "none", viewBox: "0 0 1000 22"});
   const facts = make("dl", {class: "facts"});
   for (const [key, label] of FACTS) {
@@ -223,7 +244,7 @@ function card(id) {
   }
   parts.kind = make("span");
   parts.link = make("a", {rel: "noreferrer", text: "its own page"});
-  item.append(make("div", {class: "member-head"}, parts.name, parts.role, parts.voter, parts.reach), parts.bar, facts, parts.trouble,
+  item.append(make("div", {class: "member-head"}, parts.name, parts.role, parts.voter, parts.zone, parts.reach), parts.bar, facts, parts.trouble,
     make("p", {class: "more"}, parts.kind, parts.link));
   return parts;
 }
@@ -255,6 +276,9 @@ function fill(parts, node, cluster, span) {
   parts.role.hidden = !status && !isLeader;
   say(parts.voter, node.voter ? "voter" : "non-voter");
   parts.voter.hidden = role === "learner";
+  const zone = node.node && node.node.tags && node.node.tags.zone;
+  parts.zone.hidden = !zone;
+  say(parts.zone, zone ? `zone ${zone}` : "");
   parts.reach.className = `badge ${status && !stopped ? "good" : "poor"}`;
   say(parts.reach, !status ? "no answer" : status.fatal ? "stopped" : status.needs_rejoin ? "must rejoin" : alarm ? "diverged" : "answers");
   const facts = {
@@ -264,7 +288,7 @@ function fill(parts, node, cluster, span) {
     store: status && bytes(status.storage.size_bytes), up: status && age(status.uptime_ms),
   };
   for (const [key] of FACTS) say(parts.facts[key], facts[key] || "–");
-  const said = node.error || stopped;
+  const said = node.error || stopped || (status && status.joining && `Joining: ${status.joining}`);
   parts.trouble.hidden = !said;
   say(parts.trouble, said || "");
   say(parts.kind, status ? `${status.storage.adapter || "?"} · ${status.state_machine} · ${status.version}` : "");

@@ -1,0 +1,177 @@
+"""``raftkit autopilot``: sets and shows the policy by which the leader adds, replaces and removes members."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+import click
+
+from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.options import Duration, Invocation, SubcommandGroup, pass_invocation
+from raftkit_cli.invocation.output import Output, human_ms
+from raftkit_cli.remote.client import with_client
+
+if TYPE_CHECKING:
+    from raftkit_core.admin.client import ClusterClient
+    from raftkit_core.types.autopilot import AutopilotPolicy, AutopilotStatus, MemberHealth
+
+POLL_S = 0.25
+
+_dry_run = click.option("--dry-run", is_flag=True, help="Only say what it would do.")
+
+
+@click.group(cls=SubcommandGroup, name="autopilot", no_args_is_help=True)
+def autopilot() -> None:
+    """Let the leader add, replace and remove members."""
+
+
+@autopilot.command("set")
+@click.option("--voters", type=click.Choice(["3", "5", "7"]), help="The wanted number of voters. [at first: 3]")
+@click.option(
+    "--admit",
+    multiple=True,
+    metavar="PATTERN",
+    help="Ids of new nodes that may join, such as 'db-*'. May be repeated; '' admits none. [at first: none]",
+)
+@click.option("--stable-after", type=Duration(), help="Health before a learner is promoted. [at first: 10s]")
+@click.option("--replace-after", type=Duration(), help="Silence before a voter is replaced. [at first: 1m]")
+@click.option("--forget-after", type=Duration(), help="Silence before a learner is removed. [at first: 24h]")
+@_dry_run
+@pass_invocation
+def set_policy(
+    invocation: Invocation, /, voters: str | None, admit: tuple[str, ...], dry_run: bool, **timers: float | None
+) -> None:
+    """Turn autopilot on, or change its policy. While it is on, it keeps the settings that you do not give.
+
+    \b
+    raftkit autopilot set --voters 3 --admit 'db-*'
+    """
+    from msgspec.structs import replace
+
+    from raftkit_core.types.autopilot import AutopilotPolicy
+
+    changes: dict[str, object] = {f"{name}_ms": round(1000 * s) for name, s in timers.items() if s is not None}
+    if voters is not None:
+        changes["voters"] = int(voters)
+    if admit:
+        changes["admit"] = tuple(dict.fromkeys(filter(None, admit)))
+    before = with_client(invocation, lambda client: client.autopilot_status())
+    policy = replace(before.policy or AutopilotPolicy(), **changes)
+    if (problem := policy.problem()) is not None:
+        for name in timers:
+            problem = problem.replace(f"{name}_ms", f"--{name.replace('_', '-')} (in ms)")
+        raise click.UsageError(problem)
+    _change(invocation, "autopilot.set", policy, dry_run)
+
+
+@autopilot.command("off")
+@_dry_run
+@pass_invocation
+def turn_off(invocation: Invocation, dry_run: bool) -> None:
+    """Turn autopilot off. The members stay as they are, and a change of voters that has begun is finished."""
+    _change(invocation, "autopilot.off", None, dry_run)
+
+
+def _change(invocation: Invocation, verb: str, policy: AutopilotPolicy | None, dry_run: bool) -> None:
+    import msgspec
+
+    status = with_client(
+        invocation,
+        lambda client: client.set_autopilot(policy, dry_run=dry_run),
+        changes=None if dry_run else "the change of the policy",
+        hint="see whether it did: raftkit autopilot show",
+    )
+
+    def human() -> None:
+        if dry_run:
+            invocation.out.line("nothing was changed; this would be the result:")
+        _show_human(invocation.out, status)
+
+    invocation.out.result(verb, {**msgspec.to_builtins(status), "dry_run": dry_run}, human)
+
+
+@autopilot.command("show")
+@click.option("--wait", type=Duration(), help="First wait at most this long until the goal is met and no step is left.")
+@pass_invocation
+def show(invocation: Invocation, wait: float | None) -> None:
+    """Show the policy, the next step or what blocks it, the health of the members, and the nodes that ask to join."""
+    import msgspec
+
+    async def fetch(client: ClusterClient) -> AutopilotStatus:
+        return await (client.autopilot_status() if wait is None else _until_settled(client, wait))
+
+    status = with_client(invocation, fetch, limit_s=(wait or 0) + invocation.timeout_s)
+    invocation.out.result("autopilot.show", msgspec.to_builtins(status), lambda: _show_human(invocation.out, status))
+
+
+async def _until_settled(client: ClusterClient, wait_s: float) -> AutopilotStatus:
+    """Return the status once autopilot has nothing left to do. Raises: CliError."""
+    from raftkit_core.errors import RaftError
+
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + wait_s
+    while True:
+        try:
+            status = await client.autopilot_status()
+        except RaftError as error:
+            if not error.retryable:  # a step may cause an election
+                raise
+            pending: str | None = error.message
+        else:
+            if status.policy is None:
+                raise CliError("CONFIG", "autopilot is off", hint="turn it on: raftkit autopilot set")
+            if (pending := _pending(status)) is None:
+                return status
+        if loop.time() >= deadline:
+            raise CliError("TIMEOUT", f"not done after {wait_s:g} s: {pending}", hint="raftkit autopilot show")
+        await asyncio.sleep(POLL_S)
+
+
+def _pending(status: AutopilotStatus) -> str | None:
+    """What autopilot has yet to do or to wait for; None if there is nothing. Dead learners do not count."""
+    reasons = [
+        status.next_step or status.blocked,
+        *(f"{each.id} is not admitted yet" for each in status.applicants if each.refusal is None),
+        *(f"{each.id} is {each.state}" for each in status.members if each.state in ("lagging", "silent", "lost")),
+        None if status.is_goal_met else "the goal is not met",
+    ]
+    return next(filter(None, reasons), None)
+
+
+def _show_human(out: Output, status: AutopilotStatus) -> None:
+    from raftkit_core.admin.health import autopilot_sentence
+
+    out.line(f"autopilot: {autopilot_sentence(status)}")
+    if (policy := status.policy) is not None:
+        admit = " ".join(f"--admit '{pattern}'" for pattern in policy.admit or ("",))
+        out.line(
+            f"policy: --voters {policy.voters} {admit} --stable-after {_duration(policy.stable_after_ms)}"
+            f" --replace-after {_duration(policy.replace_after_ms)} --forget-after {_duration(policy.forget_after_ms)}"
+        )
+    rows = [_row(member, status.leader) for member in status.members]
+    out.table(("NODE", "MEMBER", "ZONE", "STATE", "MANAGED"), rows)
+    for each in status.applicants:
+        verdict = "asks to join" if each.refusal is None else f"is refused: {each.refusal}"
+        out.line(f"{each.id} at {each.peer} {verdict}")
+    if status.barred:
+        out.line(f"barred: {', '.join(status.barred)}; raftkit member add takes a node back")
+
+
+def _row(member: MemberHealth, leader: str) -> list[str]:
+    state: str = member.state
+    if member.state in ("silent", "dead"):
+        state += f" ({human_ms(member.silent_ms)})"
+    return [
+        member.id,
+        "leader" if member.id == leader else "voter" if member.voter else "learner",
+        member.zone or "-",
+        f"{state}, leaving" if member.leaving else state,
+        "yes" if member.managed else "no",
+    ]
+
+
+def _duration(milliseconds: int) -> str:
+    """Format a duration exactly, as an option takes it."""
+    units = (("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1))
+    return next(f"{milliseconds // size}{unit}" for unit, size in units if milliseconds % size == 0)
