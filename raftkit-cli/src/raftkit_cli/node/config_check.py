@@ -58,6 +58,7 @@ def node_settings(settings: NodeSettings, written: frozenset[str]) -> list[Setti
     members = settings.initial_cluster
     found = [
         *_from(written, "node", id=settings.node_id, cluster=cluster, data_dir=settings.data_dir),
+        *_from(written, "node", join=settings.join, tags=settings.tags or None),
         *_from(written, "storage", url=_masked(settings.storage), snapshots=_masked(settings.snapshots)),
         *_from(written, "network", url=_masked(settings.network)),
         *_from(written, "security", **asdict(settings.security)),
@@ -118,6 +119,11 @@ def check_node(settings: NodeSettings) -> list[str]:
                 network.validate_address(node.peer)
             except ConfigError as error:
                 raise ConfigError(f"[bootstrap] initial_cluster.{node_id}: {error.message}", hint=error.hint) from None
+        for seed in settings.join:
+            try:
+                network.validate_address(seed)
+            except ConfigError as error:
+                raise ConfigError(f"[node] join: {error.message}", hint=error.hint) from None
     own = members.get(settings.node_id)
     if own is not None and bare_address(own.peer) != bare_address(settings.network):
         warnings.texts.append(

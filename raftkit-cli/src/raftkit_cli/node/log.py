@@ -35,6 +35,9 @@ class NodeLog:
         self._manager = ServiceManager.from_environment()
         self.address: str | None = None
         """The address at which other nodes reach this node; None until it is known."""
+        self.announces = False
+        """Whether the node has ``join``, so that autopilot records its new address or store."""
+        self._joining: str | None = None
 
     def capture_warnings(self) -> None:
         """Print log records on stderr: warnings, with -v also information, with -vv everything."""
@@ -79,6 +82,13 @@ class NodeLog:
         else:
             self.say(f"waits for {min(initial_cluster)} to begin the cluster, or to be added to one")
 
+    def joining(self, reason: str | None) -> None:
+        """Log why the node has not joined yet, or that it has. A reason is not repeated if only its times differ."""
+        kind = reason and re.sub(r"\d+ s\b", "", reason)
+        if kind != self._joining:
+            self._joining = kind
+            self._event("joining", "has joined" if reason is None else f"is joining: {reason}", reason=reason)
+
     def elsewhere(self, listed: str) -> None:
         """Warn that the address ``listed`` for this node in ``--initial-cluster`` differs from its real address."""
         self.say(f"WARNING: the initial cluster names {listed} for this node, which is reached at {self.address}")
@@ -122,7 +132,7 @@ class NodeLog:
             is_member = self._node_id in metrics.membership.membership.nodes
             not_a_member = "" if is_member else f"; {self._node_id} is not one of them"
             self._event("membership", f"members: {now['members']}{not_a_member}", members=now["members"])
-        if now["listed"] != before["listed"] and now["listed"]:
+        if now["listed"] != before["listed"] and now["listed"] and not self.announces:
             here = f"it is at {self.address}; if only {self._node_id} has moved, from any node"
             command = f"raftkit member rejoin {self._node_id} --url {self.address}"
             self._event("moved", f"the members call this node at {now['listed']}, but {here}: {command}")

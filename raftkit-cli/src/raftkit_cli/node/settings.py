@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftkit_cli.invocation.options import Invocation, check_node_id, split_client
+from raftkit_cli.invocation.options import Invocation, check_node_id, split_client, split_endpoints
 from raftkit_cli.invocation.plugins import load_chosen
 from raftkit_core.defaults import DEFAULT_DATA_DIR, DEFAULT_NETWORK, DEFAULT_STORAGE
 
@@ -33,6 +33,8 @@ class NodeSettings:
         self.config: Config
         self.snapshots: str | None = None
         self.initial_cluster: dict[str, Node] | None = None
+        self.join: list[str] = []
+        self.tags: dict[str, str] = {}
         self.plugins: Any = None
         self.plugins_allow: list[str] | None = None
         self.plugins_disable: list[str] = []
@@ -82,6 +84,17 @@ class NodeSettings:
             settings.initial_cluster = {
                 name: Node(*split_client(url)) for name, url in flags["initial_cluster"].items()
             }
+        settings.join = list(split_endpoints(flags["join"] or ())) or file.join
+        settings.tags = file.tags | dict(flags["tags"] or ())
+        if flags["join"] and not split_endpoints(flags["join"]):
+            raise ConfigError("--join names no address", hint="is a variable empty?")
+        if settings.join and settings.initial_cluster is not None:
+            raise ConfigError(
+                "join and initial_cluster exclude each other: a node that joins must never begin a cluster by itself",
+                hint="keep join, and begin the cluster once: raftkit cluster init --discover URL --expect N",
+            )
+        if settings.tags and not settings.join:
+            raise ConfigError("tags are announced, so they need join", hint="add --join URL, or [node] join")
         if settings.initial_cluster is not None and node_id not in settings.initial_cluster:
             listed = ", ".join(sorted(settings.initial_cluster))
             raise ConfigError(

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 POLL_AGAIN_S = 0.02
 """Minimum seconds between two reads of the metrics, which change with every batch of writes."""
+POLL_JOINING_S = 1.0
 
 
 _FILE = click.Path(path_type=Path, dir_okay=False)
@@ -44,6 +45,18 @@ class _Members(NodeAssignment):
         if len(dict(pairs)) != len(pairs):
             self.fail("a node id is listed twice", param, ctx)
         return dict(pairs)
+
+
+class _Tag(NodeAssignment):
+    """Parses ``zone=b`` into a name and a value."""
+
+    name = "NAME=VALUE"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[str, str]:
+        try:
+            return super().convert(value, param, ctx)
+        except click.BadParameter:
+            self.fail(f"{value!r} is not NAME=VALUE: write zone=b", param, ctx)
 
 
 @click.group(cls=SubcommandGroup, name="node", no_args_is_help=True)
@@ -65,6 +78,13 @@ def node() -> None:
     help="Every first member, this node too: the lowest id begins the cluster. Once it has begun, this matters only if"
     " all nodes have moved: name every member at its new address, and they find each other.",
 )
+@click.option(
+    "--join",
+    multiple=True,
+    metavar="URL[,URL]",
+    help="Addresses or DNS names of other nodes. The node asks autopilot to admit it, and never begins a cluster.",
+)
+@click.option("--tag", "tags", type=_Tag(), multiple=True, help="With --join: zone=NAME, or vote=never for a replica.")
 @click.option("--state-machine", metavar="NAME", help="The state machine. [default: kv]")
 @click.option("--ca", type=_FILE, metavar="FILE", help="Certificates of the CA of peers, for https://.")
 @click.option("--cert", type=_FILE, metavar="FILE", help="This node's certificate; it must name the node's id.")
@@ -88,6 +108,7 @@ def run_node(invocation: Invocation, /, tied: bool, loop_choice: LoopChoice, **f
 
     \b
     raftkit node run --id n1 --initial-cluster n1=http://127.0.0.1:7401
+    raftkit node run -c raftkit.toml --id db-3 --join https://db:7401 --tag zone=b
     """
     settings = NodeSettings.of(invocation, flags)
     log = NodeLog(settings.node_id, invocation.out)
@@ -103,7 +124,8 @@ def run_node(invocation: Invocation, /, tied: bool, loop_choice: LoopChoice, **f
 @click.option(
     "--out", type=click.Path(path_type=Path, file_okay=False), default=".", help="Where the folders go. [default: .]"
 )
-@click.option("--join", is_flag=True, help="For nodes that raftkit member add brings into a running cluster.")
+@click.option("--join", is_flag=True, help="For further nodes of a running cluster.")
+@click.option("--autopilot", is_flag=True, help="The nodes announce themselves; raftkit cluster init begins a cluster.")
 @click.option("--program", metavar="PATH", help="raftkit on the machines. [default: where this one is]")
 @pass_invocation
 def init_nodes(
@@ -113,15 +135,16 @@ def init_nodes(
     cluster: str | None,
     out: Path,
     join: bool,
+    autopilot: bool,
     program: str | None,
 ) -> None:
-    """Write a folder for each machine: raftkit.toml, certificates, tokens, and a unit for systemd.
+    """Write a folder for each machine: raftkit.toml, certificates, tokens, a unit for systemd, and install.sh.
 
-    Copy each to its machine as /var/lib/raftkit. Keep two files here secret: the CA's key (certs/ca.key) and the admin
-    token (ops.token).
+    Copy each to its machine as /var/lib/raftkit, and run its install.sh there. Keep two files here secret: the CA's key
+    (certs/ca.key) and the admin token (ops.token).
 
     \b
-    raftkit node init n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3
+    raftkit node init n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3 --autopilot
     """
     from raftkit_cli.node.folders import HOME, parse_machine, write_machines
 
@@ -132,7 +155,7 @@ def init_nodes(
             raise click.UsageError(f"{node_id} is listed twice")
         machines[node_id] = parse_machine(address)
     program = program or str(Path(sys.executable).with_name("raftkit"))
-    folders = write_machines(out, machines, cluster=cluster, program=program, join=join)
+    folders = write_machines(out, machines, cluster=cluster, program=program, join=join, autopilot=autopilot)
     data = {
         "nodes": {name: {"folder": str(folder), "url": machines[name].url} for name, folder in folders.items()},
         "ca": str(out / "certs/ca.pem"),
@@ -142,13 +165,17 @@ def init_nodes(
     def human() -> None:
         for name, folder in folders.items():
             invocation.out.line(f"{folder}  for {machines[name].host}: copy it there as {HOME}")
-        if join:
+        if join and autopilot:
+            invocation.out.note("When it runs, autopilot admits it: raftkit autopilot show")
+        elif join:
             name, machine = next(iter(machines.items()))
             invocation.out.note(f"When it runs: raftkit member add {name} {machine.url} --voter")
         else:
             urls = ",".join(machine.url for machine in machines.values())
             access = f"--cacert {data['ca']} --token-file {data['token_file']}"
             invocation.out.note(f"Use the cluster from here: raftkit context set prod -e {urls} {access}")
+            if autopilot:
+                invocation.out.note(f"Begin it, once: raftkit cluster init --discover {urls} --expect {len(machines)}")
 
     invocation.out.result("node.init", data, human)
 
@@ -176,6 +203,8 @@ async def _serve(settings: NodeSettings, log: NodeLog, stack: contextlib.ExitSta
         initial_cluster=settings.initial_cluster,
         plugins=settings.plugins,
         security=settings.security,
+        join=settings.join,
+        tags=settings.tags,
     )
     try:
         async with opened as raft:
@@ -184,7 +213,11 @@ async def _serve(settings: NodeSettings, log: NodeLog, stack: contextlib.ExitSta
             log.ready(settings.network, settings.config.cluster)
             own = bare_address(settings.network)
             log.address = own if "://" in own and not own.endswith(":0") else None
-            log.waiting(raft.is_pristine, settings.initial_cluster)
+            if settings.join:
+                log.announces = True
+                raft.run_beside(_log_joining(raft, log), "log joining")
+            else:
+                log.waiting(raft.is_pristine, settings.initial_cluster)
             if raft.is_pristine and settings.initial_cluster is not None:
                 listed = bare_address(settings.initial_cluster[raft.id].peer)
                 if log.address not in (None, listed):
@@ -195,6 +228,7 @@ async def _serve(settings: NodeSettings, log: NodeLog, stack: contextlib.ExitSta
             gc.freeze()
             raft.run_beside(spare_memory.when_quiet(spare_memory.release), "release memory")
             await _until_stopped(raft, log, stop)
+            await raft.leave()  # has its own time limit
             stop.begin_countdown()
     except asyncio.CancelledError:
         if not stop.reason:
@@ -239,6 +273,12 @@ async def _until_stopped(raft: Raft, log: NodeLog, stop: _StopSignal) -> None:
         for task in (watcher, waiter):
             task.cancel()
         await asyncio.gather(watcher, waiter, return_exceptions=True)
+
+
+async def _log_joining(raft: Raft, log: NodeLog) -> None:
+    while True:
+        await asyncio.sleep(POLL_JOINING_S)
+        log.joining(raft.joining)
 
 
 async def _log_changes(raft: Raft, log: NodeLog) -> None:
