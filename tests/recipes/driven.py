@@ -26,6 +26,9 @@ class Driven:
             assert self.machine.fire(Fire()).refusal is None
         self.machine.time_ms = end_ms
 
+    def timer_count(self):
+        return len(self.machine.due_commands(2**60, 10_000, True))
+
     async def restart(self):
         """Continue on a new machine, from a snapshot."""
         old, self.machine = self.machine, type(self.machine)()

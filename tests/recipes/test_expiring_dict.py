@@ -46,7 +46,7 @@ async def test_random_operations_agree_with_a_model(seed):
                 driven.advance(ms, fires=fires)
                 now_ms += ms
                 model = {key: entry for key, entry in model.items() if entry[1] > now_ms}
-                assert not fires or cache.size().result() == len(driven.machine.timers) == len(model)
+                assert not fires or cache.size().result() == driven.timer_count() == len(model)
             case 7:
                 assert cache.get(key).result() == value
                 assert cache.ttl(key).result() == (end_ms and (end_ms - now_ms) / 1000)

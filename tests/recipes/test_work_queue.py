@@ -118,7 +118,7 @@ async def test_random_operations_agree_with_a_model(seed):
                 await driven.restart()
         counts = [len(model.having(state)) for state in ("ready", "delayed", "taken", "dead")]
         assert jobs.counts().result() == QueueCounts(*counts, waiting=0), step
-        assert len(driven.machine.timers) == counts[1] + counts[2]
+        assert driven.timer_count() == counts[1] + counts[2]
     dead = [DeadLetter(job.id, job.item, job.priority, job.attempts, job.reason) for job in model.having("dead")]
     assert jobs.dead_letters().result() == dead
 
