@@ -135,7 +135,9 @@ class RandomKv:
 
     def _keys(self) -> Keys:
         choice = self._chance.choice
-        return choice([self._key(), KeyRange.of_prefix("a"), KeyRange(choice(_BOUNDS), choice((None, *_BOUNDS)))])
+        key, between = self._key(), KeyRange(choice(_BOUNDS), choice((None, *_BOUNDS)))
+        kinds: list[Keys] = [key, KeyRange.of_prefix("a"), between]
+        return choice(kinds)
 
     def _key(self) -> str:
         return self._chance.choice(KEYS)
