@@ -32,7 +32,7 @@ from raftkit_core.types.keys import (
     RangeResult,
     Revoke,
 )
-from raftkit_core.types.kv import CompareAndSet, Delete, Put, Transaction, WriteResult
+from raftkit_core.types.kv import CompareAndSet, Delete, KvCommand, Put, Transaction, WriteResult
 
 Records = dict[str, KeyRecord]
 
@@ -228,11 +228,12 @@ class RandomCommands:
             case _:
                 return self.conditional(2)
 
-    def _single(self) -> Put | Delete | CompareAndSet:
+    def _single(self) -> KvCommand:
         random, key = self._random, self._random.choice(KEYS)
         value, revision = random.choice(_VALUES), random.choice([None, None, self._number("revision")])
         swap = CompareAndSet(key, random.choice([None, *_VALUES]), value)
-        return random.choice([Put(key, value), Put(key, value, revision), Delete(key, revision), swap])
+        choices: list[KvCommand] = [Put(key, value), Put(key, value, revision), Delete(key, revision), swap]
+        return random.choice(choices)
 
     def _write(self) -> PutRecord | DeleteRange:
         random = self._random
@@ -277,10 +278,12 @@ class RandomCommands:
     def keys(self) -> Keys:
         random = self._random
         bounds = random.choices(_BOUNDS, k=2)
-        return random.choice([random.choice(KEYS), ALL_MODEL_KEYS, KeyRange(*sorted(bounds)), KeyRange(*bounds)])
+        choices: list[Keys] = [random.choice(KEYS), ALL_MODEL_KEYS, KeyRange(*sorted(bounds)), KeyRange(*bounds)]
+        return random.choice(choices)
 
     def _number(self, field: str) -> int:
-        return self._random.choice([0, *(getattr(each, field) for each in self._model.records.values())])
+        choices: list[int] = [0, *(getattr(each, field) for each in self._model.records.values())]
+        return self._random.choice(choices)
 
     def _lease(self) -> int:
         known = [lease.id for lease in self._model.leases]

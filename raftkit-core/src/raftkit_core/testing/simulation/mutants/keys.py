@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from msgspec.structs import replace
@@ -19,8 +19,10 @@ from raftkit_core.services.leases import LeaseService
 from raftkit_core.testing.simulation.mutants.mutant import Harm, Patch, mutant
 from raftkit_core.types.keys import If, KeyChange, KeyRecord, Lease, RangeResult
 
+_Plant = Callable[[Patch], None]
 
-def _planted(id: str, what: str, harm: Harm = "safety") -> Any:
+
+def _planted(id: str, what: str, harm: Harm = "safety") -> Callable[[_Plant], _Plant]:
     return mutant(id, harm, "runtime", what, profile="leases")
 
 
