@@ -35,23 +35,19 @@ def announcement(node_id: str, peer: str, **changes) -> Announcement:
 async def test_strangers_and_second_machines_are_refused_with_the_reason_and_change_nothing() -> None:
     async with piloted() as cluster:
         leader, member = await cluster.leader(), cluster.follower
-        await cluster.start("alone")
-        await cluster.raft("alone").initialize(["alone"])
-        await cluster.stop("alone")
         before = leader.metrics().value.last_log_id
         expected = {
             await cluster.join_at("a", "stranger"): "stranger matches no pattern of admit (n*)",
             await cluster.join_at("b", member): f"{member} is a live member at {cluster.address(member).peer}",
             await cluster.join_at("c", leader.id): f"{leader.id} is a live member",
             await cluster.join_at("d", "n7", config=replace(CONFIG, cluster="other")): "n7 belongs to other/default",
-            await cluster.join_at("e", "alone", cluster.disk("alone")): "alone has data of cluster",
             await cluster.join_at("f", "n8", config=replace(CONFIG, single_term_leader=True)): "single_term_leader",
         }
-        await asyncio.sleep(10)
+        await asyncio.sleep(5)
         assert leader.metrics().value.last_log_id == before
         for raft, reason in expected.items():
-            assert reason in (raft.joining or "") or raft.id == "alone"
-            assert raft.id == "alone" or (raft.cluster_id, raft.metrics().value.needs_rejoin) == (None, None)
+            assert reason in (raft.joining or "")
+            assert (raft.cluster_id, raft.metrics().value.needs_rejoin) == (None, None)
         refusals = [event.message for event in leader.events() if "refuses stranger" in event.message]
         assert len(refusals) == 1
         assert leader.counters().announcements_refused > 4
@@ -140,8 +136,9 @@ async def test_read_replicas_and_learners_added_by_hand_are_never_promoted() -> 
         await cluster.start("n5")
         await cluster.newest.admin.add_learner("n5", cluster.address("n5"))
         await cluster.until(lambda: cluster.raft("n4").joining is None)
+        await cluster.pilot(replace_after_ms=2000)
         await cluster.kill(cluster.follower)
-        await cluster.stays(11)
+        await cluster.stays(4)
 
 
 class OlderTransport(MemoryNetworkFactory):

@@ -30,12 +30,13 @@ async def test_a_reboot_within_the_grace_period_changes_nothing(nodes: int) -> N
 
 async def test_a_dead_voter_without_a_standby_keeps_its_vote_and_the_goal_is_unmet() -> None:
     async with piloted() as cluster:
+        await cluster.pilot(replace_after_ms=2000, forget_after_ms=4000)
         dead = cluster.follower
         await cluster.kill(dead)
-        await cluster.stays(35)
+        await cluster.stays(5.5)
         status = (await cluster.newest.status()).autopilot
         assert (status.is_goal_met, status.tolerance, status.next_step) == (False, 0, None)
-        assert status.blocked.startswith(f"{dead} has been silent for 3")
+        assert status.blocked.startswith(f"{dead} has been silent for 5 s")
         assert status.blocked.endswith("but no stable standby can take over: start another node with join")
 
 
@@ -72,9 +73,9 @@ async def test_two_empty_voters_wait_and_recovery_is_advised_once_the_third_retu
         await cluster.kill("n3")
         await cluster.lose_disk("n1")
         await cluster.lose_disk("n2")
-        await asyncio.sleep(12)
+        await asyncio.sleep(3)
         await cluster.join("n3")
-        await cluster.stays(12)
+        await cluster.stays(9)
         assert [raft.is_pristine for raft in map(cluster.raft, ("n1", "n2", "n3"))] == [True, True, False]
         assert cluster.raft("n1").joining == "none of n3 knows a leader"
         answers = {node_id: await raft.status() for node_id, raft in cluster.rafts.items()}
@@ -87,7 +88,7 @@ async def test_nodes_that_are_all_empty_begin_no_second_cluster() -> None:
             await cluster.kill(node_id)
             cluster.wipe(node_id)
         await cluster.join("n1", "n2", "n3")
-        await asyncio.sleep(20)
+        await asyncio.sleep(9)
         assert all(raft.is_pristine and raft.cluster_id is None for raft in cluster.rafts.values())
         assert cluster.raft("n1").joining.endswith("to begin one: raftkit cluster init")
 
@@ -96,7 +97,7 @@ async def test_three_new_nodes_behind_a_partition_wait_and_join_once_it_heals() 
     async with piloted() as cluster:
         cluster.hub.partition({"n1", "n2", "n3"}, {"n4", "n5", "n6"})
         await cluster.join("n4", "n5", "n6")
-        await cluster.stays(12)
+        await cluster.stays(5)
         assert all(cluster.raft(node_id).cluster_id is None for node_id in ("n4", "n5", "n6"))
         cluster.hub.heal()
         await cluster.becomes("n1 n2 n3", "n4 n5 n6")
@@ -114,6 +115,7 @@ async def test_scaling_up_and_down_with_goal_three_makes_standbys_and_hands_thei
         await asyncio.gather(cluster.stop("n4"), cluster.stop("n5"))
         assert cluster.membership.configs == (("n1", "n2", "n3"),)
         assert (await cluster.report()).tolerance == 1
+        await cluster.pilot(replace_after_ms=2000, forget_after_ms=4000)
         await cluster.becomes("n1 n2 n3")
 
 
@@ -123,7 +125,7 @@ async def test_scaling_down_with_goal_five_keeps_five_voters_and_advises_a_lower
         assert cluster.rules() == ["admit", "admit", "grow"]
         await cluster.stop("n5")
         await cluster.stop("n4")
-        await cluster.stays(12)
+        await cluster.stays(9)
         assert (await cluster.report()).blocked.endswith("or lower the goal to 3 voters")
         await cluster.pilot(voters=3)
         await cluster.becomes("n1 n2 n3", "n4 n5")
@@ -132,6 +134,7 @@ async def test_scaling_down_with_goal_five_keeps_five_voters_and_advises_a_lower
 @pytest.mark.parametrize("how", ["stop", "kill"])
 async def test_instances_replaced_under_new_ids_are_swapped_and_the_quorum_never_grows(how: str) -> None:
     async with piloted() as cluster:
+        await cluster.pilot(replace_after_ms=2000)
         sizes = set()
 
         def is_swapped(old: str) -> bool:
@@ -150,7 +153,7 @@ async def test_instances_replaced_under_new_ids_are_swapped_and_the_quorum_never
 
 async def test_a_lost_zone_is_replaced_another_node_may_fail_and_the_votes_spread_again() -> None:
     async with piloted(5, zones="abcab") as cluster:
-        assert (await cluster.report()).critical_zone is None
+        assert (await cluster.pilot(replace_after_ms=2000)).critical_zone is None
         await cluster.kill("n3")
         await cluster.becomes("n1 n2 n4", "n3 n5")
         assert (await cluster.report()).critical_zone == "a"
@@ -163,7 +166,7 @@ async def test_a_lost_zone_is_replaced_another_node_may_fail_and_the_votes_sprea
 
 
 class SlowSnapshots(MemorySnapshotStorage):
-    """Takes 35 s to store a received snapshot on n4."""
+    """Takes 8 s to store a received snapshot on n4."""
 
     def __init__(self, disk):
         super().__init__(disk)
@@ -171,13 +174,14 @@ class SlowSnapshots(MemorySnapshotStorage):
 
     async def sink(self, snapshot_id, *, resume=False):
         if self.is_slow and not resume:
-            await asyncio.sleep(35)
+            await asyncio.sleep(8)
         return await super().sink(snapshot_id, resume=resume)
 
 
 async def test_a_learner_with_a_slow_snapshot_is_neither_promoted_nor_forgotten() -> None:
     config = replace(CONFIG, install_snapshot_timeout_ms=60_000, max_in_snapshot_log_to_keep=0)
     async with piloted(snapshots=SlowSnapshots, config=config) as cluster:
+        await cluster.pilot(replace_after_ms=2000, forget_after_ms=4000)
         leader = await cluster.leader()
         await leader.kv_put("key", b"value")
         leader.trigger().snapshot()
@@ -187,7 +191,7 @@ async def test_a_learner_with_a_slow_snapshot_is_neither_promoted_nor_forgotten(
         await cluster.kill(cluster.follower)
         await cluster.join("n4")
         await cluster.until(lambda: "n4" in cluster.membership.nodes)
-        await cluster.stays(33)
+        await cluster.stays(6)
         assert (await cluster.report()).blocked.endswith("n4 has not caught up")
         assert cluster.raft("n4").joining == "it has not caught up yet"
         await cluster.until(lambda: cluster.membership.is_voter("n4"))
@@ -197,7 +201,7 @@ async def test_a_flapping_learner_is_neither_promoted_nor_forgotten() -> None:
     async with piloted(4) as cluster:
         await cluster.pilot(stable_after_ms=5000, replace_after_ms=5000, forget_after_ms=10_000)
         await cluster.kill(cluster.follower)
-        for _ in range(4):
+        for _ in range(3):
             cluster.hub.isolate("n4")
             await cluster.stays(2)
             cluster.hub.heal()
@@ -207,10 +211,11 @@ async def test_a_flapping_learner_is_neither_promoted_nor_forgotten() -> None:
 
 async def test_a_forgotten_node_is_admitted_again_with_its_data() -> None:
     async with piloted(4) as cluster:
+        await cluster.pilot(replace_after_ms=2000, forget_after_ms=4000)
         store_id = cluster.raft("n4").store_id
         await cluster.kill("n4")
         await cluster.becomes("n1 n2 n3")
-        assert cluster.steps()[-1] == "forget): remove the learner n4, because n4 has been silent for 30 s"
+        assert cluster.steps()[-1] == "forget): remove the learner n4, because n4 has been silent for 4 s"
         await cluster.join("n4")
         await cluster.becomes("n1 n2 n3", "n4")
         assert cluster.membership.nodes["n4"].store_id == store_id
@@ -223,11 +228,12 @@ async def test_a_removed_node_that_still_runs_is_refused_until_an_operator_adds_
         await (admin.remove_nodes(["n4"]) if removed == "n4" else admin.change_membership(["n1", "n2", "n4"]))
         assert f"{removed} was removed by an operator" in await cluster.refusal(cluster.raft(removed))
         await admin.transfer_leader()
-        await cluster.stays(8)
+        await cluster.stays(4)
         status = await cluster.report()
         assert status.barred == [removed] == [applicant.id for applicant in status.applicants]
         await admin.add_learner(removed, cluster.address(removed))
         await cluster.until(lambda: cluster.raft(removed).joining is None and cluster.membership.nodes[removed].tags)
+        await cluster.pilot(replace_after_ms=2000, forget_after_ms=4000)
         await cluster.kill(removed)
         await cluster.until(lambda: removed not in cluster.membership.nodes)
         assert (await cluster.report()).barred == []

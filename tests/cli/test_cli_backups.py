@@ -1,5 +1,7 @@
 """``raftkit snapshot save``: a backup is current or fails, and a folder keeps the newest ones."""
 
+import errno
+import os
 from pathlib import Path
 
 import pytest
@@ -49,6 +51,18 @@ def test_a_folder_keeps_the_newest_backups_of_this_cluster_and_all_other_files(r
         Path("backups", name).touch()
     saved = [Path(raftkit.json("snapshot", "save", "backups", "--keep", "2")["data"]["file"]).name for _ in range(3)]
     assert names() == sorted([*others, *saved[1:]])
+
+
+def test_a_full_backup_disk_leaves_the_old_files_and_the_time_of_the_last_success(raftkit, served, monkeypatch):
+    def full(descriptor):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    words = ["snapshot", "save", "backups", "--keep", "1", "--metrics-file", "backup.prom"]
+    raftkit.json(*words)
+    before = names(), Path("backup.prom").read_text()
+    monkeypatch.setattr(os, "fsync", full)
+    assert "space" in raftkit.json(*words, code=10)["error"]["message"]
+    assert (names(), Path("backup.prom").read_text()) == before
 
 
 def test_a_failed_backup_deletes_nothing_and_records_no_success(raftkit, served):

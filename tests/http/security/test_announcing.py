@@ -16,8 +16,9 @@ from raftkit_core.errors import AccessDenied, BadRequest, Unreachable
 from raftkit_core.types.autopilot import Announcement
 from raftkit_core.types.security import Security
 from raftkit_http import Client, SyncClient
+from raftkit_http.peer.announce import SeedResolver
 from raftkit_http.peer.network import HttpNetworkFactory
-from raftkit_http.protocol.settings import HttpSettings
+from raftkit_http.protocol.settings import Address, HttpSettings
 from raftkit_http.protocol.tls import ca_context
 
 POLICY = AutopilotPolicy(3, ("db-*",), stable_after_ms=0)
@@ -95,12 +96,32 @@ async def test_both_sides_of_an_announcement_need_a_node_certificate_of_the_ca(a
             await announce(good, named, "db-4")
         with pytest.raises(AccessDenied, match="needs a certificate with the URI"):
             await announce(authority.node("db-4"), named, "db-4")
-        with pytest.raises(Unreachable, match="has no URI"):
+        with pytest.raises(AccessDenied, match="has no URI"):
             await announce(good, unnamed)
         foreign = other_authority.named("db-5")
         for security in (foreign, msgspec.structs.replace(foreign, ca=authority.ca_file)):
             with pytest.raises(Unreachable):
                 await announce(security, named, "db-5")
+
+
+async def test_a_seed_gives_all_its_addresses_anew_but_a_slow_lookup_is_not_repeated() -> None:
+    lookups = []
+
+    class SlowNames:
+        async def resolve(self, host, port, family):
+            lookups.append(asyncio.get_running_loop().create_future())
+            return [{"host": ip} for ip in await lookups[-1]]
+
+    seeds, seed = SeedResolver(SlowNames), Address("db", 7401)
+    for _ in range(3):
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(seeds.resolve(seed), 0.01)
+    for count, found in enumerate((["::1", "127.0.0.2", "::1"], ["127.0.0.3"]), 1):
+        asked = asyncio.ensure_future(seeds.resolve(seed))
+        await asyncio.sleep(0)
+        await until(lambda count=count: len(lookups) == count)
+        lookups[-1].set_result(found)
+        assert await asked == sorted({Address(ip, 7401).url for ip in found})
 
 
 async def test_a_malformed_announcement_or_one_from_a_browser_is_refused() -> None:

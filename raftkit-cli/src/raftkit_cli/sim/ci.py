@@ -35,8 +35,8 @@ RUNTIME_SECONDS = 60.0
 WANTED = {"engine": 300, "runtime": 60}
 LEAST = {"engine": 150, "runtime": 20}
 OPERATIONS_WANTED = 50_000
-OTHERS = {1: "timers", 3: "stores", 5: "rejoins", 6: "leases", 7: "upgrades"}
-"""The fault profile for a whole-node simulation, by its sequence number modulo 8. The remaining three of every eight
+OTHERS = {1: "timers", 3: "stores", 4: "autopilot", 5: "rejoins", 6: "leases", 7: "upgrades"}
+"""The fault profile for a whole-node simulation, by its sequence number modulo 10. The remaining four of every ten
 use the profile ``mixed``."""
 MOVED_SEEDS = 30
 FIRST_DAY = datetime.date(2026, 1, 1)
@@ -194,7 +194,7 @@ class CiRun:
             goal = LEAST if late else WANTED
             ring = min(WANTED, key=lambda name: given[name] / goal[name])
             seed = self.seed_base + given[ring]
-            profile = OTHERS.get(given[ring] % 8) if ring == "runtime" else None
+            profile = OTHERS.get(given[ring] % 10) if ring == "runtime" else None
             given[ring] += 1
             yield run.job(sum(given.values()), ring, seed, profile)
 

@@ -645,7 +645,8 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, RaftKeys, LockClient):
 
     async def leave(self) -> None:
         """Tell autopilot that this node is about to stop, and wait up to 10 seconds while a standby takes its vote. The
-        node stays a member. :meth:`shutdown` begins with this. Idempotent; does nothing without ``join``."""
+        node stays a member, but no longer announces itself, so it must then be shut down. :meth:`shutdown` begins with
+        this. Idempotent; does nothing without ``join``."""
         self._core.check_loop()
         await self._announcer.leave()
 

@@ -389,6 +389,10 @@ class CommandRunner:
             self._open_stream(command.session, target, node)
         self._peers.keep_only(self._engine.effective.nodes, frozenset(wanted))
 
+    def snapshot_progress(self, target: NodeId) -> object:
+        """A value that changes whenever a snapshot transfer to ``target`` gets further than before."""
+        return self._transfers.reached.get(target)
+
     def reconnect(self, target: NodeId) -> None:
         """Open new connections to ``target``: another process answers at its address now."""
         self._peers.renew(target)

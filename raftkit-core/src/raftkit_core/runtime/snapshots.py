@@ -8,7 +8,7 @@ same log id. It is published, that is, made the node's current snapshot, whole o
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
 from raftkit_core.config import MIB
 from raftkit_core.engine.commands import ReplicateSnapshot
@@ -22,7 +22,7 @@ from raftkit_core.storage.snapshot_format import SnapshotHeader, encode_snapshot
 from raftkit_core.system.machine import SYSTEM_MACHINE, SystemMachine
 from raftkit_core.system.outcomes import HashingMachine
 from raftkit_core.types.ids import NodeId
-from raftkit_core.types.log_id import LogId
+from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.messages import InstallSnapshotRequest, InstallSnapshotResponse
 from raftkit_core.types.snapshot import SnapshotMeta, SnapshotSource
@@ -148,16 +148,26 @@ async def restore(
     return source.meta
 
 
-class _SmallChunks(SnapshotSource):
-    """A snapshot that a transport reads in chunks of at most ``chunk_bytes``."""
+class _SentSnapshot(SnapshotSource):
+    """A snapshot that a transport reads in chunks of at most ``chunk_bytes``. ``taken`` is called with the offset after
+    each chunk that the transport has passed on."""
 
-    def __init__(self, source: SnapshotSource, chunk_bytes: int) -> None:
+    def __init__(self, source: SnapshotSource, chunk_bytes: int, taken: Callable[[int], None]) -> None:
         self.meta = source.meta
         self._source = source
         self._chunk_bytes = chunk_bytes
+        self._taken = taken
 
-    def open(self, offset: int = 0, chunk_bytes: int = MIB) -> AsyncIterator[bytes]:
-        return self._source.open(offset, min(chunk_bytes, self._chunk_bytes))
+    async def open(self, offset: int = 0, chunk_bytes: int = MIB) -> AsyncIterator[bytes]:
+        chunks = self._source.open(offset, min(chunk_bytes, self._chunk_bytes))
+        try:
+            async for chunk in chunks:
+                yield chunk
+                offset += len(chunk)
+                self._taken(offset)
+        finally:
+            if isinstance(chunks, AsyncGenerator):
+                await chunks.aclose()
 
     async def close(self) -> None:
         await self._source.close()
@@ -183,6 +193,9 @@ class SnapshotTransfers:
         self._tasks: dict[NodeId, asyncio.Task[None]] = {}
         self._all: dict[asyncio.Task[None], None] = {}
         """All tasks, including cancelled ones that have not ended yet."""
+        self.reached: dict[NodeId, tuple[int, int]] = {}
+        """How far the transfers to each peer have come: the snapshot's last index and an offset in it. An attempt that
+        only repeats bytes does not raise it."""
 
     def send(self, command: ReplicateSnapshot, stream: ReplicationStream) -> None:
         self.cancel(stream.target)
@@ -195,13 +208,19 @@ class SnapshotTransfers:
         source = await self._snapshots.source()
         if source is None:
             raise StorageError("the snapshot to send is gone", subject="snapshot", verb="read")
-        if self._chunk_bytes < MIB:
-            source = _SmallChunks(source, self._chunk_bytes)
+        meta = source.meta
+
+        def taken(offset: int) -> None:
+            reached = (index_of(meta.last_log_id), offset)
+            self.reached[stream.target] = max(reached, self.reached.get(stream.target, reached))
+
+        source = _SentSnapshot(source, self._chunk_bytes, taken)
         try:
             request = InstallSnapshotRequest(command.vote, source.meta)
             response = await stream.network.install_snapshot(request, source, self._chunk_timeout)
         finally:
             await source.close()
+        self.reached.pop(stream.target, None)
         stream.snapshot_succeeded()
         self._on_sent(command, source.meta.last_log_id, response)
 

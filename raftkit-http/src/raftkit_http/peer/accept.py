@@ -90,6 +90,7 @@ class PeerEndpoint:
         """Close the connections of ``group``."""
         self.services.pop(group, None)
         await self._snapshots.stop(group)
+        await self._announcements.stop(group)
         ending = [accepted for accepted in self._accepted if accepted.group == group]
         for accepted in ending:
             accepted.abort()

@@ -17,7 +17,7 @@ from urllib.parse import quote
 import aiohttp
 import msgspec
 from aiohttp import web
-from aiohttp.abc import AbstractResolver
+from aiohttp.abc import AbstractResolver, ResolveResult
 
 from raftkit_core.errors import (
     AccessDenied,
@@ -39,6 +39,7 @@ from raftkit_http.server.access import audit_log
 
 BODY_BYTES_MAX = 32 * 1024
 BODY_DEADLINE = 5.0
+HANDLER_TIMEOUT = 60.0
 AUDITED_KEPT = 256
 """Number of outcomes that are remembered, so that a node that repeats its announcement is logged only once."""
 MEDIA_TYPE = "application/msgpack"
@@ -57,6 +58,13 @@ class AnnouncementReceiver:
         self._find_service = find_service
         self._certificate_of = certificate_of
         self._audited: dict[tuple[str | None, str], None] = {}
+        self._running: dict[asyncio.Task[AnnounceResponse], str] = {}
+        """The announcements that are being answered, each with its group."""
+
+    async def stop(self, group: str) -> None:
+        """Refuse the announcements to ``group`` that are still being answered."""
+        if ending := [task for task, served in self._running.items() if served == group and task.cancel()]:
+            await asyncio.wait(ending)
 
     async def handle(self, request: web.Request) -> web.Response:
         try:
@@ -86,11 +94,24 @@ class AnnouncementReceiver:
         service = self._find_service(request.match_info["group"])
         if service is None:
             raise Unreachable(f"group {quoted(request.match_info['group'])} is not served here")
-        response = await service.announce(announcement)
+        response = await self._answer(service, announcement)
         if announcement.intent != "probe" or response.refusal is not None:
             outcome = "received" if response.refusal is None else f"refused: {response.refusal}"
             self._audit(request, f"{announcement.intent} of {announcement.node_id}, {outcome}")
         return response
+
+    async def _answer(self, service: RaftService, announcement: Announcement) -> AnnounceResponse:
+        task = asyncio.ensure_future(service.announce(announcement))
+        self._running[task] = service.group
+        try:
+            await asyncio.wait([task], timeout=HANDLER_TIMEOUT)
+        finally:
+            del self._running[task]
+            if task.cancel():
+                await asyncio.wait([task])
+        if task.cancelled():
+            raise Unreachable("the node is stopping, or did not answer in time")
+        return task.result()
 
     def _audit(self, request: web.Request, text: str) -> None:
         if (request.remote, text) not in self._audited:
@@ -114,13 +135,37 @@ async def _read(content: aiohttp.StreamReader) -> bytes:
     return body
 
 
-async def resolve_seed(resolver: AbstractResolver, seed: Address) -> list[str]:
-    """Return a URL for each IP address of ``seed``. Raises: Unreachable."""
-    try:
-        found = await resolver.resolve(seed.host, seed.port, socket.AF_UNSPEC)
-    except (OSError, UnicodeError) as error:
-        raise Unreachable(f"{seed.host} cannot be resolved: {getattr(error, 'strerror', None) or error}") from error
-    return sorted({Address(each["host"], seed.port, seed.scheme).url for each in found})
+class SeedResolver:
+    """Resolves seeds anew each time, but with at most one lookup at a time for each. A lookup occupies a thread and
+    cannot be cancelled, so a name server that does not answer would otherwise use up the threads that storage needs."""
+
+    def __init__(self, resolver: Callable[[], AbstractResolver]) -> None:
+        self._resolver = resolver
+        self._lookups: dict[Address, asyncio.Task[list[ResolveResult]]] = {}
+
+    async def resolve(self, seed: Address) -> list[str]:
+        """Return a URL for each IP address of ``seed``. Raises: Unreachable."""
+        lookup = self._lookups.get(seed)
+        if lookup is None:
+            lookup = asyncio.ensure_future(self._resolver().resolve(seed.host, seed.port, socket.AF_UNSPEC))
+            lookup.add_done_callback(lambda done: self._ended(seed))
+            self._lookups[seed] = lookup
+        await asyncio.wait([lookup])
+        if lookup.cancelled():
+            raise Unreachable("the HTTP transport is closed")
+        try:
+            return sorted({Address(each["host"], seed.port, seed.scheme).url for each in lookup.result()})
+        except (OSError, UnicodeError) as error:
+            raise Unreachable(f"{seed.host} cannot be resolved: {getattr(error, 'strerror', None) or error}") from error
+
+    def _ended(self, seed: Address) -> None:
+        lookup = self._lookups.pop(seed)
+        if not lookup.cancelled():
+            lookup.exception()  # mark as retrieved, in case every caller has gone
+
+    async def close(self) -> None:
+        if lookups := [lookup for lookup in self._lookups.values() if lookup.cancel()]:
+            await asyncio.wait(lookups)
 
 
 class CertifiedResponse(aiohttp.ClientResponse):
@@ -142,8 +187,8 @@ async def send_announcement(
     timeout: float,
     tls: ssl.SSLContext | None,
 ) -> AnnounceResponse:
-    """Send ``announcement`` with a session whose response class is :class:`CertifiedResponse`. Raises: Unreachable; the
-    receiver's error."""
+    """Send ``announcement`` with a session whose response class is :class:`CertifiedResponse`. Raises: Unreachable;
+    AccessDenied; the receiver's error."""
     try:
         async with (
             asyncio.timeout(timeout),
@@ -161,13 +206,13 @@ async def send_announcement(
     assert isinstance(response, CertifiedResponse), "the session makes such responses"
     certified = None if tls is None else uri_ids(response.certificate)
     if certified is not None and not certified:
-        raise Unreachable(f"the certificate at {address.url} has no URI {NODE_URI}ID")
+        raise AccessDenied(f"the certificate at {address.url} has no URI {NODE_URI}ID")
     with suppress(*_UNDECODABLE):
         if response.status != 200:
             raise from_info(msgspec.msgpack.decode(body, type=ErrorInfo))
         decoded = msgspec.msgpack.decode(body, type=AnnounceResponse)
         if certified is not None and decoded.node_id not in certified:
-            raise Unreachable(f"the certificate at {address.url} is not that of {quoted(decoded.node_id)}")
+            raise AccessDenied(f"the certificate at {address.url} is not that of {quoted(decoded.node_id)}")
         return decoded
     raise Unreachable(
         f"{address.url} takes no announcements (HTTP status {response.status}):"

@@ -30,7 +30,7 @@ from raftkit_core.types.snapshot import SnapshotSource
 from raftkit_http.api.starting import StartingServer
 from raftkit_http.client.exchange import no_redirects
 from raftkit_http.peer.accept import LANES, PeerEndpoint
-from raftkit_http.peer.announce import CertifiedResponse, resolve_seed, send_announcement
+from raftkit_http.peer.announce import CertifiedResponse, SeedResolver, send_announcement
 from raftkit_http.peer.connect import dial_frames
 from raftkit_http.peer.snapshots import Pace, send_snapshot
 from raftkit_http.protocol.settings import Address, HttpSettings, IpNetwork, parse_peer_address, why_refused, with_port
@@ -131,6 +131,7 @@ class HttpNetworkFactory(RaftNetworkFactory):
         self.encoder = AppendEncoder()
         self.pace = Pace(settings.snapshot_rate)
         self._endpoint = PeerEndpoint(certified=peers_tls)
+        self._seeds = SeedResolver(lambda: _PeerResolver(settings.peer_networks))
         self._networks: list[HttpNetwork] = []
         self._session: aiohttp.ClientSession | None = None
         self._apis: GroupApis | None = None
@@ -260,7 +261,7 @@ class HttpNetworkFactory(RaftNetworkFactory):
         return Node(with_port(node.peer), client, node.store_id, node.tags)
 
     async def resolve(self, seed: str) -> list[str]:
-        return await resolve_seed(_PeerResolver(self.settings.peer_networks), self._peer_address(seed))
+        return await self._seeds.resolve(self._peer_address(seed))
 
     async def announce(self, address: str, announcement: Announcement, timeout: float) -> AnnounceResponse:
         tls = None if self._tls is None or self.calling_tls is None else self._tls.announcing
@@ -279,6 +280,7 @@ class HttpNetworkFactory(RaftNetworkFactory):
         for network in self._networks:
             await network.close()
         self._networks.clear()
+        await self._seeds.close()
         for group in list(self._endpoint.services):
             await self._endpoint.stop(group)
         watching, self._watching = self._watching, None

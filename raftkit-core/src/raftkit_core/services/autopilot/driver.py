@@ -53,7 +53,7 @@ class Autopilot:
         self._reach_level = reach_level
         self._confirm_leadership = confirm_leadership
         self.store = PolicyStore(core, identity)
-        self._health = HealthTracker(core.engine)
+        self._health = HealthTracker(core.engine, core.runner.snapshot_progress)
         self._admission = Admission(core, identity, network, self.store, events)
         self._wanted = asyncio.Event()
         """Set when the planner should run."""
@@ -99,6 +99,8 @@ class Autopilot:
             return Wait("the leader has not yet applied the log up to the newest policy")
         if not self._engine.state.membership.is_settled:
             return Wait("a membership change is under way")
+        if not self._engine.effective.is_voter(self._engine.config.id):
+            return Wait("the leader was demoted and is transferring its leadership")
         return self._situation(policy).plan()
 
     async def _try(self, step: Step) -> None:
@@ -107,6 +109,8 @@ class Autopilot:
         except Fatal:
             raise
         except RaftError as error:
+            if not self._engine.is_leader:
+                return  # the next leader plans again
             if self._failure is None or self._failure[0] != step.change:
                 self._report(f"could not finish a step of autopilot ({step.rule}): {error.message}")
             self._failure = (step.change, error.message)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftkit_core.engine.engine import Engine
-from raftkit_core.engine.progress import ProgressState
 from raftkit_core.services.autopilot.planner import Observation
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of
@@ -19,6 +19,9 @@ class _History:
     store_id: str | None
     admitted_index: int
     contact_at: float
+    progress_at: float
+    held: LogId | None = None
+    snapshot: object = None
     healthy_since: float | None = None
 
 
@@ -29,8 +32,9 @@ class HealthTracker:
     times, the silence of a member says nothing about that member.
     """
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, snapshot_progress: Callable[[NodeId], object]) -> None:
         self._engine = engine
+        self._snapshot_progress = snapshot_progress
         self._timeout = engine.config.election_timeout_max
         self.interval = min(self._timeout / 2, 1.0)
         """Seconds within which :meth:`observe` must be called again."""
@@ -52,7 +56,7 @@ class HealthTracker:
         for member, node in stored.membership.nodes.items():
             history = known.get(member)
             if history is None or history.store_id != node.store_id:
-                history = _History(node.store_id, index_of(stored.log_id), now)
+                history = _History(node.store_id, index_of(stored.log_id), now, now)
             self._histories[member] = history
         due = self._committed_a_timeout_ago(now)
         return {member: self._observe(member, history, due, now) for member, history in self._histories.items()}
@@ -76,13 +80,17 @@ class HealthTracker:
             acked_at, held = now, engine.state.io.flushed_log_id
         else:
             acked_at, held = engine.acked_at(member) or float("-inf"), progress.matching
-        # A transfer that makes no progress ends by its own timeout.
-        receives_snapshot = progress is not None and progress.state is ProgressState.SNAPSHOT
+        snapshot = self._snapshot_progress(member)
+        receives_snapshot = snapshot != history.snapshot
         history.contact_at = now if receives_snapshot else max(history.contact_at, acked_at)
         answers = now - acked_at <= self._timeout
         if not answers or index_of(held) < max(due, history.admitted_index):
             history.healthy_since = None
         elif history.healthy_since is None:
             history.healthy_since = now
+        if history.healthy_since is not None or receives_snapshot or held != history.held:
+            history.progress_at = now
+        history.held, history.snapshot = held, snapshot
         healthy_ms = None if history.healthy_since is None else int((now - history.healthy_since) * 1000)
-        return Observation(answers, int((now - history.contact_at) * 1000), healthy_ms)
+        silent_ms, stuck_ms = int((now - history.contact_at) * 1000), int((now - history.progress_at) * 1000)
+        return Observation(answers, silent_ms, healthy_ms, stuck_ms)

@@ -3,7 +3,7 @@
 The first rule that applies wins:
 
 1. Refill: below the goal with an even number of voters, promote one stable learner.
-2. Replace: swap a dead or lost voter for a stable learner, in one joint change.
+2. Replace: swap a dead, stuck or lost voter for a stable learner, in one joint change.
 3. Leave: swap a voter that is stopping, or must not vote, for a learner that stays.
 4. Grow: below the goal with an odd number of voters, promote two stable learners together.
 5. Shrink: above the goal, keep that many healthy voters.
@@ -36,11 +36,13 @@ from raftkit_core.types.membership import (
 
 
 class Observation(NamedTuple):
-    """What the leader has seen of one member. ``healthy_ms`` is None unless the member is healthy now."""
+    """What the leader has seen of one member. ``healthy_ms`` is None unless the member is healthy now.
+    ``stuck_ms`` is the time for which it has been unhealthy without storing anything."""
 
     answers: bool = False
     silent_ms: int = 0
     healthy_ms: int | None = None
+    stuck_ms: int = 0
 
 
 class Announced(NamedTuple):
@@ -123,6 +125,12 @@ class Situation:
 
     def is_dead(self, member: NodeId) -> bool:
         return self._is_silent_for(member, self.policy.replace_after_ms)
+
+    def is_stuck(self, member: NodeId) -> bool:
+        """Whether the member still answers, but has stored nothing for as long as a dead one is silent. A node with a
+        hung or full disk may do so for ever."""
+        seen = self.observations[member]
+        return seen.answers and seen.stuck_ms >= self.policy.replace_after_ms
 
     def is_lost(self, member: NodeId) -> bool:
         """Whether another store answers at the member's address, or claims the id of the dead member elsewhere."""
@@ -214,7 +222,7 @@ class Situation:
         return self._step("refill", ((*self.voters, one) for one in self._stable_standbys()), self._count())
 
     def replace(self) -> Step | None:
-        gone = [voter for voter in self.voters if self.is_dead(voter) or self.is_lost(voter)]
+        gone = [voter for voter in self.voters if self.is_dead(voter) or self.is_stuck(voter) or self.is_lost(voter)]
         return self._step("replace", self._swaps(gone, self._stable_standbys()))
 
     def leave(self) -> Step | None:
@@ -312,6 +320,8 @@ class Situation:
             return "is stopping"
         if state in ("silent", "dead"):
             return f"has been silent for {self.observations[member].silent_ms // 1000} s"
+        if member in self.voters and self.is_stuck(member):
+            return f"has stored nothing for {self.observations[member].stuck_ms // 1000} s"
         if state == "lagging":
             return "has not caught up"
         if self.is_replica(member):
@@ -327,7 +337,9 @@ class Situation:
         if len(self.voters) < goal:
             needed = "two stable standbys are" if len(self.voters) % 2 else "a stable standby is"
             return f"{self._count()}, and {needed} needed: {coming or 'start more nodes with join'}"
-        wanted_out = [voter for voter in self.voters if self.is_dead(voter) or self.is_replica(voter)]
+        wanted_out = [
+            voter for voter in self.voters if self.is_dead(voter) or self.is_stuck(voter) or self.is_replica(voter)
+        ]
         if wanted_out:
             healthy = len(self.voters) - len(unhealthy)
             lower = f", or lower the goal to {healthy - 1 + healthy % 2} voters" if 3 <= healthy < goal else ""

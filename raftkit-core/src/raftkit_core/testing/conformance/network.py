@@ -20,6 +20,7 @@ from typing import Any
 import pytest
 
 from raftkit_core.errors import (
+    AccessDenied,
     ConfigError,
     ForwardToLeader,
     IdentityError,
@@ -35,6 +36,7 @@ from raftkit_core.network.interface import RaftNetwork, RaftNetworkFactory
 from raftkit_core.plugins import load_plugins
 from raftkit_core.testing.conformance.kit import ConformanceKit, same_bytes
 from raftkit_core.testing.recording_service import BytesSource, RecordingService
+from raftkit_core.types.autopilot import Announcement
 from raftkit_core.types.entry import NORMAL, Entry
 from raftkit_core.types.ids import MAX_FRAME_BYTES
 from raftkit_core.types.log_id import LogId
@@ -442,6 +444,27 @@ class NetworkConformance(ConformanceKit):
             async with asyncio.timeout(LONG):
                 with pytest.raises(RPCError):
                     await sending
+
+    # --- Announcements (optional) -------------------------------------------------------------------------------------
+
+    async def test_an_announcement_needs_no_hello_and_ends_in_time(self) -> None:
+        async with self.pair() as p:
+            if type(p.source).announce is RaftNetworkFactory.announce:
+                pytest.skip("the transport cannot announce a node")
+            node = Node(p.address.peer, store_id=p.caller.store_id, tags={"zone": "b"})
+            sent = Announcement(
+                intent="join", cluster="default", cluster_id=None, group="default", node_id="n1", node=node, start="0"
+            )
+            assert await p.source.resolve(p.address.peer)
+            p.service.shut_out.add("n1")
+            try:
+                response = await p.source.announce(p.address.peer, sent, LONG)
+            except AccessDenied:
+                pytest.skip("the transport's credentials do not allow announcing")
+            assert (response.node_id, p.arrived("announce"), p.arrived("hello")) == ("n2", [sent], [])
+            p.service.reactions["announce"] = lambda *_: future()
+            with pytest.raises(RPCError):
+                await p.source.announce(p.address.peer, sent, SHORT)
 
     # --- Addresses ----------------------------------------------------------------------------------------------------
 

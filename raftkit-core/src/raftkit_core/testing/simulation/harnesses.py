@@ -207,11 +207,27 @@ _IMPORTANT_WITH_LEASES = (
     "action.crash",
     "healed",
 )
+_IMPORTANT_WITH_AUTOPILOT = (
+    *(
+        f"autopilot.{step}"
+        for step in ("add", "update", "rebind", "forget", "swap", "refill", "grow", "shrink", "drop")
+    ),
+    "autopilot.off",
+    "autopilot.goal",
+    "action.leave",
+    "action.flap_node",
+    "action.hang_disk",
+    "action.partition",
+    "election.won",
+    "snapshot.installed",
+    "healed",
+)
 _IMPORTANT_IN_PROFILE: dict[frozenset[str], tuple[str, ...]] = {
     frozenset({"locks"}): _IMPORTANT_WITH_LOCKS,
     frozenset({"rejoins"}): _IMPORTANT_WITH_REJOINS,
     frozenset({"timers"}): _IMPORTANT_WITH_TIMERS,
     frozenset({"leases"}): _IMPORTANT_WITH_LEASES,
+    frozenset({"autopilot"}): _IMPORTANT_WITH_AUTOPILOT,
 }
 HARNESSES: dict[str, Harness] = {
     "engine": Harness(

@@ -154,6 +154,7 @@ class DiskRules(CommitRules, DiskObserver):
 
     def disk_identity(self, disk: SimDisk, identity: StoreIdentity) -> None:
         self._trace.event("disk", disk.node_id, identity)
+        self.on_identity(disk.node_id, identity)
         if identity.retired:
             self._trace.seen("store.retired")
 

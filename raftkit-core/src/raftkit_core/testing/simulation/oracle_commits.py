@@ -18,6 +18,7 @@ from raftkit_core.testing.simulation.sim_disk import SimDisk, member_of
 from raftkit_core.testing.simulation.system_rules import LevelRules, SessionRules
 from raftkit_core.testing.simulation.trace import Trace
 from raftkit_core.types.entry import NORMAL, Entry, decode_envelope
+from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.membership import Membership, StoredMembership
@@ -86,6 +87,8 @@ class OracleRecords:
         self.levels = LevelRules(trace, self.breach, self.committed)
         self.on_moment: Callable[[str, NodeId], None] = lambda moment, node: None
         """Called when a node becomes leader ("winner") or has published a received snapshot ("install")."""
+        self.on_identity: Callable[[NodeId, StoreIdentity], None] = lambda node, identity: None
+        """Called when a disk saves its identity."""
         self.on_results: Callable[[NodeId, Mapping[int, Any]], None] = lambda node, results: None
         """Called with the results, by log index, of each batch that a node has applied."""
 

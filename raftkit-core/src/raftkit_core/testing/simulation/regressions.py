@@ -38,4 +38,5 @@ REGRESSIONS = (
     Regression(
         "runtime", 914030, "a state was compared while a durable machine took over a snapshot", "upgrades", seconds=10.0
     ),
+    Regression("runtime", 1336, "a node that had begun to leave was left running", "autopilot", seconds=10.0),
 )

@@ -99,6 +99,13 @@ _ALL = (
     ),
     _rule("S62", "a range is read from the state at its revision, which includes all acknowledged writes", "oracle"),
     _rule("S63", "a watch reports every change once, in order, with the new and the previous record", "oracle"),
+    _rule("S70", "a node with join never begins a cluster by itself", "oracle"),
+    _rule("S71", "the store of a voter never changes, and a new store begins as a learner", "oracle"),
+    _rule("S72", "autopilot makes one change at a time, and only with majorities and new voters that answer", "oracle"),
+    _rule("S73", "silence alone never reduces the number of voters", "oracle"),
+    _rule("S74", "no step of autopilot lowers the observed failure tolerance, except to reach a lower goal", "oracle"),
+    _rule("S75", "no step starts while autopilot is off", "oracle"),
+    _rule("S76", "autopilot deletes no node's data", "oracle"),
     _rule("V1", "after the faults all members converge within 30 timeouts", "ending", "ring"),
     _rule("V2", "after the faults ten writes and ten reads succeed within 10 timeouts", "ending", "ring"),
     _rule("V3", "a random quorum converges and serves while the other nodes are down, mute or deaf", "ending"),
@@ -132,6 +139,7 @@ _ALL = (
     _rule("V30", "after the faults every timer fires", "oracle"),
     _rule("V31", "a cluster without timers and clients writes nothing", "oracle"),
     _rule("V40", "after the faults every lease that is not kept alive ends", "oracle"),
+    _rule("V50", "with steady health and policy, autopilot reaches its goal and its steps end", "oracle"),
 )
 RULES: dict[str, Rule] = {rule.id: rule for rule in _ALL}
 

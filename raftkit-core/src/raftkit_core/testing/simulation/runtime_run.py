@@ -22,6 +22,7 @@ from raftkit_core.testing.simulation.faults import FaultPlayer
 from raftkit_core.testing.simulation.report import SeedReport, Violation
 from raftkit_core.testing.simulation.runtime_scenario import RuntimeScenario, plan
 from raftkit_core.testing.simulation.script import LEADER, RuntimeAction, Weather
+from raftkit_core.testing.simulation.sim_autopilot import AUTOPILOT_ACTIONS, SimAutopilot
 from raftkit_core.testing.simulation.sim_checks import rule_of
 from raftkit_core.testing.simulation.sim_keys import KEY_OPERATIONS, SimKeys
 from raftkit_core.testing.simulation.sim_locks import LOCK_SECONDS
@@ -70,14 +71,20 @@ class RuntimeRun:
             config=scenario.make_config(),
             machine=Alarms if scenario.machine == "timers" else KvStateMachine,
             machine_on=releases[0] if releases else DurableKv if scenario.machine == "durable-kv" else None,
-            faults=lambda sim: self.player.calm_disks(),
+            faults=lambda sim: self._prepare(),
         )
         self.sim.session_ttl_ms = scenario.session_ttl_ms
         self.player = FaultPlayer(self.sim, Weather(), scenario.disks)
         self.player.releases.all = releases
         self.timers = SimTimers(self.sim) if scenario.machine == "timers" else None
         self.keys = SimKeys(self.sim) if any(action.kind in KEY_OPERATIONS for action in scenario.actions) else None
+        self.autopilot = SimAutopilot(self.sim, self.player) if scenario.autopilot else None
         self._values: dict[str, str | None] = {}
+
+    def _prepare(self) -> None:
+        self.player.calm_disks()
+        if self.autopilot is not None:
+            self.autopilot.prepare()
 
     # --- the run ----------------------------------------------------------------------------------------------------
 
@@ -108,6 +115,8 @@ class RuntimeRun:
             await sim.clients.locks.count(sim.client("first"), "k0", 0.0)
         if self.timers is not None:
             self.timers.follow()
+        if self.autopilot is not None:
+            await self.autopilot.begin()
         self.player.weather = self.scenario.weather
         self.player.set_weather()
         await self._act()
@@ -146,7 +155,7 @@ class RuntimeRun:
         for action in faults:
             await self._until(began + action.at_s)
             sim.require_unbroken()
-            self.player.do(action)
+            (self.autopilot if self.autopilot and action.kind in AUTOPILOT_ACTIONS else self.player).do(action)
         await self._until(began + self.scenario.seconds)
         sim.require_unbroken()
 
@@ -231,6 +240,8 @@ class RuntimeRun:
         sim = self.sim
         player = self.player
         await self._calm_down()
+        if self.autopilot is not None:
+            await self.autopilot.check_ending()
         core = await self._core()
         present = [node for node in core if node not in self.player.lost]
         config = sim.config

@@ -39,6 +39,8 @@ class RuntimeScenario(Scenario, frozen=True, kw_only=True, omit_defaults=True):
     """Per-attempt timeout of clients, in seconds. After a timeout, the client cannot tell if its write took effect."""
     session_ttl_ms: int = DEFAULT_TTL_MS
     """Time to live of client sessions. Four clients share a session."""
+    autopilot: bool = False
+    """If true, all nodes run with ``join``, and autopilot changes the membership instead of an operator."""
     quiet: bool = False
     """If true, no client writes during the recovery until all members have converged."""
 
@@ -66,6 +68,7 @@ PROFILES = (
     "rejoins",
     "timers",
     "leases",
+    "autopilot",
 )
 """The names of the fault mixes from which a scenario can be generated.
 
@@ -75,7 +78,8 @@ delivers several messages at a time. In ``stores`` disks are copied and damaged.
 release of the state machine. In ``locks`` clients increment counters under locks, while holders are evicted and
 leadership is transferred. In ``rejoins`` a voter is down while two others rejoin with empty disks, and then the three
 must elect a leader (missed_rejoin.py). In ``timers`` clients schedule and cancel timers (sim_timers.py). In
-``leases`` they hold leases, run conditional transactions, and read and watch ranges (sim_keys.py).
+``leases`` they hold leases, run conditional transactions, and read and watch ranges (sim_keys.py). In ``autopilot``
+no operator helps, while nodes die, flap, leave and lose their disks, and the policy changes (sim_autopilot.py).
 """
 
 _ROTATION = ("swarm", "staged", "network", "staged", "disk", "staged", "swarm", "staged", "members")
@@ -89,6 +93,7 @@ _PROCESS = {"crash": 0.25, "power_loss": 0.1, "pause": 0.12}
 _DISK = {"slow_disk": 0.15, "hang_disk": 0.08, "full_disk": 0.04, "failing_disk": 0.05, "rot": 0.02, "wipe": 0.02}
 _CALLS = {"transfer": 0.12, "elect": 0.05, "snapshot": 0.1, "purge": 0.05}
 _MEMBERS = {"add": 0.12, "remove": 0.08, "swap": 0.1}
+_UNATTENDED = {"leave": 0.12, "lose_disk": 0.15, "flap_node": 0.06, "set_policy": 0.2, "partition": 0.08, "cut": 0.08}
 _ALL = {**_NETWORK, **_PROCESS, **_DISK, **_CALLS, **_MEMBERS}
 _RATES: dict[str, dict[str, float]] = {
     "network": {**_NETWORK, "crash": 0.05, **_CALLS},
@@ -100,6 +105,7 @@ _RATES: dict[str, dict[str, float]] = {
     "locks": {**_NETWORK, **_PROCESS, "transfer": 0.5, "snapshot": 0.2, "purge": 0.1},
     "timers": {**_NETWORK, **_PROCESS, **_CALLS, "hang_disk": 0.05, "wipe": 0.05, "snapshot": 0.3, "purge": 0.2},
     "leases": {**_NETWORK, **_PROCESS, **_CALLS, "isolate": 0.25, "slow_disk": 0.2, "wipe": 0.05, "snapshot": 0.3},
+    "autopilot": {**_UNATTENDED, "crash": 0.15, "power_loss": 0.1, "hang_disk": 0.08, "pause": 0.05, "transfer": 0.08},
     "staged": {},
     "rejoins": {"transfer": 0.2, "elect": 0.3, "snapshot": 0.3, "purge": 0.2},
 }
@@ -109,11 +115,14 @@ _LOCKS = {"put": 1.0, "lock": 6.0, "evict": 0.3}
 """How often each kind of client operation is sent per second in simulations that test locks."""
 _TIMERS = {"set_timer": 5.0, "cancel_timer": 1.0, "read_time": 1.0}
 _LEASES = {"hold_lease": 1.5, "put_ttl": 1.0, "change_keys": 6.0, "read_range": 2.0, "watch_range": 1.0}
+_FEW_OPERATIONS = {"put": 2.0, "get": 1.0}
 
 
 def plan(seed: int, profile: str = "mixed", *, seconds: float = 10.0) -> RuntimeScenario:
     """Generate the timed actions and the settings for ``seed``, with the fault mix ``profile``."""
     draw = Random(f"runtime plan {profile} {seed}")
+    if profile == "autopilot":
+        return _plan_autopilot(draw, seed, seconds)
     rotation = _BURST_ROTATION if profile == "bursts" else _ROTATION
     kind = rotation[seed % len(rotation)] if profile in ("mixed", "bursts") else profile
     voters = draw.choice((3, 3, 4, 5)) if kind not in ("calm", "rejoins") else 5
@@ -175,6 +184,37 @@ def plan(seed: int, profile: str = "mixed", *, seconds: float = 10.0) -> Runtime
         session_ttl_ms=session_ttl_ms,
         quiet=draw.random() < 0.5,
     )
+
+
+def _plan_autopilot(draw: Random, seed: int, seconds: float) -> RuntimeScenario:
+    """Autopilot acts only after seconds. So the faults last longer, and few clients and heartbeats keep a run cheap."""
+    spares = draw.choice((0, 1, 2, 2, 2, 3))
+    faults, _, disks = plan_faults(draw, "autopilot", [f"n{number}" for number in range(1, 4 + spares)], seconds)
+    actions = [msgspec.structs.replace(each, for_s=round(draw.uniform(0.2, 7.0), 3)) for each in faults]
+    actions = [_shortened(each) if each.kind in _NETWORK or each.kind == "pause" else each for each in actions]
+    return RuntimeScenario(
+        seed=seed,
+        voters=3,
+        spares=spares,
+        actions=sorted(actions + _operations(draw, seconds, _FEW_OPERATIONS, busy=1.0), key=lambda each: each.at_s),
+        seconds=seconds,
+        profile="autopilot",
+        weather=_some_weather(draw) if draw.random() < 0.2 else Weather(),
+        disks=disks,
+        machine=_machine(draw, "autopilot"),
+        config={
+            "heartbeat_interval_ms": 240,
+            "single_term_leader": draw.random() < 0.25,
+            "snapshot_every": draw.choice((10, 200)),
+            "max_in_snapshot_log_to_keep": 0,
+        },
+        autopilot=True,
+        quiet=True,
+    )
+
+
+def _shortened(action: RuntimeAction) -> RuntimeAction:
+    return msgspec.structs.replace(action, for_s=round(action.for_s / 2, 3))
 
 
 def _machine(draw: Random, kind: str) -> Any:

@@ -100,6 +100,7 @@ RuntimeActionKind = Literal[
     "upgrade", "rollback", "put_counted", "count", "lock", "evict",
     "set_timer", "cancel_timer", "read_time",
     "hold_lease", "put_ttl", "change_keys", "read_range", "watch_range",
+    "lose_disk", "leave", "flap_node", "set_policy",
 ]  # fmt: skip
 
 

@@ -31,6 +31,7 @@ from raftkit_core.network.wire import (
     request_kind,
 )
 from raftkit_core.testing.simulation.trace import Trace
+from raftkit_core.types.autopilot import AnnounceResponse
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.messages import InstallSnapshotRequest, InstallSnapshotResponse
 from raftkit_core.types.snapshot import SnapshotSource
@@ -386,6 +387,21 @@ class SimNetworkFactory(MemoryNetworkFactory):
     async def serve(self, group: str, service: RaftService) -> None:
         await super().serve(group, service)
         self._hub.serving[self._served_at] = self
+
+    async def receive_announcement(self, body: bytes) -> AnnounceResponse:
+        context = self._hub.contexts(self.node_id).copy()
+        response = await asyncio.get_running_loop().create_task(super().receive_announcement(body), context=context)
+        if self.dead:
+            raise NetworkError(f"{self.node_id} closed the connection")
+        self._hub.trace.event("answer", self.node_id, ("ANNOUNCE", response.refusal, response.waiting))
+        return response
+
+    async def _carry(self, src: NodeId, dst: NodeId) -> None:
+        if self.dead or self._hub.fault(src, dst) == "refused":
+            raise Unreachable(f"{dst} cannot be reached from {src}")
+        is_held = self._hub.holding(src, dst) is not None
+        delays = () if is_held else self._hub.delays(src, dst, answer=src != self.node_id, twice=False)
+        await (asyncio.sleep(delays[0]) if delays else asyncio.Event().wait())
 
     def open_stream(self, offer: SnapshotOffer) -> _Stream:
         held = self._tickets.get(offer.ticket)

@@ -34,6 +34,7 @@ from raftkit_core.testing.simulation.sim_machine import WatchedMachine
 from raftkit_core.testing.simulation.sim_network import SimNetworkFactory
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.ids import NodeId
+from raftkit_core.types.membership import StoredMembership
 
 SCHEME = "sim"
 
@@ -104,6 +105,9 @@ class Process(Instrument):
     def on_server_state(self, state: Any) -> None:
         self._processes.sim.trace.event("role", self.node, state.value)
 
+    def on_membership(self, membership: StoredMembership) -> None:
+        self._processes.on_membership(self.node, membership)
+
     def on_fatal(self, error: BaseException) -> None:
         self._processes.ended(self, error)
 
@@ -122,6 +126,10 @@ class SimProcesses:
         self._machine = machine
         self.releases: dict[NodeId, Callable[[SimDisk], RaftStateMachine]] = {}
         """The release of the state machine that a node was last restarted with."""
+        self.joining: dict[NodeId, tuple[list[str], dict[str, str]]] = {}
+        """The seeds and the tags of the nodes that are started with ``join``."""
+        self.on_membership: Callable[[str, StoredMembership], None] = lambda process, membership: None
+        """Called when the effective membership of a process has changed."""
         self._watched: dict[NodeId, WatchedMachine] = {}
         self._plugins = plugins_of(
             SimPlugin(
@@ -166,6 +174,7 @@ class SimProcesses:
         assert snapshots is not None, "the plugin gives both"
         life = self._by_node[node_id] = Process(self, node_id, network, self._watched[node_id])
         self.sim.trace.event("start", node_id)
+        join, tags = self.joining.get(member, ([], {}))
         starting = Raft.start(
             member,
             storage=self._plugins.log_storage(url, given),
@@ -176,6 +185,8 @@ class SimProcesses:
             clock=clock,
             entropy=self.sim.stream(f"node/{node_id}/{self._starts}"),
             instruments=self._plugins.instruments(node_id, self.sim.config),
+            join=join,
+            tags=tags,
         )
         context = self.sim.context(node_id).copy()
         life.starting = self.sim.loop.create_task(starting, name=f"start {node_id}", context=context)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftkit_core.testing.simulation.mutants import autopilot as autopilot
 from raftkit_core.testing.simulation.mutants import clients as clients
 from raftkit_core.testing.simulation.mutants import divergence as divergence
 from raftkit_core.testing.simulation.mutants import elections as elections
