@@ -25,6 +25,22 @@ groups:
           summary: "{{ $labels.instance }} no longer takes part"
           description: Run raftkit status; it says why, and what to do.
 
+      - alert: RaftkitGoalUnmet
+        expr: min by (job) (raftkit_autopilot_goal_met) == 0 # only the leader reports it, and the leader may change
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Autopilot does not have the wanted number of healthy voters
+          description: raftkit autopilot show says what blocks it.
+
+      - alert: RaftkitZoneCritical
+        expr: max by (job) (raftkit_autopilot_zone_critical) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The loss of one zone would cost the quorum
+          description: raftkit autopilot show names the zone. Start a node in another one.
+
       - alert: RaftkitStorageStalls
         expr: raftkit_storage_stalled == 1 or increase(raftkit_storage_stalls_total[10m]) > 0
         labels: {severity: warning}

@@ -1,4 +1,4 @@
-# Three nodes of raftkit, one for each pod. See containers.md.
+# Three nodes of raftkit, one for each pod. See containers.md: two commands begin the cluster and turn autopilot on.
 apiVersion: v1
 kind: Service
 metadata: {name: raftkit}
@@ -21,7 +21,7 @@ metadata: {name: raftkit}
 spec:
   serviceName: raftkit
   replicas: 3
-  podManagementPolicy: Parallel # the first pod alone never becomes ready: a leader needs two
+  podManagementPolicy: Parallel # the first pod alone never becomes ready: cluster init needs all three
   selector: {matchLabels: {app: raftkit}}
   template:
     metadata: {labels: {app: raftkit}}
@@ -32,13 +32,14 @@ spec:
         - name: raftkit
           image: raftkit # yours, built from the Containerfile
           env: [{name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]
+          # The name of the Service, in --join, resolves to the addresses of all pods.
           args:
             - node
             - run
             - --id=$(POD)
             - --data-dir=/data/node
             - --network=https://0.0.0.0:7401?advertise=https://$(POD).raftkit:7401
-            - --initial-cluster=raftkit-0=https://raftkit-0.raftkit:7401,raftkit-1=https://raftkit-1.raftkit:7401,raftkit-2=https://raftkit-2.raftkit:7401
+            - --join=https://raftkit:7401
             - --ca=/secrets/ca.pem
             - --cert=/secrets/$(POD).pem
             - --key=/secrets/$(POD).key

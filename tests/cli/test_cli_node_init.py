@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import configparser
+import os
+import re
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +14,7 @@ import pytest
 from raftkit_cli.node.settings import SHUTDOWN_LIMIT_S
 from raftkit_core.admin.tokens import read_tokens
 from raftkit_core.config_file import load_node_file
+from raftkit_core.types.autopilot import LEAVE_SECONDS
 
 
 def test_each_machine_gets_a_folder_that_is_valid_without_a_warning(raftkit: Any) -> None:
@@ -38,8 +42,61 @@ def test_the_unit_waits_for_ready_and_gives_a_node_time_to_close(raftkit: Any) -
     unit.read("n1/raftkit.service")
     service = unit["Service"]
     assert service["Type"] == "notify"
-    assert float(service["TimeoutStopSec"]) > SHUTDOWN_LIMIT_S
+    assert float(service["TimeoutStopSec"]) > LEAVE_SECONDS + SHUTDOWN_LIMIT_S
     assert service["ExecStart"] == "/opt/raftkit/bin/raftkit node run -c /var/lib/raftkit/raftkit.toml"
+
+
+def test_with_autopilot_all_known_nodes_are_seeds_and_none_begins_a_cluster(raftkit: Any) -> None:
+    assert "--expect 2" in raftkit("node", "init", "n1=10.0.0.1", "n2=10.0.0.2", "--autopilot").stderr
+    raftkit.json("node", "init", "n3=10.0.0.3", "--join", "--autopilot")
+    seeds = [f"https://10.0.0.{number}:7401" for number in (1, 2, 3)]
+    for node_id, join in (("n1", seeds[:2]), ("n3", seeds)):
+        settings = raftkit.json("config", "check", f"{node_id}/raftkit.toml")["data"]["settings"]
+        values = {setting["key"]: setting["value"] for setting in settings}
+        assert (values["node.join"], values["bootstrap.initial_cluster"]) == (join, None)
+
+
+@pytest.mark.parametrize(
+    ("words", "code", "reason"),
+    [
+        (["--join", "http://127.0.0.1:1", "--initial-cluster", "n1=http://127.0.0.1:2"], 9, "exclude each other"),
+        (["--tag", "zone=b"], 9, "need join"),
+        (["--join", ""], 9, "names no address"),
+        (["--join", "http://127.0.0.1:1", "--tag", "zone"], 2, "NAME=VALUE"),
+    ],
+)
+def test_contradictory_flags_for_joining_start_nothing(raftkit: Any, words: list[str], code: int, reason: str) -> None:
+    assert reason in raftkit.json("node", "run", "--id", "n1", *words, code=code)["error"]["message"]
+    assert not list(Path().iterdir())
+
+
+@pytest.mark.skipif(os.name != "posix", reason="needs a shell")
+@pytest.mark.parametrize("wheels", [["dist"], []])
+def test_the_install_script_enables_a_unit_that_runs_the_installed_program(raftkit: Any, wheels: list[str]) -> None:
+    """Runs the script below a folder that stands in for /, with programs that only record their calls."""
+    root = Path.cwd()
+    raftkit("node", "init", "raftkit=10.0.0.1", "--out", "var/lib", "--program", f"{root}/bin/own")
+    for folder in ("bin", "dist", "opt/raftkit/bin", "usr/local/bin", "etc/systemd/system"):
+        Path(folder).mkdir(parents=True)
+    Path("dist/raftkit_cli-1.whl").touch()
+    for program in (
+        "bin/python3",
+        "bin/id",
+        "bin/useradd",
+        "bin/systemctl",
+        "bin/own",
+        "opt/raftkit/bin/pip",
+        "opt/raftkit/bin/raftkit",
+    ):
+        Path(program).write_text('#!/bin/sh\necho "${0##*/} $1" >>calls\n[ "${0##*/}" != id ]\n')
+        Path(program).chmod(0o755)
+    script = re.sub(r"(?<=[ =>])/(opt|usr|etc|var)/", rf"{root}/\1/", Path("var/lib/raftkit/install.sh").read_text())
+    subprocess.run(["sh", "-c", script, "sh", *wheels], env={"PATH": f"{root}/bin:{os.defpath}"}, check=True)
+    installing = ["python3 -m", "pip install", "raftkit config"] if wheels else ["own config"]
+    enabling = ["id raftkit", "useradd --system", "systemctl daemon-reload", "systemctl enable"]
+    assert Path("calls").read_text().splitlines() == [*installing, *enabling]
+    program = "opt/raftkit/bin/raftkit" if wheels else "bin/own"
+    assert f"\nExecStart={root}/{program} node run -c " in Path("etc/systemd/system/raftkit.service").read_text()
 
 
 def test_nothing_is_overwritten_and_no_second_cluster_begins_beside_the_first(raftkit: Any) -> None:

@@ -1,7 +1,7 @@
 """Runs the console blocks of a page. A folder stands in for each machine, and real nodes run on local ports.
 
 The paragraph before a block says where it is typed: "on each machine", "on n2"; else it is where ``raftkit node init``
-ran. ``systemctl`` and ``scp`` are small stand-ins; what a page does to install software is left out.
+ran. ``systemctl``, ``install.sh`` and ``scp`` are stand-ins; what a page does to install software is left out.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import subprocess
 import sys
 import textwrap
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from types import TracebackType
 
@@ -21,16 +22,11 @@ from raftkit_core.testing.ports import free_ports
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 BLOCK = re.compile(r"^(?P<indent> *)```console\n(?P<body>.*?)^(?P=indent)```$", re.DOTALL | re.MULTILINE)
 PLACE = re.compile(r"\bon (each machine|n\d)\b", re.IGNORECASE)
-INSTALLS = (
-    "python3 -m venv ",
-    "/opt/raftkit/bin/pip ",
-    "useradd ",
-    "ln -s /opt/raftkit/",
-    "chown ",
-    "cp /var/lib/raftkit/raftkit.service ",
-)
+INSTALLS = ("/opt/raftkit/bin/pip ", "chown ")
 HOME = "/var/lib/raftkit"
 PROGRAM = Path(sys.executable).with_name("raftkit")
+PATIENT = '\n[raft]\nelection_timeout_min_ms = "2s"\nelection_timeout_max_ms = "3s"\n'
+"""Added to each node's settings, so that a loaded machine causes no elections."""
 SCP = """#!/bin/bash
 source=${@: -2:1} target=${@: -1}
 host=${target%%:*}
@@ -46,13 +42,23 @@ def section(page: str, title: str | None = None) -> str:
     return text.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
 
 
+def commands(text: str) -> Iterator[tuple[str, str]]:
+    """Yield each command of the console blocks in ``text``, and where it is typed."""
+    for block in BLOCK.finditer(text):
+        paragraph = text[: block.start()].rstrip().rpartition("\n\n")[2]
+        places = PLACE.findall(" ".join(paragraph.split()))
+        for line in textwrap.dedent(block["body"]).replace("\\\n", " ").splitlines():
+            if line.startswith("$ "):
+                yield line[2:], places[-1] if places else ""
+
+
 class Machines:
     """Simulated machines. ``root`` is the administrator's working folder. Each machine has a subfolder that stands in
     for its /var/lib/raftkit."""
 
     def __init__(self, root: Path) -> None:
         self.admin = root / "admin"
-        self.admin.mkdir()
+        (self.admin / "dist").mkdir(parents=True)
         programs = root / "bin"
         programs.mkdir()
         (programs / "scp").write_text(SCP.replace("MACHINES", str(root)))
@@ -75,18 +81,20 @@ class Machines:
 
     def read(self, text: str) -> None:
         """Type every command of the console blocks in ``text``, in order. Raises: AssertionError for one that fails."""
-        for block in BLOCK.finditer(text):
-            paragraph = text[: block.start()].rstrip().rpartition("\n\n")[2]
-            places = PLACE.findall(" ".join(paragraph.split()))
-            for line in textwrap.dedent(block["body"]).replace("\\\n", " ").splitlines():
-                if line.startswith("$ ") and not line[2:].startswith(INSTALLS):
-                    self._type(line[2:], places[-1] if places else "")
+        for line, place in commands(text):
+            if not line.startswith(INSTALLS):
+                self._type(line, place)
 
     def _type(self, line: str, place: str) -> None:
         nodes = [node for node in self.homes if self.homes[node].exists()] if place == "each machine" else [place]
         for node in nodes:
             if line.startswith("systemctl "):
                 self._systemctl(shlex.split(line)[1], node)
+            elif line.startswith(f"sh {HOME}/install.sh"):
+                assert (self.homes[node] / "install.sh").exists()
+                with (self.homes[node] / "raftkit.toml").open("a") as settings:
+                    settings.write(PATIENT)
+                self._start(node)
             else:
                 self._run(line, node)
 
@@ -99,7 +107,7 @@ class Machines:
             env=self._environment,
             capture_output=True,
             text=True,
-            timeout=90,
+            timeout=180,
             check=False,
         )
         assert done.returncode == 0, f"{node} $ {line}\n{done.stdout}\n{done.stderr}\n{self.logs()}"
@@ -137,7 +145,7 @@ class Machines:
     def _stop(self, node: str) -> None:
         process = self._nodes.pop(node)
         process.terminate()
-        process.wait(20)
+        process.wait(30)
 
     def _log(self, node: str) -> Path:
         return self.homes[node].with_suffix(".log")

@@ -135,13 +135,11 @@ def test_a_killed_container_leaves_no_redis_store_locked(machines: Machines, red
     _keeps_its_data(machines, f"--storage={redis}")
 
 
-def _pod_arguments(name: str, more: str) -> list[str]:
-    """Return the manifest's ``args`` as Kubernetes passes them to pod ``name``, with ``more`` appended to
-    ``--initial-cluster``."""
+def _pod_arguments(name: str) -> list[str]:
+    """Return the manifest's ``args`` as Kubernetes passes them to pod ``name``."""
     block = re.search(r"\n( +)args:\n((?:\1  - .*\n)+)", (DOCS / "kubernetes.yaml").read_text())
     assert block is not None
-    arguments = [line.strip().removeprefix("- ").replace("$(POD)", name) for line in block[2].splitlines()]
-    return [each + more if each.startswith("--initial-cluster=") else each for each in arguments]
+    return [line.strip().removeprefix("- ").replace("$(POD)", name) for line in block[2].splitlines()]
 
 
 @pytest.mark.parametrize("machines", [[*PODS, ADDED]], indirect=True, ids=["three pods and one more"])
@@ -157,12 +155,16 @@ def test_a_stateful_set_starts_serves_and_is_updated_pod_by_pod(machines: Machin
 
     running: set[str] = set()
 
-    def start(name: str, more: str = "") -> None:
+    def start(name: str) -> None:
         """Start a pod. Its DNS name resolves only while it runs."""
         running.add(name)
-        known = [f"{machines.network.address(each)} {names[each]}\n" for each in sorted(running)]
+        known = [
+            f"{machines.network.address(each)} {host}\n"
+            for each in sorted(running)
+            for host in (names[each], "raftkit")
+        ]
         machines.hosts.write_text("127.0.0.1 localhost\n" + "".join(known))
-        machines.nodes[name].start(*_pod_arguments(name, more), host=name)
+        machines.nodes[name].start(*_pod_arguments(name), host=name)
 
     def until_ready(name: str) -> None:
         machines.eventually(lambda: machines.probe(name, "/readyz") == 200)
@@ -178,6 +180,8 @@ def test_a_stateful_set_starts_serves_and_is_updated_pod_by_pod(machines: Machin
     assert machines.probe(PODS[0], "/readyz") == 503, "why podManagementPolicy must be Parallel"
     for name in PODS[1:]:
         start(name)
+    client("cluster", "init", "--discover", "https://raftkit:7401", "--expect", "3")
+    client("autopilot", "set", "--voters", "3", "--admit", "raftkit-*")
     for name in PODS:
         until_ready(name)
     for number, name in enumerate(reversed(PODS)):
@@ -189,9 +193,6 @@ def test_a_stateful_set_starts_serves_and_is_updated_pod_by_pod(machines: Machin
     assert client("kv", "list", "--keys-only").split() == ["k0", "k1", "k2"]
     client("health")
 
-    url = f"https://{names[ADDED]}:7401"
-    start(ADDED, f",{ADDED}={url}")
-    machines.eventually(lambda: machines.probe(ADDED, "/livez") == 200)
-    client("member", "add", ADDED, url, "--voter")
+    start(ADDED)
     until_ready(ADDED)
-    assert "4 of 4 voters" in client("health")
+    assert f"{ADDED} learner" in " ".join(client("member", "list").split())

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from held_places import fill_lines
 
-from raftkit_core import Node, Raft, open_raft
+from raftkit_core import AutopilotPolicy, Config, Node, Raft, open_raft
 from raftkit_core.admin.tokens import new_token
 from raftkit_core.errors import StorageFull
 from raftkit_core.testing.ports import free_urls
@@ -219,3 +219,36 @@ async def test_the_page_asks_for_a_token_and_keeps_it_in_the_tab(tmp_path: Path)
         kept = await page.run("return [sessionStorage.getItem('raftkit-token'), localStorage.length, location.href]")
         assert kept == [secret, 0, url + "/ui"]
         assert secret not in await page.run("return document.documentElement.outerHTML")
+
+
+async def test_the_page_shows_what_blocks_autopilot_and_who_is_refused() -> None:
+    small: dict[str, bytes] = {}
+    config = Config(election_timeout_min_ms=2000, election_timeout_max_ms=3000)
+    urls = dict(zip(["n1", "n2", "n3", "web-1"], free_urls(4), strict=True))
+    async with AsyncExitStack() as stack:
+        page = await stack.enter_async_context(ui.browser())
+
+        async def start(name: str, zone: str) -> Raft:
+            joining = {"join": [urls["n1"]], "tags": {"zone": zone}, "config": config}
+            return await stack.enter_async_context(open_raft(name, storage="memory:", network=urls[name], **joining))
+
+        first, *_ = [await start(name, zone) for name, zone in (("n1", "a"), ("n2", "a"), ("n3", "b"))]
+        found = [node for name in ("n1", "n2", "n3") for node in await first.admin.discover(urls[name])]
+        await first.initialize({each.id: each.node for each in found})
+        await page.size(1200, 900)
+        await page.open(urls["n1"] + "/ui")
+        await page.until("return document.getElementById('health').dataset.state === 'ok'", "a healthy cluster")
+        assert await page.run("return document.getElementById('autopilot').hidden")
+        await first.set_autopilot(AutopilotPolicy(5, ("n*",)))
+        await start("web-1", "b")
+        notes = "document.getElementById('autopilot-notes').textContent"
+        await page.until(f"return /zone a would.*web-1 matches no pattern/.test({notes})", "the refusal", 30)
+        assert (await page.text("#autopilot-step")).startswith("Waiting: the goal is 5 voters and the cluster has 3")
+        assert await page.text("#autopilot-policy") == "keeps 5 voters · admits n* · replaces after 60.0 s"
+        assert "zone a" in await page.text(".member-head")
+        await picture(page, "autopilot", small)
+        await page.size(360, 800)
+        await page.until(FITS, "a page that fits the window")
+        await picture(page, "autopilot-narrow", small)
+        assert await page.console() == []
+    check_pictures(small)

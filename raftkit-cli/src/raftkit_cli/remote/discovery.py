@@ -30,7 +30,8 @@ async def discover_members(
         except RaftError as error:
             if not error.retryable:  # the nodes may still be starting
                 raise
-            obstacle, hint = error.message, error.hint
+            obstacle = error.message
+            hint = error.hint if "--cacert" in (error.hint or "") else "start the nodes, or name one of them: -e URL"
         else:
             members = _pristine_members(found)
             errors = [f"{each.address}: {each.error}" for each in found if each.error is not None]
