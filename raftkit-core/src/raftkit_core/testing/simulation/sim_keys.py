@@ -166,7 +166,8 @@ class SimKeys:
         sim, acknowledged = self._sim, self._acknowledged
         found = await raft.kv_range(query, timeout=timeout)
         self._acknowledged = max(self._acknowledged, found.revision)
-        committed = index_of(raft._core.engine.state.committed)
+        # The node's own commit index lags while it installs a snapshot.
+        committed = max(index_of(raft._core.engine.state.committed), sim.oracle.committed_index)
         if not acknowledged <= found.revision <= committed:
             told = f"a client was told {acknowledged}, and {committed} is committed"
             sim.oracle.breach("S62", raft.id, f"reads at {found.revision}; {told}")
