@@ -4,7 +4,7 @@
 :mod:`raftkit_http.server.access`, and requires the role of the :class:`Route`.
 
 A handler gets a :class:`Call` and returns a response. It need not catch errors or watch the time. An operation that
-changes the cluster's state runs in a task of :class:`ClientApi`, so it is not interrupted if the client disconnects.
+changes the cluster's state is not interrupted if the client disconnects, and :meth:`ClientApi.close` waits for it.
 """
 
 from __future__ import annotations

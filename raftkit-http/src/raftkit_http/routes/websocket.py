@@ -176,7 +176,8 @@ class Taken(NamedTuple):
 
 class SocketConnection:
     """Serves one WebSocket. It reads request frames and handles them concurrently, up to ``max_socket_window`` writes
-    and reads and :data:`WINDOW_BYTES`. Further frames are queued, or refused if the queue is full."""
+    and reads and :data:`WINDOW_BYTES`. Further frames are queued, or refused if the queue is full. Each frame in flight
+    has a task, except a single small write that finds the connection idle."""
 
     def __init__(self, call: Call, socket: web.WebSocketResponse) -> None:
         self._call = call
