@@ -30,6 +30,8 @@ async def test_autopilot_is_off_by_default_and_a_dry_run_shows_its_step_without_
         await cluster.stays(4)
         assert (await admin.autopilot_status()).policy is None
         assert (await admin.set_autopilot(POLICY)).policy == POLICY
+        text = "autopilot: 3 voters, admit n*, stable after 2 s, replace after 8 s, forget after 30 s"
+        assert any(event.message.endswith(text) for event in (await cluster.leader()).events())
         await cluster.becomes("n1 n2 n3", "n4")
 
 

@@ -16,7 +16,7 @@ from raftkit_core.services.autopilot.admission import Admission
 from raftkit_core.services.autopilot.health import HealthTracker
 from raftkit_core.services.autopilot.planner import Situation, Step, Wait
 from raftkit_core.services.autopilot.policy import PolicyStore
-from raftkit_core.services.autopilot.report import status_of, why_not_ready, why_not_stop
+from raftkit_core.services.autopilot.report import policy_text, status_of, why_not_ready, why_not_stop
 from raftkit_core.services.membership import MembershipChanges
 from raftkit_core.services.store_identity import Identity
 from raftkit_core.types.autopilot import MANAGED_TAG, Announcement, AnnounceResponse, AutopilotPolicy, AutopilotStatus
@@ -217,7 +217,9 @@ class Autopilot:
         if policy is not None:
             await self._reach_level(min(timeout / 2, STEP_SECONDS))
         await self.store.set_policy(policy, max(deadline - self._core.clock.monotonic(), 0.001))
-        self._report("turns autopilot off" if policy is None else f"sets the policy of autopilot: {policy}")
+        self._report(
+            "turns autopilot off" if policy is None else f"sets the policy of autopilot: {policy_text(policy)}"
+        )
         self._wake()
         if not self._engine.is_leader:  # the policy is set, so this must not fail
             return AutopilotStatus(leader=self._engine.config.id, policy=policy)

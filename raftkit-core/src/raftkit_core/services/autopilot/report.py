@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from raftkit_core.services.autopilot.planner import Situation, Step, Wait
-from raftkit_core.types.autopilot import Applicant, AutopilotStatus, MemberHealth
+from raftkit_core.types.autopilot import Applicant, AutopilotPolicy, AutopilotStatus, MemberHealth
 from raftkit_core.types.ids import NodeId
 
 
@@ -44,6 +44,14 @@ def _critical_zone(situation: Situation) -> str | None:
     """The zone with the most healthy voters, if the others are no quorum without them."""
     zones = Counter(situation.zone(voter) for voter in situation.voters if situation.is_healthy(voter))
     return next((zone for zone, count in zones.most_common() if zone and count > situation.tolerance()), None)
+
+
+def policy_text(policy: AutopilotPolicy) -> str:
+    return (
+        f"{policy.voters} voters, admit {' '.join(policy.admit) or 'no new node'},"
+        f" stable after {policy.stable_after_ms / 1000:g} s, replace after {policy.replace_after_ms / 1000:g} s,"
+        f" forget after {policy.forget_after_ms / 1000:g} s"
+    )
 
 
 def why_not_ready(situation: Situation, decision: Step | Wait, node_id: NodeId) -> str | None:
