@@ -225,7 +225,7 @@ class Story:
         assert "healthy" in await self.operate("status")
 
     async def check_writes(self) -> None:
-        """Compare the acknowledged writes with the state of each remaining node."""
+        """Read all keys through each remaining node, and compare them with the acknowledged writes."""
         for name in self.pods.running:
             async with connect(url(name)) as client:
                 stored: dict[str, bytes] = {}

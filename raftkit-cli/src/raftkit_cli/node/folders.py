@@ -75,7 +75,7 @@ WantedBy=multi-user.target
 _INSTALL = """\
 #!/bin/sh
 # Starts this node as a service, now and at every boot. Run it as root: sh {home}/install.sh [WHEELS]
-# With WHEELS, a folder with raftkit's wheels, it first installs them in /opt/raftkit. It may be repeated.
+# With WHEELS, a folder with raftkit's wheels, it first installs them in /opt/raftkit.
 set -eu
 program={program}
 if [ $# -gt 0 ]; then

@@ -274,7 +274,7 @@ def _availability(cluster: ClusterStatus) -> tuple[str, str]:
     spare = max(0, working - needed - sum(m.voter and m.id in cluster.cut_off for m in cluster.members))
     tolerates = f"{working} of {voters} voters answer, tolerates {spare} more {'failure' if spare == 1 else 'failures'}"
     unseen = [f"{m.id} works, but refuses to say more" for m in cluster.members if cluster.works_unseen(m.id)]
-    absent = [f"the standby {node_id} does not answer" for node_id in cluster.absent_standbys]
+    absent = [f"absent standbys: {_listed(cluster.absent_standbys)}"] if cluster.absent_standbys else []
     return "degraded" if troubles else "healthy", "; ".join([tolerates, *troubles, *unseen, *absent])
 
 
