@@ -190,7 +190,7 @@ class RedisKvStateMachine(KvMachineBase):
 
     async def _get(self, key: str) -> KeyValue | None:
         [record], _ = await self._read(lambda table: table.records([key]))
-        return record and KeyValue(key=key, value=record.value, revision=record.revision)
+        return None if record is None else KeyValue(key=key, value=record.value, revision=record.revision)
 
     async def _list(self, query: ListKeys) -> list[KeyValue]:
         found, _ = await self._read(lambda table: table.list_keys(query))

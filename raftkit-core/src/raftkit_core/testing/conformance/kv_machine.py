@@ -90,7 +90,7 @@ class KvMachineCases(StateMachineCase):
         async with self.at_level_3() as machine:
             await apply(machine, batch_of(1, [Put("a", b"1")]))
             before = await fingerprint(machine)
-            steps = [DeleteRange("a"), Put("b", b"2"), PutRecord("c", b"3", lease=77)]
+            steps = (DeleteRange("a"), Put("b", b"2"), PutRecord("c", b"3", lease=77))
             [result] = await apply(machine, batch_of(2, [If([Compare("a", "version", "==", 1)], steps)]))
             assert isinstance(result, LeaseNotFound)
             assert await fingerprint(machine) == before
