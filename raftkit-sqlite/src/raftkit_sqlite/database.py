@@ -5,8 +5,8 @@ aiosqlite switches threads for each driver call, and a transaction with three sw
 avoid that, this module queues the job and then calls aiosqlite's ``commit``. In its thread, aiosqlite calls
 :meth:`JobConnection.commit`, which runs the job instead of committing.
 
-Jobs run in the order of the calls, each completely or not at all. This holds because our queue and aiosqlite's
-are first in, first out, and a job enters both at once.
+Jobs run in the order of the calls, each completely or not at all. This holds because tasks start in the order of
+creation, our queue and aiosqlite's are first in, first out, and nothing is awaited between queueing and ``commit``.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ Result = TypeVar("Result")
 JOIN_S = 1.0
 """Timeout for joining the thread, which has already answered its last call."""
 
-Job = Callable[["JobConnection"], Any]
+Job = Callable[["JobConnection"], None]
 
 
 class JobConnection(sqlite3.Connection):
@@ -38,8 +38,8 @@ class JobConnection(sqlite3.Connection):
         self.around_close: Callable[[], AbstractContextManager[None]] = nullcontext
         self.on_close: Callable[[], None] = _nothing
 
-    def commit(self) -> Any:
-        return self.jobs.popleft()(self)
+    def commit(self) -> None:
+        self.jobs.popleft()(self)
 
     def close(self) -> None:
         # Release the store's lock here, after the connection has closed. The lock is then held as long as the
@@ -91,29 +91,25 @@ class Database:
             raise failures[0]
         return database
 
-    def run(self, job: Callable[[sqlite3.Connection], Result]) -> asyncio.Future[Result]:
-        """Start ``job`` in the thread, after all earlier ones. The future gets what the job returns or raises.
-        Cancelling the future does not stop the job.
+    def run(self, job: Callable[[sqlite3.Connection], Result]) -> asyncio.Task[Result]:
+        """Start ``job`` in the thread, after all earlier ones. The task returns or raises what the job does.
 
-        Raises: ValueError if the connection is closed.
+        If the task is cancelled before the next event loop iteration, the job does not start.
         """
-        self._jobs.append(job)
-        # The first step of `commit` queues the call and yields the future that the thread resolves. A task that ran
-        # the coroutine would add two iterations of the event loop to every transaction.
-        commit = self._connection.commit()
-        try:
-            finished: asyncio.Future[Result] = commit.send(None)
-        except BaseException:
-            self._jobs.pop()
-            raise
-        commit.close()
-        finished._asyncio_future_blocking = False  # as a task does when a coroutine yields a future
-        return finished
+        return asyncio.get_running_loop().create_task(self._run(job))
+
+    async def _run(self, job: Callable[[sqlite3.Connection], Result]) -> Result:
+        results: list[Result] = []
+        self._jobs.append(lambda connection: results.append(job(connection)))
+        await self._connection.commit()
+        return results[0]  # raises IndexError if `commit` returned without running the job
 
     async def close(self) -> None:
         """Run the queued jobs, close the connection and end the thread, even after errors."""
         try:
-            await self._connection.close()
+            await asyncio.get_running_loop().create_task(
+                self._connection.close()
+            )  # a task, so that it runs after all jobs
         finally:
             self._thread.join(JOIN_S)
 
