@@ -218,7 +218,8 @@ async def test_workers_that_are_gone_only_delay_a_job():
     async with memory_cluster(1, machine=App) as cluster:
         jobs = App(leader := await cluster.leader()).jobs
         (alive,) = await waiting(jobs, 1)
-        await cancel(await waiting(jobs, 60))
+        for gone in range(60):
+            await jobs._claim(f"gone{gone}", 30, True)
         before = last_index(leader)
         await jobs.put(Job(1))
         async with asyncio.timeout(4):
@@ -239,3 +240,78 @@ async def test_a_waiting_worker_gets_an_abandoned_job_after_the_leader_has_died(
         again = await worker
         assert (again.id, again.attempt) == (abandoned.id, 2)
         assert [await jobs.ack(each.receipt) for each in (abandoned, again, again)] == [False, True, False]
+
+
+@pytest.mark.virtual_time
+async def test_cancelled_takes_do_not_delay_a_waiting_worker():
+    async with memory_cluster(1, machine=App) as cluster:
+        jobs = App(await cluster.leader()).jobs
+        (alive,) = await waiting(jobs, 1)
+        for _ in range(10):
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(jobs.take(), 0.03)
+        assert (await jobs.counts()).waiting == 1
+        await jobs.put(Job(1))
+        async with asyncio.timeout(work_queue.WAKE_SECONDS / 2):
+            assert (await alive).item == Job(1)
+
+
+@pytest.mark.virtual_time
+async def test_a_take_that_is_cancelled_at_any_step_uses_no_attempt():
+    async with memory_cluster(3, machine=App) as cluster:
+        jobs = App(await cluster.leader()).jobs
+        await jobs.put(Job(1), max_attempts=1)
+        await jobs.put(Job(2))
+        for steps in range(100):
+            task = asyncio.ensure_future(jobs.take(visibility_timeout=1))
+            for _ in range(steps):
+                await asyncio.sleep(0)
+            await cancel([task])
+            if not task.cancelled():
+                break
+            await asyncio.sleep(2)
+            assert await jobs.counts() == QueueCounts(2, 0, 0, 0, 0)
+        assert steps > 1
+        assert (task.result().item, task.result().attempt) == (Job(1), 1)
+
+
+@pytest.mark.virtual_time
+async def test_a_cancelled_take_ends_although_the_cluster_has_no_majority():
+    async with memory_cluster(3, machine=App) as cluster:
+        leader = await cluster.leader()
+        tasks = await waiting(App(leader).jobs, 1)
+        for other in [each for each in cluster.rafts if each != leader.id]:
+            await cluster.kill(other)
+        async with asyncio.timeout(work_queue.WITHDRAW_SECONDS + 0.1):
+            await cancel(tasks)
+        assert tasks[0].cancelled()
+
+
+def test_an_interrupted_take_gives_its_job_back():
+    class Interrupted(Driven):
+        def write(self, command):
+            result = super().write(command)
+            if type(command).__name__ == "jobs._claim":
+                raise KeyboardInterrupt
+            return result
+
+    jobs = App(connection := Interrupted(App)).jobs
+    jobs.put(Job(1), max_attempts=1).result()
+    with pytest.raises(KeyboardInterrupt):
+        jobs.take().result()
+    assert connection.timer_count() == 0
+    assert jobs.try_take().result().attempt == 1
+
+
+def test_a_withdrawn_call_passes_its_turn_on_and_its_late_claim_takes_nothing(monkeypatch):
+    monkeypatch.setattr(work_queue, "MAX_WITHDRAWN", 1)
+    jobs = App(driven := Driven(App)).jobs
+    for token in "ab":
+        jobs._claim(token, 30, True).result()
+    jobs.put(Job(1)).result()
+    assert jobs._is_waiting("a").result()
+    jobs._withdraw("b").result()
+    assert not jobs._is_waiting("a").result()
+    assert jobs._claim("b", 30, True).result() is None
+    jobs._withdraw("c").result()
+    assert list(driven.machine.schema.values_of(driven.machine.get_state())["jobs._withdrawn"]) == ["c"]

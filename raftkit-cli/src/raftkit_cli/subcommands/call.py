@@ -80,6 +80,12 @@ def _find(listed: MethodList, name: str) -> MethodInfo:
     known = {method.name: method for method in listed.methods}
     if name in known:
         return known[name]
+    if name in listed.procedures:
+        raise CliError(
+            "NOT_FOUND",
+            f"{name}() of {listed.machine} is a procedure, which runs in the caller's process and not on a node",
+            hint="call it from Python, or use a command; raftkit call lists the methods",
+        )
     if not known:
         hint = _no_class_hint(listed)
     elif near := [each for each in known if each.endswith(f".{name}")] or difflib.get_close_matches(name, known, n=1):

@@ -8,6 +8,7 @@ from typing import Generic, TypeVar
 import msgspec
 
 from raftkit_core import Part, command, query
+from raftkit_core.recipes.seconds import check_seconds
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -106,5 +107,4 @@ class ExpiringDict(Part, Generic[K, V]):
 
 
 def _check_ttl(ttl: float) -> None:
-    if not ttl > 0:
-        raise ValueError(f"ttl must be above 0, not {ttl}")
+    check_seconds("ttl", ttl, may_be_zero=False)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict, deque
+from contextlib import suppress
 from itertools import islice
 from operator import not_
 from typing import Generic, TypeVar
@@ -13,7 +14,8 @@ from uuid import uuid4
 import msgspec
 
 from raftkit_core import Part, command, procedure, query
-from raftkit_core.errors import OutcomeUnknown, WaitTimeout
+from raftkit_core.errors import OutcomeUnknown, RaftError, WaitTimeout
+from raftkit_core.recipes.seconds import check_seconds
 
 T = TypeVar("T")
 
@@ -27,6 +29,9 @@ OLD_WAITER_MS = 60_000
 """With ``MAX_WAITERS`` waiters, a new one displaces the oldest if that has waited this long. A displaced worker that is
 still there asks again."""
 CLAIM_ATTEMPTS = 4
+WITHDRAW_SECONDS = 1
+"""How long a cancelled ``take`` waits for the cluster to withdraw it."""
+MAX_WITHDRAWN = 1000
 
 
 class QueueFull(Exception):
@@ -89,6 +94,8 @@ class WorkQueue(Part, Generic[T]):
     _dead: dict[int, DeadLetter[T]]
     _waiters: dict[str, int]
     """When each waiting call of :meth:`take` began to wait, by its token. Removing a token wakes that call."""
+    _withdrawn: dict[str, bool]
+    """The tokens of the latest cancelled calls, because a claim that was under way may reach the log afterwards."""
 
     # --- producers ----------------------------------------------------------------------------------------------------
 
@@ -114,11 +121,30 @@ class WorkQueue(Part, Generic[T]):
     async def take(self, *, visibility_timeout: float = 30, timeout: float | None = None) -> Delivery[T]:
         """Wait for a job and take it. A new job wakes only one of the waiting workers.
 
-        Raises: WaitTimeout after ``timeout``; QueueFull if too many workers wait; ValueError; the errors of a write.
+        If the call is cancelled or interrupted, it stops being a waiter and gives back a job that it has just got,
+        without counting the attempt. That needs one write, for which a cancellation waits at most a second.
+
+        Raises: WaitTimeout after ``timeout``; QueueFull if too many workers wait; TypeError; ValueError; the errors of
+        a write.
         """
-        if timeout is not None and not timeout >= 0:
-            raise ValueError(f"timeout must be None or at least 0, not {timeout}")
-        token, began, left = uuid4().hex, _now(), timeout
+        _check_visibility(visibility_timeout)
+        if timeout is not None:
+            check_seconds("timeout", timeout, may_be_zero=True)
+        token = uuid4().hex
+        try:
+            return await self._wait_and_claim(token, visibility_timeout, timeout)
+        except asyncio.CancelledError:
+            with suppress(RaftError, TimeoutError):
+                async with asyncio.timeout(WITHDRAW_SECONDS):
+                    await self._withdraw(token)
+            raise
+        except (KeyboardInterrupt, SystemExit):  # there may be no event loop, so the connection's timeout is the limit
+            with suppress(RaftError):
+                await self._withdraw(token)
+            raise
+
+    async def _wait_and_claim(self, token: str, visibility_timeout: float, timeout: float | None) -> Delivery[T]:
+        began, left = _now(), timeout
         while (delivery := await self._claim_with_retries(token, visibility_timeout, waits=left != 0)) is None:
             if left == 0:
                 raise WaitTimeout(f"no job was ready within {timeout} s")
@@ -239,6 +265,8 @@ class WorkQueue(Part, Generic[T]):
     def _claim(self, token: str, visibility_timeout: float, waits: bool) -> Delivery[T] | None:
         """Take a job for the call ``token``, or add that call to the waiters. A retry gets the same job again."""
         _check_visibility(visibility_timeout)
+        if token in self._withdrawn:
+            return None
         self._waiters.pop(token, None)
         if token not in self._taken:
             if not self._ready:
@@ -250,6 +278,22 @@ class WorkQueue(Part, Generic[T]):
         job, receipt = self._jobs[job_id], f"{job_id}-{token}"
         self._hide(job_id, receipt, visibility_timeout)
         return Delivery(job_id, job.item, job.attempts, receipt)
+
+    @command(frees_space=True)
+    def _withdraw(self, token: str) -> None:
+        """Undo the claims of the cancelled call ``token``. Its job is the next one again, with the attempt unused."""
+        self._withdrawn[token] = True
+        if len(self._withdrawn) > MAX_WITHDRAWN:
+            del self._withdrawn[next(iter(self._withdrawn))]
+        was_waiting = self._waiters.pop(token, None) is not None
+        if (job_id := self._taken.pop(token, None)) is not None:
+            self.cancel_timer(job_id)
+            job = self._jobs[job_id]
+            self._jobs[job_id] = msgspec.structs.replace(job, attempts=job.attempts - 1)
+            self._ready[job.priority].appendleft(job_id)
+            self._ready_count += 1
+        if self._ready and not was_waiting:  # the call may have been woken for a job, so another one must be
+            self._wake(1).result()
 
     def _add_waiter(self, token: str) -> None:
         if len(self._waiters) >= MAX_WAITERS:
@@ -290,13 +334,11 @@ class WorkQueue(Part, Generic[T]):
 
 
 def _check_delay(delay: float) -> None:
-    if not delay >= 0:
-        raise ValueError(f"delay must be at least 0, not {delay}")
+    check_seconds("delay", delay, may_be_zero=True)
 
 
 def _check_visibility(seconds: float) -> None:
-    if not seconds > 0:
-        raise ValueError(f"visibility_timeout must be above 0, not {seconds}")
+    check_seconds("visibility_timeout", seconds, may_be_zero=False)
 
 
 def _now() -> float:

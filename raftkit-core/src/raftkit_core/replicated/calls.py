@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import warnings
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Generator, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import aclosing, closing
 from math import inf
 from typing import Any, Generic, Protocol, TypeVar, cast
@@ -17,10 +18,13 @@ from raftkit_core.errors import BadCommand, BadRequest, CommandRejected, ConfigE
 from raftkit_core.replicated.attributes import Unguarded
 from raftkit_core.replicated.datatypes import convert
 from raftkit_core.replicated.schema import Method, MethodCall, Schema
+from raftkit_core.replicated.wrong_types import check_numbers, misfit_of
 from raftkit_core.types.response import ClientWriteResponse
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
+
+_PLAIN_CONDITION = "decide from the result alone, in a plain function; a query can combine several values"
 
 
 class Connection(Protocol):
@@ -39,6 +43,8 @@ class Reach(Unguarded):
     """Sends the calls of one replicated object over its connection, with its read consistency and timeout."""
 
     def __init__(self, schema: Schema, connection: Connection, policy: ReadPolicy, timeout: float | None) -> None:
+        if timeout is not None:
+            check_numbers(schema.owner.__name__, timeout=timeout)
         self._schema = schema
         self.connection = connection
         self._policy = policy
@@ -96,9 +102,12 @@ class Reach(Unguarded):
                 outcome="applied",
             ) from error
 
-    def explained(self, error: RaftError) -> Exception:
-        """Turn a ``CommandRejected`` back into the exception that the method raised; return other errors unchanged."""
+    def explained(self, error: RaftError, method: Method, call: MethodCall) -> Exception:
+        """Turn a ``CommandRejected`` back into the exception that the method raised, and say what is wrong with a call
+        that cannot be decoded. Return other errors unchanged."""
         if isinstance(error, BadCommand | BadRequest):
+            if (misfit := misfit_of(method, call)) is not None:
+                return type(error)(misfit)
             error.hint = f"an argument has another type, or the nodes run another class or release: {self._schema.name}"
         if not isinstance(error, CommandRejected):
             return error
@@ -115,6 +124,9 @@ class Call(Coroutine[Any, Any, T_co]):
 
     _is_reported = False
     """Whether an error has told the caller that the call was not sent, so that no warning is needed."""
+    _has_succeeded = False
+    _pending: Future[T_co] | None = None
+    """The run on the event loop for which ``result()`` has stopped waiting."""
 
     def __init__(self, reach: Reach, method: Method, call: MethodCall) -> None:
         self._reach = reach
@@ -124,20 +136,27 @@ class Call(Coroutine[Any, Any, T_co]):
         self._is_begun = False
 
     def result(self, timeout: float | None = None) -> T_co:
-        """Block until the result is available, and return it.
+        """Send the call, block until its result is available, and return it.
 
         With an async connection, call this from a thread other than the event loop's, and ``timeout`` (seconds) limits
         the wait. With a blocking connection, ``timeout`` is ignored.
 
+        Calling this again sends the call again, with a ``RuntimeWarning`` if it is a command that has succeeded. But
+        after ``timeout`` has ended the wait for a command, the next call waits for the same command.
+
         Raises: whatever the method raises; TimeoutError; ConfigError if called from the event loop's own thread.
         """
         self._is_begun = True
+        if self._has_succeeded:
+            message = f"{self._method.name}() has succeeded, and result() sends it again: keep the first result"
+            warnings.warn(message, RuntimeWarning, stacklevel=2)
         loop = self._reach.loop
         if self._reach.is_blocking:
             try:
                 self._run().send(None)
             except StopIteration as done:
                 found: T_co = done.value
+                self._has_succeeded = self._is_command
                 return found
             raise AssertionError("a blocking connection gives its result at once")
         if loop is None or asyncio._get_running_loop() is loop:
@@ -145,7 +164,32 @@ class Call(Coroutine[Any, Any, T_co]):
                 f"{self._method.name}() must be awaited here",
                 hint="without an event loop use SyncClient, or with open_raft(…) as raft",
             )
-        return asyncio.run_coroutine_threadsafe(self._run(), loop).result(timeout)
+        if timeout is not None:
+            check_numbers("result", timeout=timeout)
+        running, self._pending = self._pending or asyncio.run_coroutine_threadsafe(self._run(), loop), None
+        try:
+            running.exception(timeout)
+        except TimeoutError:
+            if self._abandon(running):
+                raise
+        except BaseException:
+            self._abandon(running)
+            raise
+        found = running.result()
+        self._has_succeeded = self._is_command
+        return found
+
+    @property
+    def _is_command(self) -> bool:
+        return type(self) is Call
+
+    def _abandon(self, running: Future[T_co]) -> bool:
+        """Stop waiting for ``running``: a command goes on, and anything else is cancelled. Return False if it is too
+        late for that."""
+        if not self._is_command:
+            return running.cancel()
+        self._pending = None if running.cancelled() else running
+        return True
 
     async def _run(self) -> T_co:
         try:
@@ -153,7 +197,7 @@ class Call(Coroutine[Any, Any, T_co]):
             if hasattr(done, "__await__"):
                 done = await done
         except RaftError as error:
-            raise self._reach.explained(error)  # noqa: B904 - it has its own cause
+            raise self._reach.explained(error, self._method, self._call)  # noqa: B904 - it has its own cause
         found: T_co = self._reach.result_of(self._method, done)
         return found
 
@@ -185,9 +229,20 @@ class Call(Coroutine[Any, Any, T_co]):
     def __bool__(self) -> bool:
         if self._is_begun:
             return True
+        raise self._mistaken("has not been sent, so it is neither true nor false")
+
+    def __eq__(self, other: object) -> bool:
+        if other is None or type(other) is object or inspect.isawaitable(other):
+            return self is other  # programs search lists of calls, and end queues of them with a sentinel
+        raise self._mistaken(f"is a call, so it cannot be compared with {type(other).__name__}")
+
+    __hash__ = object.__hash__
+
+    def _mistaken(self, problem: str) -> TypeError:
+        """The error for using the call in place of its result."""
         self._is_reported = True
         remedy = "add .result()" if self._reach.is_blocking else "await it"
-        raise TypeError(f"{self._method.name}() has not been sent, so it is neither true nor false: {remedy}")
+        return TypeError(f"{self._method.name}() {problem}: {remedy}")
 
     def __del__(self) -> None:
         if not self._is_begun and not self._is_reported:
@@ -206,19 +261,23 @@ class Query(Call[T_co]):
         ``async for count in inventory.count("bolt").watch()``. Intermediate results may be skipped, but an older result
         never follows a newer one."""
         self._is_begun = True
-        return Answers(self._reach, self._method, self._reach.watch(self._call))
+        return Answers(self._reach, self._method, self._call, self._reach.watch(self._call))
 
     def until(self, condition: Callable[[T_co], object] = bool, *, timeout: float | None = None) -> Call[T_co]:
         """Wait until the query's result meets ``condition``, and return that result:
         ``await inventory.count("bolt").until(lambda count: count >= 10, timeout=5)``. By default, wait until the result
         is true. This watches the query, so a result that lasts only for a moment may be missed.
 
-        Raises: WaitTimeout after ``timeout`` seconds; ConfigError for a negative timeout; what the watch or
-        ``condition`` raises.
+        Raises: WaitTimeout after ``timeout`` seconds; ConfigError for a negative timeout, or a condition that is async
+        or returns a call; TypeError; what the watch or ``condition`` raises.
         """
         self._is_begun = True
         if not callable(condition):
             raise ConfigError(f"{condition!r} is no condition", hint="write until(lambda result: …, timeout=…)")
+        if inspect.iscoroutinefunction(condition):
+            raise ConfigError("the condition of until() cannot be async", hint=_PLAIN_CONDITION)
+        if timeout is not None:
+            check_numbers("until", timeout=timeout)
         if timeout is not None and not timeout >= 0:
             raise ConfigError(f"the timeout cannot be {timeout}", hint="give seconds, or None to wait without limit")
         return _Until(self, condition, timeout)
@@ -235,7 +294,7 @@ class _Until(Call[T]):
 
     async def _run(self) -> T:
         if self._timeout == 0:  # a watch could not even deliver the current result
-            if self._condition(result := await self._query._run()):
+            if self._is_met(result := await self._query._run()):
                 return result
             raise self._timed_out()
         answers = self._query.watch()
@@ -249,7 +308,7 @@ class _Until(Call[T]):
         try:
             async with asyncio.timeout(self._timeout) as limit:
                 async for result in answers:
-                    if self._condition(result):
+                    if self._is_met(result):
                         return result
         except TimeoutError:
             if limit.expired():
@@ -261,9 +320,20 @@ class _Until(Call[T]):
         if self._timeout is not None:
             answers._found.end_after(self._timeout)
         for result in answers:
-            if self._condition(result):
+            if self._is_met(result):
                 return result
         raise self._timed_out() if answers._found.has_timed_out else self._ended()
+
+    def _is_met(self, result: T) -> bool:
+        verdict = self._condition(result)
+        if inspect.isawaitable(verdict) or inspect.isasyncgen(verdict) or inspect.isgenerator(verdict):
+            if isinstance(verdict, Coroutine):
+                verdict.close()  # or it would also warn that it was never awaited
+            raise ConfigError(
+                f"the condition of until() returns a {type(verdict).__name__} object, which is neither true nor false",
+                hint=_PLAIN_CONDITION,
+            )
+        return bool(verdict)
 
     def _timed_out(self) -> WaitTimeout:
         return WaitTimeout(f"{self._method.name}() did not meet its condition within {self._timeout} s")
@@ -276,9 +346,10 @@ class Answers(Generic[T_co]):
     """Iterator over the results of a watched query. Use ``async for``, or plain ``for`` with a blocking connection.
     Unlike a generator, it can still be used after a wait for the next result was cancelled."""
 
-    def __init__(self, reach: Reach, method: Method, found: Any) -> None:
+    def __init__(self, reach: Reach, method: Method, call: MethodCall, found: Any) -> None:
         self._reach = reach
         self._method = method
+        self._call = call
         self._found: Any = aiter(found) if isinstance(found, AsyncIterable) else iter(found)
 
     def __aiter__(self) -> AsyncIterator[T_co]:
@@ -288,7 +359,7 @@ class Answers(Generic[T_co]):
         try:
             return cast(T_co, self._reach.result_of(self._method, await anext(self._found)))
         except RaftError as error:
-            raise self._reach.explained(error)  # noqa: B904 - it has its own cause
+            raise self._reach.explained(error, self._method, self._call)  # noqa: B904 - it has its own cause
 
     def __iter__(self) -> Iterator[T_co]:
         return self
@@ -297,7 +368,7 @@ class Answers(Generic[T_co]):
         try:
             return cast(T_co, self._reach.result_of(self._method, next(self._found)))
         except RaftError as error:
-            raise self._reach.explained(error)  # noqa: B904 - it has its own cause
+            raise self._reach.explained(error, self._method, self._call)  # noqa: B904 - it has its own cause
 
     async def aclose(self) -> None:
         """End the watch. The watch also ends when this object is garbage-collected."""
@@ -311,24 +382,53 @@ class Answers(Generic[T_co]):
 
 
 class Done(Call[T]):
-    """A finished call. A method gets it when it calls another command or query of its class, which runs at once."""
+    """A finished call. A method gets it when it calls another command or query of its class, which runs at once.
+
+    Truth tests, ``==``, lookups and formatting use the result, so a forgotten ``.result()`` does not make them wrong.
+    """
+
+    is_read = False
+    """Whether the method has used the result. ``rehearse`` checks this, because ``is None`` cannot be intercepted."""
 
     def __init__(self, value: T) -> None:
         self._value = value
         self._is_begun = True
 
     def result(self, timeout: float | None = None) -> T:
+        self.is_read = True
         return self._value
 
     async def _run(self) -> T:
-        return self._value
+        return self.result()
 
     def __bool__(self) -> bool:
-        return bool(self._value)
+        return bool(self.result())
+
+    def __eq__(self, other: object) -> bool:
+        return bool(self.result() == (other.result() if isinstance(other, Done) else other))
+
+    def __hash__(self) -> int:
+        return hash(self.result())
+
+    def __repr__(self) -> str:
+        return repr(self.result())
+
+    def __str__(self) -> str:
+        return str(self.result())
+
+    def __format__(self, spec: str, /) -> str:
+        return format(self.result(), spec)
 
 
 class LegacyDone(Done[T]):
-    """A finished call under the rules of releases up to 0.1.13, in which it is true whatever its result."""
+    """A finished call under the rules of releases up to 0.1.13, in which it is a plain object: it is true whatever
+    its result, and equal only to itself."""
+
+    __eq__ = object.__eq__
+    __hash__ = object.__hash__
+    __repr__ = object.__repr__
+    __str__ = object.__str__
+    __format__ = object.__format__
 
     def __bool__(self) -> bool:
         return True
@@ -342,7 +442,10 @@ class Scheduled(Call[T]):
         self._is_begun = True
 
     def result(self, timeout: float | None = None) -> T:
-        raise TypeError(f"{self._name}() is scheduled and runs later, so it has no result")
+        raise self._mistaken("has no result")
+
+    def _mistaken(self, problem: str) -> TypeError:
+        return TypeError(f"{self._name}() is scheduled and runs later, so it has no result")
 
 
 __all__ = ["Answers", "Call", "Query"]

@@ -5,11 +5,13 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Collection, Hashable
+from dataclasses import dataclass
 from math import ceil
-from typing import Any, Self, cast
+from typing import Any, Never, Self, cast
 
 from raftkit_core.errors import CommandRejected
 from raftkit_core.replicated.calls import Scheduled
+from raftkit_core.replicated.wrong_types import check_delay, misfit_of
 
 MAX_DELAY_MS = 100 * 365 * 86_400_000
 
@@ -50,19 +52,21 @@ class Context:
         may call this."""
         return int(_machine_of(self).new_id())
 
-    def after(self, *, seconds: float = 0, ms: float = 0, key: Hashable = None) -> Self:
+    def after(self, *unnamed: Never, seconds: float = 0, ms: float = 0, key: Hashable = None) -> Self:
         """Schedule a command of this object: ``self.after(seconds=30, key=job).retry(job)``. Only commands may call
         this.
 
         The command runs once, when the delay has passed in cluster time. ``key`` names the timer for
         :meth:`cancel_timer`, and the timer replaces an earlier one with that key.
 
-        Raises: CommandRejected beyond a limit, or while the cluster has members of release 0.1.13 or older.
+        Raises: CommandRejected beyond a limit, or while the cluster has members of release 0.1.13 or older; TypeError.
         """
+        check_delay("after", unnamed, seconds, ms)
         delay_ms = round(seconds * 1000 + ms, 6)
         if not delay_ms <= MAX_DELAY_MS:  # also true for NaN
             raise CommandRejected(f"a timer cannot wait for {delay_ms} ms, MAX_DELAY_MS is {MAX_DELAY_MS} (100 years)")
-        return cast(Self, _Later(_machine_of(self), _prefix_of(self), ceil(max(delay_ms, 1)), _scoped(self, key)))
+        delay = _Delay(_machine_of(self), ceil(max(delay_ms, 1)), _scoped(self, key))
+        return cast(Self, _Later(delay, _prefix_of(self)))
 
     def cancel_timer(self, key: Hashable) -> bool:
         """Cancel the timer that was scheduled with ``key``; return whether there was one. Only commands may call
@@ -110,20 +114,43 @@ def _scoped(instance: Context, key: Hashable) -> tuple[str, Hashable] | None:
     return None if key is None else (_prefix_of(instance), key)
 
 
+@dataclass(slots=True)
+class _Delay:
+    """The arguments of one call of ``after(…)``, and whether a command was called on its result."""
+
+    machine: Any
+    ms: int
+    key: tuple[str, Hashable] | None
+    is_used: bool = False
+
+
 class _Later:
     """The result of ``after(…)``: calling one of its commands schedules that command."""
 
-    __slots__ = ("__delay_ms", "__key", "__machine", "__path")
+    __slots__ = ("__path", "_raftkit")
 
-    def __init__(self, machine: Any, path: str, delay_ms: int, key: tuple[str, Hashable] | None) -> None:
-        self.__machine, self.__path, self.__delay_ms, self.__key = machine, path, delay_ms, key
+    def __init__(self, delay: _Delay, path: str) -> None:
+        self._raftkit, self.__path = delay, path
 
     def __getattr__(self, name: str) -> _Later:
-        return _Later(self.__machine, f"{self.__path}{name}.", self.__delay_ms, self.__key)
+        return _Later(self._raftkit, f"{self.__path}{name}.")
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Scheduled[Any]:
-        name, schema = self.__path.removesuffix("."), self.__machine.schema
+        delay = self._raftkit
+        delay.is_used = True
+        name, schema = self.__path.removesuffix("."), delay.machine.schema
         if name not in schema.commands:
             raise TypeError(f"{schema.owner.__name__}.{name} is not marked @command, so it cannot be scheduled")
-        self.__machine.schedule(name, schema.commands[name].call(args, kwargs), self.__delay_ms, self.__key)
+        call = schema.commands[name].call(args, kwargs)
+        try:
+            delay.machine.schedule(name, call, delay.ms, delay.key)
+        except TypeError:
+            if (misfit := misfit_of(schema.commands[name], call)) is None:
+                raise
+            raise TypeError(misfit) from None
         return Scheduled(name)
+
+
+def is_unused(later: _Later) -> bool:
+    """Whether no command was called on ``later``, a result of ``after(…)``."""
+    return not later._raftkit.is_used

@@ -20,6 +20,7 @@ from raftkit_core.replicated.datatypes import convert, plain_annotation, schema_
 from raftkit_core.replicated.losses import unknown_field
 from raftkit_core.replicated.machine import ReplicatedMachine
 from raftkit_core.replicated.models import is_model
+from raftkit_core.replicated.procedures import procedures_of
 from raftkit_core.replicated.refusals import refusal_of
 from raftkit_core.replicated.schema import Method, MethodCall, Schema
 from raftkit_core.state_machine.interface import RaftStateMachine
@@ -77,6 +78,11 @@ def _kind_of(schema: Schema, name: str) -> Literal["command", "query"]:
 def _find(schema: Schema, kind: str, name: str) -> Method:
     methods = _callable_methods(schema)
     if name not in methods:
+        if name in procedures_of(schema):
+            raise NotFound(
+                f"{name}() of {schema.name} is a procedure, which runs in the caller's process and not on a node",
+                hint=f"call it from Python, or use a command; {_LIST_HINT}",
+            )
         near = difflib.get_close_matches(name[:80], methods, n=1)
         raise NotFound(
             f"this cluster runs {schema.name}, which has no method {name[:80]!r}",
@@ -123,6 +129,7 @@ def _describe(schema: Schema) -> MethodList:
             for name, method in methods.items()
         ],
         definitions=definitions,
+        procedures=list(procedures_of(schema)),
     )
 
 

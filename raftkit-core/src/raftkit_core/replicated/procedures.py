@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from functools import partial, wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from raftkit_core.errors import ConfigError
+from raftkit_core.replicated.annotations import class_of
 from raftkit_core.replicated.calls import Call, Reach
+from raftkit_core.replicated.schema import Schema
 
 S = TypeVar("S")
 P = ParamSpec("P")
 R = TypeVar("R")
+
+_MARK = "__raftkit_procedure__"
 
 
 def procedure(method: Callable[Concatenate[S, P], Coroutine[Any, Any, R]]) -> Callable[Concatenate[S, P], Call[R]]:
@@ -32,7 +36,18 @@ def procedure(method: Callable[Concatenate[S, P], Coroutine[Any, Any, R]]) -> Ca
             raise TypeError(f"{method.__name__}() runs in the caller's process, so no command or query can call it")
         return _Procedure(reach, method.__name__, partial(method, instance, *args, **kwargs))
 
+    vars(begin)[_MARK] = True
     return begin
+
+
+def procedures_of(schema: Schema) -> Iterator[str]:
+    """Yield the names of the public procedures of a replicated class and of its parts, such as ``jobs.take``."""
+    for name in dir(schema.owner):
+        member = inspect.getattr_static(schema.owner, name, None)
+        if inspect.isfunction(member) and _MARK in vars(member) and not name.startswith("_"):
+            yield name
+    for name, annotation in schema.parts.items():
+        yield from (f"{name}.{each}" for each in procedures_of(class_of(annotation).__raftkit__))
 
 
 class _Procedure(Call[R]):

@@ -5,18 +5,19 @@ from __future__ import annotations
 import io
 import random
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from math import inf
 from types import FrameType
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar, Never, TypeVar
 
 import msgspec
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import CommandRejected, ConfigError
 from raftkit_core.replicated.base import Replicated
+from raftkit_core.replicated.calls import Done
 from raftkit_core.replicated.containers import StateSet
 from raftkit_core.replicated.losses import ENCODING_ERRORS
 from raftkit_core.replicated.machine import ReplicatedMachine, machine_type
@@ -25,7 +26,9 @@ from raftkit_core.replicated.shapes import Shape
 from raftkit_core.replicated.state import State
 from raftkit_core.replicated.timers import Fire
 from raftkit_core.replicated.values import attributes_of, canonical, encode, record_type, set_attribute
+from raftkit_core.replicated.wrong_types import check_delay, check_numbers
 from raftkit_core.state_machine.levels import Levels
+from raftkit_core.testing.loose_ends import LooseEnds
 from raftkit_core.testing.rehearsed_watch import RehearsedWatch
 from raftkit_core.util.profiling import profiled
 
@@ -38,21 +41,24 @@ def rehearse(kind: type[R], *, step_ms: int = 1000, level: int | None = None) ->
 
     Each command runs on two copies of the state. It raises an AssertionError that names the method if it reads the
     clock, draws random numbers or does I/O, or if the copies end up different. They differ if the method depends on the
-    order of a set; this is not detected for set literals such as ``{a, b}``.
+    order of a set; this is not detected for set literals such as ``{a, b}``. A method also fails if it forgets
+    the ``.result()`` of a query that it calls, or calls no command on ``after(…)``.
 
     Each command's timestamp is ``step_ms`` later than the previous one, and timers that become due meanwhile fire
     first. :func:`advance` and ``until`` also move the clock. ``level`` is the feature version that methods read from
     ``cluster_level``; it defaults to the newest one that the class defines.
     """
+    check_numbers("rehearse", step_ms=step_ms)
     return kind(Rehearsal(kind, step_ms, level))
 
 
-def advance(app: Replicated, *, seconds: float = 0, ms: float = 0) -> None:
+def advance(app: Replicated, *unnamed: Never, seconds: float = 0, ms: float = 0) -> None:
     """Move the clock of an object from :func:`rehearse` forward without sleeping, and fire the timers that become due.
 
     Each timer's command sees its own due time, and is checked like any other command. Raises: AssertionError, also if
-    such a command raises; ConfigError.
+    such a command raises; ConfigError; TypeError.
     """
+    check_delay("advance", unnamed, seconds, ms)
     rehearsal = vars(app)["_raftkit"].connection
     if not isinstance(rehearsal, Rehearsal):
         raise ConfigError("advance() needs an object from rehearse()", hint="a cluster in virtual time can just sleep")
@@ -110,24 +116,36 @@ class Rehearsal:
         self.entries.append((self.machine.time_ms, self.machine.codec.decode_command(body)))
         self.machine.log_index = len(self.entries)
         self._other.log_index, self._other.time_ms = self.machine.log_index, self.machine.time_ms
-        with _sets_as(_Forwards, function), _watched(function) as seen:
-            result = self._apply(self.machine, body)
-        assert not seen, f"{name} {seen[0]}: nodes would differ"
-        with _sets_as(_Backwards, function):
-            expected = self._apply(self._other, body)
+        other, loose_ends = self._other, self._new_loose_ends()
+        try:
+            with _sets_as(_Forwards, function), _watched(function, loose_ends) as seen:
+                result = self._apply(self.machine, body)
+            assert not seen, f"{name} {seen[0]}: nodes would differ"
+            with _sets_as(_Backwards, function):
+                expected = self._apply(other, body)
+        finally:
+            self._other = self._copy()  # also after a failure, or the next command would be blamed for the difference
         assert repr(result) == repr(expected), f"{name} gives {result!r} on one node and {expected!r} on another"
-        other, self._other = self._other, self._copy()
         is_alike = self.machine.digest() == other.digest() and _keys(self.machine) == _keys(other)
         assert is_alike, f"{name} leaves another state on another node"
+        if not isinstance(result, CommandRejected):
+            _report(name, loose_ends)
         return result
+
+    def _new_loose_ends(self) -> LooseEnds:
+        state = vars(self.machine.state)["_raftkit"]
+        state.loose_ends = loose_ends = LooseEnds()
+        return loose_ends
 
     def read(self, query: MethodCall, policy: ReadPolicy = ReadPolicy.READ_INDEX, *, timeout: float = 0.0) -> Any:
         """Run ``query`` and return its result. Raises: CommandRejected, AssertionError."""
+        name, loose_ends = f"{self._name}.{type(query).__name__}()", self._new_loose_ends()
         try:
-            return self.machine.query(query)
+            result = self.machine.query(query)
         except _QueryChanged:
-            name = f"{self._name}.{type(query).__name__}()"
             raise AssertionError(f"{name} changes the state: mark it with @command") from None
+        _report(name, loose_ends)
+        return result
 
     def _apply(self, machine: ReplicatedMachine, body: bytes) -> Any:
         try:
@@ -143,6 +161,11 @@ class Rehearsal:
         other.set_state(self.machine.get_state())
         other.timers = self.machine.timers.copy()
         return other
+
+
+def _report(name: str, loose_ends: LooseEnds) -> None:
+    for mistake in loose_ends.mistakes():
+        raise AssertionError(f"{name} {mistake}")
 
 
 def _keys(machine: ReplicatedMachine) -> list[list[Any]]:
@@ -193,12 +216,14 @@ def _package_of(frame: FrameType) -> str:
 
 
 @contextmanager
-def _watched(method: Any) -> Iterator[list[str]]:
+def _watched(method: Any, loose_ends: LooseEnds) -> Iterator[list[str]]:
     """Collect the non-deterministic calls that ``method`` makes, directly or through other functions."""
     seen: list[str] = []
 
     def on_call(frame: FrameType, event: str, called: Any) -> None:
-        if event == "c_call" and (verdict := _verdict(called, frame)) is not None:
+        if event == "return":
+            loose_ends.note_return(frame, called)
+        elif event == "c_call" and (verdict := _verdict(called, frame)) is not None:
             line = _line_of(method, frame)
             if line is not None:
                 seen.append(f"{verdict} ({called.__name__}, line {line})")
@@ -322,6 +347,14 @@ class _Reversed(_OrderedState):
 
 
 class _Watched(_OrderedState):
+    loose_ends: LooseEnds | None = None
+
+    def call(self, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Done[Any]:
+        done = super().call(function, args, kwargs)
+        if self.loose_ends is not None and (method := self._schema.methods.get(function.__name__)) is not None:
+            self.loose_ends.note_call(method, done)
+        return done
+
     def roll_back(self) -> None:
         try:
             has_changed = self.is_open and not self.is_command and self.prepare([]) != 0

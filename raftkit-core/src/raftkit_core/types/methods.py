@@ -38,6 +38,8 @@ class MethodList(msgspec.Struct, frozen=True, kw_only=True):
     methods: list[MethodInfo]
     definitions: dict[str, dict[str, Any]] = msgspec.field(name="$defs", default_factory=dict)
     """The JSON Schema of each record and enum that the methods use, by name."""
+    procedures: list[str] = []
+    """The names of the methods that run in the caller's process, so that a node cannot call them."""
 
 
 __all__ = ["DEFINITIONS", "MethodInfo", "MethodList", "ParameterInfo"]

@@ -1,0 +1,43 @@
+"""Errors for arguments of a wrong type, which name the type that was passed and the remedy."""
+
+from __future__ import annotations
+
+from numbers import Number
+
+from raftkit_core.replicated.datatypes import convert, to_builtins
+from raftkit_core.replicated.schema import Method, MethodCall
+
+
+def check_numbers(function: str, /, **arguments: object) -> None:
+    """Raises: TypeError if one of the ``arguments`` of ``function`` is no number."""
+    for name, value in arguments.items():
+        if not isinstance(value, int | float | Number):
+            remedy = ""
+            if hasattr(value, "total_seconds"):
+                remedy = f": pass its .total_seconds(){' * 1000' if name.endswith('ms') else ''}"
+            raise TypeError(f"{function}(): {name} must be a number, not {type(value).__name__}{remedy}")
+
+
+def check_delay(function: str, unnamed: tuple[object, ...], seconds: object, ms: object) -> None:
+    """Raises: TypeError unless the delay was given as a number, and by the name of its unit."""
+    if unnamed:
+        raise TypeError(f"{function}() needs the unit of its delay: write seconds=… or ms=…")
+    check_numbers(function, seconds=seconds, ms=ms)
+
+
+def misfit_of(method: Method, call: MethodCall) -> str | None:
+    """Describe the first argument of a refused ``call`` that is sent as text although it is none, and so does not fit
+    its parameter. The decoder's own error says "got `str`" for a timedelta, a date, a Decimal or a UUID."""
+    for name in method.parameters:
+        value, wanted = getattr(call, name), method.hints[name]
+        text = None
+        try:
+            if not isinstance(value, str | bytes) and isinstance(text := to_builtins(value), str):
+                convert(text, wanted)
+        except Exception:
+            if text is None:
+                continue
+            remedy = "pass its .total_seconds()" if hasattr(value, "total_seconds") else "convert it"
+            declared = wanted.__name__ if isinstance(wanted, type) else wanted
+            return f"{method.name}(): {name} must be {declared}, not {type(value).__name__}: {remedy}"
+    return None

@@ -1,0 +1,55 @@
+"""Finds what a rehearsed method began and did not finish: a call without ``.result()``, or ``after(…)`` alone."""
+
+from __future__ import annotations
+
+import dis
+import sys
+from collections.abc import Iterator
+from functools import lru_cache
+from types import CodeType, FrameType, NoneType
+from typing import Any, get_args
+
+from raftkit_core.replicated import attributes, methods
+from raftkit_core.replicated.calls import Done
+from raftkit_core.replicated.context import Context, is_unused
+from raftkit_core.replicated.schema import Method
+
+
+class LooseEnds:
+    """Collects the inner calls and the delays of one run of a command or query."""
+
+    def __init__(self) -> None:
+        self._calls: list[tuple[Done[Any], str, int]] = []
+        self._delays: list[tuple[Any, int]] = []
+
+    def note_call(self, method: Method, done: Done[Any]) -> None:
+        """Note an inner call whose result matters. For a command, that is one whose result may be tested for None.
+
+        A call that is a statement by itself is there for its effect or its exception, so its result does not matter.
+        """
+        if not method.marked.is_query and NoneType not in get_args(method.result_type):
+            return
+        frame = sys._getframe(2)
+        while frame.f_back is not None and frame.f_globals.get("__name__") in (attributes.__name__, methods.__name__):
+            frame = frame.f_back
+        if not _discards_result(frame.f_code, frame.f_lasti):
+            self._calls.append((done, method.name, frame.f_lineno))
+
+    def note_return(self, frame: FrameType, result: Any) -> None:
+        """Note the result of a function, if that function is ``after``."""
+        if frame.f_code is Context.after.__code__ and result is not None and frame.f_back is not None:
+            self._delays.append((result, frame.f_back.f_lineno))
+
+    def mistakes(self) -> Iterator[str]:
+        for done, name, line in self._calls:
+            if not done.is_read:
+                yield f"never reads the result of {name}() (line {line}): add .result()"
+        for later, line in self._delays:
+            if is_unused(later):
+                yield f"schedules nothing with after() (line {line}): call a command on it, as in after(…).retry(job)"
+
+
+@lru_cache(1024)
+def _discards_result(code: CodeType, offset: int) -> bool:
+    """Whether ``code`` drops the result of the call at the bytecode ``offset`` at once."""
+    return next(each.opname for each in dis.get_instructions(code) if each.offset > offset) == "POP_TOP"
