@@ -16,6 +16,7 @@ from raftkit_core.replicated.calls import LegacyDone
 from raftkit_core.replicated.description import call_from_json, describe_methods
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.testing import advance, rehearse
+from raftkit_core.testing.cluster import memory_cluster
 
 SPAN = timedelta(seconds=5)
 
@@ -119,6 +120,16 @@ def test_until_refuses_a_condition_that_must_be_awaited(timeout):
     for condition in (never, lambda count: never(count), lambda count: app.count()):
         with pytest.raises(ConfigError, match="the condition of until"):
             app.count().until(condition, timeout=timeout).result()
+
+
+@pytest.mark.virtual_time
+async def test_a_wait_for_metrics_refuses_an_async_predicate():
+    async def never(metrics):
+        return False
+
+    async with memory_cluster(1) as cluster:
+        with pytest.raises(ConfigError, match="cannot be async"):
+            await (await cluster.leader()).wait(1).metrics(never)
 
 
 def test_a_wrong_delay_is_refused_with_its_type_and_the_remedy():

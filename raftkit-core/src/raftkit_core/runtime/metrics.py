@@ -7,10 +7,10 @@ node. A watcher may skip intermediate values, but always gets the latest one.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from typing import Generic, TypeVar
 
-from raftkit_core.errors import Stopped, WaitTimeout
+from raftkit_core.errors import ConfigError, Stopped, WaitTimeout
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.metrics import RaftMetrics, ServerState
@@ -111,9 +111,16 @@ class Wait:
         self._timeout = timeout
 
     async def metrics(self, predicate: Callable[[RaftMetrics], bool], what: str = "the condition") -> RaftMetrics:
-        """Wait for ``predicate``. The current value is checked first, even if ``timeout`` is 0."""
+        """Wait for ``predicate``. The current value is checked first, even if ``timeout`` is 0.
+
+        Raises: WaitTimeout; Stopped; ConfigError if ``predicate`` is async.
+        """
         value = self._watch.value
-        if predicate(value):
+        verdict: object = predicate(value)
+        if isinstance(verdict, Coroutine):
+            verdict.close()
+            raise ConfigError("the predicate of a wait cannot be async", hint="write a plain function of the metrics")
+        if verdict:
             return value
         try:
             async with asyncio.timeout(self._timeout):
