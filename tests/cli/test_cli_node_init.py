@@ -71,14 +71,16 @@ def test_contradictory_flags_for_joining_start_nothing(raftkit: Any, words: list
 
 
 @pytest.mark.skipif(os.name != "posix", reason="needs a shell")
-@pytest.mark.parametrize("wheels", [["dist"], []])
-def test_the_install_script_enables_a_unit_that_runs_the_installed_program(raftkit: Any, wheels: list[str]) -> None:
+@pytest.mark.parametrize("wheels", [True, False])
+def test_the_install_script_enables_a_unit_that_runs_the_installed_program(raftkit: Any, wheels: bool) -> None:
     """Runs the script below a folder that stands in for /, with programs that only record their calls."""
     root = Path.cwd()
     raftkit("node", "init", "raftkit=10.0.0.1", "--out", "var/lib", "--program", f"{root}/bin/own")
-    for folder in ("bin", "dist", "opt/raftkit/bin", "usr/local/bin", "etc/systemd/system"):
+    for folder in ("bin", "opt/raftkit/bin", "usr/local/bin", "etc/systemd/system"):
         Path(folder).mkdir(parents=True)
-    Path("dist/raftkit_cli-1.whl").touch()
+    if wheels:
+        Path("var/lib/raftkit/dist").mkdir()
+        Path("var/lib/raftkit/dist/raftkit_cli-1.whl").touch()
     for program in (
         "bin/python3",
         "bin/id",
@@ -91,10 +93,10 @@ def test_the_install_script_enables_a_unit_that_runs_the_installed_program(raftk
         Path(program).write_text('#!/bin/sh\necho "${0##*/} $1" >>calls\n[ "${0##*/}" != id ]\n')
         Path(program).chmod(0o755)
     script = re.sub(r"(?<=[ =>])/(opt|usr|etc|var)/", rf"{root}/\1/", Path("var/lib/raftkit/install.sh").read_text())
-    subprocess.run(["sh", "-c", script, "sh", *wheels], env={"PATH": f"{root}/bin:{os.defpath}"}, check=True)
+    subprocess.run(["sh", "-c", script], env={"PATH": f"{root}/bin:{os.defpath}"}, check=True)
     installing = ["python3 -m", "pip install", "raftkit config"] if wheels else ["own config"]
     enabling = ["id raftkit", "useradd --system", "systemctl daemon-reload", "systemctl enable"]
-    assert Path("calls").read_text().splitlines() == [*installing, *enabling]
+    assert Path("var/lib/raftkit/calls").read_text().splitlines() == [*installing, *enabling]
     program = "opt/raftkit/bin/raftkit" if wheels else "bin/own"
     assert f"\nExecStart={root}/{program} node run -c " in Path("etc/systemd/system/raftkit.service").read_text()
 

@@ -6,6 +6,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from raftkit_core.admin.status import NodeStatus, PeerStatus, StorageStatus
 from raftkit_core.runtime.stats import NodeStats
+from raftkit_core.types.autopilot import AutopilotPolicy, AutopilotStatus
 from raftkit_core.types.metrics import NodeCounters
 from raftkit_http.api.metrics import ApiMetrics, Measured
 
@@ -32,6 +33,7 @@ def served() -> list[tuple[str, str, str, str]]:
         millis_since_leader_contact=1,
         storage=StorageStatus(adapter="sqlite"),
         replication={"n2": PeerStatus(matching=9, last_contact_ms=4)},
+        autopilot=AutopilotStatus(leader="n1", policy=AutopilotPolicy()),
     )
     text = metrics.expose(status, Measured(NodeCounters(), figures, False, 0, 0)).decode()
     found = []

@@ -74,15 +74,16 @@ WantedBy=multi-user.target
 """
 _INSTALL = """\
 #!/bin/sh
-# Starts this node as a service, now and at every boot. Run it as root: sh {home}/install.sh [WHEELS]
-# With WHEELS, a folder with raftkit's wheels, it first installs them in /opt/raftkit.
+# Starts this node as a service, now and at every boot. Run it as root: sh {home}/install.sh
+# If the folder dist with raftkit's wheels is beside it, it first installs them in /opt/raftkit.
 set -eu
 program={program}
-if [ $# -gt 0 ]; then
-    ls "$1"/raftkit_cli-*.whl >/dev/null
+cd {home}
+if [ -d dist ]; then
+    ls dist/raftkit_cli-*.whl >/dev/null
     umask 022
     python3 -m venv /opt/raftkit
-    /opt/raftkit/bin/pip install "$1"/*.whl 'raftkit-cli[all]'
+    /opt/raftkit/bin/pip install dist/*.whl 'raftkit-cli[all]'
     program=/opt/raftkit/bin/raftkit
     ln -sf "$program" /usr/local/bin/raftkit
 fi
