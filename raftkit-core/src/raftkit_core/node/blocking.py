@@ -6,17 +6,19 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iter
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
-from raftkit_core.client.blocking import BlockingSession, SyncCalls, blocking
+from raftkit_core.client.blocking import Blocking, BlockingSession, SyncCalls, blocking
 from raftkit_core.config import AnyReadPolicy, chosen_policy
 from raftkit_core.errors import Stopped
 from raftkit_core.kv.watch import KvWatch
 from raftkit_core.locks.blocking import close_locks
 from raftkit_core.node.raft import Raft
 from raftkit_core.node.sigterm import handled_by
+from raftkit_core.runtime.metrics import Wait
 from raftkit_core.services.controls import LeadershipTerm
 from raftkit_core.services.writes import Session
 from raftkit_core.sessions.client import WRITE_TIMEOUT, ClientSession
 from raftkit_core.types.kv import Get, KeyList, KeyValue, KvCommand, KvEvent, ListKeys, Transaction, WriteResult
+from raftkit_core.types.metrics import RaftMetrics
 from raftkit_core.types.response import ClientWriteResponse
 from raftkit_core.types.session import DEFAULT_TTL_MS, SessionSerial
 from raftkit_core.util.lasting_watch import LastingWatch
@@ -48,6 +50,52 @@ class SyncNodeSession(BlockingSession):
             if name.startswith("_"):
                 raise AttributeError(name)
             return getattr(self._session, name)
+
+
+class SyncWait(Blocking):
+    """A blocking :class:`Wait`. A predicate runs in the node's event loop, so it must not block."""
+
+    def __init__(self, owner: SyncRaft, timeout: float) -> None:
+        self._owner = owner
+        self._timeout = timeout
+
+    def _run(self, call: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
+        return self._owner.run(lambda raft: call(raft.wait(self._timeout)))
+
+    metrics = blocking(Wait.metrics)
+    current_leader = blocking(Wait.current_leader)
+    any_leader = blocking(Wait.any_leader)
+    state = blocking(Wait.state)
+    vote = blocking(Wait.vote)
+    log_index = blocking(Wait.log_index)
+    log_index_at_least = blocking(Wait.log_index_at_least)
+    applied_index = blocking(Wait.applied_index)
+    applied_index_at_least = blocking(Wait.applied_index_at_least)
+    voter_ids = blocking(Wait.voter_ids)
+    snapshot = blocking(Wait.snapshot)
+    purged = blocking(Wait.purged)
+
+
+class SyncMetrics:
+    """The metrics of a :class:`SyncRaft`. Iterating gives the current value, and then later ones that differ."""
+
+    def __init__(self, raft: Raft, thread: LoopThread) -> None:
+        self._watch = raft.metrics()
+        self._thread = thread
+
+    @property
+    def value(self) -> RaftMetrics:
+        async def current() -> RaftMetrics:
+            return self._watch.value
+
+        return self._thread.run(current())
+
+    def __iter__(self) -> Generator[RaftMetrics, None, None]:
+        async def values() -> AsyncGenerator[RaftMetrics, None]:
+            async for value in self._watch:
+                yield value
+
+        return self._thread.iterated(values)
 
 
 _AnySession = SyncNodeSession | ClientSession | SessionSerial | None
@@ -164,6 +212,14 @@ class SyncRaft(SyncCalls):
     set_autopilot = blocking(Raft.set_autopilot)
     stopped = blocking(Raft.stopped)
 
+    def wait(self, timeout: float) -> SyncWait:
+        """Wait for conditions on the metrics: ``raft.wait(5).any_leader()``."""
+        return SyncWait(self, timeout)
+
+    def metrics(self) -> SyncMetrics:
+        """All metrics: read ``.value``, or iterate."""
+        return SyncMetrics(self._raft, self._thread)
+
     def leadership(self, *, timeout: float = 365 * 86400.0) -> AbstractContextManager[LeadershipTerm]:
         """As :meth:`Raft.leadership`, but a thread cannot be cancelled: call ``term.raise_if_lost()`` in the block
         before each action that needs the leadership. If the leadership was lost, the end of the block also raises
@@ -215,4 +271,4 @@ async def _begin(call: Callable[[Raft], Coroutine[Any, Any, T]], raft: Raft) -> 
     return await call(raft)
 
 
-__all__ = ["SyncNodeSession"]
+__all__ = ["SyncMetrics", "SyncNodeSession", "SyncWait"]
