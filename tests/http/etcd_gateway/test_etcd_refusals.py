@@ -12,6 +12,7 @@ from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.testing.counting import Counter
 from raftkit_core.types.kv import KV_NEW_IN
 from raftkit_http.etcd import keys
+from raftkit_http.etcd.requests import DeleteRangeRequest, PutRequest, TxnRequest, decode_request
 from raftkit_http.server.grpc_refusal import HTTP2_PREFACE
 
 KEY = {"key": b64("a")}
@@ -20,6 +21,7 @@ PUT = {"request_put": KEY}
 
 UNSUPPORTED: list[tuple[str, Any, str]] = [
     ("kv/put", BINARY, "not UTF-8"),
+    ("kv/put", {"key": "name", "value": "test"}, "base64"),
     ("kv/range", BINARY, "not UTF-8"),
     ("kv/deleterange", BINARY, "not UTF-8"),
     ("kv/txn", {"compare": [BINARY], "failure": [PUT]}, "not UTF-8"),
@@ -35,6 +37,7 @@ INVALID: list[tuple[str, Any, str]] = [
     ("kv/put", b"[]", "object"),
     ("kv/put", b'{"key": "YQ==", "key": "Yg=="}', "twice"),
     ("kv/put", {"key": "a"}, "base64"),
+    ("kv/put", KEY | {"value": "eHh4 eHh4"}, "base64"),
     ("kv/put", {"key": 5}, "key"),
     ("kv/put", {"key": b64("k" * 4097)}, "4096"),
     ("kv/put", KEY | {"value": b64(bytes(1_100_000))}, "max_entry_bytes"),
@@ -133,3 +136,9 @@ async def test_a_grpc_call_gets_the_status_unimplemented() -> None:
         assert b"\x0bgrpc-status\x0212" in await reader.readuntil(b"raftkit does not support gRPC")
         writer.close()
         await writer.wait_closed()
+
+
+def test_line_breaks_in_base64_are_ignored_as_in_etcd() -> None:
+    assert decode_request(rb'{"key": "Y\nQ=\n=", "value": "eHh4\r\neA==\n"}', PutRequest) == PutRequest(b"a", b"xxxx")
+    nested = decode_request(rb'{"success": [{"requestDeleteRange": {"rangeEnd": "Yg==\n"}}]}', TxnRequest)
+    assert nested.success[0].request_delete_range == DeleteRangeRequest(range_end=b"b")

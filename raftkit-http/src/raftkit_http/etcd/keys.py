@@ -155,7 +155,10 @@ def _key(key: bytes) -> str:
     try:
         return key.decode()
     except UnicodeDecodeError:
-        raise unsupported("keys that are not UTF-8", "encode binary keys as text, for example in hex") from None
+        raise unsupported(
+            "keys that are not UTF-8 after decoding their base64",
+            "send keys and values in base64; write a binary key as text first, for example in hex",
+        ) from None
 
 
 def _range(request: RangeRequest) -> Range:

@@ -1,7 +1,8 @@
 """The request bodies of etcd's JSON API, which is the JSON form of protocol buffers.
 
 In that form a field name is in snake_case or camelCase, an integer is a number or a string, an enum is a name or a
-number, and bytes are base64. A field that is absent or null has its zero value. Unknown fields are ignored.
+number, and bytes are base64, in which line breaks are ignored. A field that is absent or null has its zero value.
+Unknown fields are ignored.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 Enum = int | str
 
 _WORD_BOUNDARY = re.compile(r"(?<=[a-z])(?=[A-Z])")
+_BASE64_FIELDS = frozenset(("key", "range_end", "value"))
 
 
 class Empty(msgspec.Struct, frozen=True):
@@ -140,13 +142,16 @@ def decode_request(body: bytes, into: type[T]) -> T:
         raise BadRequest(error.message, hint="send one JSON object in each HTTP request") from error
 
 
-def _normalised(document: Any) -> Any:
-    """Return ``document`` with field names in snake_case, and without null fields."""
+def _normalised(document: Any, field: str = "") -> Any:
+    """Return ``document``, the value of ``field``, with field names in snake_case, and without null fields and line
+    breaks in base64."""
+    if field in _BASE64_FIELDS and isinstance(document, str):
+        return document.replace("\n", "").replace("\r", "")
     if isinstance(document, list):
         return [_normalised(item) for item in document]
     if isinstance(document, dict):
-        fields = (item for item in document.items() if item[1] is not None)
-        return {_WORD_BOUNDARY.sub("_", name).lower(): _normalised(value) for name, value in fields}
+        fields = ((_WORD_BOUNDARY.sub("_", name).lower(), value) for name, value in document.items())
+        return {name: _normalised(value, name) for name, value in fields if value is not None}
     return document
 
 
