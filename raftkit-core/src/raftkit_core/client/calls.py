@@ -11,6 +11,7 @@ import msgspec
 from raftkit_core.admin.status import MembershipResult
 from raftkit_core.config import AnyReadPolicy, ReadPolicy, read_policy
 from raftkit_core.errors import BadCommand, BadRequest, ConfigError, OutcomeUnknown, RaftError
+from raftkit_core.kv.arguments import lease_id
 from raftkit_core.kv.checks import ttl_ms_of
 from raftkit_core.types.autopilot import AutopilotPolicy, AutopilotStatus, DiscoveredNode
 from raftkit_core.types.keys import (
@@ -67,7 +68,7 @@ class WriteCalls:
         *,
         if_revision: int | None = None,
         ttl: float | None = None,
-        lease: int | None = None,
+        lease: int | Lease | None = None,
         timeout: float | None = None,
     ) -> WriteResult:
         """Set a key. ``if_revision`` (if given) must equal the key's revision; 0 means that the key must not exist.
@@ -84,7 +85,7 @@ class WriteCalls:
         if value is None:  # PutRecord would keep the old value
             raise BadCommand("a value must be bytes, not None")
         command = PutRecord(
-            key, value, 0 if lease is None else lease, 0 if ttl is None else ttl_ms_of(ttl), if_revision
+            key, value, 0 if lease is None else lease_id(lease), 0 if ttl is None else ttl_ms_of(ttl), if_revision
         )
         done = kv_result(await self._execute(command, timeout), PutResult)
         return WriteResult(done.revision, done.previous_revision)
@@ -142,9 +143,9 @@ class WriteCalls:
         LevelTooLow while a member does not support leases."""
         return kv_result(await self._execute(Grant(ttl_ms_of(ttl)), timeout), Lease)
 
-    async def lease_revoke(self, lease: int, *, timeout: float | None = None) -> DeleteResult:
-        """End the lease with the id ``lease`` now, and delete its keys. Raises: LeaseNotFound."""
-        return kv_result(await self._execute(Revoke(lease), timeout), DeleteResult)
+    async def lease_revoke(self, lease: int | Lease, *, timeout: float | None = None) -> DeleteResult:
+        """End a lease, given as itself or by its id, now, and delete its keys. Raises: LeaseNotFound."""
+        return kv_result(await self._execute(Revoke(lease_id(lease)), timeout), DeleteResult)
 
 
 class KeyCalls:
@@ -161,12 +162,14 @@ class KeyCalls:
         and the result's ``revision`` are all of one state. Raises: BadRequest, TooManyKeys; as ``read``."""
         raise NotImplementedError
 
-    async def lease_keep_alive(self, lease: int, *, timeout: float | None = None) -> LeaseStatus:
-        """Restart the time to live of the lease with the id ``lease``. Count that time from the start of this call.
-        Raises: LeaseNotFound, QuorumNotEnough."""
+    async def lease_keep_alive(self, lease: int | Lease, *, timeout: float | None = None) -> LeaseStatus:
+        """Restart the time to live of a lease, given as itself or by its id. Count that time from the start of this
+        call. Raises: LeaseNotFound, QuorumNotEnough."""
         raise NotImplementedError
 
-    async def lease_status(self, lease: int, *, keys: bool = False, timeout: float | None = None) -> LeaseStatus:
+    async def lease_status(
+        self, lease: int | Lease, *, keys: bool = False, timeout: float | None = None
+    ) -> LeaseStatus:
         """Return how long a lease has left, and with ``keys`` also its keys. Raises: LeaseNotFound, QuorumNotEnough."""
         raise NotImplementedError
 

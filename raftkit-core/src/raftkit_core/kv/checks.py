@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
+from datetime import timedelta
 from math import ceil
 
 from raftkit_core.errors import BadCommand
@@ -70,7 +71,8 @@ def _check_ttl(ttl_ms: int) -> None:
 def ttl_ms_of(seconds: object) -> int:
     """Convert a time to live to milliseconds, rounded up. Raises: BadCommand."""
     if isinstance(seconds, bool) or not isinstance(seconds, int | float):
-        raise _bad_ttl(seconds)
+        hint = "pass ttl.total_seconds()" if isinstance(seconds, timedelta) else "for example ttl=30"
+        raise BadCommand(f"a time to live (ttl) must be a number of seconds, not {type(seconds).__name__}", hint=hint)
     if not MIN_LEASE_TTL_MS <= seconds * 1000 <= MAX_LEASE_TTL_MS:
         raise _bad_ttl(seconds)
     return ceil(round(seconds * 1000, 6))

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from raftkit_core.errors import BadCommand
+from raftkit_core.kv.arguments import check_selections, name_wrong_field
 from raftkit_core.kv.checks import check_key, check_record_command
 from raftkit_core.kv.rules import named_keys, parts_of
 from raftkit_core.state_machine.interface import MsgspecCodec
@@ -93,7 +94,11 @@ class KvCodec(MsgspecCodec):
                 _check_count(command)
             elif isinstance(command, PutRecord) and isinstance(command.key, str):
                 check_key(command.key)
+            if isinstance(command, KvCommand | RecordCommand):
+                name_wrong_field(command, BadCommand)
             raise
+        if type(command) not in _SINGLE:
+            check_selections(command, BadCommand)
         check_command(decoded)
         return body, decoded
 

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TypeAlias, TypeVar
-
-import msgspec
+from typing import TypeAlias
 
 from raftkit_core.errors import BadCommand, BadRequest
 from raftkit_core.kv.apply import read_if
+from raftkit_core.kv.arguments import checked as checked
 from raftkit_core.kv.checks import check_record_command
 from raftkit_core.kv.ranges import Selection, has_filters, is_in_key_order
 from raftkit_core.kv.rules import parts_of
@@ -28,16 +27,6 @@ from raftkit_core.types.keys import (
 RecordQuery: TypeAlias = Range | If | GetLease | ListLeases
 RECORD_QUERIES = (Range, If, GetLease, ListLeases)
 PAGE_KEYS = 1000
-
-Query = TypeVar("Query", bound=msgspec.Struct)
-
-
-def checked(query: Query) -> Query:
-    """Return ``query`` if its fields have the declared types and limits. Raises: BadRequest."""
-    try:
-        return msgspec.msgpack.decode(msgspec.msgpack.encode(query), type=type(query))
-    except (msgspec.MsgspecError, TypeError, ValueError, OverflowError, RecursionError) as error:
-        raise BadRequest(f"invalid {type(query).__name__}: {error}") from error
 
 
 def is_read_only(command: If) -> bool:

@@ -8,8 +8,8 @@ from raftkit_core.client.calls import KeyCalls
 from raftkit_core.config import AnyReadPolicy, ReadPolicy, read_policy
 from raftkit_core.errors import BadRequest, CommandRejected
 from raftkit_core.kv.apply import lease_not_found
+from raftkit_core.kv.arguments import checked, checked_lease, checked_range
 from raftkit_core.kv.base import has_records
-from raftkit_core.kv.queries import checked
 from raftkit_core.kv.watch import ChangeRing, RangeWatch
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.forwarding import Forwarder
@@ -18,7 +18,6 @@ from raftkit_core.sessions.client import WRITE_TIMEOUT
 from raftkit_core.types.keys import (
     ALL_KEYS,
     RECORDS_LEVEL,
-    GetLease,
     Keys,
     Lease,
     LeaseStatus,
@@ -56,7 +55,7 @@ class RaftKeys(KeyCalls):
         timeout: float | None = None,
     ) -> RangeResult:
         self._require_records()
-        query = checked(query if isinstance(query, Range) else Range(query))
+        query = checked_range(query)
         now, worker = self._core.clock.monotonic, self._core.worker
         deadline = now() + (WRITE_TIMEOUT if timeout is None else timeout)
         applied = await self._query(lambda _: worker.applied_index, read_policy(consistency), timeout)
@@ -64,15 +63,16 @@ class RaftKeys(KeyCalls):
         # The machine's revision is lower if the last entries were not for it. Such entries change no key.
         return RangeResult(max(found.revision, applied), found.records, found.count, found.more)
 
-    async def lease_keep_alive(self, lease: int, *, timeout: float | None = None) -> LeaseStatus:
-        return await self._ask_leader(KeepLease(lease), timeout)
+    async def lease_keep_alive(self, lease: int | Lease, *, timeout: float | None = None) -> LeaseStatus:
+        return await self._ask_leader(KeepLease(checked_lease(lease)), timeout)
 
-    async def lease_status(self, lease: int, *, keys: bool = False, timeout: float | None = None) -> LeaseStatus:
-        return await self._ask_leader(InspectLease(lease, bool(keys)), timeout)
+    async def lease_status(
+        self, lease: int | Lease, *, keys: bool = False, timeout: float | None = None
+    ) -> LeaseStatus:
+        return await self._ask_leader(InspectLease(checked_lease(lease), bool(keys)), timeout)
 
     async def _ask_leader(self, operation: KeepLease | InspectLease, timeout: float | None) -> LeaseStatus:
         self._require_records()
-        checked(GetLease(operation.lease))
         try:
             status: LeaseStatus = await self._forwarder.call(operation, WRITE_TIMEOUT if timeout is None else timeout)
         except BadRequest as error:  # the leader runs a release without leases, so there are none

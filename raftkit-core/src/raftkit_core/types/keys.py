@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Any, Literal, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeAlias
 
 import msgspec
 
@@ -35,17 +35,28 @@ Field: TypeAlias = Literal["value", "version", "create_revision", "revision", "l
 
 
 class KeyRange(msgspec.Struct, frozen=True, array_like=True):
-    """The keys whose UTF-8 bytes are at least ``start`` and less than ``end`` (None: no end)."""
+    """The keys whose UTF-8 bytes are at least ``start`` and less than ``end`` (None: no end). A bound that is
+    given as text is stored as its UTF-8 bytes."""
 
     start: bytes = b""
     end: bytes | None = None
 
+    if TYPE_CHECKING:
+
+        def __init__(self, start: str | bytes = b"", end: str | bytes | None = None) -> None: ...
+
+    def __post_init__(self) -> None:
+        if type(self.start) is not bytes:
+            msgspec.structs.force_setattr(self, "start", _utf8(self.start))
+        if self.end is not None and type(self.end) is not bytes:
+            msgspec.structs.force_setattr(self, "end", _utf8(self.end))
+
     @classmethod
-    def of_prefix(cls, prefix: str) -> KeyRange:
+    def of_prefix(cls, prefix: str | bytes) -> KeyRange:
         """Return the range of all keys that start with ``prefix``."""
         start = _utf8(prefix)
-        # A UTF-8 byte is never 0xFF, so incrementing the last byte cannot overflow.
-        return cls(start, start[:-1] + bytes([start[-1] + 1]) if start else None)
+        stem = start.rstrip(b"\xff")  # 0xFF cannot be incremented
+        return cls(start, stem[:-1] + bytes([stem[-1] + 1]) if stem else None)
 
     @classmethod
     def of(cls, keys: Keys) -> KeyRange:
@@ -55,7 +66,7 @@ class KeyRange(msgspec.Struct, frozen=True, array_like=True):
         start = _utf8(keys)
         return cls(start, start + b"\0")
 
-    def after(self, key: str) -> KeyRange:
+    def after(self, key: str | bytes) -> KeyRange:
         """Return the part of this range that sorts after ``key``, such as the rest after a page."""
         return KeyRange(max(self.start, _utf8(key) + b"\0"), self.end)
 
@@ -64,8 +75,12 @@ class KeyRange(msgspec.Struct, frozen=True, array_like=True):
         return self.start <= encoded and (self.end is None or encoded < self.end)
 
 
-def _utf8(key: str) -> bytes:
-    return key.encode("utf-8", "surrogatepass")
+def _utf8(key: object) -> bytes:
+    if isinstance(key, str):
+        return key.encode("utf-8", "surrogatepass")
+    if isinstance(key, bytes | bytearray | memoryview):
+        return bytes(key)
+    raise TypeError(f"a bound or prefix of a KeyRange must be str or bytes, not {type(key).__name__}")
 
 
 ALL_KEYS = KeyRange()

@@ -39,12 +39,14 @@ from raftkit_core.errors import (
     RPCTimeout,
     UnknownOption,
 )
+from raftkit_core.kv.arguments import checked, checked_lease, checked_range
 from raftkit_core.kv.codec import KvCodec
 from raftkit_core.types.autopilot import AutopilotPolicy, AutopilotStatus, DiscoveredNode
 from raftkit_core.types.keys import (
     ALL_KEYS,
     KV_LEVELS,
     DeleteRange,
+    GetLease,
     If,
     Keys,
     Lease,
@@ -445,17 +447,19 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
 
         Raises: TooManyKeys if it has neither and does not fit.
         """
-        query = query if isinstance(query, Range) else Range(query)
-        outgoing = json_post("/v1/range", {**range_body(query), "consistency": consistency})
+        outgoing = json_post("/v1/range", {**range_body(checked_range(query)), "consistency": consistency})
         with _older_node_errors("read ranges"):
             return (await self._call(outgoing, RangeAnswer, timeout=timeout)).to_result()
 
-    async def lease_keep_alive(self, lease: int, *, timeout: float | None = None) -> LeaseStatus:
+    async def lease_keep_alive(self, lease: int | Lease, *, timeout: float | None = None) -> LeaseStatus:
+        outgoing = json_post("/v1/leases/keep-alive", {"id": checked_lease(lease)})
         with _older_node_errors("keep leases"):
-            return await self._call(json_post("/v1/leases/keep-alive", {"id": lease}), LeaseStatus, timeout=timeout)
+            return await self._call(outgoing, LeaseStatus, timeout=timeout)
 
-    async def lease_status(self, lease: int, *, keys: bool = False, timeout: float | None = None) -> LeaseStatus:
-        outgoing = Outgoing(method="GET", path=f"/v1/leases/{quote(str(lease), safe='')}?keys={keys:d}")
+    async def lease_status(
+        self, lease: int | Lease, *, keys: bool = False, timeout: float | None = None
+    ) -> LeaseStatus:
+        outgoing = Outgoing(method="GET", path=f"/v1/leases/{checked_lease(lease)}?keys={bool(keys):d}")
         with _older_node_errors("keep leases"):
             return await self._call(outgoing, LeaseStatus, timeout=timeout)
 
@@ -467,6 +471,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
         consistency: AnyReadPolicy = ReadPolicy.READ_INDEX,
         timeout: float | None = None,
     ) -> list[Lease]:
+        checked(ListLeases(after, limit))
         found: list[Lease] = []
         while len(found) < limit:
             page = {
@@ -542,6 +547,8 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
             return await self.kv_range(query, consistency=consistency, timeout=timeout)
         if isinstance(query, ListLeases):
             return await self.lease_list(after=query.after, limit=query.limit, consistency=consistency, timeout=timeout)
+        if isinstance(query, If | GetLease):
+            query = checked(query)
         # Imported here because the module is slow to import, and kv queries do not need it.
         from raftkit_core.replicated.schema import query_as_json
 
@@ -561,7 +568,8 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
         def follower() -> Follower:
             from raftkit_core.replicated.schema import query_as_json
 
-            text = _encoder.encode(query_as_json(query)).decode()
+            asked = checked(query) if isinstance(query, Range | If | GetLease | ListLeases) else query
+            text = _encoder.encode(query_as_json(asked)).decode()
             return self._follow({"query": text, "consistency": chosen_policy(consistency, policy).value}, None)
 
         async def results() -> AsyncGenerator[Sequence[Any], None]:
@@ -718,6 +726,8 @@ def json_post(path: str, body: Any) -> Outgoing:
 
 
 def _kv_write(command: Put | Delete | CompareAndSet) -> Outgoing:
+    if type(command) is not Put or type(command.key) is not str or type(command.value) is not bytes:
+        kv_codec.encode_command(command)  # checks the types, because JSON cannot tell text from bytes in base64
     match command:
         case Put(key, value, if_revision):
             form = {"put": {"key": key, "value_b64": value, "if_revision": if_revision}}
