@@ -82,6 +82,21 @@ def test_ranges_are_listed_counted_and_deleted(run) -> None:
     assert list(stored(run)) == ["a", "c"]
 
 
+def test_a_pipe_gets_each_key_unchanged_or_none(run) -> None:
+    run("kv", "put", "a\x1b[31m", "v")
+    assert run("kv", "list", "--keys-only").stdout == "a\x1b[31m\n"
+    lease = run("lease", "grant", "1h").stdout.strip()
+    run("kv", "put", "b\nother", "v", "--lease", lease)
+    refused = run("kv", "list", "--keys-only")
+    assert (refused.exit_code, refused.stdout, "--null" in refused.stderr) == (2, "", True)
+    assert run("kv", "list", "-0").stdout == "a\x1b[31m\0b\nother\0"
+    assert run("lease", "show", lease).stdout.splitlines()[1:] == ["b\\nother"]
+    run("lease", "revoke", lease)
+    fill(run, "c\\u0000d")
+    refused = run("kv", "list", "--null")
+    assert (refused.exit_code, refused.stdout, "--json" in refused.stderr) == (2, "", True)
+
+
 def test_too_many_keys_for_one_step_are_deleted_in_batches(run) -> None:
     count = MAX_KEYS_AT_ONCE + 1
     fill(run, "other", *(f"k/{number:05}" for number in range(count)))

@@ -56,11 +56,12 @@ def members(ctx: click.Context, _param: click.Parameter, incomplete: str) -> lis
 
 
 def keys(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
-    """Keys that begin with the incomplete word."""
+    """Keys that begin with the incomplete word. Those with control characters are left out, because the shell
+    would get them changed or split."""
 
     async def ask(client: ClusterClient) -> list[str]:
         found = await client.kv_list(incomplete, limit=KEYS_MAX, consistency="stale")
-        return [item.key for item in found]
+        return [item.key for item in found if item.key.isprintable()]
 
     return _asked(ctx, ask)
 

@@ -67,9 +67,10 @@ class Output:
         else:
             self._echo(f"       [{failure.label}]", sys.stderr)
 
-    def line(self, text: str = "") -> None:
-        """Print a line of the result."""
-        self._echo(text, sys.stdout)
+    def line(self, text: str = "", *, end: str = "\n") -> None:
+        """Print a line of the result, unchanged."""
+        # Without color=True, click would remove escape sequences from users' text in a pipe.
+        click.echo(text + end, file=sys.stdout, nl=False, color=True)
 
     def raw(self, content: bytes) -> None:
         """Print the result byte for byte. Only a terminal gets a line break after it."""

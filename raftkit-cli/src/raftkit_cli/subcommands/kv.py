@@ -368,6 +368,7 @@ def _compare_of(line: str) -> Compare:
 @_start
 @_end
 @click.option("--keys-only", is_flag=True, help="Keys without values.")
+@click.option("-0", "--null", is_flag=True, help="Only keys, each ended by a NUL byte, as for xargs -0.")
 @click.option("--count", is_flag=True, help="Only the number of keys.")
 @_details
 @consistency_option
@@ -377,6 +378,7 @@ def list_keys(
     /,
     limit: int | None,
     keys_only: bool,
+    null: bool,
     count: bool,
     details: bool,
     consistency: Consistency,
@@ -384,6 +386,8 @@ def list_keys(
 ) -> None:
     """Keys that begin with PREFIX, in order. With --json also the revision of the list, for kv watch --from."""
     selected, out = Selection(**given), invocation.out
+    if null and (count or details or out.as_json):
+        raise click.UsageError("--null cannot be combined with --count, --details or --json")
     if count:
         if limit is not None or details:
             raise click.UsageError("--count cannot be combined with --limit or --details")
@@ -401,11 +405,30 @@ def list_keys(
         revisions = [page.revision for page in listed if page.revision is not None]
         revision = {"revision": min(revisions)} if revisions else {}
         out.result("kv.list", {"prefix": selected.prefix, "count": len(items), "items": items, **revision})
-    elif keys_only and not details:
-        for item in found:
-            out.line(printable(item.key) if is_terminal(sys.stdout) else item.key)
+    elif null or (keys_only and not details):
+        _show_names(invocation, [item.key for item in found], end="\0" if null else "\n")
     else:
         _show_keys(invocation, found, details, has_value=not keys_only)
+
+
+def _show_names(invocation: Invocation, names: list[str], end: str) -> None:
+    """Print each key and ``end``; only a terminal gets control characters escaped.
+
+    Raises: CliError before anything is printed, if a reader would take a key for other keys.
+    """
+    if is_terminal(sys.stdout):
+        names = list(map(printable, names))
+    for name in names:
+        if "\0" in name:
+            raise CliError("USAGE", f"the key {name[:60]!r} has a NUL byte", hint="list such keys with --json")
+        if end == "\n" and ("\n" in name or "\r" in name):
+            raise CliError(
+                "USAGE",
+                f"the key {name[:60]!r} has a line break, so it would be read as other keys",
+                hint="list such keys with --null (for xargs -0) or --json",
+            )
+    for name in names:
+        invocation.out.line(name, end=end)
 
 
 def _show_keys(

@@ -8,7 +8,7 @@ import sys
 import click
 
 from raftkit_cli.invocation.options import LEASE_ID, Duration, Invocation, SubcommandGroup, pass_invocation
-from raftkit_cli.invocation.output import human_bytes, human_ms, is_terminal, printable
+from raftkit_cli.invocation.output import human_bytes, human_ms, printable
 from raftkit_cli.remote.client import FOREVER_S, with_client
 from raftkit_cli.remote.key_ranges import record_calls
 from raftkit_core.admin.client import ClusterClient
@@ -84,7 +84,7 @@ def show(invocation: Invocation, lease_id: int) -> None:
     def human() -> None:
         invocation.out.line(f"lease {status.id}: {human_ms(status.remaining_ms)} of {human_ms(status.ttl_ms)} left")
         for key in status.keys:
-            invocation.out.line(printable(key) if is_terminal(sys.stdout) else key)
+            invocation.out.line(printable(key))
 
     invocation.out.result("lease.show", _fields(status) | {"keys": list(status.keys)}, human)
 
