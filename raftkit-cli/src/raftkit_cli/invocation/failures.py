@@ -83,8 +83,17 @@ class Failure:
         }
 
 
-def failure_of(error: BaseException) -> Failure:
-    """Convert any exception to a :class:`Failure`."""
+_READING_SUBCOMMANDS: Final = frozenset(
+    (
+        *("kv.get", "kv.list", "kv.export", "kv.watch", "lease.show", "lease.list"),
+        *("status", "health", "leader.show", "cluster.events", "member.list", "lock.list", "session.list"),
+    )
+)
+"""Subcommands that change nothing in a cluster, so that ending them early leaves no doubt."""
+
+
+def failure_of(error: BaseException, subcommand: str = "") -> Failure:
+    """Convert any exception to a :class:`Failure`. ``subcommand`` is the one that raised it, such as ``kv.get``."""
     if isinstance(error, CliError):
         return Failure(error.code, error.message, hint=error.hint, data=error.data)
     if isinstance(error, click.UsageError):
@@ -92,9 +101,9 @@ def failure_of(error: BaseException) -> Failure:
     if isinstance(error, click.ClickException):
         return Failure("USAGE", error.format_message())
     if isinstance(error, click.Abort | KeyboardInterrupt):
-        return Failure("INTERRUPTED", "interrupted", outcome="unknown")
+        return _ended_early("INTERRUPTED", "interrupted", subcommand)
     if isinstance(error, Terminated):
-        return Failure("TERMINATED", "terminated by SIGTERM", outcome="unknown")
+        return _ended_early("TERMINATED", "terminated by SIGTERM", subcommand)
     core = sys.modules.get("raftkit_core.errors")
     if core is not None and isinstance(error, core.RaftError):
         return _raft_failure(error)
@@ -105,6 +114,12 @@ def failure_of(error: BaseException) -> Failure:
     if isinstance(error, MemoryError):
         return Failure("SYSTEM", "out of memory", hint=_SYSTEM_HINTS[errno.ENOMEM], outcome="unknown")
     return Failure("UNEXPECTED", f"{type(error).__name__}: {error}", outcome="unknown")
+
+
+def _ended_early(code: str, message: str, subcommand: str) -> Failure:
+    if subcommand in _READING_SUBCOMMANDS:
+        return Failure(code, message, hint="this command only reads, so nothing was changed; run it again")
+    return Failure(code, message, outcome="unknown")
 
 
 _FREE_SPACE: Final = "free space on that disk, or write to another one"
