@@ -120,7 +120,7 @@ def _report_error(invocation: Invocation, error: BaseException) -> int:
         import traceback
 
         traceback.print_exception(error)
-    failure = failure_of(error)
+    failure = failure_of(error, invocation.verb)
     if failure.code in ("INTERRUPTED", "TERMINATED") and invocation.is_endless and not invocation.out.as_json:
         return failure.exit_code
     verb = invocation.verb

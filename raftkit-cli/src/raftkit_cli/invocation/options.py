@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import click
@@ -91,11 +90,12 @@ class Duration(_DurationType):
             return float(value)
         from raftkit_core.types.units import parse_duration_s
 
-        seconds = 0.0
-        with suppress(ValueError):
+        try:
             seconds = parse_duration_s(str(value))
-        if seconds <= 0:
+        except ValueError:
             self.fail(f"{value!r} is not a duration: write 250ms, 5s or 2m", param, ctx)
+        if seconds <= 0:
+            self.fail(f"the duration must be longer than 0, not {value!r}", param, ctx)
         return seconds
 
 
