@@ -44,5 +44,9 @@ def etcd_routes() -> list[Route]:
 
 async def _refuse(call: Call) -> web.Response:
     request = call.request
-    hint = "docs/etcd.md lists what it supports" if request.method == hdrs.METH_POST else "etcd's API takes only POST"
+    hint = (
+        'see "Programs written for etcd" in the manual'
+        if request.method == hdrs.METH_POST
+        else "etcd's API takes only POST"
+    )
     raise unsupported(quoted(f"{request.method} {request.path}"), hint)
