@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import zlib
 from collections.abc import Callable, Iterable
 from contextlib import closing
@@ -14,10 +15,12 @@ import msgspec
 from aiohttp.test_utils import make_mocked_request
 from mutate import Maker, packed, written
 
+from raftkit_cli.remote.key_files import BadItem, read_items
 from raftkit_core import Replicated, command
 from raftkit_core.admin.tokens import parse_tokens
 from raftkit_core.config_file import parse_node_file
 from raftkit_core.errors import BadAdapterUrl, BadCommand, BadRequest, ConfigError, ErrorInfo, PluginError, StorageError
+from raftkit_core.kv.format import encode_state
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.locks.state import LOCK_RECORD, LockRecord, LockTable
 from raftkit_core.network import wire
@@ -39,6 +42,18 @@ from raftkit_core.types.entry import (
     encode_membership,
 )
 from raftkit_core.types.identity import StoreIdentity
+from raftkit_core.types.keys import (
+    RECORDS_LEVEL,
+    Compare,
+    DeleteRange,
+    ExpireLeases,
+    Grant,
+    If,
+    KeyRange,
+    PutRecord,
+    Range,
+    Revoke,
+)
 from raftkit_core.types.kv import CompareAndSet, Delete, Put, Transaction
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import Membership, Node, StoredMembership
@@ -50,6 +65,8 @@ from raftkit_core.types.vote import LeaderId, Vote
 from raftkit_http.api.decode import Query, check_depth, decode_json
 from raftkit_http.client.exchange import Lost, NotSent, decode_answer
 from raftkit_http.client.watch import SseDecoder, read_event
+from raftkit_http.etcd import keys as etcd_keys
+from raftkit_http.etcd.requests import TxnRequest, decode_request
 from raftkit_http.protocol import schema
 from raftkit_http.protocol.settings import HttpSettings, parse_peer_address
 from raftkit_http.routes.websocket import decode_socket_frame
@@ -207,6 +224,8 @@ def _entries() -> dict[str, Target]:
         "entry.membership": Target(decode_membership, [encode_membership(MEMBERS)], (msgspec.DecodeError,)),
         "kv.command": Target(kv.decode_command, commands, (BadCommand,)),
         "kv.transaction": Target(_applied_kv, [transaction], (BadCommand,)),
+        "kv.record_command": Target(_applied_at_level_3, map(kv.encode_command, _RECORD_COMMANDS), (BadCommand,)),
+        "kv.snapshot_with_leases": Target(_kv_stream, [_leased_snapshot()], (StorageError,), None),
         "system.command": Target(
             decode_system_command, [encode_system_command(sample(OpenSession))], (msgspec.DecodeError,)
         ),
@@ -294,6 +313,40 @@ def _applied_kv(data: bytes) -> object:
     return result
 
 
+_RECORD_COMMANDS = (
+    PutRecord("a", b"v", ttl_ms=1000),
+    Grant(1000),
+    Revoke(1),
+    ExpireLeases((1, 3)),
+    If(
+        [Compare(KeyRange("a", "c"), "version", ">", 0)],
+        [PutRecord("c", b"v", lease=1), Range(KeyRange("a", "z"), limit=2), DeleteRange(KeyRange("a", "b"))],
+        [If([Compare("a", "value", "==", b"v")], [Delete("b")])],
+    ),
+)
+
+
+def _with_leases() -> KvStateMachine:
+    machine = KvStateMachine()
+    machine.cluster_level = RECORDS_LEVEL
+    leased = [Grant(1000), PutRecord("a", b"v", lease=1), PutRecord("b", b"v", ttl_ms=1000)]
+    machine.apply(batch_of(1, [*leased, Put("d", b"1"), Put("d", b"2")]))
+    return machine
+
+
+def _applied_at_level_3(data: bytes) -> object:
+    """As :func:`_applied_kv`, on a machine with leases."""
+    machine = _with_leases()
+    before = machine.digest()
+    [result] = machine.apply(batch_of(6, machine.codec.decode_commands([data])))
+    assert not isinstance(result, Exception) or machine.digest() == before
+    return result
+
+
+def _leased_snapshot() -> bytes:
+    return b"".join(encode_state(_with_leases()._contents.items()))
+
+
 def _restored(machine: Any, data: bytes) -> object:
     async def chunks() -> Any:
         yield data
@@ -375,6 +428,17 @@ def _http() -> dict[str, Target]:
             [_encode({"put": {"key": "k", "value": "v"}})],
             (BadRequest, BadCommand),
         ),
+        "etcd.txn": Target(
+            lambda data: raft.machine.codec.encode_command(etcd_keys._if(decode_request(data, TxnRequest))),
+            [
+                b'{"compare": [{"key": "YQ==", "target": "VERSION", "result": 1, "version": "0"}], "success": ['
+                b'{"requestPut": {"key": "YQ==", "value": "dg==", "lease": "1"}},'
+                b'{"request_range": {"key": "YQ==", "range_end": "Yg==", "limit": 2, "sort_order": "DESCEND"}}],'
+                b'"failure": [{"request_txn": {"success": [{"request_delete_range": {"key": "YQ=="}}]}}]}'
+            ],
+            (BadRequest, BadCommand),
+            written,
+        ),
         "socket.frame": Target(
             decode_socket_frame,
             [_encode([1, "write", b"command"]), _encode([2, "read", {"get": {"key": "k"}}])],
@@ -436,6 +500,15 @@ def _configuration() -> dict[str, Target]:
     ]
     return {
         "config.file": Target(lambda data: parse_node_file(_text(data)), [example], (ConfigError,), None),
+        "cli.import": Target(
+            lambda data: list(read_items(io.StringIO(_text(data)))),
+            [
+                b'{"key": "k", "value": "v", "ttl_ms": 100}',
+                b'{"header":{},"kvs":[{"key":"YQ==","value":"dg=="}]}',
+            ],
+            (BadItem,),
+            written,
+        ),
         "config.url": Target(lambda data: AdapterUrl.parse(_text(data)), urls, (BadAdapterUrl,), None),
         "config.network": Target(
             lambda data: HttpSettings.parse(_text(data)), network, (ConfigError, PluginError), None

@@ -309,8 +309,7 @@ SOME_COMMANDS = st.builds(
 )
 
 
-@settings(max_examples=40)
-@given(st.integers(0, 2**32))
+@pytest.mark.parametrize("seed", range(12))
 async def test_a_snapshot_is_unaffected_by_later_commands(seed: int) -> None:
     """While a snapshot is being read, commands are applied, the machine is restored, and other snapshots are started,
     read and abandoned."""

@@ -214,7 +214,7 @@ async def test_kv_knows_the_size_of_its_snapshot():
         assert await leader.machine.measure_state_bytes() == sum(map(len, chunks)) == 2 * 16 + 32 + 3 + 3
         leader.trigger().snapshot()
         await asyncio.sleep(1)
-        assert await (await cluster.restart("n1")).machine.measure_state_bytes() == 38
+        assert await (await cluster.restart("n1")).machine.measure_state_bytes() == sum(map(len, chunks))
 
 
 class DurableKv(KvStateMachine):

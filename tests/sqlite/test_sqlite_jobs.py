@@ -1,4 +1,4 @@
-"""``Database`` runs jobs in aiosqlite's thread without a task, which depends on how aiosqlite queues a call."""
+"""``Database`` runs jobs in aiosqlite's thread, in the order of the calls."""
 
 from __future__ import annotations
 
@@ -15,12 +15,11 @@ async def test_jobs_run_in_order_and_each_future_gets_the_outcome_of_its_own() -
     database = await Database.open(lambda: sqlite3.connect(":memory:", factory=JobConnection), lambda: None)
     released, ran = threading.Event(), []
     try:
-        before = asyncio.all_tasks()
         waiting = database.run(lambda _: released.wait(60))
         cancelled = database.run(lambda _: ran.append("cancelled"))
         failing = database.run(lambda connection: connection.execute("no SQL"))
         last = database.run(lambda _: [*ran, "last"])
-        assert asyncio.all_tasks() == before
+        await asyncio.sleep(0)  # the tasks queue their jobs
         cancelled.cancel()
         released.set()
         assert await last == ["cancelled", "last"]
@@ -28,6 +27,7 @@ async def test_jobs_run_in_order_and_each_future_gets_the_outcome_of_its_own() -
         with pytest.raises(sqlite3.OperationalError):
             await failing
     finally:
+        released.set()
         await database.close()
     with pytest.raises(ValueError, match="connection"):
-        database.run(lambda _: None)
+        await database.run(lambda _: None)

@@ -56,7 +56,7 @@ async def test_the_leader_starts_no_task_for_a_single_write(tmp_path: Path) -> N
             loop.set_task_factory(None)
         async with http.get("/metrics") as response:
             assert "\nraftkit_proposal_seconds_count 21.0\n" in await response.text()
-    assert not [name for name in started if name.startswith(("SocketConnection", "Call.", "Database"))]
+    assert not [name for name in started if name.startswith(("SocketConnection", "Call."))]
 
 
 async def test_a_write_that_meets_a_leadership_transfer_is_forwarded(tmp_path: Path) -> None:
