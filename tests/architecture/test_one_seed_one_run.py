@@ -17,6 +17,7 @@ MAY = {
     "replicated/shapes.py": {"datetime", "uuid"},  # types of the state
     "replicated/datatypes.py": {"datetime"},
     "replicated/models.py": {"datetime"},
+    "kv/checks.py": {"datetime"},  # recognises a timedelta that was passed for seconds
     "recipes/work_queue.py": {"time", "uuid"},  # a caller's deadline without an event loop, and the name of its call
     "node/open.py": {"random"},
     "node/parts.py": {"random"},  # the type of an argument

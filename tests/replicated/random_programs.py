@@ -33,7 +33,8 @@ import attrs
 import msgspec
 import pydantic
 
-from raftkit_core import Part, Replicated, command, query
+import raftkit_core
+from raftkit_core import Replicated, command, query
 from raftkit_core.errors import ConfigError
 
 T = TypeVar("T")
@@ -533,8 +534,8 @@ def random_class(random, has_added=False):
     annotations = {name: each.annotation for name, each in root.parts.items()}
     members = {"__annotations__": annotations, **copy.deepcopy(firsts), "run": run, "look": look}
     try:
-        if has_added and random.random() < 0.5:
-            members = {"__annotations__": {"inner": type("Inner", (Part,), members)}}
+        if has_added and random.random() < 0.5:  # 0.1.13 also imports this module, and has no Part
+            members = {"__annotations__": {"inner": type("Inner", (raftkit_core.Part,), members)}}
         return type("App", (Replicated,), members), root, firsts
     except ConfigError as error:
         if "has records as keys" not in error.message:
