@@ -47,7 +47,7 @@ def recover(
     retired: no node can start on them again.
 
     Afterwards start the survivor first, then the other nodes with empty folders. Make each of them a voter again with
-    raftkit member rejoin ID.
+    raftkit member rejoin ID. Autopilot is off in the new cluster; raftkit autopilot set does it for nodes with --join.
 
     \b
     raftkit recover n1=raftkit-data/n1
@@ -89,7 +89,7 @@ def recover(
         invocation.out.line(f"{plan.survivor} is cluster {plan.new_cluster_id} now, alone")
         invocation.out.note(
             f"start {plan.survivor} as before, and first; then the others with empty folders, and give each its vote"
-            " back: raftkit member rejoin ID"
+            " back: raftkit member rejoin ID (or, for all nodes with join: raftkit autopilot set)"
         )
 
     invocation.out.result("recover", data, human)

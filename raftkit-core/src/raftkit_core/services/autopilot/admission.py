@@ -176,8 +176,10 @@ class Admission:
         self, announcement: Announcement, known: Node, policy: AutopilotPolicy | None, seen: Observation
     ) -> str | None:
         node_id, node = announcement.node_id, announcement.node
-        if known.store_id is None:
-            return f"{node_id} was added with bind=False, so autopilot cannot tell whether this is the same node"
+        if known.store_id is None and self._core.engine.effective.is_voter(node_id):
+            return f"{node_id} is a voter with no recorded store, so autopilot cannot tell whether this is that node"
+        if known.store_id is None and node.peer == known.peer:
+            return None  # a learner after ``raftkit recover``, which waits for any store at its address
         if node.store_id == known.store_id:
             progress = (self._core.engine.progress or {}).get(node_id)
             acknowledged = -1 if progress is None or seen.answers else index_of(progress.matching)
@@ -248,6 +250,8 @@ class Admission:
         known, acked_at = engine.effective.nodes.get(node_id), engine.acked_at(node_id)
         if known is None or acked_at is None or received.refusal is not None:
             return False
+        if known.store_id is None and known.peer == received.node.peer:
+            return False  # no store is recorded, and the answers come from the announced node
         return known.store_id != received.node.store_id and acked_at > received.received_at
 
 

@@ -122,7 +122,7 @@ class Announcer:
         if state.committed.membership.is_voter(me.node_id):
             return not state.committed.membership.is_joint
         is_applied = self._core.worker.applied_index >= index_of(state.committed.log_id)
-        return is_applied and (self._store.policy is None or record.store_id is None)
+        return is_applied and self._store.policy is None
 
     def _is_led(self) -> bool:
         """Whether this node leads, or has heard its leader within an election timeout."""

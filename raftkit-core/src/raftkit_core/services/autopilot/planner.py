@@ -7,7 +7,7 @@ The first rule that applies wins:
 3. Leave: swap a voter that is stopping, or must not vote, for a learner that stays.
 4. Grow: below the goal with an odd number of voters, promote two stable learners together.
 5. Shrink: above the goal, keep that many healthy voters.
-6. Admit: give a lost learner its new store, add an announced node as learner, or update a member's tags or address.
+6. Admit: record a learner's new store, add an announced node as learner, or update a member's tags or address.
 7. Drop: demote a lost voter, leaving at least two.
 8. Spread: while all voters are stable, swap one if the zones become more even.
 9. Forget: remove a learner that was silent for too long.
@@ -165,10 +165,12 @@ class Situation:
         return min(sum(map(self.is_healthy, voters)) - (len(voters) // 2 + 1) for voters in self.membership.configs)
 
     def standbys(self) -> list[NodeId]:
-        """The learners that may be promoted once they are healthy or stable."""
+        """The learners that may be promoted once they are healthy or stable. Their stores must be recorded, or they
+        could lose their data unnoticed and still vote."""
+        bound = (learner for learner in self.membership.learner_ids if self.nodes[learner].store_id is not None)
         return [
             learner
-            for learner in self.membership.learner_ids
+            for learner in bound
             if self.is_managed(learner) and not self.is_replica(learner) and not self.is_leaving(learner)
         ]
 
@@ -262,6 +264,9 @@ class Situation:
                 return Step("admit", AddNodes({node_id: node}), reason)
             # Replaced instances would otherwise fill the cluster, and block admissions until they are forgotten.
             return self._forget(self.policy.replace_after_ms, f" and {node_id} needs its place")
+        if known.store_id is None and node.peer == known.peer and node_id not in self.voters:
+            reason = f"record the store of the learner {node_id}, because the membership has none for it"
+            return Step("admit", ReplaceLearner(node_id, node), reason)
         if node.store_id != known.store_id:
             if node_id in self.voters or not self.is_lost(node_id):
                 return None
