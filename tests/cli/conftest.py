@@ -66,6 +66,8 @@ class FakeCluster:
         error."""
         self.joint = False
         self.initialized: dict[str, Node] | None = None
+        self.initialize_failures: list[errors.RaftError] = []
+        """The errors that the next calls of ``initialize`` raise."""
         self.endpoints: list[list[str]] = []
         self.options: list[Mapping[str, Any]] = []
         self.calls: list[tuple[str, Any]] = []
@@ -226,7 +228,10 @@ class FakeClient(ClusterClient, WriteCalls, KeyCalls):
         return reports
 
     async def initialize(self, members: dict[str, Node]) -> None:
-        self._called("initialize").initialized = members
+        cluster = self._called("initialize")
+        if cluster.initialize_failures:
+            raise cluster.initialize_failures.pop(0)
+        cluster.initialized = members
 
     async def add_learner(self, node_id: str, node: Node, *, blocking: bool = True) -> MembershipResult:
         cluster = self._called("add_learner", node_id)

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from raftkit_core.errors import OutcomeUnknown, Unreachable
 from raftkit_core.types.autopilot import (
     MANAGED_TAG,
     Applicant,
@@ -103,6 +104,20 @@ def test_discover_begins_no_cluster_in_doubt(raftkit: Any, cluster: Any, nodes: 
     cluster.discovered = [nodes]
     assert reason in raftkit.json(*DISCOVER, "--wait", "5ms", code=code)["error"]["message"]
     assert cluster.initialized is None
+
+
+def test_discover_begins_anew_only_if_the_initialization_had_no_effect(raftkit: Any, cluster: Any) -> None:
+    unsent = Unreachable("no node answers: fake://db (timed out)", outcome="not_applied")
+    cluster.discovered, cluster.initialize_failures = [THREE], [OutcomeUnknown("the response was lost")]
+    assert raftkit(*DISCOVER).exit_code != 0
+    cluster.refusals["initialize"] = unsent
+    assert "(timed out)" in raftkit.json(*DISCOVER, "--wait", "5ms", code=124)["error"]["message"]
+    assert cluster.initialized is None
+    cluster.refusals.clear()
+    cluster.discovered, cluster.initialize_failures = [THREE, [*THREE[:2], found("n4")]], [unsent]
+    done = raftkit(*DISCOVER)
+    assert (done.exit_code, list(cluster.initialized)) == (0, ["n1", "n2", "n4"])
+    assert "waiting: no node answers" in done.stderr
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Sequence
 
 from raftkit_cli.invocation.failures import CliError
@@ -14,37 +15,49 @@ from raftkit_core.types.membership import Node
 POLL_S = 0.5
 
 
-async def discover_members(
-    client: ClusterClient, seeds: Sequence[str], expected: int, wait_s: float, report: Callable[[str], None]
-) -> dict[str, Node]:
-    """Wait until every address of ``seeds`` answers, and they belong to exactly ``expected`` nodes.
+class Discovery:
+    """Looks for exactly ``expected`` empty nodes at ``seeds``. All attempts together may take ``wait_s`` seconds."""
 
-    Raises: CliError if a node has a trace of a cluster, or after ``wait_s`` seconds; ConfigError.
-    """
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + wait_s
-    reported = None
-    while True:
-        try:
-            found = [each for seed in seeds for each in await client.discover(seed)]
-        except RaftError as error:
-            if not error.retryable:  # the nodes may still be starting
-                raise
-            obstacle = error.message
-            hint = error.hint if "--cacert" in (error.hint or "") else "start the nodes, or name one of them: -e URL"
-        else:
+    def __init__(self, seeds: Sequence[str], expected: int, wait_s: float, report: Callable[[str], None]) -> None:
+        self._seeds = seeds
+        self._expected = expected
+        self._wait_s = wait_s
+        self._deadline = time.monotonic() + wait_s
+        self._report = report
+        self._reported: str | None = None
+
+    async def members(self, client: ClusterClient) -> dict[str, Node]:
+        """Wait until every address of the seeds answers, and they belong to exactly the expected number of nodes.
+
+        Raises: CliError if a node has a trace of a cluster, or when the time is up; ConfigError.
+        """
+        while True:
+            try:
+                found = [each for seed in self._seeds for each in await client.discover(seed)]
+            except RaftError as error:
+                if not error.retryable:  # the nodes may still be starting
+                    raise
+                await self.pause_after(error)
+                continue
             members = _pristine_members(found)
             errors = [f"{each.address}: {each.error}" for each in found if each.error is not None]
-            if len(members) == expected and not errors:
+            if len(members) == self._expected and not errors:
                 return members
             names = f" ({', '.join(members)})" if members else ""
-            obstacle = "; ".join([f"found {len(members)} of {expected} nodes{names}", *errors])
-            hint = "start the missing nodes, or correct --discover and --expect"
-        if loop.time() >= deadline:
-            raise CliError("TIMEOUT", f"no cluster was begun within {wait_s:g} s: {obstacle}", hint=hint)
-        if obstacle != reported:
-            report(f"waiting: {obstacle}")
-            reported = obstacle
+            obstacle = "; ".join([f"found {len(members)} of {self._expected} nodes{names}", *errors])
+            await self._pause(obstacle, "start the missing nodes, or correct --discover and --expect")
+
+    async def pause_after(self, error: RaftError) -> None:
+        """Report a failed request, and pause before the next attempt. Raises: CliError when the time is up."""
+        hint = error.hint if "--cacert" in (error.hint or "") else "start the nodes, or name one of them: -e URL"
+        await self._pause(error.message, hint)
+
+    async def _pause(self, obstacle: str, hint: str | None) -> None:
+        if time.monotonic() >= self._deadline:
+            raise CliError("TIMEOUT", f"no cluster was begun within {self._wait_s:g} s: {obstacle}", hint=hint)
+        if obstacle != self._reported:
+            self._report(f"waiting: {obstacle}")
+            self._reported = obstacle
         await asyncio.sleep(POLL_S)
 
 

@@ -19,7 +19,7 @@ from raftkit_cli.invocation.options import (
     split_client,
     split_endpoints,
 )
-from raftkit_cli.remote.client import with_client
+from raftkit_cli.remote.client import run, with_client
 
 if TYPE_CHECKING:
     from raftkit_core.types.membership import Node
@@ -61,21 +61,18 @@ def init(
     raftkit cluster init n1=http://127.0.0.1:7401 n2=http://127.0.0.1:7402 n3=http://127.0.0.1:7403
     raftkit cluster init --discover https://db:7401 --expect 3
     """
-    from raftkit_core.admin.client import ClusterClient
-
     seeds = split_endpoints(discover)
     if bool(members) == bool(seeds):
         raise click.UsageError("either name the nodes as ID=URL …, or find them with --discover URL --expect N")
     if bool(seeds) != (expect is not None):
         raise click.UsageError("--discover and --expect need each other")
-    nodes = _listed(invocation, members) if expect is None else _discovered(invocation, seeds, expect, wait)
-    if len(nodes) == 2:
+    if (expect or len(members)) == 2:
         invocation.out.warn("two voters tolerate no failure: neither can go on alone; three tolerate one")
-
-    async def work(client: ClusterClient) -> None:
-        await client.initialize(nodes)
-
-    with_client(invocation, work, changes="the initialization", hint="see whether it did: raftkit status")
+    if expect is None:
+        nodes = _listed(invocation, members)
+        _initialize(invocation, nodes)
+    else:
+        nodes = _discover_and_initialize(invocation, seeds, expect, wait)
     tolerated = (len(nodes) - 1) // 2
     data = {"members": [{"id": node_id, "address": node.peer} for node_id, node in nodes.items()]}
     invocation.out.result(
@@ -102,12 +99,35 @@ def _listed(invocation: Invocation, members: tuple[tuple[str, str], ...]) -> dic
     return nodes
 
 
-def _discovered(invocation: Invocation, seeds: tuple[str, ...], expected: int, wait_s: float) -> dict[str, Node]:
-    from raftkit_cli.remote.discovery import discover_members
+def _initialize(invocation: Invocation, nodes: dict[str, Node]) -> None:
+    with_client(
+        invocation,
+        lambda client: client.initialize(nodes),
+        changes="the initialization",
+        hint="see whether it did: raftkit status",
+    )
+
+
+def _discover_and_initialize(
+    invocation: Invocation, seeds: tuple[str, ...], expected: int, wait_s: float
+) -> dict[str, Node]:
+    """Begin a cluster of the nodes at ``seeds``, and return them. If the request fails and certainly had no effect,
+    discover the nodes again, because they may have changed."""
+    from raftkit_cli.remote.discovery import Discovery
+    from raftkit_core.errors import RaftError
 
     invocation.endpoints = invocation.endpoints or seeds
-    find = partial(discover_members, seeds=seeds, expected=expected, wait_s=wait_s, report=invocation.out.note)
-    return with_client(invocation, find, limit_s=wait_s + len(seeds) * invocation.timeout_s)
+    discovery = Discovery(seeds, expected, wait_s, invocation.out.note)
+    while True:
+        nodes = with_client(invocation, discovery.members, limit_s=wait_s + len(seeds) * invocation.timeout_s)
+        try:
+            _initialize(invocation, nodes)
+        except RaftError as error:
+            if not error.retryable or error.outcome != "not_applied":
+                raise
+            run(discovery.pause_after(error))
+        else:
+            return nodes
 
 
 @cluster.command("events")
