@@ -97,7 +97,8 @@ groups:
           summary: "The last backup of {{ $labels.cluster }} is {{ $value | humanizeDuration }} old"
 
       - alert: RaftkitPeerBehind
-        expr: raftkit_peer_lag_entries > 5000
+        # Autopilot keeps a stopped standby as a member for a day, and the cluster does not need it.
+        expr: raftkit_peer_lag_entries > 5000 unless (raftkit_peer_is_standby == 1 unless raftkit_peer_last_contact_seconds < 60)
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from raftkit_core.admin.status import NodeStatus, PeerStatus, StorageStatus
+from raftkit_core.admin.status import MemberStatus, NodeStatus, PeerStatus, StorageStatus
 from raftkit_core.runtime.stats import NodeStats
 from raftkit_core.types.autopilot import AutopilotPolicy, AutopilotStatus
+from raftkit_core.types.membership import Node
 from raftkit_core.types.metrics import NodeCounters
 from raftkit_http.api.metrics import ApiMetrics, Measured
 
@@ -32,6 +33,7 @@ def served() -> list[tuple[str, str, str, str]]:
         millis_since_quorum_ack=1,
         millis_since_leader_contact=1,
         storage=StorageStatus(adapter="sqlite"),
+        members=[MemberStatus(id="n2", node=Node("http://n2:7401"), voter=True)],
         replication={"n2": PeerStatus(matching=9, last_contact_ms=4)},
         autopilot=AutopilotStatus(leader="n1", policy=AutopilotPolicy()),
     )

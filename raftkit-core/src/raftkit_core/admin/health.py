@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Collection
 
 from raftkit_core.admin.status import MemberStatus, NodeStatus, OtherCluster
-from raftkit_core.types.autopilot import MANAGED_TAG, VOTE_TAG, AutopilotStatus
+from raftkit_core.types.autopilot import AutopilotStatus
 from raftkit_core.types.divergence import DIGEST, REPLAY, Divergence, one_for_each_node
 
 CONTACT_MS = 1000
@@ -87,12 +87,11 @@ class ClusterStatus:
     @property
     def absent_standbys(self) -> list[str]:
         """Learners that do not answer, and that autopilot will forget. They remain after nodes were replaced or scaled
-        down, and the cluster does not need them. A read replica is no standby."""
+        down, and the cluster does not need them."""
         return [
             member.id
             for member in (self.members if self.autopilot is not None else ())
-            if not member.voter and MANAGED_TAG in member.node.tags and VOTE_TAG not in member.node.tags
-            if self.answers.get(member.id) is None and not self.works_unseen(member.id)
+            if member.is_standby and self.answers.get(member.id) is None and not self.works_unseen(member.id)
         ]
 
     def rejoins_by_itself(self, node_id: str) -> bool:

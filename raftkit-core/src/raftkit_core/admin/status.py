@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from raftkit_core.types.autopilot import AutopilotStatus
+from raftkit_core.types.autopilot import MANAGED_TAG, VOTE_TAG, AutopilotStatus
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.membership import Node
 from raftkit_core.types.metrics import NodeEvent
@@ -34,6 +34,11 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     node: Node
     voter: bool
+
+    @property
+    def is_standby(self) -> bool:
+        """Whether this is a learner that autopilot, while it is on, may promote or forget. A read replica is none."""
+        return not self.voter and MANAGED_TAG in self.node.tags and VOTE_TAG not in self.node.tags
 
 
 class LevelStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -149,6 +149,8 @@ class NodeCollector(Collector):
             yield gauge("autopilot_failure_tolerance", "Leader: further voters that may fail.", autopilot.tolerance)
             is_critical = autopilot.critical_zone is not None
             yield gauge("autopilot_zone_critical", "Leader: 1 if losing one zone would cost the quorum.", is_critical)
+            standbys = {member.id: member.is_standby for member in status.members if member.id != status.id}
+            yield peer_gauge("peer_is_standby", "Leader: 1 if the peer is a standby of autopilot.", standbys)
         yield gauge("term", "Current term.", status.term)
         yield gauge("last_log_index", "Index of the last log entry.", status.last_log_index)
         yield gauge("commit_index", "Index of the last committed entry.", status.committed)
