@@ -1,4 +1,4 @@
-"""Conditional membership changes during an upgrade. Run with ``-m released -n 0``."""
+"""Conditional membership changes during an upgrade. Run with ``-m released``."""
 
 from __future__ import annotations
 

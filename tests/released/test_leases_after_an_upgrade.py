@@ -1,4 +1,4 @@
-"""The step to level 3 of ``kv/1``, with processes of the released versions. Run with ``-m released -n 0``."""
+"""The step to level 3 of ``kv/1``, with processes of the released versions. Run with ``-m released``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Leases and ranges during an upgrade, with processes of the released version. Run with ``-m released -n 0``."""
+"""Leases and ranges during an upgrade, with processes of the released version. Run with ``-m released``."""
 
 from __future__ import annotations
 

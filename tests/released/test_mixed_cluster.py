@@ -1,6 +1,6 @@
 """A cluster is upgraded node by node: the released version and today's work run side by side, under writes.
 
-Real processes, SQLite and HTTP. Run with ``-m released -n 0``; with ``-m soak`` for twenty upgrades under kills.
+Real processes, SQLite and HTTP. Run with ``-m released``; with ``-m soak`` for twenty upgrades under kills.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The oldest dependencies that the packages admit are enough for a cluster and for the storage kit.
 
-Run with ``-m released -n 0``.
+Run with ``-m released``.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """What people wrote for a released version works, unchanged: the programs of its pages, and packages with plugins.
 
-``VERSION/programs.tar.gz`` holds them, written by ``write_programs.py``. Run with ``-m released -n 0``.
+``VERSION/programs.tar.gz`` holds them, written by ``write_programs.py``. Run with ``-m released``.
 """
 
 from __future__ import annotations
