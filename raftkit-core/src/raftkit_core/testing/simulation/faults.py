@@ -159,7 +159,7 @@ class FaultPlayer(SimOperator):
                 disk.failing = 0.3
                 self._later(action, self.calm_disks)
             case "rot":
-                if self._may_lose(node) and disk.entries:
+                if disk.entries and self._may_lose(node):
                     disk.rotten[random.choice(disk.entries).index] = None
                     sim.crash(node) if node in sim.processes else None
                     self._later(action, lambda: self.rejoin(node))
@@ -288,7 +288,8 @@ class CopyScenes:
 
     - Only some voters can reach the original. Here all of them can reach it once it is back.
     - The original is unreachable, and the copy lacks its last writes. Here a copy that starts while the original is
-      unreachable has all of its writes.
+      unreachable has all of its writes. That includes writes in progress, so the scene waits until there are none: a
+      leader that is cut off still finishes them, and commits those that a follower has acknowledged already.
 
     Disks have no faults meanwhile.
     """
@@ -318,7 +319,9 @@ class CopyScenes:
         try:
             player.mend()
             try:
-                leader = await sim.eventually(sim.leader_now, "a leader", CALM_SECONDS)
+                leader = await sim.eventually(
+                    lambda: not self._is_writing(node) and sim.leader_now(), "a leader and an idle disk", CALM_SECONDS
+                )
             except WaitTimeout:
                 return
             members = sim.inside(leader).engine.effective
@@ -329,6 +332,11 @@ class CopyScenes:
             self._player.copied = None
             player.set_weather()
             player.calm_disks()
+
+    def _is_writing(self, node: NodeId) -> bool:
+        """Whether the node's log has entries that are not on its disk yet."""
+        sim = self._sim
+        return node in sim.running and sim.inside(node).engine.state.last_log_id != sim.disk(node).last_log_id
 
     async def _two(self, node: NodeId, leader: NodeId, lasts: float, random: Random) -> None:
         """Run the node side by side with a second process on a copy of its disk.
