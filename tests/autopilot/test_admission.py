@@ -40,7 +40,9 @@ async def test_strangers_and_second_machines_are_refused_with_the_reason_and_cha
             await cluster.join_at("a", "stranger"): "stranger matches no pattern of admit (n*)",
             await cluster.join_at("b", member): f"{member} is a live member at {cluster.address(member).peer}",
             await cluster.join_at("c", leader.id): f"{leader.id} is a live member",
-            await cluster.join_at("d", "n7", config=replace(CONFIG, cluster="other")): "n7 belongs to other/default",
+            await cluster.join_at(
+                "d", "n7", config=replace(CONFIG, cluster="other")
+            ): "n7 has the cluster name 'other'",
             await cluster.join_at("f", "n8", config=replace(CONFIG, single_term_leader=True)): "single_term_leader",
         }
         await asyncio.sleep(5)
@@ -154,6 +156,8 @@ class OlderTransport(MemoryNetworkFactory):
         ({"tags": {"zone": "a"}}, "need join"),
         ({"join": ["memory:hub/db"], "tags": {"zone": 1}}, "must be texts"),
         ({"join": ["memory:hub/db"], "tags": {"vote": "no"}}, "can only be never"),
+        ({"join": ["memory:hub/db"], "tags": {"Zone": "c"}}, "reads is zone"),
+        ({"join": ["memory:hub/db"], "tags": {"voter": "never"}}, "reads is vote"),
         ({"join": ["memory:hub/db"], "tags": {"raftkit.managed": "true"}}, "reserved"),
         ({"join": ["memory:hub/db"], "network": OlderTransport("hub", "n1")}, "OlderTransport cannot announce"),
     ],

@@ -77,7 +77,7 @@ async def test_two_empty_voters_wait_and_recovery_is_advised_once_the_third_retu
         await cluster.join("n3")
         await cluster.stays(9)
         assert [raft.is_pristine for raft in map(cluster.raft, ("n1", "n2", "n3"))] == [True, True, False]
-        assert cluster.raft("n1").joining == "none of n3 knows a leader"
+        assert cluster.raft("n1").joining == "no node that answers (n3) knows a leader"
         answers = {node_id: await raft.status() for node_id, raft in cluster.rafts.items()}
         assert "recover" in next_step(ClusterStatus(answers["n3"], answers, {}))
 

@@ -69,7 +69,7 @@ async def test_a_policy_is_refused_while_a_member_holds_the_level() -> None:
 
 async def test_an_invalid_policy_is_refused() -> None:
     wrong = [{"voters": 4}, {"voters": "3"}, {"admit": "db-*"}, {"admit": [""]}, {"replace_after_ms": 5}]
-    wrong += [{"stable_after_ms": 1.5}, {"forget_after_ms": 2000}]
+    wrong += [{"stable_after_ms": 1.5}, {"forget_after_ms": 2000}, {"admit": ["n4,n5"]}]
     async with piloted(0) as cluster:
         raft = await cluster.start("n1")
         for policy in [*(AutopilotPolicy(**fields) for fields in wrong), {"voters": 3}]:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import shlex
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -81,10 +83,10 @@ def test_show_says_what_blocks_and_who_is_refused(raftkit: Any, cluster: Any) ->
 
 def test_discover_waits_for_exactly_the_expected_nodes(raftkit: Any, cluster: Any) -> None:
     twice = found("n1", address="fake://[::1]")
-    cluster.discovered = [THREE[:2], [*THREE, SILENT], [*THREE, found("n4")], [*THREE, twice]]
+    cluster.discovered = [THREE[:2], [*THREE, SILENT], [*THREE, twice]]
     done = raftkit(*DISCOVER, endpoint=None)
     assert done.exit_code == 0
-    assert done.stderr.count("waiting: found") == 3
+    assert done.stderr.count("waiting: found") == 2
     assert cluster.initialized == {each.id: each.node for each in THREE}
     assert cluster.endpoints[-1] == ["fake://db"]
 
@@ -96,6 +98,7 @@ def test_discover_waits_for_exactly_the_expected_nodes(raftkit: Any, cluster: An
         ([*THREE, SILENT], 124, "fake://n4: connection refused"),
         ([*THREE[:2], found("n3", trace="n3 belongs to cluster c")], 8, "n3 belongs to cluster c"),
         ([*THREE, found("n4", trace="n4 belongs to cluster c", error="another name")], 8, "n4 belongs to cluster c"),
+        ([*THREE, found("n4")], 9, "found 4 nodes (n1, n2, n3, n4), but --expect is 3"),
         ([*THREE, found("n3", "fake://other")], 9, "two nodes have the id n3"),
         ([*THREE[:2], found("n3", tags={"vote": "never"})], 9, "vote=never"),
     ],
@@ -177,3 +180,54 @@ def test_member_commands_mention_bars_and_the_goal(raftkit: Any, cluster: Any) -
     assert "removing n3 bars its id" in notes
     assert "autopilot will return to 3 voters" in notes
     assert "lifts the bar" in raftkit("member", "add", "n4", "fake://n4", "--dry-run").stderr
+
+
+def test_show_waits_for_a_named_node(raftkit: Any, cluster: Any) -> None:
+    words = ("autopilot", "show", "--wait", "5ms", "--node", "n5")
+    n5 = MemberHealth(id="n5", voter=False, managed=True, zone=None, state="healthy", leaving=False, silent_ms=0)
+    for fields, reason in (
+        ({}, "n5 has not asked to join"),
+        ({"applicants": [Applicant(id="n5", peer="fake://n5", refusal="no pattern")]}, "n5 is refused: no pattern"),
+        ({"members": [replace(n5, state="dead")]}, "n5 is dead"),
+        ({"members": [replace(n5, leaving=True)]}, "n5 is leaving"),
+    ):
+        turn_on(cluster, **fields)
+        assert raftkit.json(*words, code=124)["error"]["message"].endswith(reason)
+    turn_on(cluster, members=[replace(n5, tags={"vote": "never"})])
+    assert "vote=never" in raftkit(*words).stdout
+    raftkit.json("autopilot", "show", "--node", "n5", code=2)
+
+
+def test_off_prints_the_command_that_restores_the_policy(raftkit: Any, cluster: Any) -> None:
+    raftkit.json("autopilot", "set", "--voters", "5", "--admit", "n4,n[5,6]", "--replace-after", "1h30m")
+    policy = AutopilotPolicy(5, ("n4", "n[5,6]"), replace_after_ms=5_400_000)
+    assert cluster.autopilot.policy == policy
+    raftkit.json(*shlex.split(raftkit("autopilot", "off").stderr.partition(": raftkit ")[2]))
+    assert cluster.autopilot.policy == policy
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (["on"], "Did you mean 'set'?"),
+        (["status"], "Did you mean 'show'?"),
+        (["set", "--forget-after", "2s"], "--forget-after (2s) must not be less than --replace-after (1m)"),
+    ],
+)
+def test_a_wrong_command_says_what_is_meant(raftkit: Any, cluster: Any, words: list[str], message: str) -> None:
+    assert message in raftkit.json("autopilot", *words, code=2)["error"]["message"]
+
+
+def test_status_names_refused_nodes_and_member_commands_know_of_autopilot(raftkit: Any, cluster: Any) -> None:
+    turn_on(cluster, applicants=[Applicant(id="x", peer="fake://x", refusal="no pattern")])
+    assert "x at fake://x is refused: no pattern\n" in raftkit("status").stdout
+    assert "autopilot promotes it" in raftkit("member", "add", "n4", "fake://n4", "--no-wait").stdout
+    cluster.members["n4"] = (Node("fake://n4", tags={"zone": "c"}), False)
+    assert "zone=c" in raftkit("member", "list", "-v").stdout
+
+
+def test_discover_says_how_to_use_the_ca_of_the_context(raftkit: Any, cluster: Any) -> None:
+    Path("ca.pem").touch()
+    raftkit.json("context", "set", "prod", "-e", "fake://n1", "--cacert", "ca.pem")
+    cluster.refusals["discover"] = Unreachable("its certificate is not trusted", hint="name it: --cacert FILE")
+    assert "--context prod" in raftkit(*DISCOVER, "--wait", "5ms", endpoint=None).stderr

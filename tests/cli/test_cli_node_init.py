@@ -47,7 +47,9 @@ def test_the_unit_waits_for_ready_and_gives_a_node_time_to_close(raftkit: Any) -
 
 
 def test_with_autopilot_all_known_nodes_are_seeds_and_none_begins_a_cluster(raftkit: Any) -> None:
-    assert "--expect 2" in raftkit("node", "init", "n1=10.0.0.1", "n2=10.0.0.2", "--autopilot").stderr
+    notes = raftkit("node", "init", "n1=10.0.0.1", "n2=10.0.0.2", "--autopilot").stderr
+    assert "--expect 2" in notes
+    assert "raftkit autopilot set --voters 3 --admit n1,n2" in notes
     raftkit.json("node", "init", "n3=10.0.0.3", "--join", "--autopilot")
     seeds = [f"https://10.0.0.{number}:7401" for number in (1, 2, 3)]
     for node_id, join in (("n1", seeds[:2]), ("n3", seeds)):
@@ -61,6 +63,7 @@ def test_with_autopilot_all_known_nodes_are_seeds_and_none_begins_a_cluster(raft
     [
         (["--join", "http://127.0.0.1:1", "--initial-cluster", "n1=http://127.0.0.1:2"], 9, "exclude each other"),
         (["--tag", "zone=b"], 9, "need join"),
+        (["--join", "http://127.0.0.1:1", "--tag", "Zone=c"], 9, "reads is zone"),
         (["--join", ""], 9, "names no address"),
         (["--join", "http://127.0.0.1:1", "--tag", "zone"], 2, "NAME=VALUE"),
     ],
@@ -117,3 +120,11 @@ def test_nothing_is_overwritten_and_no_second_cluster_begins_beside_the_first(ra
 def test_an_invalid_address_creates_no_files(raftkit: Any, address: str) -> None:
     assert raftkit.json("node", "init", f"n1={address}", code=9)["error"]["hint"]
     assert not list(Path().iterdir())
+
+
+def test_a_joining_node_needs_the_folder_of_the_first_nodes(raftkit: Any) -> None:
+    words = ("node", "init", "n5=10.0.0.5", "--join")
+    assert "lacks the CA" in raftkit.json(*words, "--autopilot", code=9)["error"]["message"]
+    assert not list(Path().iterdir())
+    done = raftkit(*words)
+    assert (done.exit_code, "a new CA was made" in done.stderr) == (0, True)

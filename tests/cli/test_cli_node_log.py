@@ -53,6 +53,13 @@ def test_a_non_member_and_a_parked_node_log_what_to_do(capsys: pytest.CaptureFix
     assert "n9 parked, needs to rejoin: another store; at a node that has the data: raftkit member rejoin n9\n" in told
 
 
+def test_an_emptied_node_with_join_advises_no_command(capsys: pytest.CaptureFixture[str]) -> None:
+    log = NodeLog("n9", Output())
+    log.announces = True
+    log.changed(RaftMetrics(id="n9", state=ServerState.LEARNER, needs_rejoin="another store"))
+    assert capsys.readouterr().err.endswith("n9 has lost its data, and asks the leader to rejoin: another store\n")
+
+
 def test_a_node_that_moved_says_once_how_the_members_learn_of_it(capsys: pytest.CaptureFixture[str]) -> None:
     nodes = {"n1": Node("http://127.0.0.1:7401"), "n2": Node("http://127.0.0.1:7402")}
     seen = RaftMetrics(

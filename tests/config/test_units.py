@@ -22,6 +22,10 @@ def test_durations_are_read_as_seconds(text: str, expected: float) -> None:
     assert parse_duration_s(text) == expected
 
 
+def test_the_terms_of_a_duration_are_added() -> None:
+    assert (parse_duration_s("1h30m"), parse_duration_ms("1d1.5s5ms")) == (5400, 86_401_505)
+
+
 @pytest.mark.claim("api-snapshot-max-chunk")
 @pytest.mark.parametrize(
     ("text", "expected"),
@@ -32,7 +36,9 @@ def test_sizes_are_read_as_bytes(text: str | int, expected: int) -> None:
 
 
 @pytest.mark.claim("api-parseerror-invalidsnapshotpolicy-invalidnumber")
-@pytest.mark.parametrize("text", ["", "s", "5 parsecs", "-5s", "0.5ms", "1e3s", "٣s", -1, 1.5, True, None])
+@pytest.mark.parametrize(
+    "text", ["", "s", "5 parsecs", "-5s", "0.5ms", "1e3s", "1h30", "1h3x", "٣s", -1, 1.5, True, None]
+)
 def test_an_invalid_duration_is_refused(text: object) -> None:
     with pytest.raises(ValueError, match="expected a duration like 250ms"):
         parse_duration_ms(text)  # type: ignore[arg-type]

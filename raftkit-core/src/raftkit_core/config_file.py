@@ -232,7 +232,7 @@ class _Reader:
             except ConfigError as error:
                 raise ConfigError(f"[node] {error.message}", hint=error.hint) from None
         if (problem := tags_problem(node.tags)) is not None:
-            raise ConfigError(f"[node] {problem}", hint='write tags = { zone = "b" }')
+            raise ConfigError(f"[node] {problem}", hint='write tags = { zone = "b", vote = "never" }')
         return NodeFile(
             origin=origin,
             node_id=node.id,

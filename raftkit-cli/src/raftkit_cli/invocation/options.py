@@ -93,7 +93,7 @@ class Duration(_DurationType):
         try:
             seconds = parse_duration_s(str(value))
         except ValueError:
-            self.fail(f"{value!r} is not a duration: write 250ms, 5s or 2m", param, ctx)
+            self.fail(f"{value!r} is not a duration: write 250ms, 5s, 2m, 1h30m or 7d", param, ctx)
         if seconds <= 0:
             self.fail(f"the duration must be longer than 0, not {value!r}", param, ctx)
         return seconds
@@ -311,13 +311,15 @@ def _no_secret_here(text: str, option: str) -> str:
 
 
 class SubcommandGroup(click.Group):
-    """A group of commands. An error for an unknown command suggests the most similar one."""
+    """A group of commands. An error for an unknown command suggests the most similar one, or the one that
+    ``synonyms`` gives for that word."""
 
     command_class = Subcommand
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
+    def __init__(self, *args: Any, synonyms: dict[str, str] | None = None, **kwargs: Any) -> None:
         kwargs["context_settings"] = _CONTEXT_SETTINGS | (kwargs.get("context_settings") or {})
         super().__init__(*args, **kwargs)
+        self._synonyms = synonyms or {}
         self.params.extend(global_options(hidden=True))
 
     def resolve_command(
@@ -327,7 +329,7 @@ class SubcommandGroup(click.Group):
         if not name.startswith("-") and self.get_command(ctx, name) is None:
             import difflib
 
-            near = difflib.get_close_matches(name, self.list_commands(ctx), n=1)
+            near = difflib.get_close_matches(self._synonyms.get(name, name), self.list_commands(ctx), n=1)
             suffix = f" Did you mean {near[0]!r}?" if near else ""
             raise click.UsageError(f"No such command {name!r}.{suffix}", ctx=ctx)
         return super().resolve_command(ctx, args)

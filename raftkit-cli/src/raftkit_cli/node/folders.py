@@ -138,6 +138,15 @@ def parse_machine(text: str) -> Machine:
     return Machine(host, port or (443 if "://" in text else DEFAULT_PORT))
 
 
+def _missing_for_joining(out: Path, others: list[Path]) -> str | None:
+    """What ``out`` lacks for a node that joins by itself. ``others`` are the files of the nodes in it."""
+    if not (out / "certs/ca.pem").exists():
+        return "the CA (certs/ca.pem)"
+    if not (out / "tokens").exists():
+        return "the file of access tokens (tokens)"
+    return None if others else "the folders with the addresses of the nodes (ID/raftkit.toml)"
+
+
 def write_machines(
     out: Path,
     machines: Mapping[str, Machine],
@@ -167,6 +176,11 @@ def write_machines(
         raise ConfigError(
             f"{out} has the nodes of a cluster already: {names}",
             hint="--join makes further nodes for it; --out names another folder",
+        )
+    if join and autopilot and (missing := _missing_for_joining(out, others)):
+        raise ConfigError(
+            f"{out.resolve()} lacks {missing} of the cluster, so the new node could never join it",
+            hint="run this where raftkit node init wrote the first nodes, or name that folder: --out FOLDER",
         )
     cluster = cluster or (load_node_file(others[0]).cluster if others else None) or "default"
     authority, _ = Authority.in_folder(out / "certs")

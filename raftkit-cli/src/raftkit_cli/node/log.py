@@ -51,7 +51,8 @@ class NodeLog:
         logging.basicConfig(level=level, handlers=[handler], force=True)
         if level > logging.DEBUG:
             logging.getLogger("asyncio").setLevel(logging.ERROR)
-        logging.getLogger("raftkit.audit").setLevel(logging.INFO)  # always log who changes the cluster
+        for name in ("raftkit.audit", "raftkit.autopilot"):  # always log who changes the cluster, and why
+            logging.getLogger(name).setLevel(logging.INFO)
 
     def starting(self, data_dir: Path, storage: str, network: str, accelerators: Sequence[str] = ()) -> None:
         """Log that the node is starting.
@@ -126,7 +127,8 @@ class NodeLog:
             text = f"leader is {now['leader']}" if now["leader"] else "no leader"
             self._event("leader", f"{text}, term {now['term']}", leader=now["leader"], term=now["term"])
         doing = f"{now['role']}, term {now['term']}, leader {now['leader'] or 'unknown'}"
-        parked = now["needs_rejoin"] and f"parked, needs to rejoin: {now['needs_rejoin']}"
+        parking = "has lost its data, and asks the leader to rejoin" if self.announces else "parked, needs to rejoin"
+        parked = now["needs_rejoin"] and f"{parking}: {now['needs_rejoin']}"
         self._manager.status(now["fatal"] or parked or doing)
         if now["members"] != before["members"] and now["members"]:
             is_member = self._node_id in metrics.membership.membership.nodes
@@ -139,8 +141,9 @@ class NodeLog:
         if now["snapshot"] != before["snapshot"] and now["snapshot"] is not None:
             self._event("snapshot", f"snapshot up to {now['snapshot']}", index=now["snapshot"])
         if now["needs_rejoin"] != before["needs_rejoin"] and now["needs_rejoin"]:
-            next_step = f"at a node that has the data: raftkit member rejoin {self._node_id}"
-            self._event("needs_rejoin", f"parked, needs to rejoin: {now['needs_rejoin']}; {next_step}")
+            # If autopilot is off, the leader's refusal tells a node with ``join`` about this command.
+            by_hand = f"; at a node that has the data: raftkit member rejoin {self._node_id}"
+            self._event("needs_rejoin", parked + ("" if self.announces else by_hand))
         if now["fatal"] != before["fatal"] and now["fatal"]:
             self._event("fatal", f"fatal: {now['fatal']}")
 

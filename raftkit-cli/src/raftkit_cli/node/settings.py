@@ -50,6 +50,7 @@ class NodeSettings:
         from raftkit_cli.invocation.endpoints import DEFAULT_CONFIG_FILE
         from raftkit_core.config_file import NodeFile, load_node_file, written_keys
         from raftkit_core.errors import ConfigError
+        from raftkit_core.types.autopilot import tags_problem
         from raftkit_core.types.membership import Node
 
         path = invocation.config_path
@@ -86,6 +87,8 @@ class NodeSettings:
             }
         settings.join = list(split_endpoints(flags["join"] or ())) or file.join
         settings.tags = file.tags | dict(flags["tags"] or ())
+        if (problem := tags_problem(settings.tags)) is not None:
+            raise ConfigError(problem, hint="autopilot reads --tag zone=NAME and --tag vote=never")
         if flags["join"] and not split_endpoints(flags["join"]):
             raise ConfigError("--join names no address", hint="is a variable empty?")
         if settings.join and settings.initial_cluster is not None:

@@ -13,18 +13,27 @@ from raftkit_core.types.autopilot import DiscoveredNode
 from raftkit_core.types.membership import Node
 
 POLL_S = 0.5
+POLL_FACTOR_MAX = 8
+"""While nothing changes, the pause doubles up to this multiple, because every request is a line in the audit log."""
 
 
 class Discovery:
-    """Looks for exactly ``expected`` empty nodes at ``seeds``. All attempts together may take ``wait_s`` seconds."""
+    """Looks for exactly ``expected`` empty nodes at ``seeds``. All attempts together may take ``wait_s`` seconds.
 
-    def __init__(self, seeds: Sequence[str], expected: int, wait_s: float, report: Callable[[str], None]) -> None:
+    ``withheld`` is the option that would add the CA and the token of the cluster in use, if they are not used.
+    """
+
+    def __init__(
+        self, seeds: Sequence[str], expected: int, wait_s: float, report: Callable[[str], None], withheld: str | None
+    ) -> None:
         self._seeds = seeds
         self._expected = expected
         self._wait_s = wait_s
         self._deadline = time.monotonic() + wait_s
         self._report = report
+        self._withheld = withheld
         self._reported: str | None = None
+        self._factor = 1
 
     async def members(self, client: ClusterClient) -> dict[str, Node]:
         """Wait until every address of the seeds answers, and they belong to exactly the expected number of nodes.
@@ -40,6 +49,12 @@ class Discovery:
                 await self.pause_after(error)
                 continue
             members = _pristine_members(found)
+            if len(members) > self._expected:
+                raise ConfigError(
+                    f"no cluster was begun: found {len(members)} nodes ({', '.join(members)}),"
+                    f" but --expect is {self._expected}",
+                    hint="correct --discover or --expect, or start the other nodes after the cluster has begun",
+                )
             errors = [f"{each.address}: {each.error}" for each in found if each.error is not None]
             if len(members) == self._expected and not errors:
                 return members
@@ -49,16 +64,23 @@ class Discovery:
 
     async def pause_after(self, error: RaftError) -> None:
         """Report a failed request, and pause before the next attempt. Raises: CliError when the time is up."""
-        hint = error.hint if "--cacert" in (error.hint or "") else "start the nodes, or name one of them: -e URL"
-        await self._pause(error.message, hint)
+        if "--cacert" not in (error.hint or ""):
+            await self._pause(error.message, "start the nodes, or name one of them: -e URL")
+            return
+        hint = error.hint
+        if self._withheld is not None:
+            hint = f"{hint}; or use the CA and the token of the cluster in use: {self._withheld}"
+        # Waiting seldom helps here, so say what to do at once.
+        await self._pause(error.message, hint, reports_hint=True)
 
-    async def _pause(self, obstacle: str, hint: str | None) -> None:
+    async def _pause(self, obstacle: str, hint: str | None, *, reports_hint: bool = False) -> None:
         if time.monotonic() >= self._deadline:
             raise CliError("TIMEOUT", f"no cluster was begun within {self._wait_s:g} s: {obstacle}", hint=hint)
         if obstacle != self._reported:
-            self._report(f"waiting: {obstacle}")
-            self._reported = obstacle
-        await asyncio.sleep(POLL_S)
+            self._report(f"waiting: {obstacle}" + (f"; {hint}" if reports_hint else ""))
+            self._reported, self._factor = obstacle, 1
+        await asyncio.sleep(min(POLL_S * self._factor, self._deadline - time.monotonic()))
+        self._factor = min(2 * self._factor, POLL_FACTOR_MAX)
 
 
 def _pristine_members(found: Sequence[DiscoveredNode]) -> dict[str, Node]:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from typing import TYPE_CHECKING
 
 import click
 
 from raftkit_cli.invocation.failures import CliError
-from raftkit_cli.invocation.options import Duration, Invocation, SubcommandGroup, pass_invocation
+from raftkit_cli.invocation.options import Duration, Invocation, SubcommandGroup, check_node_id, pass_invocation
 from raftkit_cli.invocation.output import Output, human_ms
 from raftkit_cli.remote.client import with_client
 
@@ -21,7 +22,12 @@ POLL_S = 0.25
 _dry_run = click.option("--dry-run", is_flag=True, help="Only say what it would do.")
 
 
-@click.group(cls=SubcommandGroup, name="autopilot", no_args_is_help=True)
+@click.group(
+    cls=SubcommandGroup,
+    name="autopilot",
+    no_args_is_help=True,
+    synonyms={"on": "set", "enable": "set", "disable": "off", "status": "show"},
+)
 def autopilot() -> None:
     """Let the leader add, replace and remove members."""
 
@@ -31,8 +37,8 @@ def autopilot() -> None:
 @click.option(
     "--admit",
     multiple=True,
-    metavar="PATTERN",
-    help="Ids of new nodes that may join, such as 'db-*'. May be repeated; '' admits none. [at first: none]",
+    metavar="PATTERN[,…]",
+    help="Ids of new nodes that may join, such as 'db-*'. Replaces the earlier list; '' admits none. [at first: none]",
 )
 @click.option("--stable-after", type=Duration(), help="Health before a learner is promoted. [at first: 10s]")
 @click.option("--replace-after", type=Duration(), help="Silence before a voter is replaced. [at first: 1m]")
@@ -55,12 +61,15 @@ def set_policy(
     if voters is not None:
         changes["voters"] = int(voters)
     if admit:
-        changes["admit"] = tuple(dict.fromkeys(filter(None, admit)))
+        # A comma within a set, as in n[4,5], separates nothing.
+        patterns = (pattern.strip() for given in admit for pattern in re.split(r",(?![^[]*])", given))
+        changes["admit"] = tuple(dict.fromkeys(filter(None, patterns)))
     before = with_client(invocation, lambda client: client.autopilot_status())
     policy = replace(before.policy or AutopilotPolicy(), **changes)
     if (problem := policy.problem()) is not None:
         for name in timers:
-            problem = problem.replace(f"{name}_ms", f"--{name.replace('_', '-')} (in ms)")
+            value = _duration(getattr(policy, f"{name}_ms"))
+            problem = problem.replace(f"{name}_ms", f"--{name.replace('_', '-')} ({value})")
         raise click.UsageError(problem)
     _change(invocation, "autopilot.set", policy, dry_run)
 
@@ -69,8 +78,14 @@ def set_policy(
 @_dry_run
 @pass_invocation
 def turn_off(invocation: Invocation, dry_run: bool) -> None:
-    """Turn autopilot off. The members stay as they are, and a change of voters that has begun is finished."""
+    """Turn autopilot off. The members stay as they are, and a change of voters that has begun is finished.
+
+    The cluster forgets the policy, so the command prints how to set it again.
+    """
+    before = with_client(invocation, lambda client: client.autopilot_status()).policy
     _change(invocation, "autopilot.off", None, dry_run)
+    if before is not None and not dry_run:
+        invocation.out.note(f"To turn it on again with the same policy: raftkit autopilot set {_options(before)}")
 
 
 def _change(invocation: Invocation, verb: str, policy: AutopilotPolicy | None, dry_run: bool) -> None:
@@ -93,20 +108,38 @@ def _change(invocation: Invocation, verb: str, policy: AutopilotPolicy | None, d
 
 @autopilot.command("show")
 @click.option("--wait", type=Duration(), help="First wait at most this long until the goal is met and no step is left.")
+@click.option(
+    "--node",
+    "nodes",
+    multiple=True,
+    metavar="ID",
+    help="With --wait: also until it is a healthy member. May be repeated.",
+)
 @pass_invocation
-def show(invocation: Invocation, wait: float | None) -> None:
-    """Show the policy, the next step or what blocks it, the health of the members, and the nodes that ask to join."""
+def show(invocation: Invocation, wait: float | None, nodes: tuple[str, ...]) -> None:
+    """Show the policy, the next step or what blocks it, the health of the members, and the nodes that ask to join.
+
+    The leader knows nothing of a node that has not asked yet, so name a node that you have just started:
+
+    \b
+    raftkit autopilot show --wait 2m --node db-4
+    """
     import msgspec
 
+    if nodes and wait is None:
+        raise click.UsageError("--node needs --wait")
+    for node_id in nodes:
+        check_node_id(node_id)
+
     async def fetch(client: ClusterClient) -> AutopilotStatus:
-        return await (client.autopilot_status() if wait is None else _until_settled(client, wait))
+        return await (client.autopilot_status() if wait is None else _until_settled(client, wait, nodes))
 
     status = with_client(invocation, fetch, limit_s=(wait or 0) + invocation.timeout_s)
     invocation.out.result("autopilot.show", msgspec.to_builtins(status), lambda: _show_human(invocation.out, status))
 
 
-async def _until_settled(client: ClusterClient, wait_s: float) -> AutopilotStatus:
-    """Return the status once autopilot has nothing left to do. Raises: CliError."""
+async def _until_settled(client: ClusterClient, wait_s: float, nodes: tuple[str, ...]) -> AutopilotStatus:
+    """Return the status once autopilot has nothing left to do, and ``nodes`` are healthy members. Raises: CliError."""
     from raftkit_core.errors import RaftError
 
     loop = asyncio.get_running_loop()
@@ -121,19 +154,25 @@ async def _until_settled(client: ClusterClient, wait_s: float) -> AutopilotStatu
         else:
             if status.policy is None:
                 raise CliError("CONFIG", "autopilot is off", hint="turn it on: raftkit autopilot set")
-            if (pending := _pending(status)) is None:
+            if (pending := _pending(status, nodes)) is None:
                 return status
         if loop.time() >= deadline:
             raise CliError("TIMEOUT", f"not done after {wait_s:g} s: {pending}", hint="raftkit autopilot show")
         await asyncio.sleep(POLL_S)
 
 
-def _pending(status: AutopilotStatus) -> str | None:
-    """What autopilot has yet to do or to wait for; None if there is nothing. Dead learners do not count."""
+def _pending(status: AutopilotStatus, nodes: tuple[str, ...]) -> str | None:
+    """What autopilot has yet to do or to wait for; None if there is nothing. Dead learners and refused nodes count
+    only if they are among ``nodes``."""
+    states = {each.id: each.state for each in status.members}
     reasons = [
+        *(f"{each.id} is refused: {each.refusal}" for each in status.applicants if each.refusal and each.id in nodes),
         status.next_step or status.blocked,
         *(f"{each.id} is not admitted yet" for each in status.applicants if each.refusal is None),
         *(f"{each.id} is {each.state}" for each in status.members if each.state in ("lagging", "silent", "lost")),
+        *(f"{each.id} is leaving" for each in status.members if each.leaving),
+        *(f"{node_id} is dead" for node_id in nodes if states.get(node_id) == "dead"),
+        *(f"{node_id} has not asked to join" for node_id in nodes if node_id not in states),
         None if status.is_goal_met else "the goal is not met",
     ]
     return next(filter(None, reasons), None)
@@ -143,19 +182,24 @@ def _show_human(out: Output, status: AutopilotStatus) -> None:
     from raftkit_core.admin.health import autopilot_sentence
 
     out.line(f"autopilot: {autopilot_sentence(status)}")
-    if (policy := status.policy) is not None:
-        admit = " ".join(f"--admit '{pattern}'" for pattern in policy.admit or ("",))
-        out.line(
-            f"policy: --voters {policy.voters} {admit} --stable-after {_duration(policy.stable_after_ms)}"
-            f" --replace-after {_duration(policy.replace_after_ms)} --forget-after {_duration(policy.forget_after_ms)}"
-        )
+    if status.policy is not None:
+        out.line(f"policy: {_options(status.policy)}")
     rows = [_row(member, status.leader) for member in status.members]
-    out.table(("NODE", "MEMBER", "ZONE", "STATE", "MANAGED"), rows)
+    out.table(("NODE", "MEMBER", "ZONE", "STATE", "MANAGED", "TAGS" if any(row[-1] for row in rows) else ""), rows)
     for each in status.applicants:
         verdict = "asks to join" if each.refusal is None else f"is refused: {each.refusal}"
         out.line(f"{each.id} at {each.peer} {verdict}")
     if status.barred:
         out.line(f"barred: {', '.join(status.barred)}; raftkit member add takes a node back")
+
+
+def _options(policy: AutopilotPolicy) -> str:
+    """The options of ``autopilot set`` that give ``policy``."""
+    admit = " ".join(f"--admit '{pattern}'" for pattern in policy.admit or ("",))
+    return (
+        f"--voters {policy.voters} {admit} --stable-after {_duration(policy.stable_after_ms)}"
+        f" --replace-after {_duration(policy.replace_after_ms)} --forget-after {_duration(policy.forget_after_ms)}"
+    )
 
 
 def _row(member: MemberHealth, leader: str) -> list[str]:
@@ -168,6 +212,7 @@ def _row(member: MemberHealth, leader: str) -> list[str]:
         member.zone or "-",
         f"{state}, leaving" if member.leaving else state,
         "yes" if member.managed else "no",
+        " ".join(f"{name}={value}" for name, value in member.tags.items() if name != "zone"),
     ]
 
 

@@ -55,7 +55,7 @@ def init(
     once, and never from a start script: nodes that have lost their data would become a second cluster.
 
     --discover waits until all addresses answer and belong to exactly --expect nodes. It stops with exit status 8 if one
-    of them belongs to a cluster.
+    of them belongs to a cluster, or has found one to join.
 
     \b
     raftkit cluster init n1=http://127.0.0.1:7401 n2=http://127.0.0.1:7402 n3=http://127.0.0.1:7403
@@ -79,8 +79,8 @@ def init(
         "cluster.init",
         data,
         lambda: invocation.out.line(
-            f"cluster of {len(nodes)} voters begun: {', '.join(nodes)} (tolerates {tolerated} failed). "
-            "Look at it: raftkit status"
+            f"cluster of {len(nodes)} voter{'s' * (len(nodes) != 1)} begun: {', '.join(nodes)} "
+            f"(tolerates {tolerated} failed). Look at it: raftkit status"
         ),
     )
 
@@ -113,11 +113,12 @@ def _discover_and_initialize(
 ) -> dict[str, Node]:
     """Begin a cluster of the nodes at ``seeds``, and return them. If the request fails and certainly had no effect,
     discover the nodes again, because they may have changed."""
+    from raftkit_cli.invocation.endpoints import resolve
     from raftkit_cli.remote.discovery import Discovery
     from raftkit_core.errors import RaftError
 
     invocation.endpoints = invocation.endpoints or seeds
-    discovery = Discovery(seeds, expected, wait_s, invocation.out.note)
+    discovery = Discovery(seeds, expected, wait_s, invocation.out.note, resolve(invocation).withheld)
     while True:
         nodes = with_client(invocation, discovery.members, limit_s=wait_s + len(seeds) * invocation.timeout_s)
         try:

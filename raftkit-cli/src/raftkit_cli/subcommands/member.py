@@ -40,7 +40,7 @@ def member() -> None:
 @member.command("list")
 @pass_invocation
 def list_members(invocation: Invocation) -> None:
-    """Every member, voter or learner, with its address."""
+    """Every member, voter or learner, with its address; with -v also its tags."""
     status = _leader_status(invocation)
     data = {
         "members": [_fields(item) for item in status.members],
@@ -50,11 +50,16 @@ def list_members(invocation: Invocation) -> None:
     }
 
     def human() -> None:
+        headers = ["NODE", "MEMBER", "", "ADDRESS"]
         rows = [
-            (item.id, "voter" if item.voter else "learner", "leader" if item.id == status.leader else "", address(item))
+            [item.id, "voter" if item.voter else "learner", "leader" if item.id == status.leader else "", address(item)]
             for item in status.members
         ]
-        invocation.out.table(("NODE", "MEMBER", "", "ADDRESS"), rows)
+        if invocation.out.verbose:
+            headers.append("TAGS")
+            for row, item in zip(rows, status.members, strict=True):
+                row.append(" ".join(f"{name}={value}" for name, value in item.node.tags.items()) or "-")
+        invocation.out.table(headers, rows)
         if status.joint:
             invocation.out.note("a membership change is under way")
 
@@ -115,6 +120,8 @@ def add(
         result = _promote_added(invocation, changes, node)
     done = "is a learner" if no_wait else "is a learner and has caught up"
     text = f"{node} {done}. Make it a voter: raftkit member promote {node}"
+    if status.autopilot is not None:
+        text = f"{node} {done}. If it runs with --join, autopilot promotes it when a voter is needed"
     if voter:
         text = f"{node} has caught up and is a voter"
     _report(invocation, "member.add", change, result, text)

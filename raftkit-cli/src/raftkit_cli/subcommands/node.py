@@ -155,7 +155,12 @@ def init_nodes(
             raise click.UsageError(f"{node_id} is listed twice")
         machines[node_id] = parse_machine(address)
     program = program or str(Path(sys.executable).with_name("raftkit"))
+    had_ca = (out / "certs/ca.pem").exists()
     folders = write_machines(out, machines, cluster=cluster, program=program, join=join, autopilot=autopilot)
+    if join and not had_ca:
+        invocation.out.warn(
+            "a new CA was made, which no running cluster trusts; run this where node init wrote the first nodes"
+        )
     data = {
         "nodes": {name: {"folder": str(folder), "url": machines[name].url} for name, folder in folders.items()},
         "ca": str(out / "certs/ca.pem"),
@@ -166,7 +171,10 @@ def init_nodes(
         for name, folder in folders.items():
             invocation.out.line(f"{folder}  for {machines[name].host}: copy it there as {HOME}")
         if join and autopilot:
-            invocation.out.note("When it runs, autopilot admits it: raftkit autopilot show")
+            nodes = " ".join(f"--node {name}" for name in machines)
+            invocation.out.note(
+                f"Autopilot admits a node whose id matches its --admit: raftkit autopilot show --wait 2m {nodes}"
+            )
         elif join:
             name, machine = next(iter(machines.items()))
             invocation.out.note(f"When it runs: raftkit member add {name} {machine.url} --voter")
@@ -176,6 +184,10 @@ def init_nodes(
             invocation.out.note(f"Use the cluster from here: raftkit context set prod -e {urls} {access}")
             if autopilot:
                 invocation.out.note(f"Begin it, once: raftkit cluster init --discover {urls} --expect {len(machines)}")
+                voters = max(goal for goal in (3, 5, 7) if goal <= max(len(machines), 3))
+                invocation.out.note(
+                    f"Turn autopilot on: raftkit autopilot set --voters {voters} --admit {','.join(machines)}"
+                )
 
     invocation.out.result("node.init", data, human)
 

@@ -139,6 +139,9 @@ def _show_human(out: Output, cluster: ClusterStatus, places: PlacesStatus | None
             out.line(f"{node_id} is joining: {answer.joining}")
         if answer is not None and answer.digest is not None:
             out.line(f"{node_id}  state at {_index(answer.applied)}: {answer.digest}")
+    for each in () if cluster.autopilot is None else cluster.autopilot.applicants:
+        if each.refusal is not None:
+            out.line(f"{each.id} at {each.peer} is refused: {each.refusal}")
     if places is not None and places.names:
         out.line("")
         show_locks(out, places)

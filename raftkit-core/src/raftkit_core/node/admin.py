@@ -50,7 +50,11 @@ class RaftAdmin(RaftObserver):
         Raises: NotAllowed, NotInMembers, Unreachable (a member does not answer), ConfigError; NeedsRejoin if a member
         belongs to an existing cluster but has lost its stored data.
         """
+        self._check_may_begin()
         await self._members.initialize(members)
+
+    def _check_may_begin(self) -> None:
+        """Raises: NotAllowed if this node knows of a cluster that it should join instead."""
 
     async def find_members(self, nodes: Mapping[NodeId, Node]) -> None:
         """Find the other members at the new addresses in ``nodes``, after the whole cluster has moved.

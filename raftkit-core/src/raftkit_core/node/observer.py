@@ -127,7 +127,11 @@ class RaftObserver:
 
     def wait(self, timeout: float) -> Wait:
         """Wait for conditions on the metrics: ``await raft.wait(5).current_leader("n1")``."""
-        return Wait(self._metrics, timeout)
+        return Wait(self._metrics, timeout, self._obstacle)
+
+    def _obstacle(self) -> str | None:
+        """A likely reason why a wait has timed out, if one is known."""
+        return None
 
     async def wait_for_recovery(self, timeout: float) -> LogId | None:
         """Wait until this node has applied the log entries that it had when it started, or the entries that replaced

@@ -19,7 +19,7 @@ from raftkit_core.admin.status import NodeReport, NodeStatus
 from raftkit_core.client.calls import ClusterAdmin, ReadCalls, WriteCalls, check_text
 from raftkit_core.clock import Clock, SystemClock
 from raftkit_core.config import AnyReadPolicy, Config, ReadPolicy, chosen_policy
-from raftkit_core.errors import CommandRejected, ConfigError, RaftError, WaitTimeout
+from raftkit_core.errors import CommandRejected, ConfigError, NotAllowed, RaftError, WaitTimeout
 from raftkit_core.instrument import Instruments
 from raftkit_core.kv.watch import KvWatch
 from raftkit_core.locks.api import LockClient
@@ -110,13 +110,21 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, RaftKeys, LockClient):
             adapters.network,
             self._members,
             self._events,
+            self._service.other_clusters,
             own_node=lambda: self._announcer.own_node(),
+            found_cluster=lambda: self._announcer.found_cluster,
             reach_level=lambda timeout: raising.reach_locks(timeout, AUTOPILOT_LEVEL),
             confirm_leadership=lambda timeout: self._reads.ensure(ReadPolicy.READ_INDEX, timeout),
         )
         self._service.on_announcement = self._autopilot.receive
         self._announcer: Announcer = Announcer(
-            core, identity, adapters.network, join or JoinSettings(), self._events, self._autopilot.receive
+            core,
+            identity,
+            adapters.network,
+            join or JoinSettings(),
+            self._events,
+            self._service.other_clusters,
+            self._autopilot.receive,
         )
         self._operations = OperationRunner(
             core,
@@ -593,6 +601,16 @@ class Raft(RaftAdmin, WriteCalls, ReadCalls, RaftKeys, LockClient):
     def joining(self) -> str | None:
         """Why this node, which was started with ``join``, is not ready yet; None once it is, and without ``join``."""
         return self._announcer.joining
+
+    def _check_may_begin(self) -> None:
+        if self.cluster_id is None and (found := self._announcer.found_cluster) is not None:
+            raise NotAllowed(
+                f"{found}, so it begins no second one",
+                hint="let it join: raftkit autopilot show; if that cluster is gone for good, restart this node",
+            )
+
+    def _obstacle(self) -> str | None:
+        return self.joining and f"the node is still joining: {self.joining}"
 
     async def status(self, *, digest: bool = False) -> NodeStatus:
         """Return the status of this node, without waiting for its queued work or its disk. With ``digest``, the status

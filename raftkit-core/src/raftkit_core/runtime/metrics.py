@@ -104,10 +104,14 @@ class Wait:
     """Waits for conditions on metrics; each method returns the metrics that met it.
 
     Raises: WaitTimeout with the latest metrics; Stopped if the node ends first. ``timeout`` is in seconds.
+    ``obstacle`` may return a reason for the message of a timeout.
     """
 
-    def __init__(self, watch: Watch[RaftMetrics], timeout: float) -> None:
+    def __init__(
+        self, watch: Watch[RaftMetrics], timeout: float, obstacle: Callable[[], str | None] | None = None
+    ) -> None:
         self._watch = watch
+        self._obstacle = obstacle
         self._timeout = timeout
 
     async def metrics(self, predicate: Callable[[RaftMetrics], bool], what: str = "the condition") -> RaftMetrics:
@@ -130,7 +134,9 @@ class Wait:
                     if predicate(value):
                         return value
         except TimeoutError:
-            raise WaitTimeout(f"{what} did not hold within {self._timeout} s; latest: {_brief(value)}") from None
+            obstacle = self._obstacle and self._obstacle()
+            parts = (f"{what} did not hold within {self._timeout} s", obstacle, f"latest: {_brief(value)}")
+            raise WaitTimeout("; ".join(filter(None, parts))) from None
         why = "" if value.fatal is None else f": {value.fatal}"
         raise Stopped(f"the node stopped while waiting for {what}{why}")
 

@@ -64,6 +64,12 @@ class OtherClusters:
             self.on_alarm(message)
         self._met_at[other] = self._now()
 
+    def compare(self, peer: NodeId, cluster: str | None, cluster_id: str | None) -> None:
+        """Raise the alarm if ``peer`` reports this cluster's name with another cluster id."""
+        me = self._identity()
+        if cluster == me.cluster and cluster_id is not None and me.cluster_id not in (None, cluster_id):
+            self.met(peer, cluster_id)
+
     def call_failed(self, peer: NodeId, error: BaseException) -> None:
         """Raise the alarm if ``peer`` has refused this node because of its cluster id."""
         found = _REFUSAL.search(str(error))

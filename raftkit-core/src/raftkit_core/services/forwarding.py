@@ -357,10 +357,10 @@ class Forwarder:
         if not nodes.configs:
             return ForwardToLeader(
                 f"{self._core.engine.config.id} belongs to no cluster yet",
-                hint="initialize() begins one; see what to do next: raftkit status",
+                hint="see raftkit status; a new cluster is begun with raftkit cluster init, or initialize()",
             )
         return QuorumNotEnough(
-            f"no leader was found in time; {error.message}; nothing was written",
+            f"no leader was found in time; {error.message}; the request had no effect",
             hint="start the missing nodes, or look at: raftkit status",
         )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from fnmatch import fnmatchcase
 from typing import Literal
@@ -28,6 +29,10 @@ _TAGS_MAX = 16
 _PATTERNS_MAX = 64
 _TEXT_MAX = 128
 _TIMER_MS_MAX = 10 * 365 * 86_400_000
+_PATTERN = re.compile(r"(?:[\w.*?-]|\[[^]]+])+", re.ASCII)
+"""A shell pattern that has only characters of node ids, wildcards and sets."""
+_MEANT_TAGS = dict.fromkeys(("zone", "zones"), ZONE_TAG) | dict.fromkeys(("vote", "votes", "voter", "voting"), VOTE_TAG)
+"""Names, in lower case, that are easily written for the tags that have a meaning."""
 
 
 class AutopilotPolicy(msgspec.Struct, frozen=True):
@@ -52,10 +57,14 @@ class AutopilotPolicy(msgspec.Struct, frozen=True):
             return f"admit must be a list of at most {_PATTERNS_MAX} patterns, such as ['db-*']"
         if not all(_is_text(pattern) for pattern in self.admit):
             return f"each pattern of admit must have 1 to {_TEXT_MAX} printable characters"
+        if wrong := [pattern for pattern in self.admit if not _PATTERN.fullmatch(pattern)]:
+            return f"the pattern {wrong[0]!r} of admit can match no node id; give each pattern by itself"
         for name, least in (("stable_after_ms", 0), ("replace_after_ms", 1000), ("forget_after_ms", 1000)):
             value = getattr(self, name)
-            if type(value) is not int or not least <= value <= _TIMER_MS_MAX:
-                return f"{name} must be an integer from {least} to {_TIMER_MS_MAX} (ten years), not {value!r}"
+            if type(value) is not int:
+                return f"{name} must be an integer, not {value!r}"
+            if not least <= value <= _TIMER_MS_MAX:
+                return f"{name} must be between {least // 1000} s and ten years"
         if self.forget_after_ms < self.replace_after_ms:
             return "forget_after_ms must not be less than replace_after_ms"
         return None
@@ -74,6 +83,8 @@ def tags_problem(tags: object) -> str | None:
             return f"the name and the value of a tag must be texts of 1 to {_TEXT_MAX} printable characters"
         if name.startswith(RESERVED_TAGS):
             return f"the tag {name} is reserved, like all that begin with {RESERVED_TAGS}"
+        if (meant := _MEANT_TAGS.get(name.lower(), name)) != name:
+            return f"the tag {name} would have no effect; the one that autopilot reads is {meant}"
         if name == VOTE_TAG and value != "never":
             return f"the tag {VOTE_TAG} can only be never, not {value}"
     return None
@@ -104,12 +115,13 @@ class Announcement(msgspec.Struct, frozen=True, kw_only=True):
 class AnnounceResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The response to an :class:`Announcement`: who answers, and whom it knows as leader.
 
-    ``trace`` says why the responder is not pristine, and ``refusal`` why the announced node is refused. Only the leader
-    sets ``waiting``: why the node is not ready yet or, if it is leaving, why it should not stop yet.
+    ``trace`` says why the responder must not begin a cluster, and ``refusal`` why the announced node is refused. Only
+    the leader sets ``waiting``: why the node is not ready yet or, if it is leaving, why it should not stop yet.
     """
 
     node_id: NodeId
     node: Node
+    cluster: str | None = None
     cluster_id: str | None = None
     trace: str | None = None
     term: int = 0
@@ -121,7 +133,7 @@ class AnnounceResponse(msgspec.Struct, frozen=True, kw_only=True):
 
 class DiscoveredNode(msgspec.Struct, frozen=True, kw_only=True):
     """The node at one ``address`` of a seed. ``node`` has its advertised addresses and tags, as ``initialize`` needs
-    them. ``trace`` says why it is not pristine, and ``error`` why it gave no usable response."""
+    them. ``trace`` says why it must not begin a cluster, and ``error`` why it gave no usable response."""
 
     address: str
     id: NodeId | None = None
@@ -148,6 +160,7 @@ class MemberHealth(msgspec.Struct, frozen=True, kw_only=True):
     state: MemberState
     leaving: bool
     silent_ms: int
+    tags: dict[str, str] = {}
 
 
 class Applicant(msgspec.Struct, frozen=True, kw_only=True):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 _QUANTITY = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([A-Za-z]*)\s*\Z", re.ASCII)
+_TERM = re.compile(r"\d+(?:\.\d+)?[A-Za-z]+", re.ASCII)
 
 MILLISECONDS = {"ms": 1, "s": 1000, "m": 60_000, "min": 60_000, "h": 3_600_000, "d": 86_400_000}
 
@@ -21,22 +22,24 @@ BYTES = {
 
 
 def parse_duration_ms(text: str | int) -> int:
-    """Whole milliseconds of ``250ms``, ``1.5s``, ``2m``, ``1h``. A number without a unit is in milliseconds.
+    """Whole milliseconds of ``250ms``, ``1.5s``, ``2m``, ``1h30m``, ``7d``. A number without a unit is in milliseconds.
 
     Raises:
         ValueError: no duration, negative, or not a whole number of milliseconds.
     """
-    return _whole(text, MILLISECONDS, "ms", "a duration like 250ms, 5s or 2m, or an integer of milliseconds")
+    expected = "a duration like 250ms, 5s or 2m, or an integer of milliseconds"
+    return sum(_whole(term, MILLISECONDS, "ms", expected) for term in _terms(text))
 
 
 def parse_duration_s(text: str) -> float:
-    """Seconds of ``250ms``, ``1.5s``, ``2m``, ``1h``. A number without a unit is in seconds.
+    """Seconds of ``250ms``, ``1.5s``, ``2m``, ``1h30m``, ``7d``. A number without a unit is in seconds.
 
     Raises:
         ValueError: no duration, or negative.
     """
-    amount, scale = _quantity(text, MILLISECONDS, "s", "a duration like 250ms, 5s or 2m, or a number of seconds")
-    return amount / (scale * 1000)
+    expected = "a duration like 250ms, 5s or 2m, or a number of seconds"
+    terms = (_quantity(term, MILLISECONDS, "s", expected) for term in _terms(text))
+    return sum(amount / (scale * 1000) for amount, scale in terms)
 
 
 def parse_size_bytes(text: str | int) -> int:
@@ -62,6 +65,18 @@ def human_bytes(count: int) -> str:
             return f"{size:.0f} {unit}" if unit == "B" or size >= 10 else f"{size:.1f} {unit}"
         size /= 1024
     return f"{size:.1f} TiB"
+
+
+def _terms(text: str | int) -> list[str | int]:
+    """Split a duration such as ``1h30m`` into its terms. Anything else is one term."""
+    if not isinstance(text, str):
+        return [text]
+    terms: list[str | int] = []
+    end = 0
+    while (term := _TERM.match(text, end)) is not None and term[0].lstrip("0123456789.").lower() in MILLISECONDS:
+        terms.append(term[0])
+        end = term.end()
+    return terms if terms and end == len(text) else [text]
 
 
 def _whole(text: str | int, units: dict[str, int], default_unit: str, expected: str) -> int:

@@ -92,8 +92,9 @@ class Admission:
     def foreign(self, announcement: Announcement) -> str | None:
         """Why the announced node belongs to another cluster; None if it may belong to this one."""
         me, other = self._identity.current, announcement
-        if (other.cluster, other.group) != (me.cluster, me.group):
-            return f"{other.node_id} belongs to {other.cluster}/{other.group}, {me.node_id} to {me.cluster}/{me.group}"
+        for what, theirs, mine in (("cluster name", other.cluster, me.cluster), ("group", other.group, me.group)):
+            if theirs != mine:
+                return f"{other.node_id} has the {what} {theirs!r}, but {me.node_id} has {mine!r}"
         if me.cluster_id is not None and other.cluster_id not in (None, me.cluster_id):
             return f"{other.node_id} has data of cluster {other.cluster_id}, {me.node_id} of {me.cluster_id}"
         return None
@@ -123,16 +124,15 @@ class Admission:
                 admitted.setdefault(announcement.node_id, Announced(received.node, announcement.intent == "leave"))
         return admitted
 
-    def applicants(
-        self, policy: AutopilotPolicy | None, observations: Mapping[NodeId, Observation], *, dry_run: bool = False
-    ) -> list[Applicant]:
-        """The nodes that have announced themselves and that the membership does not record as they are."""
+    def applicants(self, policy: AutopilotPolicy | None, observations: Mapping[NodeId, Observation]) -> list[Applicant]:
+        """The nodes that have announced themselves and that the membership does not record as they are. A refusal
+        whose reason no longer holds is left out, although the node must ask again before it is admitted."""
         found = []
         for received in self._recent():
             node_id, node = received.announcement.node_id, received.node
             known = self._core.engine.effective.nodes.get(node_id)
             if known is None or (known.store_id, known.peer) != (node.store_id, node.peer):
-                refusal = self._current_refusal(received, policy, observations, dry_run)
+                refusal = self._current_refusal(received, policy, observations, dry_run=True)
                 found.append(Applicant(id=node_id, peer=node.peer, refusal=refusal))
         return sorted(found, key=lambda applicant: applicant.id)
 

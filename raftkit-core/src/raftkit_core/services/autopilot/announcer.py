@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from raftkit_core.errors import ConfigError, Fatal, RaftError, RPCTimeout, Unreachable
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.runtime.events import EventLog
+from raftkit_core.runtime.other_clusters import OtherClusters
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.autopilot.admission import call_timeout
 from raftkit_core.services.autopilot.policy import PolicyStore
@@ -39,6 +40,8 @@ ADDRESSES_MAX = 64
 """Most addresses that are probed at once."""
 SLOW_FACTOR = 3
 """A node that is refused, or already ready, announces itself this many times less often."""
+WARN_SECONDS = 3.0
+"""A node that has not reached a leader this long after its start logs a warning, once."""
 
 T = TypeVar("T")
 Intent = Literal["probe", "join", "leave"]
@@ -56,7 +59,7 @@ def join_settings(join: Sequence[str], tags: Mapping[str, str] | None, network: 
     if not isinstance(join, list | tuple) or not all(type(seed) is str for seed in join):
         raise ConfigError(f"join must be a list of addresses, not {join!r}", hint='write it like ["https://db:7401"]')
     if (problem := tags_problem({} if tags is None else tags)) is not None:
-        raise ConfigError(problem, hint='write them like {"zone": "b"}')
+        raise ConfigError(problem, hint='tags are written like {"zone": "b", "vote": "never"}')
     if tags and not join:
         raise ConfigError("tags are announced, so they need join", hint="add join, or give the tags in initial_cluster")
     for seed in join:
@@ -84,6 +87,7 @@ class Announcer:
         network: RaftNetworkFactory,
         settings: JoinSettings,
         events: EventLog,
+        other_clusters: OtherClusters,
         receive: Callable[[Announcement], Awaitable[AnnounceResponse]],
     ) -> None:
         self._core = core
@@ -92,6 +96,7 @@ class Announcer:
         self._network = network
         self._settings = settings
         self._events = events
+        self._other_clusters = other_clusters
         self._receive = receive
         self._store = PolicyStore(core, identity)
         # A read replica with data has joined before, and the cluster never needs its vote.
@@ -100,7 +105,13 @@ class Announcer:
         """Whether a leader has accepted an announcement of this process."""
         self._is_refused = False
         self._reason = "it has not yet found its cluster"
+        self._awaits_record = False
+        """Whether the leader gave ``_reason`` before this node saw itself in the membership."""
+        self._warn_at = core.clock.monotonic() + WARN_SECONDS
+        self._has_probed = False
         self._leaving: asyncio.Task[None] | None = None
+        self.found_cluster: str | None = None
+        """Says which cluster this process has found at its seeds while it was empty. It must then not begin one."""
 
     def own_node(self) -> Node:
         """The record that this node should have in the membership."""
@@ -111,7 +122,11 @@ class Announcer:
     def joining(self) -> str | None:
         """Why this node is not ready; None if it is. Once ready, it stays so unless it is cut off and refused."""
         self._is_ready = self._is_ready or self._is_ready_by_log()
-        return None if self._is_ready and (not self._is_refused or self._is_led()) else self._reason
+        if self._is_ready and (not self._is_refused or self._is_led()):
+            return None
+        if self._awaits_record and self._leaving is None and self._is_recorded():
+            return "it is a member, and waits until the leader finds it ready"
+        return self._reason
 
     def _is_ready_by_log(self) -> bool:
         """Whether this node votes in a committed, uniform configuration, or is a member while autopilot is off."""
@@ -143,10 +158,14 @@ class Announcer:
             # The first announcement also tells the leader that a former process of this node is no longer leaving.
             if self.joining is not None or not (self._is_accepted and self._is_led() and self._is_recorded()):
                 await self._join()
+            # A node with a leader has no other reason to contact its seeds, so a second cluster would go unnoticed.
+            if not self._has_probed or self._other_clusters.current():
+                await self._probe(self._settings.seeds, ())
             is_slow = self._is_refused or (self._is_ready and self._is_led() and not self._is_recorded())
             await asyncio.sleep(self._engine.config.election_timeout_max * (SLOW_FACTOR if is_slow else 1))
 
     async def _join(self) -> None:
+        was_recorded = self._is_recorded()
         try:
             response = await self._tell_leader("join")
         except Fatal:
@@ -161,16 +180,19 @@ class Announcer:
         if response.waiting is None:
             self._is_ready = True
         else:
-            self._reason = response.waiting
+            self._reason, self._awaits_record = response.waiting, not was_recorded
 
     def _note(self, reason: str, *, is_refused: bool) -> None:
         """Record why an announcement failed. A refusal is reported once."""
         if is_refused and reason != self._reason:
             log.warning("node %s cannot join: %s", self._engine.config.id, reason)
             self._events.add("autopilot", f"cannot join: {reason}")
+        elif not (is_refused or self._is_ready) and self._core.clock.monotonic() >= self._warn_at:
+            log.warning("node %s still waits to join: %s", self._engine.config.id, reason)
+            self._warn_at = float("inf")
         elif reason != self._reason and not self._is_ready:
             log.info("node %s waits to join: %s", self._engine.config.id, reason)
-        self._reason, self._is_refused = reason, is_refused
+        self._reason, self._is_refused, self._awaits_record = reason, is_refused, False
 
     async def _tell_leader(self, intent: Intent) -> AnnounceResponse:
         """Send an announcement to the leader, and return its response or another node's refusal. Raises: RaftError."""
@@ -200,13 +222,15 @@ class Announcer:
             if isinstance(each, AnnounceResponse) and each.node.store_id != me.store_id
         ]
         ours = [each for each in others if each.refusal is None and each.cluster_id is not None]
+        if ours and me.cluster_id is None:
+            self.found_cluster = f"{me.node_id} has found cluster {ours[0].cluster_id} at {ours[0].node_id}"
         if len(clusters := sorted({each.cluster_id or "" for each in ours})) > 1:
             raise Unreachable(f"its seeds belong to different clusters ({', '.join(clusters)}), so it joins none")
         leaders = [(each.term, each.leader_address) for each in ours if each.leader_address is not None]
         if leaders:
             return max(leaders)[1]
         if ours:
-            raise Unreachable(f"none of {', '.join(sorted({each.node_id for each in ours}))} knows a leader")
+            raise Unreachable(f"no node that answers ({', '.join(sorted({e.node_id for e in ours}))}) knows a leader")
         if refusals := [each for each in others if each.refusal is not None]:
             return refusals[0]
         errors = [f"{address}: {each.message}" for address, each in outcomes.items() if isinstance(each, RaftError)]
@@ -257,6 +281,7 @@ class Announcer:
         timeout = call_timeout(self._core)
         outcomes: dict[str, AnnounceResponse | RaftError] = {}
         addresses = list(known)
+        self._has_probed = True
 
         async def resolve(seed: str) -> None:
             try:
@@ -289,7 +314,9 @@ class Announcer:
 
     async def _send(self, address: str, intent: Intent, timeout: float) -> AnnounceResponse:
         sent = self._network.announce(address, self._announcement(intent), timeout)
-        return await self._call(sent, timeout, f"an announcement to {address}")
+        response = await self._call(sent, timeout, f"an announcement to {address}")
+        self._other_clusters.compare(response.node_id, response.cluster, response.cluster_id)
+        return response
 
     async def _call(self, call: Awaitable[T], timeout: float, what: str) -> T:
         """Await a call of the transport, which may be a faulty plugin. Raises: RaftError."""

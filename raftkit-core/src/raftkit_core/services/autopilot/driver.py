@@ -11,6 +11,7 @@ from raftkit_core.client.calls import checked_policy
 from raftkit_core.errors import Fatal, MembershipChanged, QuorumWouldBeLost, RaftError
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.runtime.events import EventLog
+from raftkit_core.runtime.other_clusters import OtherClusters
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.autopilot.admission import Admission
 from raftkit_core.services.autopilot.health import HealthTracker
@@ -24,7 +25,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.membership import Node, ReplaceAllVoters
 from raftkit_core.types.operations import GetAutopilot, SetAutopilot
 
-log = logging.getLogger("raftkit.runtime")
+log = logging.getLogger("raftkit.autopilot")
 
 STEP_SECONDS = 10.0
 """Timeout of one step. A step that fails is planned again."""
@@ -40,7 +41,9 @@ class Autopilot:
         network: RaftNetworkFactory,
         members: MembershipChanges,
         events: EventLog,
+        other_clusters: OtherClusters,
         own_node: Callable[[], Node],
+        found_cluster: Callable[[], str | None],
         reach_level: Callable[[float], Awaitable[None]],
         confirm_leadership: Callable[[float], Awaitable[object]],
     ) -> None:
@@ -49,7 +52,9 @@ class Autopilot:
         self._identity = identity
         self._members = members
         self._events = events
+        self._other_clusters = other_clusters
         self._own_node = own_node
+        self._found_cluster = found_cluster
         self._reach_level = reach_level
         self._confirm_leadership = confirm_leadership
         self.store = PolicyStore(core, identity)
@@ -162,6 +167,7 @@ class Autopilot:
         """Answer an announcement. Raises: BadRequest, Overloaded, Fatal."""
         self._core.check_running()
         self._admission.check(announcement)
+        self._other_clusters.compare(announcement.node_id, announcement.cluster, announcement.cluster_id)
         engine, clock = self._engine, self._core.clock
         if announcement.intent == "probe" or not engine.is_leader:
             return self._response(refusal=self._admission.foreign(announcement))
@@ -186,12 +192,13 @@ class Autopilot:
         is_led = engine.is_leader or engine.hears_leader(self._core.clock.monotonic())
         leader = engine.known_leader if is_led else None
         leader_node = self._own_node() if leader == me.node_id else engine.effective.nodes.get(leader or "")
-        trace = me.needs_rejoin or None
+        trace = me.needs_rejoin or self._found_cluster()
         if me.cluster_id is not None or not engine.state.is_pristine:
             trace = f"{me.node_id} belongs to cluster {me.cluster_id}"
         return AnnounceResponse(
             node_id=me.node_id,
             node=self._own_node(),
+            cluster=me.cluster,
             cluster_id=me.cluster_id,
             trace=trace,
             term=engine.vote.term,
@@ -242,7 +249,7 @@ class Autopilot:
         self, policy: AutopilotPolicy | None, decision: Step | Wait | None, *, dry_run: bool
     ) -> AutopilotStatus:
         situation = self._situation(policy or AutopilotPolicy(), dry_run=dry_run)
-        applicants = self._admission.applicants(policy, situation.observations, dry_run=dry_run)
+        applicants = self._admission.applicants(policy, situation.observations)
         return status_of(situation, decision, applicants, self.store.barred)
 
     async def _update_bars(self, added: Collection[NodeId], removed: Collection[NodeId], timeout: float) -> None:

@@ -279,7 +279,7 @@ class Situation:
             reason = f"move {node_id} to {node.peer}, because it no longer answers at {known.peer}"
             return Step("admit", SetNodes({node_id: node}), reason)
         if node.tags != known.tags:
-            reason = f"update the tags of {node_id}, because it has announced others"
+            reason = f"update the tags of {node_id}, because it now has other tags than the membership records"
             return Step("admit", SetNodes({node_id: node}), reason)
         return None
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections import Counter
 
 from raftkit_core.services.autopilot.planner import Situation, Step, Wait
-from raftkit_core.types.autopilot import Applicant, AutopilotPolicy, AutopilotStatus, MemberHealth
+from raftkit_core.types.autopilot import RESERVED_TAGS, Applicant, AutopilotPolicy, AutopilotStatus, MemberHealth
 from raftkit_core.types.ids import NodeId
+from raftkit_core.types.membership import ReplaceAllVoters
 
 
 def status_of(
@@ -19,7 +20,7 @@ def status_of(
         leader=situation.leader,
         policy=None if decision is None else situation.policy,
         next_step=decision.reason if isinstance(decision, Step) else None,
-        blocked=decision.reason if isinstance(decision, Wait) else None,
+        blocked=(decision.reason or _awaited(situation, applicants)) if isinstance(decision, Wait) else None,
         is_goal_met=decision is None or is_met,
         tolerance=max(situation.tolerance(), 0),
         critical_zone=_critical_zone(situation),
@@ -32,12 +33,36 @@ def status_of(
                 state=situation.state(member),
                 leaving=situation.is_leaving(member),
                 silent_ms=situation.observations[member].silent_ms,
+                tags={name: value for name, value in node.tags.items() if not name.startswith(RESERVED_TAGS)},
             )
-            for member in situation.nodes
+            for member, node in situation.nodes.items()
         ],
         applicants=applicants,
         barred=barred,
     )
+
+
+def _awaited(situation: Situation, applicants: list[Applicant]) -> str | None:
+    """The step that only needs time, although the goal is met; None if there is none."""
+    stable_ms = situation.policy.stable_after_ms
+    for each in applicants:
+        if each.refusal is not None or situation.is_leaving(each.id):
+            continue
+        known, announced = situation.nodes.get(each.id), situation.announcements.get(each.id)
+        if announced is None:
+            return f"{each.id} is no longer refused, and is admitted when it asks again"
+        if known is not None and known.store_id == announced.node.store_id:
+            return f"{each.id} moves to {each.peer} once {known.peer} has been silent for {stable_ms / 1000:g} s"
+        return f"{each.id} has a new store, and is taken back once the old one has stopped answering"
+    later = {
+        member: seen._replace(healthy_ms=stable_ms) if seen.answers else seen
+        for member, seen in situation.observations.items()
+    }
+    step = Situation(situation.policy, situation.membership, situation.leader, later, situation.announcements).spread()
+    if step is None or not isinstance(step.change, ReplaceAllVoters):
+        return None
+    (promoted,) = set(step.change.ids) - set(situation.voters)
+    return f"{promoted} takes a vote once {'all voters are' if situation.is_stable(promoted) else 'it is'} stable"
 
 
 def _critical_zone(situation: Situation) -> str | None:
@@ -59,7 +84,8 @@ def why_not_ready(situation: Situation, decision: Step | Wait, node_id: NodeId) 
     ready, so a learner is ready only while the cluster does not need its vote."""
     known, announced = situation.nodes.get(node_id), situation.announcements.get(node_id)
     if known is None or announced is None or announced.node != known:
-        return "the membership does not record it yet" + (
+        what = "it" if known is None else "its present store, address or tags"
+        return f"the membership does not record {what} yet" + (
             "" if decision.reason is None else f"; autopilot: {decision.reason}"
         )
     if not situation.is_healthy(node_id):
