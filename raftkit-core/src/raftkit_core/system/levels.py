@@ -34,12 +34,27 @@ HEARD_KEPT = 16
 """Number of non-members whose feature versions are remembered; one of them may be about to join."""
 OLDER = CodeLevels(1, {})
 """The feature versions assumed for a node that sends none, because its release predates them."""
+_SHARED: dict[tuple[str, int, int], Levels] = {}
+"""The levels of the key-value machines in this process, by name, oldest level and newest level."""
+
+
+def _levels_of(machine: RaftStateMachine) -> Levels:
+    """Return the levels of ``machine``. All nodes with the built-in key-value schema share one object, because
+    describing that schema would take half the time of opening each node."""
+    levels = Levels.of(machine)
+    if type(machine.codec) is KvCodec and _has_kv_levels(machine) and not hasattr(machine, "state_type"):
+        return _SHARED.setdefault((levels.name, levels.oldest, levels.newest), levels)
+    return levels
+
+
+def _has_kv_levels(machine: RaftStateMachine) -> bool:
+    return machine.new_in in (KV_NEW_IN, KV_LEVELS)
 
 
 def check_stored_levels(identity: StoreIdentity, machine: RaftStateMachine) -> None:
     """Check that this code supports the feature versions, and the command and state types, with which the node's stored
     data was written. Raises: LevelMismatch."""
-    for levels in (SYSTEM_LEVELS, Levels.of(machine)):
+    for levels in (SYSTEM_LEVELS, _levels_of(machine)):
         stored = (identity.levels or {}).get(levels.name)
         if stored is not None:
             levels.check(stored.level)
@@ -80,15 +95,14 @@ class ClusterLevels:
     ) -> None:
         self._node_id = node_id
         self._members = members
-        self._machine = Levels.of(machine)
+        self._machine = _levels_of(machine)
         self._codes = {levels.name: levels for levels in (SYSTEM_LEVELS, self._machine)}
         self._known = {
             levels.name: {level: levels.fingerprint(level) for level in range(levels.oldest, levels.newest + 1)}
             for levels in self._codes.values()
         }
         self._state_machine = machine
-        is_kv = machine.new_in in (KV_NEW_IN, KV_LEVELS)
-        self.built_in = (SYSTEM_MACHINE, machine.name) if is_kv else (SYSTEM_MACHINE,)
+        self.built_in = (SYSTEM_MACHINE, machine.name) if _has_kv_levels(machine) else (SYSTEM_MACHINE,)
         """The state machines whose feature versions raftkit itself defines. The cluster enables a new version of these
         only a minute after all members support it, or earlier if a caller needs it."""
         self.needed: set[str] = set()
