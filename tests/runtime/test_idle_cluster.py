@@ -18,6 +18,9 @@ from raftkit_core.types.kv import Put
 
 pytestmark = pytest.mark.virtual_time
 
+TIMERS = ("heartbeat_interval_ms", "leader_lease_ms", "election_timeout_min_ms", "election_timeout_max_ms")
+SLOW = Config(max_state_bytes=10**9, **{name: getattr(Config(), name) * 20 for name in TIMERS})
+
 
 class CountingStorage(MemoryLogStorage):
     """A log storage that records the durable writes of all nodes in the test."""
@@ -62,10 +65,7 @@ async def test_with_slow_heartbeats_an_idle_cluster_checks_its_members_as_much_l
         return ask(self, node, operation, *arguments)
 
     monkeypatch.setattr(Forwarder, "ask", counted)
-    usual = Config()
-    timers = ("heartbeat_interval_ms", "leader_lease_ms", "election_timeout_min_ms", "election_timeout_max_ms")
-    config = Config(max_state_bytes=10**9, **{name: getattr(usual, name) * 20 for name in timers})
-    async with memory_cluster(3, config=config) as cluster:
+    async with memory_cluster(3, config=SLOW) as cluster:
         leader = await cluster.leader(timeout=100)
         await asyncio.sleep(10)
         asked.clear()
@@ -77,3 +77,31 @@ async def test_with_slow_heartbeats_an_idle_cluster_checks_its_members_as_much_l
             await leader.write(Put("k", b"v"))
             await asyncio.sleep(1.5)
             assert {"CompareState", "MeasureSpace"} <= set(asked)
+
+
+async def test_with_slow_heartbeats_no_task_of_an_idle_node_wakes_up_often(monkeypatch) -> None:
+    loop, timers = asyncio.get_running_loop(), []
+    call_at = loop.call_at
+
+    def counted(when, *arguments, **options):
+        timers.append(when)
+        return call_at(when, *arguments, **options)
+
+    async with memory_cluster(3, config=SLOW) as cluster:
+        await cluster.leader(timeout=100)
+        await asyncio.sleep(10)
+        monkeypatch.setattr(loop, "call_at", counted)
+        await asyncio.sleep(100)
+        assert 2.5 <= len(timers) / 3 / 100 < 8, "timers of a node in a second; 2.5 of them are ticks"
+
+
+@pytest.mark.parametrize("phase", [0.0, 0.7, 1.4])
+async def test_with_slow_heartbeats_a_key_still_expires_on_time(phase) -> None:
+    async with memory_cluster(3, config=SLOW) as cluster:
+        leader = await cluster.leader(timeout=100)
+        await asyncio.sleep(10 + phase)
+        await leader.kv_put("k", b"v", ttl=1)
+        await asyncio.sleep(0.9)
+        assert await leader.kv_get("k") is not None
+        await asyncio.sleep(0.3)
+        assert await leader.kv_get("k") is None

@@ -22,6 +22,9 @@ class LeaseTimers:
         self.expiring: dict[int, None] = {}
         """The leases whose expiry may be in the log. They must not be renewed."""
 
+    def __len__(self) -> int:
+        return len(self._timers)
+
     def __contains__(self, lease_id: int) -> bool:
         return lease_id in self._timers
 

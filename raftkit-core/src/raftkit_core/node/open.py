@@ -254,7 +254,8 @@ async def _bootstrap(raft: Raft, members: dict[NodeId, Node]) -> None:
             return
         except RaftError as error:
             logged = _log_once(logged, f"node {raft.id} waits to initialize the cluster: {error.message}")
-        await asyncio.sleep(BOOTSTRAP_RETRY_SECONDS)
+        # A process with many groups has slow heartbeats. Quick retries of all its groups would crowd each other out.
+        await asyncio.sleep(max(BOOTSTRAP_RETRY_SECONDS, raft.config.heartbeat_interval_ms / 1000))
 
 
 async def _find_members(raft: Raft, members: dict[NodeId, Node]) -> None:

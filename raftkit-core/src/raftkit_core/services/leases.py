@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from typing import Any
 
 from raftkit_core.config import ReadPolicy
@@ -66,6 +67,8 @@ class LeaseService:
         self._query = query
         self._term: _Term | None = None
         self._task: asyncio.Task[None] | None = None
+        self._is_wanted = asyncio.Event()
+        """Ends the pause of a node that times no leases."""
 
     def start(self) -> None:
         worker = self._core.worker
@@ -124,6 +127,7 @@ class LeaseService:
                     return term.timers
             if core.clock.monotonic() >= deadline:
                 raise WaitTimeout(f"the leader could not tell within {timeout:.3g} s whether lease {lease_id} exists")
+            self._is_wanted.set()
             await asyncio.sleep(WAIT_SECONDS)
 
     # --- timing -------------------------------------------------------------------------------------------------------
@@ -138,6 +142,7 @@ class LeaseService:
         for lease_id, lease in leases.items():
             if lease is not None:
                 term.timers.add(lease, now)
+                self._is_wanted.set()
                 continue
             term.timers.remove(lease_id)
             if term.ended_while_loading is not None:
@@ -155,12 +160,21 @@ class LeaseService:
                     await checkpoint()
                 elif term is not None and term.proposal is not None:
                     await asyncio.wait([term.proposal], timeout=interval)
-                else:
+                elif term is not None and len(term.timers):
                     await asyncio.sleep(interval)
+                else:
+                    await self._pause()
         except Fatal:
             pass  # the node has stopped
         except Exception as error:
             core.fail(error)
+
+    async def _pause(self) -> None:
+        """Wait until there is a lease to time, or for a heartbeat interval: slow heartbeats make idle nodes cheap."""
+        self._is_wanted.clear()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._core.engine.config.heartbeat_interval):
+                await self._is_wanted.wait()
 
     async def _load(self) -> None:
         """Drop the timers of an earlier period. If this node leads, start timers for all leases."""
