@@ -9,7 +9,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from raftkit_core import Config, Node, Raft, ServerState, open_raft
+from raftkit_core import Config, Node, Raft, ServerState, load_plugins, open_raft
 
 from ..cluster import Program, addresses, answer_requests, running
 from ..measure import Pace, Row, figure, resident_mib, share_of_a_core
@@ -17,7 +17,6 @@ from ..measure import Pace, Row, figure, resident_mib, share_of_a_core
 LONGER = 20
 """The factor on the timers of the larger number of groups: with the defaults they would need many cores."""
 OPENED_AT_ONCE = 10
-"""Multiplied by the factor on the timers, because opening takes longer with them."""
 SETTLE_SECONDS = 25
 
 
@@ -32,9 +31,10 @@ async def _idle(count: int, factor: int, seconds: float) -> list[Row]:
     with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
         common = {"members": members, "folder": folder, "factor": factor}
         async with running(*(Program("cases.groups", node_id=name, **common) for name in members)) as programs:
-            for first in range(0, count, OPENED_AT_ONCE * factor):
-                end = min(count, first + OPENED_AT_ONCE * factor)
-                await asyncio.gather(*(program.ask("open", first=first, end=end) for program in programs))
+            for first in range(0, count, OPENED_AT_ONCE):
+                end = min(count, first + OPENED_AT_ONCE)
+                for step in ("open", "initialize"):
+                    await asyncio.gather(*(program.ask(step, first=first, end=end) for program in programs))
 
             async def leaders() -> set[tuple[int, int]]:
                 return {tuple(led) for program in programs for led in await program.ask("leading")}
@@ -64,6 +64,7 @@ class Host:
         usual = Config()
         timers = ("heartbeat_interval_ms", "leader_lease_ms", "election_timeout_min_ms", "election_timeout_max_ms")
         self._config = Config(**{name: getattr(usual, name) * factor for name in timers})
+        self._plugins = load_plugins()
         self._nodes: list[Raft] = []
 
     async def open(self, first: int, end: int) -> None:
@@ -77,9 +78,16 @@ class Host:
             storage="sqlite:raft.db",
             network=self._members[self._node_id],
             data_dir=self._folder / group,
-            initial_cluster={name: Node(url) for name, url in self._members.items()},
             config=self._config,
+            plugins=self._plugins,
         )
+
+    async def initialize(self, first: int, end: int) -> None:
+        """Initialize every third group, so that each process leads a third of them."""
+        members = {name: Node(url) for name, url in self._members.items()}
+        for number in range(first, end):
+            if list(members)[number % len(members)] == self._node_id:
+                await self._nodes[number].initialize(members)
 
     async def leading(self) -> list[tuple[int, int]]:
         """Number and term of every group that this process leads."""
