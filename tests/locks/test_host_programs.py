@@ -75,9 +75,11 @@ def python(start, url, tmp_path):
 
 @pytest.fixture
 def locked(start, url):
-    return lambda script, *flags, **options: start(
+    before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # under nohup, the commands would inherit an ignored signal
+    yield lambda script, *flags, **options: start(
         "-m", "raftkit_cli", "-e", url, "lock", "job", *flags, "--", "bash", "-c", script, **options
     )
+    signal.signal(signal.SIGHUP, before)
 
 
 def test_a_thread_gets_lock_held_only_if_it_holds_the_lock_in_the_same_context(raft):
