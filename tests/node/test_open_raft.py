@@ -32,6 +32,7 @@ from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.kv import Get, Put
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_http import Client
+from raftkit_http.peer import accept
 
 CLOCK = VirtualClock()
 
@@ -458,6 +459,21 @@ async def test_groups_of_one_node_do_not_share_a_folder(tmp_path: Path) -> None:
             await virtual("n1", "folder", group="stock", snapshots="file:snapshots", data_dir=tmp_path)
     async with virtual("n1", "folder", group="stock", snapshots="file:snapshots", data_dir=tmp_path):
         pass
+
+
+async def test_the_limit_on_peer_connections_grows_with_the_number_of_groups(monkeypatch) -> None:
+    monkeypatch.setattr(accept, "CONNECTIONS_MAX", 4)
+    members = dict(zip(("n1", "n2"), map(Node, free_urls(2)), strict=True))
+    async with AsyncExitStack() as stack:
+        for group in "abcdef":
+            first, _ = [
+                await stack.enter_async_context(
+                    open_raft(name, storage="memory:", snapshots="memory:", network=node.peer, group=group)
+                )
+                for name, node in members.items()
+            ]
+            await first.initialize(members)
+            await first.write(Put("a", b"1"))
 
 
 async def test_clients_name_the_group_where_several_share_an_address(tmp_path: Path) -> None:

@@ -29,6 +29,8 @@ CONTROL_FRAME_BYTES = 4096
 """Maximum frame size on the control channel: small, so that a heartbeat never waits behind a large frame."""
 CONNECTIONS_MAX = 512
 """Maximum number of peer connections, many more than a cluster needs."""
+CONNECTIONS_PER_GROUP = 32
+"""Each further Raft group at the address raises ``CONNECTIONS_MAX`` by this much: two channels for 16 members."""
 CONNECTIONS_PER_PEER_MAX = 4
 """Maximum number of connections from one peer for one Raft group and one channel (control or data). A peer uses only
 one such connection. Any others are stale, or were opened only to exchange the hello, the first message."""
@@ -105,7 +107,8 @@ class PeerEndpoint:
             return web.Response(status=403, text="peers must show a certificate\n")
         if request.headers.get("Raftkit-Frames") != UPGRADE_HEADERS["Raftkit-Frames"]:
             return web.Response(status=426, headers=UPGRADE_HEADERS, text="this is for the nodes of the cluster\n")
-        if len(self._accepted) >= CONNECTIONS_MAX and not self._close_oldest_silent():
+        limit = CONNECTIONS_MAX + CONNECTIONS_PER_GROUP * max(len(self.services) - 1, 0)
+        if len(self._accepted) >= limit and not self._close_oldest_silent():
             return web.Response(status=503, text="too many peer connections\n")
         accepted = _Accepted(request, self)
         self._accepted[accepted] = None
