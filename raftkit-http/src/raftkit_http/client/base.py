@@ -99,6 +99,8 @@ T = TypeVar("T")
 DEFAULT_TIMEOUT = 5.0
 DISCOVER_SECONDS = 30.0
 """Interval at which an active client refreshes its list of members."""
+LAST_DISCOVERY_SECONDS = 1.0
+"""How long a client that closes waits for its background request for the list of members."""
 
 _encoder = msgspec.json.Encoder()
 kv_codec = KvCodec()
@@ -165,11 +167,16 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
         session, self._session = self._session, None
         discovering, self._discovering = self._discovering, None
         self._endpoints.discover = None
-        if discovering is not None:
-            discovering.cancel()
-            await asyncio.wait([discovering])
-        if session is not None:
-            await session.close()
+        try:
+            if discovering is not None:
+                # A cancelled request leaves its TLS connection in a shutdown that the session does not wait for. If the
+                # event loop ends next, the socket leaks. So the request may finish first.
+                await asyncio.wait([discovering], timeout=LAST_DISCOVERY_SECONDS)
+        finally:
+            if discovering is not None and discovering.cancel():
+                await asyncio.wait([discovering])
+            if session is not None:
+                await session.close()
 
     def _discover(self, endpoint: str) -> None:
         """Fetch the list of members from ``endpoint`` in the background, so that the client can switch to another
