@@ -18,7 +18,7 @@ from pathlib import Path
 
 from . import results
 from .baselines import etcd
-from .cases import beside_etcd, classes, containers, groups, large_state, lock_queue, many_keys, operating
+from .cases import beside_etcd, classes, containers, groups, in_process, large_state, lock_queue, many_keys, operating
 from .measure import FULL, SMOKE, Pace, Row, tell
 
 CASES: dict[str, Callable[[Pace], Awaitable[list[Row]]]] = {
@@ -26,6 +26,7 @@ CASES: dict[str, Callable[[Pace], Awaitable[list[Row]]]] = {
     "reads": beside_etcd.reads,
     "locks": beside_etcd.locks,
     "classes": classes.beside_pysyncobj,
+    "in-process": in_process.against_first_release,
     "containers": containers.containers,
     "choices": operating.choices,
     "operating": operating.operating,

@@ -31,7 +31,7 @@ class Pace(msgspec.Struct, frozen=True, kw_only=True):
     idle_seconds: float
 
 
-FULL = Pace(description="medians", seconds=1.5, runs=3, kills=11, keys=1_000_000, many=1000, idle_seconds=10)
+FULL = Pace(description="medians", seconds=1.5, runs=5, kills=11, keys=1_000_000, many=1000, idle_seconds=10)
 SMOKE = Pace(
     description="**provisional: one short run**", seconds=0.7, runs=1, kills=1, keys=50_000, many=100, idle_seconds=3
 )
