@@ -58,6 +58,24 @@ def values(*cases: str) -> str:
     return table(("what", "measured"), [(line.what, f"{line.median} {line.unit}") for line in _lines(*cases)])
 
 
+def containers() -> str:
+    """A row for each container, from its seven measurements."""
+    lines, rows = _lines("containers"), []
+    for first in range(0, len(lines), 7):
+        few, many, _, writing, writing_alone, restoring, restoring_alone = lines[first : first + 7]
+        name, operation = few.what.split(" with 1,000 items: ")
+        rows.append(
+            (
+                f"{name}: {operation}",
+                *(f"{line.median} {line.unit}" for line in (few, many)),
+                f"{writing.median} ms ({writing_alone.median} ms)",
+                f"{restoring.median} ms ({restoring_alone.median} ms)",
+            )
+        )
+    header = ("what", "1,000 items", "1,000,000 items", "longest step of writing a snapshot", "and of restoring one")
+    return table(header, rows)
+
+
 PARTS: dict[str, Callable[[], str]] = {
     "headlines": headlines,
     "conditions": lambda: read()[0],
@@ -66,6 +84,8 @@ PARTS: dict[str, Callable[[], str]] = {
     "etcd_latency": partial(beside_etcd, "p50 / p99 ms", lambda line, _: line.latency),
     "classes": partial(rates, "classes"),
     "choices": partial(rates, "choices"),
-    "operating": partial(values, "operating", "lock-queue", "large-state"),
+    "operating": partial(values, "operating", "lock-queue", "large-state", "many-keys"),
+    "containers": containers,
+    "in_process": partial(values, "in-process"),
     "groups": partial(values, "groups"),
 }
