@@ -239,7 +239,7 @@ class RealCluster:
             except RaftError:
                 return None
 
-        async with self.client() as client:
+        async with self.client(timeout=SETTLE_S / 2 if digest else 2.0) as client:  # a digest reads the whole state
             answers = await asyncio.gather(*(ask(client, node) for node in self.nodes.values()))
         return {answer.id: answer for answer in answers if answer is not None}
 
