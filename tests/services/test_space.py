@@ -236,3 +236,18 @@ async def test_the_kept_log_is_bounded_in_bytes(machine):
             await asyncio.sleep(0.1)
             sizes.append(sum(len(entry.payload) for entry in cluster.log("n1")))
         assert MIB // 4 < min(sizes[50:]) < max(sizes) < 1.7 * MIB
+
+
+async def test_a_short_disk_is_compacted_without_a_pause_once_half_the_data_is_deleted(disks, monkeypatch):
+    monkeypatch.setattr(space_monitor, "COMPACT_SECONDS", 60)
+    async with memory_cluster(1, snapshots=disks.snapshots) as cluster:
+        leader = await cluster.leader()
+        await leader.write_many([Put(key, bytes(100_000)) for key in "abcde"])
+        await disks.fill("n1")
+        first = leader.metrics().value.snapshot
+        await leader.write(Delete("a"))
+        await asyncio.sleep(3)
+        assert leader.metrics().value.snapshot == first is not None
+        await leader.write_many([Delete("b"), Delete("c")])
+        await asyncio.sleep(3)
+        assert disks.used("n1") - disks.others["n1"] < 250_000

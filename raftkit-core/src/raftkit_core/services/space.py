@@ -65,6 +65,8 @@ class SpaceMonitor:
         self._is_refusing = False
         self._lacks_snapshot_space = False
         self._compact_at = 0.0
+        self._compacted_bytes = 0
+        """The size of the state at the last compaction."""
         self._task: asyncio.Task[None] | None = None
         self._releasing: asyncio.Task[None] | None = None
 
@@ -160,7 +162,12 @@ class SpaceMonitor:
     def _compact(self) -> None:
         """Replace the snapshot by a current one, and delete the whole log before it."""
         core, now = self._core, self._core.clock.monotonic()
-        if now >= self._compact_at and self._is_snapshot_outdated():
+        # Deletes end the pause between compactions. Otherwise the nodes that are not pausing would let writes resume,
+        # and this node's log would fill the space that its next snapshot needs.
+        state_bytes = self.latest.state_bytes
+        has_halved = state_bytes is not None and state_bytes < self._compacted_bytes / 2
+        if (now >= self._compact_at or has_halved) and self._is_snapshot_outdated():
+            self._compacted_bytes = state_bytes or 0
             self._compact_at = now + seconds_for_bytes(COMPACT_SECONDS, self._snapshot_bytes)
             core.notify(lambda now: core.engine.handle_trigger_snapshot())
         core.notify(core.engine.handle_trigger_purge, core.worker.applied_index)
