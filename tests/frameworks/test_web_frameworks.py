@@ -23,7 +23,7 @@ pytestmark = pytest.mark.frameworks
 
 PAGE = Path(__file__).parents[2] / "docs/web-frameworks.md"
 INVENTORY = Path(__file__).parents[2] / "docs/state-machines.md"
-SAVED = re.compile(r"[Ss]ave this as `(\w+\.py)`:\n\n```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+SAVED = re.compile(r"[Ss]ave\s+this\s+as\s+`(\w+\.py)`:\n\n```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 CONSOLE = re.compile(r"^```console\n\$ (.*?)\n```$", re.DOTALL | re.MULTILINE)
 NOTEBOOK = re.compile(r"^## Notebooks\n.*?```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 READY_SECONDS = 60
