@@ -11,6 +11,7 @@ import os
 import socket
 import sys
 import time
+from pathlib import Path
 
 from raftkit_core.errors import RaftError
 from raftkit_core.types.kv import KeyValue, Put
@@ -18,7 +19,8 @@ from raftkit_http import Client, SyncClient
 
 WORK_SECONDS = 0.1
 KIND, NAME, PORT, *URLS = sys.argv[1:]
-PID = os.getppid() if KIND == "shell" else os.getpid()
+PID = int(Path(f"/proc/{os.getppid()}/stat").read_text().split()[3]) if KIND == "shell" else os.getpid()
+"""The process that holds the lock. The parent of a command is the supervisor, whose parent is ``raftkit lock``."""
 
 
 def ask(verb: str, token: int, value: int = 0) -> int:
