@@ -117,7 +117,8 @@ async def started(stack: AsyncExitStack) -> tuple[dict[str, Raft], dict[str, str
     return rafts, urls
 
 
-async def test_the_page_shows_the_cluster_and_its_changes() -> None:
+async def test_the_page_shows_the_cluster_and_its_changes(monkeypatch) -> None:
+    monkeypatch.setattr("raftkit_core.node.opening.GRACE_SECONDS", 600)  # the failure of n1 must not cancel the test
     small: dict[str, bytes] = {}
     async with AsyncExitStack() as stack:
         rafts, urls = await started(stack)
