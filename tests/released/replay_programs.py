@@ -3,6 +3,7 @@
 import asyncio
 import json
 import logging
+import re
 from random import Random
 
 from random_programs import random_class, shown
@@ -26,7 +27,8 @@ async def replay(seed):
             try:
                 seen.append(machine.apply(machine.schema.methods["run"].call((random.getrandbits(32), []), {})))
             except CommandRejected as refusal:
-                seen.append(refusal.message)
+                # The position of an item in a set differs between processes: Python 3.11 hashes None by its address.
+                seen.append(re.sub(r"\[\d+]", "[…]", refusal.message))
         snapshot = b"".join([chunk async for chunk in machine.snapshot()])
     except Exception as error:
         return {"seen": seen, "crash": type(error).__name__}
