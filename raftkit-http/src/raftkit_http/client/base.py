@@ -164,6 +164,14 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
+        disconnecting = asyncio.create_task(self._disconnect())
+        try:
+            await asyncio.shield(disconnecting)
+        finally:
+            await disconnecting  # a cancelled caller waits too, or tasks and sockets would outlive the client
+
+    async def _disconnect(self) -> None:
+        """End the client's tasks and close its connections. Takes at most about ``LAST_DISCOVERY_SECONDS``."""
         session, self._session = self._session, None
         discovering, self._discovering = self._discovering, None
         self._endpoints.discover = None

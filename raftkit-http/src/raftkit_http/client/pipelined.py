@@ -99,16 +99,24 @@ class Client(HttpClusterClient):
 
     async def __aexit__(self, *exc_info: object) -> None:
         """Close the client. The ``async with`` blocks that hold a lock are cancelled, and have 10 seconds to end. After
-        that, running writes fail. A write that was already sent fails with ``OutcomeUnknown``."""
+        that, running writes fail. A write that was already sent fails with ``OutcomeUnknown``.
+
+        If the closing task is cancelled, the connections are still closed, and the sessions and locks expire."""
         try:
             if self._places is not None:
                 await self._places.close()
-        finally:
             if self._data_path is not None:
                 self._data_path.is_closing = True
                 await asyncio.gather(*(session.close() for session in list(self._sessions)))
-                await self._data_path.close()
+        finally:
             await super().__aexit__(*exc_info)
+
+    async def _disconnect(self) -> None:
+        if self._data_path is not None:
+            self._data_path.is_closing = True
+            await asyncio.gather(*(session.abandon() for session in list(self._sessions)))
+            await self._data_path.close()
+        await super()._disconnect()
 
     def _data(self) -> DataPath:
         """Return the transport for writes and reads. Raises: ConfigError if the client is not open."""
