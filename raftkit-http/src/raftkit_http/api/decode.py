@@ -18,6 +18,7 @@ from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadRequest, RequestTooLarge
 from raftkit_core.types.ids import is_node_id
 from raftkit_core.util.checkpoint import checkpoint
+from raftkit_http.api.disconnects import IgnoreDisconnect, release_frames
 from raftkit_http.protocol.printable import clean, quoted
 from raftkit_http.protocol.schema import MAX_LIST_KEYS, MAX_SAFE_INT
 
@@ -72,6 +73,7 @@ async def read_body(request: web.Request, limit_bytes: int) -> bytes:
     except TimeoutError:
         raise BodyTooSlow(f"the body did not arrive within {BODY_SECONDS:g} s") from None
     except ConnectionError as error:
+        release_frames(error)
         raise BadRequest(f"the body broke off after {size} bytes") from error
     return b"".join(chunks)
 
@@ -80,7 +82,7 @@ async def discard_body(request: web.Request, limit_bytes: int) -> None:
     """Read and discard the rest of a refused body, up to ``limit_bytes``. Many clients read the response only after
     they have sent everything, and would lose the response if the connection were closed earlier."""
     size = 0
-    with suppress(TimeoutError, ConnectionError):
+    with suppress(TimeoutError), IgnoreDisconnect():
         async with asyncio.timeout(DISCARD_SECONDS):
             async for chunk in request.content.iter_chunked(CHUNK_BYTES):
                 size += len(chunk)

@@ -31,6 +31,7 @@ from raftkit_http.api.decode import (
     read_body,
     require_type,
 )
+from raftkit_http.api.disconnects import release_frames
 from raftkit_http.api.envelope import encoder_for, failure, status_of
 from raftkit_http.api.metrics import ApiMetrics
 from raftkit_http.api.sending import refuse_body, send_in_pieces
@@ -483,6 +484,7 @@ class ClientApi:
                     raise errors.BadRequest("the client has left before the answer began") from error
                 raise
             if isinstance(error, ConnectionError | TimeoutError):
+                release_frames(error)
                 log.debug("%s %s: the reader is gone, or does not read", route.method, route.path)
             else:
                 log.error("%s %s was cut off", route.method, route.path, exc_info=error)

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 from aiohttp import web
 
 from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.api.decode import discard_body
+from raftkit_http.api.disconnects import IgnoreDisconnect
 
 PIECE_BYTES = 1024 * 1024
 """A large response is written in pieces of this size, and other asyncio tasks may run between two pieces."""
@@ -20,7 +19,7 @@ async def send_in_pieces(request: web.Request, response: web.StreamResponse, bod
     sent.content_length = len(body)
     if response.keep_alive is False:
         sent.force_close()
-    with suppress(ConnectionError):
+    with IgnoreDisconnect():
         await sent.prepare(request)
         for start in range(0, len(body), PIECE_BYTES):
             await checkpoint()
@@ -31,7 +30,7 @@ async def send_in_pieces(request: web.Request, response: web.StreamResponse, bod
 
 async def refuse_body(request: web.Request, response: web.Response, limit_bytes: int) -> None:
     """Send ``response`` at once, then read and discard the body of the request."""
-    with suppress(ConnectionError):
+    with IgnoreDisconnect():
         await response.prepare(request)
         await response.write_eof()
     await discard_body(request, limit_bytes)

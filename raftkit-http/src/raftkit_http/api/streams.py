@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from aiohttp import web
 
 from raftkit_core.errors import Overloaded, Stopped
+from raftkit_http.api.disconnects import release_frames
 from raftkit_http.api.middleware import Call
 from raftkit_http.protocol.frames import abort
 
@@ -72,6 +73,7 @@ class Stream:
             await produce()
             async with asyncio.timeout(self._call.api.limits.watch_write_seconds):
                 await self._response.write_eof()
-        except (ConnectionError, TimeoutError):  # the client has gone or does not read; it can continue later
+        except (ConnectionError, TimeoutError) as error:  # the client has gone or does not read; it can continue later
+            release_frames(error)
             if (transport := self._call.request.transport) is not None:
                 abort(transport)

@@ -29,7 +29,6 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
 from functools import partial
 from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
@@ -50,10 +49,11 @@ from raftkit_core.types.response import ClientWriteResponse
 from raftkit_core.types.session import SessionSerial
 from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.api.decode import check_depth
+from raftkit_http.api.disconnects import IgnoreDisconnect, release_frames
 from raftkit_http.api.envelope import ErrorBody, status_of
 from raftkit_http.api.middleware import Call, log
 from raftkit_http.api.redact import info_for
-from raftkit_http.protocol.frames import bytes_unsent
+from raftkit_http.protocol.frames import abort, bytes_unsent
 from raftkit_http.protocol.lock_schema import EnterRequest, GrantedRequest, LeaveRequest
 from raftkit_http.protocol.printable import clean
 from raftkit_http.protocol.schema import (
@@ -72,6 +72,10 @@ from raftkit_http.server.connection import CONNECTION
 T = TypeVar("T")
 
 PING_SECONDS = 20.0
+"""The node sends a ping whenever a client has sent no message for this long."""
+UNANSWERED_PINGS = 2
+"""A client that answers none of this many pings is disconnected. Together they give it longer than a message may take
+to arrive, because a client cannot answer in the middle of one."""
 MAX_IN_FRAME = 1024
 """Maximum number of writes or reads in one frame."""
 STEP_BYTES = 1024 * 1024
@@ -145,12 +149,10 @@ async def get_socket(call: Call) -> web.WebSocketResponse:
     # compress=False: compression costs more than it saves in a data centre, and a few bytes could unpack to gigabytes.
     # autoping=False: the handler must see pings, or their bytes would look like a message that never ends, and the
     # connection would be closed.
+    # No heartbeat: aiohttp's makes a reference cycle, so closed connections would keep their memory until a full
+    # garbage collection. SocketConnection sends the pings.
     socket = web.WebSocketResponse(
-        compress=False,
-        max_msg_size=call.command_limit_bytes,
-        heartbeat=PING_SECONDS,
-        timeout=CLOSE_SECONDS,
-        autoping=False,
+        compress=False, max_msg_size=call.command_limit_bytes, timeout=CLOSE_SECONDS, autoping=False
     )
     if not socket.can_prepare(call.request):
         raise BadRequest("/v1/ws takes WebSocket connections only", hint="use POST /v1/write and POST /v1/read")
@@ -161,6 +163,7 @@ async def get_socket(call: Call) -> web.WebSocketResponse:
         await SocketConnection(call, socket).run()
     finally:
         api.sockets.discard(socket)
+        release_frames(socket.exception())
     return socket
 
 
@@ -191,14 +194,20 @@ class SocketConnection:
         self._waiting: deque[Taken] = deque()
         self._waiting_weight = 0
         self._waiting_bytes = 0
+        self._heard_at = call.now()
+        self._unanswered_pings = 0
+        self._silence_timer: asyncio.TimerHandle | None = None
 
     async def run(self) -> None:
         transport = self._call.request.transport
         if transport is not None:
             transport.set_write_buffer_limits(high=UNSENT_BYTES)
+        self._check_silence()
         try:
             await self._read()
         finally:
+            if self._silence_timer is not None:
+                self._silence_timer.cancel()
             for taken in self._waiting:  # the client has disconnected, and none of these frames has started
                 self._api.received.release(self._call.host, taken.size)
             self._waiting.clear()
@@ -208,6 +217,7 @@ class SocketConnection:
             if self._connection is not None:
                 self._connection.message_arrived()
             message = await self._socket.receive()
+            self._heard_at, self._unanswered_pings = self._api.now(), 0
             if message.type is WSMsgType.PING:
                 await self._send_pong(message.data)
             elif message.type is WSMsgType.BINARY:
@@ -222,6 +232,19 @@ class SocketConnection:
                 return
             elif message.type is not WSMsgType.PONG:
                 return
+
+    def _check_silence(self) -> None:
+        """Ping a silent client, or disconnect one that does not answer. Otherwise check again later."""
+        left = self._heard_at + PING_SECONDS - self._api.now()
+        if left <= 0:
+            if self._unanswered_pings == UNANSWERED_PINGS:
+                if (transport := self._call.request.transport) is not None:
+                    abort(transport)
+                return
+            self._unanswered_pings += 1
+            self._api.own(self._send_ping())
+            left = PING_SECONDS
+        self._silence_timer = asyncio.get_running_loop().call_later(left, self._check_silence)
 
     async def _take(self, frame: Frame, size: int) -> None:
         limits = self._api.limits
@@ -350,7 +373,7 @@ class SocketConnection:
     async def _send_data(self, data: bytes) -> None:
         # If the client has disconnected, the response is dropped, although the request was carried out.
         if not self._socket.closed:
-            with self._api.sending(self._call.host, len(data)), suppress(ConnectionError):
+            with self._api.sending(self._call.host, len(data)), IgnoreDisconnect():
                 await self._socket.send_bytes(data)
                 await self._writable()
 
@@ -358,8 +381,12 @@ class SocketConnection:
         if self._connection is not None:
             await self._connection.writable()
 
+    async def _send_ping(self) -> None:
+        with IgnoreDisconnect():  # receive() reports the broken connection
+            await self._socket.ping()
+
     async def _send_pong(self, data: bytes) -> None:
-        with suppress(ConnectionError):  # the next receive() reports the broken connection
+        with IgnoreDisconnect():  # the next receive() reports the broken connection
             await self._socket.pong(data)
 
     async def _respond(self, taken: Taken) -> tuple[int, bool, Any]:
