@@ -430,6 +430,25 @@ def test_correct_events_are_accepted() -> None:
     assert world.broken == []
 
 
+@pytest.mark.parametrize(("followed", "broken"), [(1, ["S11"]), (2, []), (3, ["S11"]), (4, ["S11"])])
+def test_only_a_leader_between_the_author_and_the_committer_may_overwrite_a_copy(followed: int, broken: list) -> None:
+    world = World()
+    for node in world.members:
+        world.write(node, ("entry", entry(1, 4, kind=NORMAL)))
+    for node in ("n1", "n2"):
+        world.write(node, ("vote", vote(3)))
+    world.grants("n2", 3, "n1", log_id(1, 4))
+    world.leads("n1", 3)
+    for node in ("n1", "n2"):
+        world.write(node, ("vote", vote(3, granted=True)), ("entry", entry(3, 5)))
+        world.acknowledges(node, 5, 3)
+    world.leads("n1", 3, commit=log_id(3, 5))
+    assert world.broken == []
+    world.disks["n3"].vote = vote(followed, granted=True)
+    world.write("n3", ("truncate", 4))
+    assert world.broken == broken
+
+
 def test_a_commit_that_was_never_announced_may_be_announced_in_a_later_term() -> None:
     world = World()
     for node in world.members:

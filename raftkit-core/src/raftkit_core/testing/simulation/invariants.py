@@ -63,6 +63,16 @@ class Watched(Protocol):
     log: dict[int, Entry]
 
 
+def may_lose(committed: LogId, vote: Vote, committed_under: LeaderId) -> bool:
+    """Whether a node that holds ``vote`` may truncate its copy of the entry ``committed``.
+
+    It may if it follows a leader that came after the entry's author and before the leader that committed the entry.
+    Such a leader need not have the entry. The node has not heard of the commit, so it is not part of the quorum that
+    holds the entry.
+    """
+    return vote.committed and committed.leader_id < vote.leader_id < committed_under
+
+
 class Invariants:
     """Checks each event on simulated Raft engines against everything recorded earlier in the simulation."""
 
@@ -150,14 +160,16 @@ class Invariants:
             disk.entries[at.index] = entry
 
     def truncating(self, node: Watched, since: int) -> None:
-        """Entries from ``since`` on are about to be removed. S11: none of them is committed."""
+        """Entries from ``since`` on are about to be removed. S11: none of them is committed, unless
+        :func:`may_lose` allows it."""
         disk = node.disk
         self._require(since > index_of(disk.purged), "S11", node, f"truncates {since}, purged up to {disk.purged}")
         snapshot = -1 if disk.snapshot is None else index_of(disk.snapshot.last_log_id)
         for index, entry in disk.entries.items():
             known = self.committed.get(index)
-            lost = index >= since and index > snapshot and known is not None and known[0] == entry.log_id
-            self._require(not lost, "S11", node, f"truncates the committed {entry.log_id}")
+            if index >= since and index > snapshot and known is not None and known[0] == entry.log_id:
+                is_allowed = may_lose(entry.log_id, disk.vote, self.committed_under[index])
+                self._require(is_allowed, "S11", node, f"truncates the committed {entry.log_id}")
 
     def purged(self, node: Watched) -> None:
         """Check the log after a purge. S9: the first remaining entry directly follows the last purged entry."""

@@ -16,6 +16,7 @@ import msgspec
 from raftkit_core.errors import RaftError
 from raftkit_core.kv.codec import KvCodec
 from raftkit_core.network.wire import Kind
+from raftkit_core.testing.simulation.invariants import may_lose
 from raftkit_core.testing.simulation.oracle_commits import CommitRules
 from raftkit_core.testing.simulation.sim_disk import DiskObserver, SimDisk, member_of
 from raftkit_core.types.entry import MEMBERSHIP, NORMAL, Entry, decode_envelope, decode_membership
@@ -60,7 +61,9 @@ class DiskRules(CommitRules, DiskObserver):
         snapshot = index_of(disk.snapshot_last)
         for index in range(max(since, snapshot + 1), last + 1):
             known, held = self.committed.get(index), disk.entry_at(index)
-            if known is not None and held is not None and held.log_id == known.log_id:
+            if known is None or held is None or held.log_id != known.log_id:
+                continue
+            if not may_lose(held.log_id, disk.held_vote, self.committed_under[index]):
                 self.breach("S11", node, f"truncates the committed {held.log_id}")
                 break
         vote = disk.held_vote

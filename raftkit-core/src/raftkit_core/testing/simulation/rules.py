@@ -37,7 +37,7 @@ _ALL = (
     _rule("S8", "a log id identifies one entry with one predecessor, on all nodes", "oracle", "ring"),
     _rule("S9", "a log has no gap, and its leader ids never decrease", "oracle", "ring"),
     _rule("S10", "a leader never truncates its log", "oracle", "ring"),
-    _rule("S11", "committed or purged entries are never truncated", "oracle", "ring"),
+    _rule("S11", "entries are never truncated from the quorum that committed them, or once purged", "oracle", "ring"),
     _rule("S12", "state machines apply every entry once, in order, with equal results and states", "oracle", "ring"),
     _rule(
         "S13",
