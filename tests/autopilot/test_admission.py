@@ -50,6 +50,8 @@ async def test_strangers_and_second_machines_are_refused_with_the_reason_and_cha
         for raft, reason in expected.items():
             assert reason in (raft.joining or "")
             assert (raft.cluster_id, raft.metrics().value.needs_rejoin) == (None, None)
+        listed = {each.id: each.refusal for each in (await leader.status()).autopilot.applicants}
+        assert "n7 has the cluster name 'other'" in listed["n7"]
         refusals = [event.message for event in leader.events() if "refuses stranger" in event.message]
         assert len(refusals) == 1
         assert leader.counters().announcements_refused > 4

@@ -6,16 +6,18 @@ import asyncio
 import logging
 
 import pytest
-from piloted import piloted
+from msgspec.structs import replace
+from piloted import CONFIG, piloted
 
 from raftkit_core.errors import NotAllowed, WaitTimeout
 
 pytestmark = pytest.mark.virtual_time
 
 
-async def test_a_refused_node_that_has_found_a_cluster_begins_no_second_one() -> None:
+@pytest.mark.parametrize("name", ["default", "mistyped"])
+async def test_a_refused_node_that_has_found_a_cluster_begins_no_second_one(name: str) -> None:
     async with piloted() as cluster:
-        web = await cluster.join_at("web", "web")
+        web = await cluster.join_at("web", "web", config=replace(CONFIG, cluster=name))
         await cluster.refusal(web)
         (found,) = await web.admin.discover(cluster.address("web").peer)
         assert found.trace == f"web has found cluster {cluster.newest.cluster_id} at n1"

@@ -202,7 +202,7 @@ async def send_announcement(
         ):
             body = await _read(response.content)
     except (aiohttp.ClientError, OSError, ValueError) as error:
-        raise Unreachable(f"cannot announce to {address.url}: {reason_of(error)}") from error
+        raise Unreachable(f"cannot reach {address.url}: {reason_of(error)}") from error
     assert isinstance(response, CertifiedResponse), "the session makes such responses"
     certified = None if tls is None else uri_ids(response.certificate)
     if certified is not None and not certified:

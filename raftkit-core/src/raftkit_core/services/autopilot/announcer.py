@@ -203,6 +203,10 @@ class Announcer:
         else:
             found = await self._find_leader() if known is None else known.peer
             if isinstance(found, AnnounceResponse):
+                if found.leader_address is not None and self._identity.current.cluster_id is None:
+                    # The leader refuses this node too, but lists only nodes that have asked it, not those that probe.
+                    with suppress(RaftError):
+                        await self._send(found.leader_address, intent, call_timeout(self._core))
                 return found
             # The leader may need two calls back before it responds.
             response = await self._send(found, intent, 3 * call_timeout(self._core))
@@ -222,8 +226,9 @@ class Announcer:
             if isinstance(each, AnnounceResponse) and each.node.store_id != me.store_id
         ]
         ours = [each for each in others if each.refusal is None and each.cluster_id is not None]
-        if ours and me.cluster_id is None:
-            self.found_cluster = f"{me.node_id} has found cluster {ours[0].cluster_id} at {ours[0].node_id}"
+        otherwise_named = [each for each in others if each.cluster != me.cluster and each.cluster_id is not None]
+        if (found := ours or otherwise_named) and me.cluster_id is None:
+            self.found_cluster = f"{me.node_id} has found cluster {found[0].cluster_id} at {found[0].node_id}"
         if len(clusters := sorted({each.cluster_id or "" for each in ours})) > 1:
             raise Unreachable(f"its seeds belong to different clusters ({', '.join(clusters)}), so it joins none")
         leaders = [(each.term, each.leader_address) for each in ours if each.leader_address is not None]
@@ -235,7 +240,8 @@ class Announcer:
             return refusals[0]
         errors = [f"{address}: {each.message}" for address, each in outcomes.items() if isinstance(each, RaftError)]
         if errors and not others:
-            raise Unreachable(f"no other node answers ({'; '.join(errors[:3])})")
+            advice = "; join must name a running node" if me.cluster_id is None else ""
+            raise Unreachable(f"no other node answers ({'; '.join(errors[:3])}){advice}")
         raise Unreachable("no node that it has found belongs to a cluster; to begin one: raftkit cluster init")
 
     # --- leaving ------------------------------------------------------------------------------------------------------
