@@ -189,6 +189,7 @@ def test_show_waits_for_a_named_node(raftkit: Any, cluster: Any) -> None:
         ({}, "n5 has not asked to join"),
         ({"applicants": [Applicant(id="n5", peer="fake://n5", refusal="no pattern")]}, "n5 is refused: no pattern"),
         ({"members": [replace(n5, state="dead")]}, "n5 is dead"),
+        ({"members": [replace(n5, silent_ms=60_000)]}, "n5 has not answered since the wait began"),
         ({"members": [replace(n5, leaving=True)]}, "n5 is leaving"),
     ):
         turn_on(cluster, **fields)

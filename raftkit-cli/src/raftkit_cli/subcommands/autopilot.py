@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from raftkit_core.types.autopilot import AutopilotPolicy, AutopilotStatus, MemberHealth
 
 POLL_S = 0.25
+_TURN_ON = "turn it on, with the number of voters that you want: raftkit autopilot set --voters N --admit PATTERN"
 
 _dry_run = click.option("--dry-run", is_flag=True, help="Only say what it would do.")
 
@@ -143,8 +144,9 @@ async def _until_settled(client: ClusterClient, wait_s: float, nodes: tuple[str,
     from raftkit_core.errors import RaftError
 
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + wait_s
+    began = loop.time()
     while True:
+        waited_s = loop.time() - began
         try:
             status = await client.autopilot_status()
         except RaftError as error:
@@ -153,17 +155,19 @@ async def _until_settled(client: ClusterClient, wait_s: float, nodes: tuple[str,
             pending: str | None = error.message
         else:
             if status.policy is None:
-                raise CliError("CONFIG", "autopilot is off", hint="turn it on: raftkit autopilot set")
-            if (pending := _pending(status, nodes)) is None:
+                raise CliError("CONFIG", "autopilot is off", hint=_TURN_ON)
+            if (pending := _pending(status, nodes, waited_s)) is None:
                 return status
-        if loop.time() >= deadline:
+        if loop.time() >= began + wait_s:
             raise CliError("TIMEOUT", f"not done after {wait_s:g} s: {pending}", hint="raftkit autopilot show")
         await asyncio.sleep(POLL_S)
 
 
-def _pending(status: AutopilotStatus, nodes: tuple[str, ...]) -> str | None:
+def _pending(status: AutopilotStatus, nodes: tuple[str, ...], waited_s: float) -> str | None:
     """What autopilot has yet to do or to wait for; None if there is nothing. Dead learners and refused nodes count
-    only if they are among ``nodes``."""
+    only if they are among ``nodes``. Those must also have answered within the last ``waited_s`` seconds, because a node
+    that was just killed still counts as healthy."""
+    unheard = [each.id for each in status.members if each.id in nodes and each.silent_ms > 1000 * waited_s]
     states = {each.id: each.state for each in status.members}
     reasons = [
         *(f"{each.id} is refused: {each.refusal}" for each in status.applicants if each.refusal and each.id in nodes),
@@ -172,6 +176,7 @@ def _pending(status: AutopilotStatus, nodes: tuple[str, ...]) -> str | None:
         *(f"{each.id} is {each.state}" for each in status.members if each.state in ("lagging", "silent", "lost")),
         *(f"{each.id} is leaving" for each in status.members if each.leaving),
         *(f"{node_id} is dead" for node_id in nodes if states.get(node_id) == "dead"),
+        *(f"{node_id} has not answered since the wait began" for node_id in unheard),
         *(f"{node_id} has not asked to join" for node_id in nodes if node_id not in states),
         None if status.is_goal_met else "the goal is not met",
     ]
