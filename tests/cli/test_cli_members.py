@@ -61,6 +61,13 @@ def test_the_two_clusters_alarm_ends_when_the_foreign_node_restarts_empty(raftki
     assert raftkit("health").exit_code == 0
 
 
+def test_the_plan_of_a_change_names_the_voters_that_are_down(raftkit: Any, cluster: Any) -> None:
+    reports(cluster, "n2", replication={"n3": PeerStatus(last_contact_ms=9000, last_error="no route")})
+    lines = raftkit("member", "remove", "n3", "--dry-run").stderr.splitlines()
+    assert "before: 3 voters (n1, n2, n3), quorum 2, tolerates 1 failed in total; down already: n3" in lines
+    assert "after : 2 voters (n1, n2), quorum 2, tolerates 0 failed in total" in lines
+
+
 def test_a_member_that_the_leader_cannot_reach_is_not_healthy(raftkit: Any, cluster: Any) -> None:
     reports(cluster, "n2", replication={"n3": PeerStatus(last_contact_ms=9000, last_error="no route")})
     result = raftkit("health")

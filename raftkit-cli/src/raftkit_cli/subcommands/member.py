@@ -399,12 +399,14 @@ def _plan(action: str, node: str, before: list[str], after: list[str]) -> dict[s
 
 def _print_quorum_change(invocation: Invocation, change: dict[str, Any], status: NodeStatus) -> None:
     """Print how the change will affect the quorum, and whether autopilot will change the voters again."""
+    unreachable = {name for name, peer in (status.replication or {}).items() if peer.last_error is not None}
     for moment in ("before", "after"):
         voters = change[f"voters_{moment}"]
+        down = ", ".join(sorted(unreachable.intersection(voters)))
         invocation.out.note(
             f"{moment:6}: {len(voters)} voter{'s' * (len(voters) != 1)} ({', '.join(voters)}),"
             f" quorum {change[f'quorum_{moment}']},"
-            f" tolerates {change[f'tolerates_{moment}']} failed, counting those that are down now"
+            f" tolerates {change[f'tolerates_{moment}']} failed in total" + (f"; down already: {down}" if down else "")
         )
     if change["voters_before"] != change["voters_after"] and len(change["voters_after"]) <= 2:
         few = "two voters tolerate" if len(change["voters_after"]) == 2 else "one voter tolerates"
