@@ -508,3 +508,14 @@ async def test_clients_name_the_group_where_several_share_an_address(tmp_path: P
                 await client.kv_put("a", b"new")
                 assert (await client.kv_get("a")).value == b"new"
         await fresh.shutdown()
+
+
+@pytest.mark.parametrize("has_joined", [False, True])
+async def test_a_mistyped_cluster_name_has_a_hint_until_the_store_joins(tmp_path: Path, has_joined: bool) -> None:
+    options = {"storage": "sqlite:raft.db", "network": "memory:mistyped", "data_dir": tmp_path}
+    async with open_raft("n1", config=Config(cluster="defualt"), **options) as raft:
+        if has_joined:
+            await raft.initialize(["n1"])
+    with pytest.raises(IdentityError) as refused:
+        await open_raft("n1", **options)
+    assert ("corrects a mistyped cluster" in refused.value.hint) != has_joined

@@ -64,7 +64,9 @@ class Authority:
                 raise ConfigError(
                     f"the CA in {folder} cannot be read: {type(error).__name__}", hint=_OTHER_CA
                 ) from None
-            if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != certificate.public_key():
+            form = (serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
+            is_its_key = key.public_key().public_bytes(*form) == certificate.public_key().public_bytes(*form)
+            if not isinstance(key, ec.EllipticCurvePrivateKey) or not is_its_key:
                 raise ConfigError(f"{key_file} is not the key of {cert_file}", hint=_OTHER_CA)
             return cls(certificate, key), False
         key = ec.generate_private_key(ec.SECP256R1())

@@ -147,6 +147,25 @@ def _missing_for_joining(out: Path, others: list[Path]) -> str | None:
     return None if others else "the folders with the addresses of the nodes (ID/raftkit.toml)"
 
 
+def doubts_about(out: Path, machines: Mapping[str, Machine], cluster: str | None) -> list[str]:
+    """Warnings about further nodes that conflict with the nodes in ``out``. Those may have been retired, so a conflict
+    is no error. Raises: ConfigError."""
+    files = {path.parent.name: load_node_file(path) for path in sorted(out.glob("*/raftkit.toml"))}
+    doubts = [
+        f"{node_id} has the address of {other}, {machine.url}; they cannot run at the same time"
+        for node_id, machine in machines.items()
+        for other, file in files.items()
+        if file.network and advertised(file.network) == machine.url
+    ]
+    names = sorted({file.cluster or "default" for file in files.values()})
+    if cluster and names and cluster not in names:
+        doubts.append(
+            f"the other nodes have the cluster name {names[0]!r} and will refuse {cluster!r};"
+            " remove the new folders, and leave out --cluster"
+        )
+    return doubts
+
+
 def write_machines(
     out: Path,
     machines: Mapping[str, Machine],

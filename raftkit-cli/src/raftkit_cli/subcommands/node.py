@@ -146,7 +146,7 @@ def init_nodes(
     \b
     raftkit node init n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3 --autopilot
     """
-    from raftkit_cli.node.folders import HOME, parse_machine, write_machines
+    from raftkit_cli.node.folders import HOME, doubts_about, parse_machine, write_machines
 
     machines = {}
     for node_id, address in members:
@@ -156,7 +156,10 @@ def init_nodes(
         machines[node_id] = parse_machine(address)
     program = program or str(Path(sys.executable).with_name("raftkit"))
     had_ca = (out / "certs/ca.pem").exists()
+    doubts = doubts_about(out, machines, cluster) if join else []
     folders = write_machines(out, machines, cluster=cluster, program=program, join=join, autopilot=autopilot)
+    for doubt in doubts:
+        invocation.out.warn(doubt)
     if join and not had_ca:
         invocation.out.warn(
             "a new CA was made, which no running cluster trusts; run this where node init wrote the first nodes"

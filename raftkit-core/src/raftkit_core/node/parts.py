@@ -138,9 +138,12 @@ async def open_identity(
     }
     for what, (stored, wanted) in expected.items():
         if stored != wanted:
+            hint = f"start it with {what} {stored!r}, or give the node a data folder of its own"
+            if identity.cluster_id is None:
+                hint += f"; the store has not joined a cluster, so an empty folder corrects a mistyped {what}"
             raise IdentityError(
                 f"this store has {what} {stored!r}, the node was started with {wanted!r}; nothing was changed",
-                hint=f"start it with {what} {stored!r}, or give the node a data folder of its own",
+                hint=hint,
             )
     if identity.retired:
         raise NeedsRejoin(
