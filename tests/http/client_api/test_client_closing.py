@@ -1,4 +1,4 @@
-"""What a client leaves behind when the task that closes it is cancelled."""
+"""A client whose close is cancelled, and a node that closes a client's WebSocket while requests are under way."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ from pathlib import Path
 import pytest
 from library_nodes import cluster
 
-from raftkit_core.errors import ConfigError
+from raftkit_core.errors import ConfigError, OutcomeUnknown
 from raftkit_http import Client, HttpClusterClient
+from raftkit_http.api.middleware import ApiLimits
+from raftkit_http.routes.websocket import SocketConnection
 
 
 def tasks_of_clients() -> set[str]:
@@ -54,3 +56,50 @@ async def test_a_close_cancelled_at_any_step_leaves_no_task_and_no_connection(tm
             if not was_running:
                 break
         assert steps > 1
+
+
+async def test_a_write_that_crosses_the_shutdown_of_a_node_goes_to_the_next(api_node, monkeypatch) -> None:
+    async with api_node() as first, api_node() as second, Client([first.url, second.url], discover=False) as client:
+        await client.kv_put("before", b"v")
+        arrived = asyncio.Event()
+
+        async def never_take(*_: object) -> None:
+            arrived.set()
+
+        monkeypatch.setattr(SocketConnection, "_take", never_take)
+        writing = asyncio.create_task(client.kv_put("crossing", b"v"))
+        await arrived.wait()
+        monkeypatch.undo()
+        await first.api.close()
+        await writing
+        assert (list(first.raft.data), list(second.raft.data)) == (["before"], ["crossing"])
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_write_that_a_stopping_node_has_not_answered_is_not_repeated(
+    api_node, monkeypatch, is_cancelled: bool
+) -> None:
+    async with (
+        api_node(limits=ApiLimits(close_timeout=0.05)) as first,
+        api_node() as second,
+        Client([first.url, second.url], discover=False) as client,
+    ):
+        done = asyncio.Event()
+        respond = SocketConnection._respond
+
+        async def apply_and_hang(*arguments: object) -> None:
+            await respond(*arguments)
+            done.set()
+            await asyncio.Event().wait()
+
+        await client.kv_put("before", b"v")
+        monkeypatch.setattr(SocketConnection, "_propose", lambda *_: False)
+        monkeypatch.setattr(SocketConnection, "_respond", apply_and_hang)
+        writing = asyncio.create_task(client.kv_put("applied", b"v"))
+        await done.wait()
+        for task in first.api.changes if is_cancelled else ():
+            task.cancel()
+        await first.api.close()
+        with pytest.raises(OutcomeUnknown):
+            await writing
+        assert (list(first.raft.data), list(second.raft.data)) == (["applied", "before"], [])

@@ -345,6 +345,8 @@ class ClientApi:
         self.timeouts = Timeouts()
         self.closing = False
         self.sockets: set[web.WebSocketResponse] = set()
+        self.socket_closers: set[Callable[[], Awaitable[None]]] = set()
+        """For each WebSocket, the function that closes it once all further requests are refused."""
         self.watches: set[asyncio.Task[None]] = set()
         self.listing = asyncio.Lock()
         """Held while a list of keys is built, so that only one list at a time takes memory."""
@@ -380,7 +382,7 @@ class ClientApi:
         self.closing = True
         if self.changes:
             await asyncio.wait(self.changes, timeout=self.limits.close_timeout)
-        await asyncio.gather(*(socket.close(code=1001, message=b"shutting down") for socket in list(self.sockets)))
+        await asyncio.gather(*(close() for close in list(self.socket_closers)))
         # A watch ends by itself when its node stops. If the node continues without this API, watches must be cancelled.
         remaining: set[asyncio.Future[Any]] = self.changes | self.watches
         for task in remaining:

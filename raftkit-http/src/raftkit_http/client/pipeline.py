@@ -38,7 +38,7 @@ from raftkit_http.client.exchange import (
 )
 from raftkit_http.client.queue import KINDS, Deadlines, Kind, Pending, WaitingRequests
 from raftkit_http.client.request_frames import PROBE_FRAME, PostItem, Reply, answers_of, decode_reply, encode_frame
-from raftkit_http.protocol.schema import ConsistencyName, KeyValueAnswer, WriteAnswer
+from raftkit_http.protocol.schema import ALL_ANSWERED, ConsistencyName, KeyValueAnswer, WriteAnswer
 
 T = TypeVar("T")
 
@@ -450,9 +450,7 @@ class _Connection:
         return encode_frame(self._frame_id, flight, timeout_ms)
 
     async def _read(self, socket: aiohttp.ClientWebSocketResponse) -> None:
-        async for message in socket:
-            if message.type is not WSMsgType.BINARY:
-                break
+        while (message := await socket.receive()).type is WSMsgType.BINARY:
             self.silence = 0.0
             self._heard_at = self._now()
             if self._probing is not None and not self._probing.done():
@@ -463,6 +461,10 @@ class _Connection:
                 raise Lost("its answer cannot be read") from error
             if any(self._waiting.values()):
                 self._work.set()
+        if message.type is WSMsgType.CLOSE and message.extra == ALL_ANSWERED:
+            for flight in self._flights.values():
+                for pending in flight.requests:
+                    pending.fail(NotSent("it is shutting down"))
         raise Lost("the connection broke")
 
     def _settle(self, reply: Reply) -> None:

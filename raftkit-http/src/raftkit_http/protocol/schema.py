@@ -44,6 +44,8 @@ ONCE_HEADERS = ("Raftkit-Session", "Raftkit-Serial", "Raftkit-Acknowledged-Floor
 
 SOCKET_VERSION = 2
 """The newest version of the frames of ``/v1/ws``."""
+ALL_ANSWERED = "shutting down; unanswered requests had no effect"
+"""The reason with which a stopping node closes a WebSocket, if it has answered every request that it carried out."""
 
 MAX_LIST_KEYS = 1000
 """Maximum number of keys in one page of a list."""

@@ -22,6 +22,9 @@ answered. Writes of one socket are proposed in the order of their frames.
 A request counts as in flight until the client has read its response, or at most :data:`UNSENT_BYTES` remain to be sent.
 Values are looked up for one frame at a time, and only when earlier responses have been read. So a client that does not
 read occupies the memory of one response, not of all its requests in flight.
+
+A node that stops closes the socket with the code 1001. If the reason is ``ALL_ANSWERED``, the client may send its
+unanswered requests to another node.
 """
 
 from __future__ import annotations
@@ -57,6 +60,7 @@ from raftkit_http.protocol.frames import abort, bytes_unsent
 from raftkit_http.protocol.lock_schema import EnterRequest, GrantedRequest, LeaveRequest
 from raftkit_http.protocol.printable import clean
 from raftkit_http.protocol.schema import (
+    ALL_ANSWERED,
     MAX_SAFE_INT,
     SOCKET_VERSION,
     ConsistencyName,
@@ -158,11 +162,14 @@ async def get_socket(call: Call) -> web.WebSocketResponse:
         raise BadRequest("/v1/ws takes WebSocket connections only", hint="use POST /v1/write and POST /v1/read")
     await socket.prepare(call.request)
     call.begun = socket
+    connection = SocketConnection(call, socket)
     api.sockets.add(socket)
+    api.socket_closers.add(connection.shut_down)
     try:
-        await SocketConnection(call, socket).run()
+        await connection.run()
     finally:
         api.sockets.discard(socket)
+        api.socket_closers.discard(connection.shut_down)
         release_frames(socket.exception())
     return socket
 
@@ -191,6 +198,8 @@ class SocketConnection:
         self._looking_up = asyncio.Lock()
         self._running = 0
         self._running_bytes = 0
+        self._responses_owed = 0
+        """The frames that have begun and whose response has not been written. A cancelled frame stays counted."""
         self._waiting: deque[Taken] = deque()
         self._waiting_weight = 0
         self._waiting_bytes = 0
@@ -211,6 +220,10 @@ class SocketConnection:
             for taken in self._waiting:  # the client has disconnected, and none of these frames has started
                 self._api.received.release(self._call.host, taken.size)
             self._waiting.clear()
+
+    async def shut_down(self) -> None:
+        reason = "shutting down" if self._responses_owed else ALL_ANSWERED
+        await self._socket.close(code=1001, message=reason.encode())
 
     async def _read(self) -> None:
         while True:
@@ -273,6 +286,7 @@ class SocketConnection:
 
     def _begin(self, taken: Taken) -> None:
         is_alone = not self._running
+        self._responses_owed += 1
         self._running += taken.weight
         self._running_bytes += taken.size
         if is_alone and self._propose(taken):
@@ -337,14 +351,15 @@ class SocketConnection:
             self._ended(taken)
         elif len(data) <= SMALL_BYTES and not bytes_unsent(transport):
             transport.write(_binary_message(data))
+            self._responses_owed -= 1
             self._ended(taken)
         else:
-            api.own(self._send_data(data)).add_done_callback(lambda _: self._ended(taken))
+            api.own(self._send_owed(data)).add_done_callback(lambda _: self._ended(taken))
 
     async def _serve(self, taken: Taken) -> None:
         try:
             await checkpoint(taken.weight / MAX_IN_FRAME + taken.size / STEP_BYTES)
-            await self._send(await self._respond(taken))
+            await self._send_owed(self._encode(await self._respond(taken)))
         finally:
             self._ended(taken)
 
@@ -356,7 +371,7 @@ class SocketConnection:
             f"{self._api.limits.max_socket_window} requests of this connection are in flight, and more wait",
             hint="await answers before you send more",
         )
-        await self._send((frame.id, False, self._error_body(error)))
+        await self._send_data(self._encode((frame.id, False, self._error_body(error))))
 
     def _encode(self, answer: tuple[int, bool, Any]) -> bytes:
         try:
@@ -367,8 +382,9 @@ class SocketConnection:
             )  # the state machine's result cannot be encoded, but the client must get a response
             return _encoder.encode((answer[0], False, self._error_body(error)))
 
-    async def _send(self, answer: tuple[int, bool, Any]) -> None:
-        await self._send_data(self._encode(answer))
+    async def _send_owed(self, data: bytes) -> None:
+        await self._send_data(data)
+        self._responses_owed -= 1
 
     async def _send_data(self, data: bytes) -> None:
         # If the client has disconnected, the response is dropped, although the request was carried out.
