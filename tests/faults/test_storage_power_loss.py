@@ -218,8 +218,9 @@ def test_a_disk_error_fails_the_handle_and_keeps_acknowledged_writes(disk: FuseD
 
 
 @pytest.mark.claim("fault-D3")
-def test_a_checkpoint_on_a_full_disk_loses_nothing(disk: FuseDisk) -> None:
+def test_a_checkpoint_on_a_full_disk_loses_nothing(disk: FuseDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     """Full disk (fault D3): the write-ahead log is full of confirmed entries, and the file cannot grow to take them."""
+    monkeypatch.setattr("raftkit_sqlite.log_storage.IDLE_S", 3600)  # or the storage's own checkpoint may come first
 
     async def run() -> None:
         storage = SqliteLogStorage(disk.mount / "n1.db")
