@@ -124,6 +124,8 @@ def test_an_invalid_address_creates_no_files(raftkit: Any, address: str) -> None
 
 def test_a_joining_node_that_conflicts_with_the_others_gets_a_warning(raftkit: Any) -> None:
     raftkit.json("node", "init", "n1=10.0.0.1")
+    Path("stray").mkdir()
+    Path("stray/raftkit.toml").write_text("[")
     assert "Warning" not in raftkit("node", "init", "n2=10.0.0.2", "--join", "--cluster", "default").stderr
     assert "n3 has the address of n1" in raftkit("node", "init", "n3=10.0.0.1", "--join").stderr
     assert "will refuse 'prod'" in raftkit("node", "init", "n4=10.0.0.4", "--join", "--cluster", "prod").stderr

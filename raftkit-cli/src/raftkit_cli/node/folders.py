@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shlex
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -149,8 +150,11 @@ def _missing_for_joining(out: Path, others: list[Path]) -> str | None:
 
 def doubts_about(out: Path, machines: Mapping[str, Machine], cluster: str | None) -> list[str]:
     """Warnings about further nodes that conflict with the nodes in ``out``. Those may have been retired, so a conflict
-    is no error. Raises: ConfigError."""
-    files = {path.parent.name: load_node_file(path) for path in sorted(out.glob("*/raftkit.toml"))}
+    is no error, and a file that cannot be read is skipped."""
+    files = {}
+    for path in sorted(out.glob("*/raftkit.toml")):
+        with suppress(ConfigError):
+            files[path.parent.name] = load_node_file(path)
     doubts = [
         f"{node_id} has the address of {other}, {machine.url}; they cannot run at the same time"
         for node_id, machine in machines.items()
