@@ -55,6 +55,8 @@ EVICTION_LEVEL = 4
 """The feature version of the system machine that added eviction, the owners of sessions and the ages of locks."""
 AUTOPILOT_LEVEL = EVICTION_LEVEL
 """The same feature version added the policy of autopilot and the barred ids."""
+VALUES_LEVEL = 5
+"""The feature version of the system machine from which replicated classes store their values exactly."""
 
 SYSTEM_LEVELS = Levels(
     SYSTEM_MACHINE,
@@ -72,6 +74,7 @@ SYSTEM_LEVELS = Levels(
             AutopilotPolicy,
             SetBarred,
         ],
+        VALUES_LEVEL: [],
     },
 )
 """What each feature version of the system machine added. New commands need a new version."""
