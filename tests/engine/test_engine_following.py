@@ -294,8 +294,13 @@ def test_an_accepted_leader_message_cancels_a_pre_vote() -> None:
     assert engine.state.server_state is ServerState.FOLLOWER
 
 
-def test_cluster_time_never_falls() -> None:
+def test_cluster_time_is_that_of_the_last_entry_also_after_a_truncation() -> None:
     engine = following(last_time_ms=900)
-    append(engine, log_id(2, "n2", 5), entry(log_id(3, "n3", 6), time_ms=1000))
-    append(engine, log_id(2, "n2", 3), entry(log_id(3, "n3", 4), time_ms=950))
-    assert engine.state.last_time_ms == 1000
+    times = {6: 1000, 7: 1000, 8: 2000, 9: 600_000}
+    append(engine, log_id(2, "n2", 5), *(entry(log_id(2, "n2", index), time_ms=ms) for index, ms in times.items()))
+    assert engine.state.last_time_ms == 600_000
+    append(engine, log_id(2, "n2", 8), entry(log_id(3, "n3", 9), time_ms=2100))
+    assert engine.state.last_time_ms == 2100
+    for conflict, time_ms in (8, 1000), (7, 1000), (6, 900):  # a conflict truncates, and nothing is appended
+        append(engine, log_id(3, "n3", conflict))
+        assert (engine.state.log.last_index, engine.state.last_time_ms) == (conflict - 1, time_ms)

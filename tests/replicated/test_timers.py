@@ -11,7 +11,7 @@ import pytest
 from reminders import Crowd, Reminders
 
 from raftkit_core import Config, Part, Replicated, command, query
-from raftkit_core.errors import BadCommand, CommandRejected, ConfigError
+from raftkit_core.errors import BadCommand, CommandRejected, ConfigError, RaftError
 from raftkit_core.replicated import timers
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.replicated.timers import Fire
@@ -65,6 +65,24 @@ async def test_a_timer_survives_a_snapshot_a_new_member_and_restarts_of_all_node
             assert [(name, 0 <= at - due_ms <= 50) for name, at in raft.machine.state.fired] == [("a", True)]
         assert len({raft.machine.digest() for raft in cluster.rafts.values()}) == 1
         assert await Reminders(cluster.raft("n1")).ids(1) == [ids[-1] + 1]
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+async def test_a_timer_is_not_early_under_a_leader_that_once_stored_a_discarded_entry(is_restarted):
+    async with Simulation(seed=1, nodes=3, machine=Reminders) as sim:
+        first = await sim.leader()
+        await sim.run_for(60)
+        sim.isolate(first)
+        with suppress(RaftError):
+            await Reminders(sim.raft(first), timeout=1).cancel("only in this log")
+        if is_restarted:
+            sim.crash(first)
+        await sim.leader()
+        began = sim.now
+        await Reminders(sim).remind("a", 30_000)
+        await sim.raft(await sim.settle()).transfer_leader(first)
+        await Reminders(sim).has_rung("a").until(timeout=60)
+        assert 29.5 <= sim.now - began < 35  # the simulated clocks drift
 
 
 async def test_a_timer_that_fails_is_removed_and_logged_once(caplog):

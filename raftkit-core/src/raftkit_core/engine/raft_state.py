@@ -11,6 +11,7 @@ from __future__ import annotations
 from raftkit_core.engine.io_state import IoState
 from raftkit_core.engine.log_id_list import LogIdList
 from raftkit_core.engine.log_sizes import LogSizes
+from raftkit_core.engine.log_times import LogTimes
 from raftkit_core.engine.membership_state import MembershipState
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.metrics import ServerState
@@ -31,10 +32,10 @@ class RaftState:
         "io",
         "largest_lease_ms",
         "last_contact",
-        "last_time_ms",
         "lease_io",
         "log",
         "log_sizes",
+        "log_times",
         "membership",
         "revision",
         "server_state",
@@ -56,6 +57,7 @@ class RaftState:
         last_time_ms: int = 0,
         largest_lease_ms: int = 0,
         log_sizes: LogSizes | None = None,
+        log_times: LogTimes | None = None,
     ) -> None:
         self.vote = vote
         self.vote_io = 0
@@ -73,9 +75,7 @@ class RaftState:
         self.server_state = ServerState.LEARNER
         self.revision = 0
         """A change counter. It grows whenever the vote, the role or the membership may have changed."""
-        self.last_time_ms = last_time_ms
-        """The greatest timestamp of any entry seen, in cluster time (milliseconds for which the cluster has had a
-        leader). A new leader continues from it."""
+        self.log_times = LogTimes(last_time_ms) if log_times is None else log_times
         self.accepted: LogId | None = None
         """The last log id known to match the log of the leader ``accepted_under``; a follower commits no further."""
         self.accepted_under: LeaderId = ZERO_LEADER_ID
@@ -91,6 +91,11 @@ class RaftState:
     @property
     def last_log_id(self) -> LogId | None:
         return self.log.last
+
+    @property
+    def last_time_ms(self) -> int:
+        """The timestamp of the last entry, in cluster time. A new leader continues from it."""
+        return self.log_times.last_ms
 
     @property
     def is_pristine(self) -> bool:

@@ -26,13 +26,14 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from raftkit_core.engine.log_id_list import LogIdList
 from raftkit_core.engine.log_sizes import LogSizes
+from raftkit_core.engine.log_times import LogTimes
 from raftkit_core.engine.membership_state import MembershipState
 from raftkit_core.engine.raft_state import RaftState
 from raftkit_core.errors import StoreLostWrites, rejoin_hint
 from raftkit_core.runtime.log_writer import read_stored
 from raftkit_core.runtime.state_machine_worker import APPLY_ENTRIES, StateMachineWorker
 from raftkit_core.storage.interface import LogBatch, LogState, RaftLogStorage, RaftSnapshotStorage
-from raftkit_core.types.entry import MEMBERSHIP, Entry, decode_membership, payload_bytes
+from raftkit_core.types.entry import MEMBERSHIP, Entry, decode_membership, entries_of, payload_bytes
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.log_id import LogId, index_of, max_log_id, next_index
 from raftkit_core.types.membership import StoredMembership
@@ -137,35 +138,34 @@ async def scan_memberships(
     start: int,
     last: LogId | None,
     log_sizes: LogSizes,
-    replay: Callable[[Sequence[Entry]], Awaitable[None]] | None = None,
-) -> tuple[list[StoredMembership], int]:
-    """Return the last two memberships in the log from ``start`` on, and the last entry's timestamp in milliseconds.
-    Adds the sizes read to ``log_sizes``, and passes the entries to ``replay``, so that the log is read only once."""
+    replay: Callable[[Sequence[Entry]], Awaitable[None]],
+) -> list[StoredMembership]:
+    """Return the last two memberships in the log from ``start`` on. Adds the sizes read to ``log_sizes``, and passes
+    the entries to ``replay``, so that the log is read only once."""
     found: list[StoredMembership] = []
-    time_ms = 0
     while start <= index_of(last):
         entries = await read_stored(storage, start, index_of(last) + 1, SCAN_BYTES)
         log_sizes.append(entries[-1].index, payload_bytes(entries))
         for entry in entries:
             start += 1
-            time_ms = entry.time_ms
             if entry.kind == MEMBERSHIP:
                 found = [*found[-1:], StoredMembership(entry.log_id, decode_membership(entry.payload))]
-        if replay is not None:
-            await replay(entries)
-    return found, time_ms
+        await replay(entries)
+    return found
 
 
 class _Replay:
     """Applies committed entries at startup in small batches, so that the event loop can handle health probes and
-    signals in between."""
+    signals in between. ``log_times`` collects the timestamps of all entries, committed or not."""
 
     def __init__(self, worker: StateMachineWorker, committed_index: int) -> None:
         self._worker = worker
         self._committed_index = committed_index
         self._step_entries = FIRST_STEP_ENTRIES
+        self.log_times = LogTimes(worker.system.time_ms)
 
     async def __call__(self, entries: Sequence[Entry]) -> None:
+        self.log_times.append(entries_of(entries), self._committed_index)
         worker, now = self._worker, asyncio.get_running_loop().time
         first, last = entries[0].index, min(entries[-1].index, self._committed_index)
         while worker.applied_index < last:
@@ -229,11 +229,10 @@ async def recover(
     base = worker.membership
     log_sizes = await count_applied(storage, worker, log)
     replay = _Replay(worker, index_of(committed))
-    found, scanned_ms = await scan_memberships(storage, next_index(applied), log.last_log_id, log_sizes, replay)
+    found = await scan_memberships(storage, next_index(applied), log.last_log_id, log_sizes, replay)
     memberships = [base, *found][-2:]
     if identity.addresses:
         memberships = [each.with_addresses(identity.addresses) for each in memberships]
-    last_time_ms = max(worker.system.time_ms, scanned_ms)
     # If the log has two memberships after `applied`, the first is committed, because a leader proposes a membership
     # only after the previous one is committed.
     effective = memberships[-1]
@@ -245,9 +244,9 @@ async def recover(
         applied=worker.applied,
         membership=MembershipState(settled, effective),
         snapshot=snapshot,
-        last_time_ms=last_time_ms,
         largest_lease_ms=identity.largest_lease_ms,
         log_sizes=log_sizes,
+        log_times=replay.log_times,
     )
 
 

@@ -250,7 +250,7 @@ class FollowingHandler:
         state.committed = last
         state.submitted = last
         state.applied = last
-        state.last_time_ms = max(state.last_time_ms, meta.time_ms)
+        state.log_times.advance(last.index, meta.time_ms)
         if is_held:
             self._snapshot.plan_purge()
             self._snapshot.try_purge(now)

@@ -1,6 +1,6 @@
 """Appends to, truncates and purges the log.
 
-No other handler emits commands for entries. Each method updates the log ids, the log sizes and the pending writes
+No other handler emits commands for entries. Each method updates the log's ids, sizes and times and the pending writes
 together with its command, so they always agree. A committed entry is never truncated.
 """
 
@@ -25,8 +25,7 @@ class LogHandler:
         for first_of_leader, last_of_leader in entries.log_ids():
             state.log.extend(first_of_leader, last_of_leader)
         state.log_sizes.append(last.index, size_bytes)
-        if entries.time_ms > state.last_time_ms:
-            state.last_time_ms = entries.time_ms
+        state.log_times.append(entries, index_of(state.committed))
         io_id = state.io.submit_entries(entries.first.index, last, size_bytes, now)
         parts.output.push(AppendInputEntries(io_id, entries))
         return _memberships(entries) if entries.kind in (MEMBERSHIP, MIXED) else []
@@ -49,6 +48,7 @@ class LogHandler:
             return
         state.log.truncate(since)
         state.log_sizes.truncate(since)
+        state.log_times.truncate(since)
         io_id = state.io.submit_truncate(since, state.log.last, now)
         self._parts.output.push(DeleteConflictLog(io_id, since))
         if index_of(state.accepted) >= since:
