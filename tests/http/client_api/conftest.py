@@ -252,7 +252,7 @@ class FakeRaft:
     async def resume_watch(self, prefix, from_revision):
         return self.watch(prefix, from_revision)
 
-    async def kv_range(self, query, *, consistency, timeout):
+    async def kv_range(self, query, *, revision, consistency, timeout):
         return await self.read(query, consistency)
 
     async def lease_list(self, *, after, limit, consistency, timeout):

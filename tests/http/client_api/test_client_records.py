@@ -9,8 +9,8 @@ import aiohttp
 import pytest
 from library_nodes import cluster
 
-from raftkit_core.errors import LeaseNotFound, RaftError, TooManyKeys
-from raftkit_core.types.keys import Compare, DeleteRange, If, KeyRange, PutRecord, Range
+from raftkit_core.errors import BadRequest, Compacted, LeaseNotFound, RaftError, TooManyKeys
+from raftkit_core.types.keys import Compare, DeleteRange, If, KeyRange, PutRecord, Range, RangeResult
 from raftkit_core.types.kv import Delete, Put
 from raftkit_http import Client, SyncClient
 from raftkit_http.client.base import HttpClusterClient
@@ -50,6 +50,26 @@ async def story(writer, reader) -> list:
         except RaftError as error:
             results.append(error.code)
     return results
+
+
+async def test_pages_at_one_revision_hide_later_changes(tmp_path: Path) -> None:
+    async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]], timeout=30) as client:
+        await client.kv_transaction([Put(key, b"old") for key in "acd"])
+        whole, first = await client.kv_range(), await client.kv_range(Range(limit=1))
+        last = (await client.kv_transaction([Put("b", b"new"), Delete("c"), Put("d", b"new")]))[0].revision
+        for reader in (client, nodes.rafts["n1"]):
+            rest = await reader.kv_range(ALL.after("a"), revision=first.revision, consistency="stale")
+            assert rest == RangeResult(first.revision, whole.records[1:], 2)
+            with pytest.raises(BadRequest, match=f"revision {last + 100} is in the future"):
+                await reader.kv_range(revision=last + 100)
+            for wrong in (0, "3", True):
+                with pytest.raises(BadRequest, match="revision must be a whole number from 1"):
+                    await reader.kv_range(revision=wrong)
+
+        await nodes.rafts["n1"].write_many([Put("large", bytes(1_000_000))] * 18, timeout=60)
+        with pytest.raises(Compacted) as refused:
+            await client.kv_range("a", revision=first.revision)
+        assert (await client.kv_range("a", revision=refused.value.oldest - 1)).records == first.records
 
 
 async def test_every_client_gets_what_an_embedded_node_gets(tmp_path: Path) -> None:

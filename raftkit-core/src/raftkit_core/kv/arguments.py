@@ -50,8 +50,13 @@ def checked_lease(lease: int | Lease) -> int:
     return checked(GetLease(lease_id(lease))).lease
 
 
-def checked_range(query: Range | Keys) -> Range:
-    """Return the argument of ``kv_range`` as a :class:`Range`. Raises: BadRequest."""
+def checked_range(query: Range | Keys, revision: int | None = None) -> Range:
+    """Check the arguments of ``kv_range``, and return ``query`` as a :class:`Range`. Raises: BadRequest."""
+    if revision is not None and (type(revision) is not int or revision < 1):
+        raise BadRequest(
+            f"revision must be a whole number from 1, not {reprlib.repr(revision)}",
+            hint="leave it out to read the present",
+        )
     return checked(query if isinstance(query, Range) else Range(query))
 
 

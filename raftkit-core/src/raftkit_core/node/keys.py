@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 from raftkit_core.client.calls import KeyCalls
 from raftkit_core.config import AnyReadPolicy, ReadPolicy, read_policy
-from raftkit_core.errors import BadRequest, CommandRejected
+from raftkit_core.errors import BadRequest, CommandRejected, WaitTimeout
 from raftkit_core.kv.apply import lease_not_found
 from raftkit_core.kv.arguments import checked, checked_lease, checked_range
 from raftkit_core.kv.base import has_records
+from raftkit_core.kv.history import read_at
 from raftkit_core.kv.watch import ChangeRing, RangeWatch
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.forwarding import Forwarder
@@ -51,15 +53,23 @@ class RaftKeys(KeyCalls):
         self,
         query: Range | Keys = ALL_KEYS,
         *,
+        revision: int | None = None,
         consistency: AnyReadPolicy = ReadPolicy.READ_INDEX,
         timeout: float | None = None,
     ) -> RangeResult:
-        self._require_records()
-        query = checked_range(query)
+        ring = self._require_records()
+        query = checked_range(query, revision)
         now, worker = self._core.clock.monotonic, self._core.worker
         deadline = now() + (WRITE_TIMEOUT if timeout is None else timeout)
         applied = await self._query(lambda _: worker.applied_index, read_policy(consistency), timeout)
-        found: RangeResult = await self._query(query, ReadPolicy.STALE, max(deadline - now(), 0.001))
+        left = max(deadline - now(), 0.001)
+        if revision is not None:
+            try:
+                async with asyncio.timeout(left):
+                    return await read_at(ring, query, revision, lambda each: self._query(each, ReadPolicy.STALE, left))
+            except TimeoutError:
+                raise WaitTimeout(f"the range at revision {revision} could not be read within {left:.3f} s") from None
+        found: RangeResult = await self._query(query, ReadPolicy.STALE, left)
         # The machine's revision is lower if the last entries were not for it. Such entries change no key.
         return RangeResult(max(found.revision, applied), found.records, found.count, found.more)
 

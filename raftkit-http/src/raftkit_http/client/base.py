@@ -452,19 +452,24 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
         self,
         query: Range | Keys = ALL_KEYS,
         *,
+        revision: int | None = None,
         consistency: AnyReadPolicy = ReadPolicy.READ_INDEX,
         timeout: float | None = None,
     ) -> RangeResult:
-        """Read a key or a range of keys, all from one state of the cluster.
+        """Read a key or a range of keys, all from one state of the cluster: the present one, or the one at
+        ``revision``.
 
         One response holds at most 10,000 records or 8 MiB. If ``query`` has a ``limit`` or ``max_bytes``, the result
-        ends there and has ``more``; go on with ``KeyRange.after``.
+        ends there and has ``more``; go on with ``KeyRange.after`` and the result's ``revision``.
 
-        Raises: TooManyKeys if it has neither and does not fit.
+        Raises: TooManyKeys if it has neither and does not fit; Compacted if the node no longer keeps the changes since
+        ``revision``; BadRequest if ``revision`` is in the future; LevelTooLow if the node's release is too old.
         """
-        outgoing = json_post("/v1/range", {**range_body(checked_range(query)), "consistency": consistency})
-        with _older_node_errors("read ranges"):
-            return (await self._call(outgoing, RangeAnswer, timeout=timeout)).to_result()
+        body = {**range_body(checked_range(query, revision)), "consistency": consistency}
+        if revision is not None:  # an older node refuses this field
+            body["revision"] = revision
+        with _older_node_errors("read ranges" if revision is None else "read at a revision"):
+            return (await self._call(json_post("/v1/range", body), RangeAnswer, timeout=timeout)).to_result()
 
     async def lease_keep_alive(self, lease: int | Lease, *, timeout: float | None = None) -> LeaseStatus:
         outgoing = json_post("/v1/leases/keep-alive", {"id": checked_lease(lease)})
@@ -702,7 +707,7 @@ def _older_node_errors(what: str) -> Iterator[None]:
         if not (
             error.message.startswith(("there is no ", "unknown operation"))
             or error.message.endswith("is not offered here")
-            or "unknown field `if_membership`" in error.message
+            or any(f"unknown field `{name}`" in error.message for name in ("if_membership", "revision"))
         ):
             raise
         raise LevelTooLow(

@@ -86,8 +86,9 @@ class RangeOperation(KeysRequest, kw_only=True):
 
 
 class RangeRequest(RangeOperation, kw_only=True):
-    """Body of ``POST /v1/range``."""
+    """Body of ``POST /v1/range``. With ``revision``, the keys are read as they were at that revision."""
 
+    revision: Count | None = None
     consistency: ConsistencyName = "linearizable"
 
 

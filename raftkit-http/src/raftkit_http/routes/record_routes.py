@@ -23,7 +23,8 @@ def record_routes() -> list[Route]:
             example={"prefix": "greet", "limit": 10},
             answers={"range": record_schema.RangeAnswer},
             about=f"A response holds at most {MAX_KEYS_AT_ONCE} records or 8 MiB. A larger range is refused with"
-            " TOO_MANY_KEYS, unless the request has `limit` or `max_bytes`; then `more` is true.",
+            " TOO_MANY_KEYS, unless the request has `limit` or `max_bytes`; then `more` is true. With `revision`,"
+            " the keys are read as they were then; if the node no longer keeps that state, the error is COMPACTED.",
         ),
         Route(
             "POST",

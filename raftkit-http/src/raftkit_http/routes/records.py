@@ -57,10 +57,14 @@ async def post_range(call: Call) -> web.Response:
         limit=min(query.limit or MAX_KEYS_AT_ONCE, MAX_KEYS_AT_ONCE),
         max_bytes=min(query.max_bytes or MAX_LIST_BYTES, MAX_LIST_BYTES),
     )
-    await confirm_position(call, ReadPolicy(body.consistency))
+    # Another node may have served the first page. If this one lags behind that, it must catch up, not refuse.
+    is_ahead = body.revision is not None and body.revision > (call.raft.metrics().value.applied_index or 0)
+    await confirm_position(call, ReadPolicy.READ_INDEX if is_ahead else ReadPolicy(body.consistency))
     async with call.api.listing:
         call.require_response_budget()
-        result = await call.raft.kv_range(bounded, consistency=ReadPolicy.STALE, timeout=call.remaining)
+        result = await call.raft.kv_range(
+            bounded, revision=body.revision, consistency=ReadPolicy.STALE, timeout=call.remaining
+        )
         if result.more and query.limit is None and query.max_bytes is None and not query.count_only:
             raise TooManyKeys(
                 f"the range has {result.count} keys, and one response holds at most {MAX_KEYS_AT_ONCE} records or"
