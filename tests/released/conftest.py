@@ -29,7 +29,12 @@ def python_0_1_13(tmp_path_factory: pytest.TempPathFactory) -> str:
     return installed("0.1.13", tmp_path_factory)
 
 
-@pytest.fixture(params=["python_0_1_9", "python_0_1_13"])
+@pytest.fixture(scope="session")
+def python_0_1_14(tmp_path_factory: pytest.TempPathFactory) -> str:
+    return installed("0.1.14", tmp_path_factory)
+
+
+@pytest.fixture(params=["python_0_1_9", "python_0_1_13", "python_0_1_14"])
 def previous_python(request: pytest.FixtureRequest) -> str:
     """Python of each release that has locks."""
     return request.getfixturevalue(request.param)

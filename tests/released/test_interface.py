@@ -16,7 +16,7 @@ import interface
 import pytest
 
 HERE = Path(__file__).parent
-each_release = pytest.mark.parametrize("release", [HERE / "0.1.0", HERE / "0.1.13"], ids=lambda folder: folder.name)
+each_release = pytest.mark.parametrize("release", sorted(HERE.glob("0.*")), ids=lambda folder: folder.name)
 
 
 def parameters(text: str) -> list[inspect.Parameter]:

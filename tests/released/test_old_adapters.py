@@ -1,5 +1,5 @@
-"""The adapters and the CLI of 0.1.13 work with today's core. Their version ranges allow it, so users can end up with
-this combination."""
+"""The adapters and the CLI of 0.1.13 and 0.1.14 work with today's core. Their version ranges allow it, so users can
+end up with this combination."""
 
 import clean_commands
 import old_version
@@ -9,6 +9,7 @@ pytestmark = [pytest.mark.released, pytest.mark.timeout(600)]
 
 PROGRAM = """
 import asyncio
+import sys
 from contextlib import AsyncExitStack, aclosing
 from importlib.metadata import version
 
@@ -18,7 +19,7 @@ from raftkit_core.types.kv import Delete, Put
 from raftkit_http import Client, SyncClient
 import raftkit_redis.kv_machine, raftkit_redis.log_storage
 
-assert version("raftkit-http") == version("raftkit-sqlite") == "0.1.13" != version("raftkit-core")
+assert version("raftkit-http") == version("raftkit-sqlite") == sys.argv[1]
 urls = dict(zip(("n1", "n2", "n3"), free_urls(3)))
 
 
@@ -48,6 +49,15 @@ async def main():
         async with client.lock("report"), client.register("workers", b"me"):
             assert [each.value for each in await client.members("workers")] == [b"me"]
             assert (await client.list_places()).held == 2
+        if sys.argv[1] != "0.1.13":
+            lease = await client.lease_grant(60)
+            await client.kv_put("leased", b"", lease=lease)
+            await client.lease_keep_alive(lease)
+            assert (await client.kv_range("leased")).records[0].lease == lease.id
+            assert (await client.lease_revoke(lease)).deleted == 1
+            brief = await client.kv_put("brief", b"", ttl=0.1)
+            async with aclosing(client.watch("brief", from_revision=brief.revision + 1)) as changes:
+                assert (await anext(changes)).value is None
         assert (await client.status()).storage.adapter == "sqlite"
         print(await asyncio.to_thread(blocking))
 
@@ -56,18 +66,27 @@ asyncio.run(main())
 """
 
 
+@pytest.fixture(scope="module", params=["0.1.13", "0.1.14"])
+def release(request):
+    request.getfixturevalue(f"python_{request.param.replace('.', '_')}")  # skips or fails if it cannot be installed
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def mixed_python(python_0_1_13, tmp_path_factory):
+def mixed_python(release, tmp_path_factory):
     folder = tmp_path_factory.mktemp("old-adapters")
-    python = old_version.install(folder, old_version.RELEASES["0.1.13"])
+    python = old_version.install(folder, old_version.RELEASES[release])
     core = old_version.ROOT / "raftkit-core"
-    clean_commands.run("uv", "pip", "install", "-q", "--no-sources", "--python", python, core, cwd=folder, seconds=300)
+    install = ("uv", "pip", "install", "-q", "--no-sources", "--reinstall-package", "raftkit-core")
+    clean_commands.run(*install, "--python", python, core, cwd=folder, seconds=300)
+    shown = clean_commands.run("uv", "pip", "freeze", "--python", python, cwd=folder, seconds=60)
+    assert f"raftkit-core @ {core.as_uri()}\n" in shown
     return python
 
 
-def test_old_adapters_serve_keys_sessions_watches_and_locks(mixed_python, tmp_path):
+def test_old_adapters_serve_keys_sessions_watches_and_locks(mixed_python, release, tmp_path):
     (tmp_path / "program.py").write_text(PROGRAM)
-    assert "['b', 'c', 'token']" in clean_commands.run(mixed_python, "program.py", cwd=tmp_path, seconds=240)
+    assert "['b', 'c', 'token']" in clean_commands.run(mixed_python, "program.py", release, cwd=tmp_path, seconds=240)
 
 
 def test_the_demo_passes_with_old_adapters(mixed_python, tmp_path):

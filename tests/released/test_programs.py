@@ -23,10 +23,20 @@ PACKAGES = ("raftkit-shelf", "raftkit-wire", "raftkit-ledger")
 PYTEST = ("-m", "pytest", "-q", "-n", "0", "-p", "no:cacheprovider")
 
 
-def programs(release: str) -> list[str]:
-    """Return the file names of the programs that come from the release's pages. The other files are helper modules."""
+def programs(release: str) -> dict[str, bytes]:
+    """Return the programs that come from the release's pages, by file name. The other files are helper modules."""
     with tarfile.open(HERE / release / "programs.tar.gz") as archive:
-        return [Path(name).name for name in archive.getnames() if Path(name).match("programs/*_[0-9]*.py")]
+        names = [name for name in archive.getnames() if Path(name).match("programs/*_[0-9]*.py")]
+        return {Path(name).name: archive.extractfile(name).read() for name in names}
+
+
+def distinct_programs(*releases: str) -> list[tuple[str, str]]:
+    """Return the release and the file name of each program, except those that an earlier release has word for word."""
+    first: dict[bytes, tuple[str, str]] = {}
+    for release in releases:
+        for name, text in programs(release).items():
+            first.setdefault(text, (release, name))
+    return list(first.values())
 
 
 def unpack(release: str, place: Path) -> Path:
@@ -35,7 +45,7 @@ def unpack(release: str, place: Path) -> Path:
     return place
 
 
-@pytest.fixture(scope="module", params=["0.1.0", "0.1.13"])
+@pytest.fixture(scope="module", params=["0.1.0", "0.1.13", "0.1.14"])
 def folder(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Unpack a release's programs and packages into a folder, and install the packages into its subfolder ``site``."""
     place = unpack(request.param, tmp_path_factory.mktemp("written"))
@@ -59,9 +69,9 @@ def test_a_program_of_0_1_0_runs(name: str, tmp_path: Path) -> None:
     python(folder, *(PYTEST if name.startswith("test_") else ()), name, cwd=tmp_path)
 
 
-@pytest.mark.parametrize("name", programs("0.1.13"))
-def test_a_program_of_0_1_13_runs(name: str, tmp_path: Path) -> None:
-    place = unpack("0.1.13", tmp_path) / "programs"
+@pytest.mark.parametrize(("release", "name"), distinct_programs("0.1.13", "0.1.14"))
+def test_a_program_of_a_later_release_runs(release: str, name: str, tmp_path: Path) -> None:
+    place = unpack(release, tmp_path) / "programs"
     run_as_described((place / name).read_text(), place)
 
 

@@ -97,7 +97,7 @@ async def test_a_class_is_upgraded_node_by_node_under_writes(python_0_1_13, tmp_
 
 
 async def test_timers_are_refused_alike_beside_0_1_13_and_fire_after_the_upgrade(python_0_1_13, tmp_path):
-    old, new = (Release(python, "import:kitchen:Kitchen") for python in (python_0_1_13, TODAY))
+    old, new = Release(python_0_1_13, "import:kitchen:Kitchen"), Release(TODAY, "import:hasty:Kitchen")
     with started(tmp_path, new, old, old) as cluster:
         await eventually(cluster.leader)
         async with Client(cluster.addresses, timeout=60) as client, Client([cluster.addresses[0]], timeout=60) as at_n1:

@@ -2,7 +2,8 @@
 
 ``stores.tar.gz`` holds it, written by ``write_stores.py``. ``raised.tar.gz`` holds what is stored once the level of a
 state machine has risen, written by ``write_raised_stores.py``. ``0.1.13/stores.tar.gz`` holds a replicated class, locks
-and transactions, written by ``write_stores_with_locks.py``. Each test works on a copy.
+and transactions, written by ``write_stores_with_locks.py``. ``0.1.14/stores.tar.gz`` holds leases, pydantic models,
+timers, recipes and an autopilot policy, written by ``write_stores_with_leases.py``. Each test works on a copy.
 """
 
 from __future__ import annotations
@@ -17,12 +18,14 @@ from typing import Any
 
 import msgspec
 import pytest
+import write_stores_with_leases as with_leases
 from archives import extract
 from click.testing import CliRunner
 from inventory import AddTimes, Reserve
 from lending import Lending, NoCopyLeft
 from raftkit_core.network.tokens import read_tokens
 from redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
+from shop import HOUR
 from write_stores import CONFIG, STORES, opened, settings, store_options
 from write_stores_with_locks import HALVES, ON_SQLITE, content
 
@@ -30,6 +33,7 @@ from raftkit_cli.cluster.layout import ClusterFolder
 from raftkit_cli.main import cli
 from raftkit_core import Raft, open_raft
 from raftkit_core.errors import LevelMismatch, WaitTimeout
+from raftkit_core.services.level_raising import SETTLING_SECONDS
 from raftkit_core.types.kv import Get, ListKeys, Put
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.operations import CloseSession
@@ -42,7 +46,7 @@ ONCE = bytes(range(256))
 @pytest.fixture
 def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Unpack a copy of all archived stores, and make it the working directory."""
-    for name in ("stores", "raised", "0.1.13/stores"):
+    for name in ("stores", "raised", "0.1.13/stores", "0.1.14/stores"):
         with tarfile.open(HERE / f"{name}.tar.gz") as archive:
             extract(archive, tmp_path)
     monkeypatch.chdir(tmp_path)
@@ -53,8 +57,7 @@ def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.fixture
 def said(place: Path) -> dict[str, Any]:
     """The expected contents of the stores, as recorded by the version that wrote them."""
-    found: dict[str, Any] = json.loads((place / "said.json").read_text())
-    return found | json.loads((place / "raised.json").read_text()) | json.loads((place / "with_locks.json").read_text())
+    return {name: each for path in place.glob("*.json") for name, each in json.loads(path.read_text()).items()}
 
 
 def raftkit(*words: str) -> Any:
@@ -118,13 +121,15 @@ async def test_a_store_in_redis_opens_whole(name: str, binary: Path, place: Path
 VERIFIED = ("identity", "log", "entries", "entry_bytes", "log_sha256", "snapshot")
 
 
-@pytest.mark.parametrize("name", ["cluster", "durable", "killed", "raised", "raised-durable", *ON_SQLITE])
+@pytest.mark.parametrize(
+    "name", ["cluster", "durable", "killed", "raised", "raised-durable", *ON_SQLITE, *with_leases.ON_SQLITE]
+)
 def test_every_entry_of_a_log_is_read_as_it_was_written(name: str, place: Path, said: dict[str, Any]) -> None:
     found = raftkit("storage", "verify", *store_options(name, f"{name}/n1"))
     assert {part: found[part] for part in VERIFIED} == {part: said[name]["verified"][part] for part in VERIFIED}
 
 
-@pytest.mark.parametrize("name", ["cluster", "durable", "raised", "raised-durable", *ON_SQLITE])
+@pytest.mark.parametrize("name", ["cluster", "durable", "raised", "raised-durable", *ON_SQLITE, *with_leases.ON_SQLITE])
 def test_a_backup_is_restored_whole(name: str, place: Path, said: dict[str, Any]) -> None:
     raftkit("--yes", "storage", "restore", f"{name}.backup", *store_options(name, "restored"))
     found = raftkit("storage", "verify", *store_options(name, "restored"))
@@ -205,21 +210,26 @@ def test_a_store_moved_to_another_adapter_keeps_its_level(binary: Path, place: P
 # --- a replicated class, locks and transactions -----------------------------------------------------------------------
 
 
+async def check_locks(raft: Raft, half: str) -> None:
+    """Locks are still held, and pass to the waiter with a higher token."""
+    with pytest.raises(WaitTimeout):
+        async with raft.lock(half, wait=0):
+            pass
+    holder = await raft.elected(half)
+    await raft.call(CloseSession(SessionRef(raft.cluster_id, holder.session)))
+    successor = await raft.elected(half)
+    assert (holder.value, successor.value) == (b"first", b"second")
+    assert successor.token > holder.token
+    assert [member.value for member in await raft.members(half)] == [b"second"]
+
+
 async def check_with_locks(name: str, nodes: list[Raft], said: dict[str, Any]) -> None:
-    """Every node has the state and the queues. Locks are still held, and pass to the waiter with a higher token."""
+    """Every node has the state and the queues, and the cluster goes on from them."""
     for node in nodes:
         assert await content(name, node) == said["content"]
     first = nodes[0]
     for half in HALVES:
-        with pytest.raises(WaitTimeout):
-            async with first.lock(half, wait=0):
-                pass
-        holder = await first.elected(half)
-        await first.call(CloseSession(SessionRef(first.cluster_id, holder.session)))
-        successor = await first.elected(half)
-        assert (holder.value, successor.value) == (b"first", b"second")
-        assert successor.token > holder.token
-        assert [member.value for member in await first.members(half)] == [b"second"]
+        await check_locks(first, half)
         if name == "class":
             with pytest.raises(NoCopyLeft):
                 await Lending(first).lend(f"a {half}", "r3")
@@ -241,6 +251,53 @@ async def test_a_store_with_locks_in_redis_opens_whole(binary: Path, place: Path
     with redis(binary, place / name / "server") as port:
         async with opened(name, place, port) as nodes:
             await check_with_locks(name, nodes, said[name])
+
+
+# --- leases, models, timers, recipes and autopilot --------------------------------------------------------------------
+
+
+async def check_with_leases(name: str, place: Path, said: dict[str, Any], port: int = 0) -> None:
+    """The store has the recorded state at the recorded levels, after these have risen to today's, and after another
+    restart. Its sessions, locks, leases, timers and jobs then do what they did in the release."""
+    clock = with_leases.MovableClock()
+    held = msgspec.structs.replace(with_leases.CONFIG, hold_levels=True)
+    async with with_leases.running(name, place, port, config=held) as raft:
+        status = await raft.status(digest=True)
+        assert {machine: each.level for machine, each in status.levels.items()} == said["levels"]
+        assert status.digest == said["digest"]
+        assert await with_leases.content(name, raft) == said["content"]
+        assert not (await raft.status()).diverged
+    async with with_leases.running(name, place, port, clock=clock) as raft:
+        async with asyncio.timeout(60):
+            while any(each.level < each.newest for each in (await raft.status()).levels.values()):
+                clock.ahead = min(clock.ahead + SETTLING_SECONDS / 2, HOUR / 2)
+                await asyncio.sleep(0.05)
+        assert await with_leases.content(name, raft) == said["content"]
+        await with_leases.snapshot(raft)
+    async with with_leases.running(name, place, port, clock=clock) as raft:
+        for session, index in said["sessions"]:
+            assert await with_leases.write_once(name, raft, session) == index, "written a second time"
+        assert await with_leases.content(name, raft) == said["content"]
+        for half in HALVES:
+            await check_locks(raft, half)
+        assert await with_leases.two_hours_later(name, raft, clock, said["receipts"]) == said["later"]
+
+
+@pytest.mark.parametrize("name", with_leases.ON_SQLITE)
+async def test_a_store_of_0_1_14_opens_whole(name: str, place: Path, said: dict[str, Any]) -> None:
+    await check_with_leases(name, place, said[name])
+
+
+@pytest.mark.parametrize("name", with_leases.ON_SQLITE)
+async def test_the_log_of_0_1_14_alone_gives_the_same_state(name: str, place: Path, said: dict[str, Any]) -> None:
+    (place / name / "n1/snapshots/current.snapshot").unlink()
+    (place / name / "n1/kv.db").unlink(missing_ok=True)
+    await check_with_leases(name, place, said[name])
+
+
+async def test_a_store_of_0_1_14_in_redis_opens_whole(binary: Path, place: Path, said: dict[str, Any]) -> None:
+    with redis(binary, place / "leases-redis" / "server") as port:
+        await check_with_leases("leases-redis", place, said["leases-redis"], port)
 
 
 # --- the step to level 3 of kv/1 ------------------------------------------------------------------------------------
@@ -283,8 +340,8 @@ def test_an_old_store_gets_leases_and_keeps_them_in_a_backup_and_in_a_move(
 
     lease, old = asyncio.run(rise()), store_options("killed", "killed/n1")
     raftkit("storage", "verify", *old)
-    raftkit("storage", "backup", "leases.backup", *old, "--state-machine", "sqlite-kv:kv.db")
-    raftkit("--yes", "storage", "restore", "leases.backup", *store_options("killed", "restored"))
+    raftkit("storage", "backup", "risen.backup", *old, "--state-machine", "sqlite-kv:kv.db")
+    raftkit("--yes", "storage", "restore", "risen.backup", *store_options("killed", "restored"))
     raftkit("--yes", "recover", "n1=restored", "--cluster", "released", "--state-machine", "sqlite-kv:kv.db")
     asyncio.run(run("restored", "sqlite:raft.db", "sqlite-kv:kv.db"))
     with redis(binary, place / "redis" / "server") as port:

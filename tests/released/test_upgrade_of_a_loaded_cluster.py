@@ -1,4 +1,4 @@
-"""A cluster of 0.1.13 with much data and busy clients is upgraded node by node. Run with ``-m soak``."""
+"""A cluster of 0.1.13 or 0.1.14 with much data and busy clients is upgraded node by node. Run with ``-m soak``."""
 
 from __future__ import annotations
 
@@ -42,14 +42,17 @@ async def stored(client: Client) -> dict[str, int]:
 
 
 @pytest.mark.parametrize("machine", ["kv", "sqlite-kv"])
-async def test_all_data_and_a_lock_outlast_the_upgrade(machine: str, python_0_1_13: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", ["python_0_1_13", "python_0_1_14"])
+async def test_all_data_and_a_lock_outlast_the_upgrade(
+    release: str, machine: str, request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
     async def upgrade(cluster: RealCluster, _chance: random.Random) -> None:
         async with Client(cluster.addresses, timeout=60) as client:
             written = await fill(client)
             async with session_writers(cluster) as writers, client.lock("report"):
                 await replace(cluster, Release(TODAY, machine))
             print(f"{len(writers.written)} writes under a session")
-            await client.kv_put("brief", b"", ttl=1)  # needs the level of this release
+            await client.kv_put("brief", b"", ttl=1)  # needs a level that 0.1.13 lacks
 
             async def has_expired() -> bool:
                 return await client.kv_get("brief") is None
@@ -59,6 +62,6 @@ async def test_all_data_and_a_lock_outlast_the_upgrade(machine: str, python_0_1_
 
     with RealCluster(tmp_path, 3, settings="") as cluster:
         for node in cluster.nodes.values():
-            node.python, node.machine = python_0_1_13, machine
+            node.python, node.machine = request.getfixturevalue(release), machine
         cluster.start()
         print(said(await trial(cluster, upgrade, seed=1, keep=tmp_path)))

@@ -23,11 +23,14 @@ from old_version import RELEASES, ROOT, install  # noqa: E402 (it needs the fold
 
 VERSION = sys.argv[1]
 COMMIT = RELEASES[VERSION]
-PAGES = ("quickstart", "clients", "embedding", "hooks", "locks", "state-machines", "testing")
+PAGES = (
+    *("quickstart", "clients", "embedding", "hooks", "locks", "state-machines", "testing"),
+    *("autopilot", "keys", "recipes", "space", "timers", "types"),  # since 0.1.14
+)
 EXAMPLES = ("bank", "test_bank", "warehouse", "test_warehouse")
 PACKAGES = {"shelf": "storage", "wire": "network", "ledger": "state-machine"}
 BLOCK = re.compile(r"^```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
-SAVED = re.compile(r"[Ss]ave this as `(\w+\.py)`:\s*" + BLOCK.pattern, BLOCK.flags)
+SAVED = re.compile(r"[Ss]ave\s+this\s+as\s+`(\w+\.py)`:\s*" + BLOCK.pattern, BLOCK.flags)
 FILE = re.compile(r"^```py\n# (\S+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 DIFF = re.compile(r"^```diff\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 HUNK = re.compile(r"((?:^-.*\n)+)((?:^\+.*\n)*)", re.MULTILINE)

@@ -58,9 +58,13 @@ STORES = {
     "transactions": ("sqlite:raft.db", "kv", ("n1",)),
     "transactions-durable": ("sqlite:raft.db", "sqlite-kv:kv.db", ("n1",)),
     "transactions-redis": ("redis://127.0.0.1:{port}/0?prefix=n1", "redis-kv://127.0.0.1:{port}/0?prefix=n1", ("n1",)),
+    "models": ("sqlite:raft.db", "import:shop:Shop", ("n1",)),
+    "leases": ("sqlite:raft.db", "kv", ("n1",)),
+    "leases-durable": ("sqlite:raft.db", "sqlite-kv:kv.db", ("n1",)),
+    "leases-redis": ("redis://127.0.0.1:{port}/0?prefix=n1", "redis-kv://127.0.0.1:{port}/0?prefix=n1", ("n1",)),
 }
 """Folder → log storage, state machine, nodes. ``write_raised_stores.py`` writes those named "raised",
-``write_stores_with_locks.py`` the last four."""
+``write_stores_with_locks.py`` "class" and "transactions", ``write_stores_with_leases.py`` "models" and "leases"."""
 
 
 SETTINGS = """
@@ -136,8 +140,9 @@ async def fill(raft: Raft) -> dict[str, Any]:
 
 
 @asynccontextmanager
-async def opened(name: str, place: Path, port: int = 0) -> AsyncIterator[list[Raft]]:
-    """All nodes of the store ``name`` below ``place``; ``port`` is that of their Redis."""
+async def opened(name: str, place: Path, port: int = 0, **options: Any) -> AsyncIterator[list[Raft]]:
+    """All nodes of the store ``name`` below ``place``; ``port`` is that of their Redis. ``options`` go to
+    ``open_raft``."""
     storage, machine, node_ids = STORES[name]
     members = {node_id: Node(f"memory:{name}/{node_id}") for node_id in node_ids}
     async with AsyncExitStack() as stack:
@@ -149,8 +154,8 @@ async def opened(name: str, place: Path, port: int = 0) -> AsyncIterator[list[Ra
                     state_machine=machine.format(port=port),
                     network=f"memory:{name}",
                     data_dir=place / name / node_id,
-                    config=CONFIG,
                     initial_cluster=members,
+                    **{"config": CONFIG, **options},
                 )
             )
             for node_id in node_ids

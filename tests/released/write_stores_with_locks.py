@@ -15,6 +15,7 @@ import socket
 import sys
 from contextlib import suppress
 from importlib.metadata import version
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -38,12 +39,15 @@ CAPACITIES = {"lock": 1, "semaphore": 2, "elect": 1, "register": 0}
 async def content(name: str, raft: Raft) -> dict[str, Any]:
     """The state and the lock queues of the store ``name``, as JSON values."""
     state = await (Lending(raft).everything() if name == "class" else raft.read(ListKeys("")))
+    return json.loads(msgspec.json.encode({"state": state, "queues": await queues(raft)}))
+
+
+async def queues(raft: Raft) -> dict[str, Any]:
     lines = [await raft.line(f"{kind}/{half}") for kind in CAPACITIES for half in HALVES]
-    queues = {
+    return {
         line.name: {"holders": [[h.value, h.session, h.token] for h in line.holders], "waiting": line.waiting}
         for line in lines
     }
-    return json.loads(msgspec.json.encode({"state": state, "queues": queues}))
 
 
 async def lend(raft: Raft, half: str) -> None:
@@ -87,19 +91,27 @@ async def write_store(name: str, port: int = 0) -> dict[str, Any]:
         return {"content": held, "digest": (await first.status(digest=True)).digest}
 
 
-def write_all(redis_server: str) -> dict[str, Any]:
-    said = {"transactions-redis": with_redis(redis_server, "transactions-redis", write_store)}
-    server = PLACE / "transactions-redis" / "server"
+def single_append_only_file(server: Path) -> None:
+    """Keep the data of the Redis server in a single file, which servers before version 7 can also read."""
     (commands,) = server.glob("appendonlydir/*.incr.aof")
-    # Use a single append-only file, which Redis servers before version 7 can also read.
     commands.rename(server / "appendonly.aof")
     shutil.rmtree(commands.parent)
+
+
+def verify_and_back_up(name: str) -> dict[str, Any]:
+    shutil.copytree(PLACE / name, PLACE / "copy")  # inspect a copy, because opening a store checkpoints its WAL
+    verified = raftkit("storage", "verify", *store_options(name, "copy/n1"))
+    raftkit("storage", "backup", f"{name}.backup", *store_options(name, "copy/n1"))
+    shutil.rmtree(PLACE / "copy")
+    return verified
+
+
+def write_all(redis_server: str) -> dict[str, Any]:
+    said = {"transactions-redis": with_redis(redis_server, "transactions-redis", write_store)}
+    single_append_only_file(PLACE / "transactions-redis" / "server")
     for name in ON_SQLITE:
         said[name] = asyncio.run(write_store(name))
-        shutil.copytree(PLACE / name, PLACE / "copy")  # inspect a copy, because opening a store checkpoints its WAL
-        said[name]["verified"] = raftkit("storage", "verify", *store_options(name, "copy/n1"))
-        raftkit("storage", "backup", f"{name}.backup", *store_options(name, "copy/n1"))
-        shutil.rmtree(PLACE / "copy")
+        said[name]["verified"] = verify_and_back_up(name)
     return said
 
 
