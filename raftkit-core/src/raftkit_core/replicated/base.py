@@ -161,4 +161,9 @@ def _methods_of(cls: type) -> dict[str, MarkedMethod]:
     found: dict[str, Any] = {}
     for part in reversed(cls.__mro__):
         found |= {name: each for name, each in vars(part).items() if isinstance(each, MarkedMethod)}
-    return found
+    # A command that raftkit has added to a recipe gives way to whatever else a subclass means by that name.
+    return {
+        name: each
+        for name, each in found.items()
+        if not hasattr(each.function, "__system_level__") or inspect.getattr_static(cls, name) is each
+    }

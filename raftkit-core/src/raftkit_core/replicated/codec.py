@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from functools import partial
+from functools import partial, reduce
+from operator import or_
 from typing import Any
 
 import msgspec
@@ -28,7 +29,7 @@ class CallCodec(MsgspecCodec):
     type_info = staticmethod(datatypes.type_info)
 
     def __init__(self, schema: Schema) -> None:
-        super().__init__(schema.command_type, Any)
+        super().__init__(reduce(or_, [each.call_type for each in schema.described.values()]), Any)
         self.result_type = schema.result_type
         self._schema = schema
         self._encoder = datatypes.ENCODER

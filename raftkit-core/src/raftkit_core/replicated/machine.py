@@ -236,7 +236,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
     def new_id(self) -> int:
         return self.timers.new_id(self._transaction("new_id"), self.log_index)
 
-    def schedule(self, name: str, call: MethodCall, delay_ms: int, key: Any) -> None:
+    def schedule(self, name: str, call: MethodCall, delay_ms: int, key: Any, period_ms: int = 0) -> None:
         """Add a timer for ``call``, a call of the command ``name``. Raises: CommandRejected; TypeError if an argument
         does not have its declared type."""
         state = self._transaction("after")
@@ -252,7 +252,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         number = self.timers.new_id(state, self.log_index)
         encoded_key = encode(number) if key is None else self._encoded_key(key)
         call_hash = crc32(self._canonical(call))
-        self.timers.add(state, Timer(encoded_key, self.time_ms + delay_ms, number, name, body, call_hash))
+        self.timers.add(state, Timer(encoded_key, self.time_ms + delay_ms, number, name, body, call_hash, period_ms))
 
     def cancel_timer(self, key: Any) -> bool:
         return self.timers.cancel(self._transaction("cancel_timer"), self._encoded_key(key))

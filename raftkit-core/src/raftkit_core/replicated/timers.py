@@ -44,7 +44,7 @@ class Fire(msgspec.Struct, frozen=True, omit_defaults=True, tag="<timer>"):
     """Remove the timer without running its command. Set for an entry that an operator has skipped."""
 
 
-class Timer(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Timer(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """A scheduled command, as stored in snapshots."""
 
     key: bytes
@@ -56,6 +56,8 @@ class Timer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The encoded call."""
     call_hash: int
     """A hash of the call that is the same on every node. ``body`` may differ, for example in the order of a set."""
+    period_ms: int = 0
+    """The timer repeats at this interval; 0 if it fires once."""
 
     def position(self) -> str:
         """A string that sorts in the order of firing, and ends with the key."""
