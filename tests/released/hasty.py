@@ -1,7 +1,7 @@
 """State machines whose nodes raise raftkit's own levels a second after an upgrade, instead of a minute."""
 
 from kitchen import Kitchen
-from shop import Shop
+from mail_order import Shop
 
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.services import level_raising

@@ -23,9 +23,9 @@ from archives import extract
 from click.testing import CliRunner
 from inventory import AddTimes, Reserve
 from lending import Lending, NoCopyLeft
+from mail_order import HOUR
 from raftkit_core.network.tokens import read_tokens
 from redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
-from shop import HOUR
 from write_stores import CONFIG, STORES, opened, settings, store_options
 from write_stores_with_locks import HALVES, ON_SQLITE, content
 

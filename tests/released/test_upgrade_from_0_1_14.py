@@ -7,8 +7,8 @@ from contextlib import suppress
 from itertools import count
 
 import pytest
+from mail_order import Card, Line, Order, Shop
 from mixed_cluster import TODAY, Release, eventually, lead, start, started
-from shop import Card, Line, Order, Shop
 
 from raftkit_core import AutopilotPolicy
 from raftkit_core.errors import RaftError
@@ -104,7 +104,7 @@ async def test_models_timers_and_jobs_outlast_the_upgrade(python_0_1_14, tmp_pat
             (str(each + 1), "3") for each in range(number)
         ]
 
-    with started(tmp_path, *[Release(python_0_1_14, "import:shop:Shop")] * 3) as cluster:
+    with started(tmp_path, *[Release(python_0_1_14, "import:mail_order:Shop")] * 3) as cluster:
         await eventually(cluster.leader)
         async with Client(cluster.addresses, timeout=60) as client, client.open_session() as session:
             shop = Shop(session, timeout=60)

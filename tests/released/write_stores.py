@@ -58,7 +58,7 @@ STORES = {
     "transactions": ("sqlite:raft.db", "kv", ("n1",)),
     "transactions-durable": ("sqlite:raft.db", "sqlite-kv:kv.db", ("n1",)),
     "transactions-redis": ("redis://127.0.0.1:{port}/0?prefix=n1", "redis-kv://127.0.0.1:{port}/0?prefix=n1", ("n1",)),
-    "models": ("sqlite:raft.db", "import:shop:Shop", ("n1",)),
+    "models": ("sqlite:raft.db", "import:mail_order:Shop", ("n1",)),
     "leases": ("sqlite:raft.db", "kv", ("n1",)),
     "leases-durable": ("sqlite:raft.db", "sqlite-kv:kv.db", ("n1",)),
     "leases-redis": ("redis://127.0.0.1:{port}/0?prefix=n1", "redis-kv://127.0.0.1:{port}/0?prefix=n1", ("n1",)),

@@ -26,7 +26,7 @@ from typing import Any
 
 import msgspec
 from archives import pack
-from shop import HOUR, Card, Cash, Download, Line, Order, Post, Shop
+from mail_order import HOUR, Card, Cash, Download, Line, Order, Post, Shop
 from write_stores import DAY_MS, HERE, PLACE, opened, with_redis
 from write_stores_with_locks import HALVES, acquire, queues, single_append_only_file, verify_and_back_up
 
