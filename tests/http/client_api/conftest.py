@@ -193,6 +193,9 @@ class FakeRaft:
     def check_readable(self) -> None:
         """Never raises, because the state of the fake never diverges."""
 
+    def check_has_state(self, *, accept_removed: bool = False) -> None:
+        """Never raises, because the fake is a member from the start."""
+
     def metrics(self) -> FakeWatch:
         stored = StoredMembership(LogId(LeaderId(1, self.id), 0), self.membership)
         return FakeWatch(

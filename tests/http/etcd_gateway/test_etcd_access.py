@@ -20,13 +20,21 @@ from raftkit_http.protocol.settings import HttpSettings
 from raftkit_http.server.access import FAILURES_BURST, Access
 
 KEY = {"key": b64("a")}
-WRITING = {"kv/put", "kv/deleterange", "lease/grant", "lease/keepalive", "lease/revoke", "kv/lease/revoke"}
+WRITING = {
+    "kv/put",
+    "kv/deleterange",
+    "kv/compaction",
+    "lease/grant",
+    "lease/keepalive",
+    "lease/revoke",
+    "kv/lease/revoke",
+}
 
 
 async def test_without_the_setting_the_error_says_how_to_switch_it_on() -> None:
     (url,) = free_urls(1)
     async with single_node(url), aiohttp.ClientSession() as http:
-        for method, path in (("GET", "/version"), ("POST", "/v3/kv/range")):
+        for method, path in (("GET", "/version"), ("POST", "/v3/kv/range"), ("POST", "/v3beta/kv/range")):
             async with http.request(method, url + path) as response:
                 assert response.status == 404
                 assert "--etcd-api" in (await response.json())["error"]["hint"]
@@ -61,7 +69,7 @@ async def test_an_embedded_node_serves_it_over_tls_at_its_address_for_clients(au
 
 async def test_every_route_with_data_needs_a_token_and_writes_need_the_role_write(tmp_path: Path) -> None:
     reader, writer = (new_token(tmp_path / "tokens", role, role) for role in ("read", "write"))
-    paths = {route.path.removeprefix("/v3/") for route in etcd_routes() if route.method == "POST"}
+    paths = {route.path.split("/", 2)[2] for route in etcd_routes() if route.method == "POST"}
     async with gateway(access=Access(Security(tokens=tmp_path / "tokens"))) as node:
         for path in sorted(paths - {"auth/authenticate"}):
             status, error = await node.post(path, KEY)

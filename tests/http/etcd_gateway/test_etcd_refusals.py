@@ -10,7 +10,7 @@ from served_gateway import EVERY_KEY, b64, gateway
 
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.testing.counting import Counter
-from raftkit_core.types.kv import KV_NEW_IN
+from raftkit_core.types.kv import KV_NEW_IN, Put
 from raftkit_http.etcd import keys
 from raftkit_http.etcd.requests import DeleteRangeRequest, PutRequest, TxnRequest, decode_request
 from raftkit_http.server.grpc_refusal import HTTP2_PREFACE
@@ -30,7 +30,7 @@ UNSUPPORTED: list[tuple[str, Any, str]] = [
     ("lease/grant", {"TTL": 60, "ID": 7}, "lease ids"),
     ("watch", {"cancel_request": {}}, "create_request"),
     ("watch", {"progress_request": {}}, "create_request"),
-    *((path, {}, path) for path in ("kv/compaction", "lock/lock", "cluster/member/add", "auth/enable")),
+    *((path, {}, path) for path in ("maintenance/defragment", "lock/lock", "cluster/member/add", "auth/enable")),
 ]
 INVALID: list[tuple[str, Any, str]] = [
     ("kv/put", b"{", "JSON"),
@@ -40,16 +40,12 @@ INVALID: list[tuple[str, Any, str]] = [
     ("kv/put", KEY | {"value": "eHh4 eHh4"}, "base64"),
     ("kv/put", {"key": 5}, "key"),
     ("kv/put", {"key": b64("k" * 4097)}, "4096"),
-    ("kv/put", KEY | {"value": b64(bytes(1_100_000))}, "max_entry_bytes"),
     ("kv/put", KEY | {"lease": "one"}, "lease"),
     ("kv/put", KEY | {"lease": 2**63}, "lease"),
     ("kv/range", KEY | {"limit": 1.5}, "limit"),
     ("kv/range", KEY | {"sort_order": "UP"}, "NONE, ASCEND, DESCEND"),
-    ("kv/range", {"key": b64(bytes(20_000))}, "larger than"),
     ("kv/txn", {"compare": [KEY | {"target": 9}]}, "target"),
     ("kv/txn", {"success": [PUT | {"request_range": KEY}]}, "more than one request"),
-    ("kv/txn", {"success": [{"request_range": KEY}] * 129}, "128"),
-    ("kv/txn", {"success": [{}] * 20_000}, "fields"),
     ("kv/txn", b'{"success": [{"request_txn": ' * 20 + b"{}" + b"}]}" * 20, "nested"),
     ("kv/txn", {"success": [PUT, {"request_delete_range": EVERY_KEY}]}, "duplicate key"),
     ("lease/keepalive", b'{"ID": 4}{"ID": 5}', "one JSON object"),
@@ -81,14 +77,65 @@ async def test_a_lease_that_was_never_granted_is_not_found() -> None:
             assert (await node.ok("lease/timetolive", {"ID": lease}))["TTL"] == "-1"
 
 
-async def test_only_the_current_revision_can_be_read() -> None:
+async def test_a_request_beyond_a_limit_is_refused_with_the_words_that_clients_match() -> None:
+    large, read = KEY | {"value": b64(bytes(1_100_000))}, {"request_range": KEY}
+    puts = [{"request_put": {"key": b64(str(number))}} for number in range(129)]
+    requests = {
+        "request is too large": [
+            ("kv/put", large),
+            ("kv/put", KEY | {"value": b64(bytes(2_000_000))}),
+            ("kv/txn", {"success": [{"request_put": large}]}),
+            ("kv/range", {"key": b64(bytes(20_000))}),
+        ],
+        "too many operations in txn request": [
+            ("kv/txn", {"success": puts}),
+            ("kv/txn", {"failure": [read] * 129}),
+            ("kv/txn", {"compare": [KEY] * 129, "success": [PUT]}),
+            ("kv/txn", {"success": [{"request_txn": {"success": [read] * 128}}] * 9}),
+            ("kv/txn", {"success": [{}] * 20_000}),
+        ],
+    }
     async with gateway() as node:
-        await node.ok("kv/put", KEY)
-        current = int((await node.ok("kv/put", KEY | {"value": b64("new")}))["header"]["revision"])
-        assert (await node.ok("kv/range", KEY | {"revision": current}))["kvs"][0]["value"] == b64("new")
-        for revision, words in ((current - 1, "has been compacted"), (current + 1, "is a future revision")):
-            status, error = await node.post("kv/range", KEY | {"revision": revision})
-            assert (status, error["code"], error["error"]) == (400, 11, f"etcdserver: mvcc: required revision {words}")
+        for words, cases in requests.items():
+            for path, body in cases:
+                status, error = await node.post(path, body)
+                assert (status, error["code"], error["error"]) == (400, 3, f"etcdserver: {words}")
+
+
+async def test_v3beta_and_unknown_query_parameters_are_not_refused() -> None:
+    async with gateway() as node:
+        large = KEY | {"value": b64(bytes(500_000))}
+        async with node.http.post(f"{node.url}/v3beta/kv/put?pretty&x=%FF&x=2", json=large) as response:
+            assert response.status == 200
+        async with node.http.get(f"{node.url}/health?exclude=NOSPACE") as response:
+            assert response.status == 200
+        assert (await node.ok("kv/range?serializable=1", KEY))["kvs"][0]["value"] == large["value"]
+        assert (await node.post("kv/range?pretty&timeout_ms=soon", KEY))[0] == 400
+
+
+async def test_a_revision_can_be_read_and_watched_until_it_is_compacted() -> None:
+    async def refusal(path: str, body: Any) -> str:
+        status, error = await node.post(path, body)
+        assert (status, error["code"]) == (400, 11)
+        return error["error"].removeprefix("etcdserver: mvcc: required revision ")
+
+    async with gateway() as node:
+        first, second, last = [(await node.raft.kv_put("a", value)).revision for value in (b"1", b"2", b"3")]
+        old = await node.ok("kv/range", KEY | {"revision": first})
+        assert (old["kvs"][0]["value"], old["header"]["revision"]) == (b64("1"), str(last))
+        for path in ("kv/range", "kv/compaction"):
+            assert await refusal(path, KEY | {"revision": last + 100}) == "is a future revision"
+
+        await node.ok("kv/compaction", {"revision": second, "physical": True})
+        assert await refusal("kv/compaction", {"revision": second}) == "has been compacted"
+        assert await refusal("kv/range", KEY | {"revision": first}) == "has been compacted"
+        assert (await node.ok("kv/range", KEY | {"revision": second}))["kvs"][0]["value"] == b64("2")
+        async with node.watch(KEY | {"start_revision": first}) as documents:
+            assert [each.get("compact_revision") async for each in documents] == [None, str(second)]
+        assert (await node.raft.kv_range("a", revision=first)).records[0].value == b"1"
+
+        await node.raft.write_many([Put("large", bytes(1_000_000))] * 18, timeout=60)
+        assert await refusal("kv/range", KEY | {"revision": last}) == "has been compacted"
 
 
 @pytest.mark.parametrize(("bound", "value"), [("MAX_RANGE_KEYS", 3), ("MAX_LIST_BYTES", 250)])

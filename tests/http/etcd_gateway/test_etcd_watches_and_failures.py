@@ -7,12 +7,14 @@ from pathlib import Path
 
 from served_gateway import EVERY_KEY, b64, gateway, gateway_of
 
-from raftkit_core import Config, Node, open_raft
+from raftkit_core import Config, Node, Raft, open_raft
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.kv import Put
 from raftkit_http.api.middleware import ApiLimits
 
 KEY = {"key": b64("a")}
+HAS_LEADER = {"Grpc-Metadata-hasleader": "true"}
+NO_LEADER = "etcdserver: no leader"
 
 
 async def test_an_expired_lease_deletes_its_key_and_its_renewal_has_no_ttl() -> None:
@@ -59,6 +61,23 @@ async def test_only_a_watch_that_asks_for_it_gets_progress() -> None:
         assert "events" in await anext(silent)
 
 
+async def test_a_node_reports_no_progress_before_it_has_reached_the_start_of_the_watch() -> None:
+    async with gateway(ApiLimits(watch_progress_seconds=0.01)) as node:
+        start = (await node.raft.kv_put("other", b"")).revision + 5
+        async with (
+            node.watch(KEY | {"start_revision": start, "progress_notify": True}) as ahead,
+            node.watch(KEY | {"progress_notify": True}) as present,
+            node.http.get(f"{node.url}/v1/watch?from_revision={start}") as native,
+        ):
+            for _ in range(4):  # the first watch has had time for its reports too
+                await anext(present)
+            await node.raft.write_many([Put("other", b"")] * 5)
+            assert (await anext(ahead))["created"]
+            assert int((await anext(ahead))["header"]["revision"]) >= start - 1
+            for _ in range(3):
+                assert int((await native.content.readuntil(b"\n\n")).split()[1]) >= start - 1
+
+
 async def test_after_a_restart_a_watch_from_the_revision_of_a_read_succeeds_by_the_second_try(tmp_path: Path) -> None:
     """Patroni watches from the revision of its last read. A restarted durable machine has lost that change."""
     options = {"url": free_urls(1)[0], "storage": "sqlite:raft.db", "state_machine": "sqlite-kv", "data_dir": tmp_path}
@@ -78,18 +97,20 @@ async def test_after_a_restart_a_watch_from_the_revision_of_a_read_succeeds_by_t
             assert [event["kv"]["version"] for event in (await anext(documents))["events"]] == ["2"]
 
 
-async def test_a_follower_reads_its_own_writes_and_is_unavailable_without_a_quorum() -> None:
+async def test_a_follower_reads_its_own_writes_and_is_unavailable_without_a_quorum(tmp_path: Path) -> None:
     members = {name: Node(url) for name, url in zip(("n1", "n2"), free_urls(2), strict=True)}
     config = Config(
         heartbeat_interval_ms=20, leader_lease_ms=150, election_timeout_min_ms=150, election_timeout_max_ms=250
     )
+
+    async def start(name: str) -> Raft:
+        options = {"storage": "sqlite:raft.db", "data_dir": tmp_path / name, "config": config}
+        return await stack.enter_async_context(
+            open_raft(name, network=members[name].peer, initial_cluster=members, **options)
+        )
+
     async with AsyncExitStack() as stack:
-        rafts = {
-            name: await stack.enter_async_context(
-                open_raft(name, storage="memory:", network=member.peer, initial_cluster=members, config=config)
-            )
-            for name, member in members.items()
-        }
+        rafts = {name: await start(name) for name in members}
         leader = rafts.pop((await rafts["n1"].wait(60).any_leader()).current_leader)
         (follower,) = rafts.values()
         node = await stack.enter_async_context(gateway_of(follower))
@@ -98,14 +119,27 @@ async def test_a_follower_reads_its_own_writes_and_is_unavailable_without_a_quor
             assert (await node.ok("kv/range", KEY | {"serializable": True}))["kvs"][0]["version"] == str(version)
         lease = {"ID": (await node.ok("lease/grant", {"TTL": 60}))["ID"]}
 
-        documents = await stack.enter_async_context(node.watch(KEY))
-        await anext(documents)
+        lasting = await stack.enter_async_context(node.watch(KEY))
+        ending = await stack.enter_async_context(node.watch(KEY, **HAS_LEADER))
+        await anext(lasting)
+        await anext(ending)
         await leader.shutdown()
-        assert [document["error"]["grpc_code"] async for document in documents] == [14]
+        assert [(each["error"]["grpc_code"], each["error"]["message"]) async for each in ending] == [(14, NO_LEADER)]
+        for path in ("watch", "kv/range"):
+            status, error = await node.post(path, KEY | {"create_request": KEY, "serializable": True}, **HAS_LEADER)
+            assert (status, error["error"]) == (503, NO_LEADER)
+        assert (await node.ok("kv/range", KEY | {"serializable": True}))["count"] == "1"
+        late = await stack.enter_async_context(node.watch(KEY))
+        await anext(late)
         # Neither a failed comparison nor a dead lease: a client would take these for the loss of its lock.
-        reading, writing = {"compare": [KEY]}, {"compare": [KEY], "success": [{"request_put": KEY}]}
+        reading, writing = {"compare": [KEY]}, {"compare": [KEY], "success": [{"request_put": {"key": b64("b")}}]}
         for path, body in (("kv/txn", reading), ("kv/txn", writing), ("kv/range", KEY), ("lease/keepalive", lease)):
             status, error = await node.post(f"{path}?timeout_ms=50", body)
             assert (status, error.get("code")) == (503, 14), (path, error)
         async with node.http.get(f"{node.url}/health") as response:
             assert (response.status, await response.json()) == (503, {"health": "false"})
+
+        await (await start(leader.id)).read(lambda _: None, timeout=60)
+        await follower.kv_put("a", b"again", timeout=60)
+        for documents in (lasting, late):
+            assert (await anext(documents))["events"][0]["kv"]["value"] == b64("again")

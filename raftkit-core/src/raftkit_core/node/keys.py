@@ -101,14 +101,17 @@ class RaftKeys(KeyCalls):
         leases: list[Lease] = await self._query(checked(ListLeases(after, limit)), read_policy(consistency), timeout)
         return leases
 
-    def watch_range(self, keys: Keys, from_revision: int | None = None) -> RangeWatch:
-        """As :meth:`watch`, for a key or a :class:`KeyRange`. Each change has the key's new and previous record."""
+    def watch_range(self, keys: Keys, from_revision: int | None = None, *, needs_leader: bool = True) -> RangeWatch:
+        """As :meth:`watch`, for a key or a :class:`KeyRange`. Each change has the key's new and previous record. With
+        ``needs_leader=False``, the watch keeps waiting while this node has no contact with its cluster."""
         core = self._core
         core.check_running()
         ring, keys = self._require_records(), checked(Range(keys)).keys
-        return RangeWatch(ring, keys, from_revision, core.check_readable, core.contact.check_once_joined)
+        check_contact = core.contact.check_once_joined if needs_leader else lambda: None
+        return RangeWatch(ring, keys, from_revision, core.check_readable, check_contact)
 
-    async def resume_watch_range(self, keys: Keys, from_revision: int) -> RangeWatch:
+    async def resume_watch_range(self, keys: Keys, from_revision: int, *, needs_leader: bool = True) -> RangeWatch:
         """As :meth:`resume_watch`, for :meth:`watch_range`."""
         self._core.check_running()
-        return self.watch_range(keys, await skip_unchanged(self._core, checked(Range(keys)).keys, from_revision))
+        from_revision = await skip_unchanged(self._core, checked(Range(keys)).keys, from_revision)
+        return self.watch_range(keys, from_revision, needs_leader=needs_leader)

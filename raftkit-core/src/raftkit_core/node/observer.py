@@ -12,7 +12,7 @@ from raftkit_core.admin.status import NodeReport, NodeStatus, PlacesStatus, Sess
 from raftkit_core.config import Config
 from raftkit_core.engine.engine import Engine
 from raftkit_core.engine.raft_state import RaftState
-from raftkit_core.errors import BadRequest
+from raftkit_core.errors import BadRequest, ForwardToLeader
 from raftkit_core.node.parts import Adapters, NodeParts
 from raftkit_core.runtime.events import EVENTS_KEPT
 from raftkit_core.runtime.metrics import Wait, Watch
@@ -105,6 +105,22 @@ class RaftObserver:
         Raises: Diverged if the node's state is no longer trusted to equal that of the other nodes; Fatal.
         """
         self._core.check_readable()
+
+    def check_has_state(self, *, accept_removed: bool = False) -> None:
+        """Check that this node has applied the entry that made it a member. Before that, its state lacks what the
+        cluster stored earlier, so transports call this before they answer without asking the leader.
+
+        ``accept_removed`` also accepts a node that has some state, but is no member and hears no leader.
+
+        Raises: ForwardToLeader.
+        """
+        engine, members = self._core.engine, self._core.worker.membership.membership.nodes
+        if (own := members.get(self.id)) is not None and own.store_id in (None, self.store_id):
+            return
+        if self.id in engine.effective.nodes or engine.hears_leader(self._core.clock.monotonic()):
+            raise ForwardToLeader(f"{self.id} has not got the state of its cluster yet", hint="ask another node")
+        if not (accept_removed and members):
+            raise ForwardToLeader(f"{self.id} belongs to no cluster", hint="ask another node, or see: raftkit status")
 
     async def stopped(self) -> BaseException:
         """Wait until this node has stopped, and return why: ``Stopped`` after a shutdown, otherwise the error that

@@ -158,12 +158,15 @@ def check_depth(document: Any) -> None:
 
 class Query:
     """The parameters of a URL's query string. A name is refused if it is repeated, or if it is neither in ``known`` nor
-    ``timeout_ms``."""
+    ``timeout_ms``. With ``ignores_others``, such an unknown name is ignored, whatever its value."""
 
-    def __init__(self, request: web.Request, *known: str) -> None:
+    def __init__(self, request: web.Request, *known: str, ignores_others: bool = False) -> None:
         self._values: dict[str, str] = {}
         allowed = {*known, "timeout_ms"}
-        for name, value in _pairs(request.rel_url.raw_query_string):
+        query = request.rel_url.raw_query_string
+        if query and ignores_others:
+            query = "&".join(pair for pair in query.split("&") if pair.partition("=")[0] in allowed)
+        for name, value in _pairs(query):
             if name not in allowed:
                 raise BadRequest(
                     f"unknown query parameter {quoted(name)}", hint=f"known here: {', '.join(sorted(allowed))}"

@@ -115,6 +115,8 @@ class Route(msgspec.Struct, frozen=True):
     summary: str
     handler: Callable[[Call], Awaitable[web.StreamResponse]]
     query: tuple[str, ...] = ()
+    ignores_other_query: bool = False
+    """Ignore query parameters that are not in ``query``, instead of refusing them."""
     light: bool = False
     """The handler only reads from memory, so the request does not count towards ``max_requests``."""
     any_host: bool = False
@@ -496,7 +498,7 @@ class ClientApi:
 
     def _call(self, route: Route, request: web.Request, caller: Caller) -> Call:
         can_fail_over.set(request.headers.get(FAILOVER_HEADER) == "1")
-        query = Query(request, *route.query)
+        query = Query(request, *route.query, ignores_others=route.ignores_other_query)
         limits = self.limits
         asked_ms = query.integer("timeout_ms", minimum=1, maximum=2**31)
         usual = limits.admin_timeout if route.role == "admin" else limits.default_timeout

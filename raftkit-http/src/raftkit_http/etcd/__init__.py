@@ -5,5 +5,6 @@ through the same middleware as a request of the native API.
 
 - ``routes`` lists what is served, and which role it needs.
 - ``requests`` decodes request bodies, ``responses`` encodes results, and ``failures`` encodes errors.
-- ``keys``, ``leases``, ``watch``, ``cluster`` and ``auth`` have the handlers; ``writing`` proposes their commands.
+- ``keys``, ``compaction``, ``leases``, ``watch``, ``cluster`` and ``auth`` have the handlers; ``writing`` proposes
+  their commands, and ``contact`` serves clients that ask for a leader.
 """

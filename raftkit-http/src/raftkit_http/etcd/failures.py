@@ -5,6 +5,7 @@ Clients recognise some errors by their message, so those have etcd's exact words
 
 from __future__ import annotations
 
+import re
 from enum import IntEnum
 from typing import Any
 
@@ -46,6 +47,16 @@ _HTTP_STATUS = {
     Code.UNAUTHENTICATED: 401,
 }
 
+TOO_LARGE = "request is too large"
+TOO_MANY_OPERATIONS = "too many operations in txn request"
+
+_INVALID_COMMANDS = (
+    (re.compile(r"the If may change the key "), "duplicate key given in txn request"),
+    (re.compile(r"(a list of )?the If has \d+ "), TOO_MANY_OPERATIONS),
+    (re.compile(r"the command takes \d+ bytes"), TOO_LARGE),
+)
+"""How the core's message for an invalid command begins, and etcd's message for the same mistake."""
+
 _TRANSLATIONS: tuple[tuple[type[errors.RaftError], Code, str | None], ...] = (
     (Unauthenticated, Code.UNAUTHENTICATED, "etcdserver: invalid auth token"),
     (TooManyFailures, Code.RESOURCE_EXHAUSTED, None),
@@ -55,6 +66,8 @@ _TRANSLATIONS: tuple[tuple[type[errors.RaftError], Code, str | None], ...] = (
     (errors.PreconditionFailed, Code.INVALID_ARGUMENT, "etcdserver: key not found"),
     (errors.NoSpace, Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded"),
     (errors.TooManyKeys, Code.RESOURCE_EXHAUSTED, None),
+    (errors.Compacted, Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted"),
+    (errors.RequestTooLarge, Code.INVALID_ARGUMENT, f"etcdserver: {TOO_LARGE}"),
     (errors.BadRequest, Code.INVALID_ARGUMENT, None),
     (errors.BadCommand, Code.INVALID_ARGUMENT, None),
 )
@@ -101,8 +114,10 @@ def _translate(error: BaseException, caller: Caller) -> tuple[Code, str]:
     own_words = info.message if info.hint is None else f"{info.message}; {info.hint}"
     if isinstance(error, EtcdError):
         return error.grpc_code, own_words
-    if isinstance(error, errors.BadCommand) and error.message.endswith(" more than once"):
-        return Code.INVALID_ARGUMENT, "etcdserver: duplicate key given in txn request"
+    if isinstance(error, errors.BadCommand | errors.BadRequest):
+        for beginning, words in _INVALID_COMMANDS:
+            if beginning.match(error.message):
+                return Code.INVALID_ARGUMENT, f"etcdserver: {words}"
     for kind, code, message in _TRANSLATIONS:
         if isinstance(error, kind):
             return code, message or own_words

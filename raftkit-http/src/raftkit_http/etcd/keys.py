@@ -24,6 +24,7 @@ from raftkit_core.types.keys import (
     RangeResult,
 )
 from raftkit_http.api.middleware import Call
+from raftkit_http.etcd.compaction import require_applied, require_uncompacted
 from raftkit_http.etcd.failures import Code, EtcdError, invalid, unsupported
 from raftkit_http.etcd.requests import (
     Comparison,
@@ -35,7 +36,7 @@ from raftkit_http.etcd.requests import (
     enum_value,
     read_request,
 )
-from raftkit_http.etcd.responses import Message, encoded, header, json_response, key_value, message
+from raftkit_http.etcd.responses import Message, applied_revision, encoded, header, json_response, key_value, message
 from raftkit_http.etcd.writing import write
 from raftkit_http.protocol.schema import MAX_LIST_BYTES
 from raftkit_http.routes.kv import confirm_position
@@ -80,12 +81,19 @@ async def post_range(call: Call) -> web.Response:
     require_kv(call.raft)
     request = await read_request(call, RangeRequest)
     query = _range(request)
-    await confirm_position(call, ReadPolicy.STALE if request.serializable else ReadPolicy.READ_INDEX)
+    if request.serializable:
+        call.raft.check_has_state()
+    else:
+        await confirm_position(call, ReadPolicy.READ_INDEX)
+    revision = request.revision if request.revision > 0 else None
+    if revision is not None:
+        require_applied(call, revision)
+        require_uncompacted(call, revision)
     async with nullcontext() if isinstance(query.keys, str) else call.api.listing:
         call.require_response_budget()
-        result = await _read_whole(call, query)
-        _check_revision(request.revision, result.revision)
-        return await _respond(call, result, result.revision)
+        result = await _read_whole(call, query, revision)
+        # As in etcd, the header has the current revision, also if an earlier one was read.
+        return await _respond(call, result, result.revision if revision is None else applied_revision(call.raft))
 
 
 async def post_put(call: Call) -> web.Response:
@@ -105,8 +113,9 @@ async def post_txn(call: Call) -> web.Response:
     await confirm_position(call, ReadPolicy.READ_INDEX)
     async with call.api.listing:
         call.require_response_budget()
+        applied = applied_revision(call.raft)  # the machine's revision is lower if the last entries were not for it
         result: IfResult = await call.raft.read(command, ReadPolicy.STALE, timeout=call.remaining)
-        return await _respond(call, result, result.revision)
+        return await _respond(call, result, max(result.revision, applied))
 
 
 async def _change(call: Call, command: PutRecord | DeleteRange | If) -> web.Response:
@@ -116,11 +125,11 @@ async def _change(call: Call, command: PutRecord | DeleteRange | If) -> web.Resp
     return await _respond(call, result, result.revision - 1)
 
 
-async def _read_whole(call: Call, query: Range) -> RangeResult:
+async def _read_whole(call: Call, query: Range, revision: int | None) -> RangeResult:
     """Read all keys that ``query`` asks for. Raises: EtcdError if they are too many for one response. A shorter list
     would be a wrong result, because most clients do not look at ``more``."""
     bounded = replace(query, limit=min(query.limit or MAX_RANGE_KEYS, MAX_RANGE_KEYS), max_bytes=MAX_LIST_BYTES)
-    result = await call.raft.kv_range(bounded, consistency=ReadPolicy.STALE, timeout=call.remaining)
+    result = await call.raft.kv_range(bounded, revision=revision, consistency=ReadPolicy.STALE, timeout=call.remaining)
     if result.more and len(result.records) != query.limit:
         raise EtcdError(
             Code.RESOURCE_EXHAUSTED,
@@ -128,15 +137,6 @@ async def _read_whole(call: Call, query: Range) -> RangeResult:
             hint="read it in pages, with limit",
         )
     return result
-
-
-def _check_revision(wanted: int, current: int) -> None:
-    """Raises: EtcdError unless the request is for the current revision. Clients see a store that is always compacted up
-    to its current revision."""
-    if wanted > current:
-        raise EtcdError(Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision")
-    if 0 < wanted < current:
-        raise EtcdError(Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted")
 
 
 # --- requests to commands ---------------------------------------------------------------------------------------------
@@ -231,7 +231,7 @@ def _operation(operation: RequestOp) -> Range | PutRecord | DeleteRange | If:
 
 async def _respond(call: Call, result: Result, revision_before: int) -> web.Response:
     fields = await _Translation(revision_before).fields(result)
-    return json_response({"header": header(call.raft, result.revision), **fields})
+    return json_response({"header": header(call.raft, max(result.revision, revision_before)), **fields})
 
 
 class _Translation:

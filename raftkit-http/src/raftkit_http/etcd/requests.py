@@ -13,9 +13,10 @@ from typing import Annotated, Any, TypeVar
 
 import msgspec
 
-from raftkit_core.errors import BadRequest, RequestTooLarge
+from raftkit_core.errors import BadRequest
 from raftkit_http.api.decode import decode_json
 from raftkit_http.api.middleware import Call
+from raftkit_http.etcd.failures import TOO_MANY_OPERATIONS, invalid
 from raftkit_http.protocol.printable import clean, quoted
 
 T = TypeVar("T")
@@ -92,6 +93,10 @@ class TxnRequest(msgspec.Struct, frozen=True):
     failure: tuple[RequestOp, ...] = ()
 
 
+class CompactionRequest(msgspec.Struct, frozen=True):
+    revision: Int64 = 0
+
+
 class GrantRequest(msgspec.Struct, frozen=True):
     ttl: Int64 = 0
     id: Int64 = 0
@@ -131,9 +136,9 @@ async def read_request(call: Call, into: type[T], limit_bytes: int = SMALL_REQUE
 
 
 def decode_request(body: bytes, into: type[T]) -> T:
-    """Decode ``body``; an empty one means ``{}``. Raises: BadRequest, RequestTooLarge."""
+    """Decode ``body``; an empty one means ``{}``. Raises: BadRequest."""
     if body.count(b",") > MAX_FIELDS:  # base64 has no commas
-        raise RequestTooLarge(f"the request has more than {MAX_FIELDS} fields", hint="split the transaction")
+        raise invalid(TOO_MANY_OPERATIONS)
     try:
         return msgspec.convert(_normalised(decode_json(body or b"{}", Any)), into, strict=False)
     except msgspec.ValidationError as error:

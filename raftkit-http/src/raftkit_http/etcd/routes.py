@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 from aiohttp import hdrs, web
+from msgspec.structs import replace
 
 from raftkit_http.api.middleware import Call, Route
-from raftkit_http.etcd import auth, cluster, keys, leases, watch
+from raftkit_http.etcd import auth, cluster, compaction, keys, leases, watch
+from raftkit_http.etcd.contact import require_leader_if_asked
 from raftkit_http.etcd.failures import failure, unsupported
 from raftkit_http.protocol.printable import quoted
 
-_route = partial(Route, failure=failure, secret_of=auth.secret_of)
+PREFIXES = ("/v3", "/v3beta")
+"""etcd 3.4 serves its API below both."""
+
+_route = partial(Route, failure=failure, secret_of=auth.secret_of, ignores_other_query=True)
 
 
 def etcd_routes() -> list[Route]:
@@ -19,27 +25,43 @@ def etcd_routes() -> list[Route]:
     return [
         _route("GET", "/version", "open", "The version of the API", cluster.get_version, light=True),
         _route("GET", "/health", "open", "Can it serve now", cluster.get_health, any_host=True),
-        _route("POST", "/v3/kv/range", "read", "Read keys", keys.post_range),
-        _route("POST", "/v3/kv/put", "write", "Write a key", keys.post_put),
-        _route("POST", "/v3/kv/deleterange", "write", "Delete keys", keys.post_delete_range),
-        _route("POST", "/v3/kv/txn", "read", "Run a transaction; one that writes needs the role write", keys.post_txn),
-        _route("POST", "/v3/watch", "read", "Watch keys", watch.post_watch, long_lived=True),
-        _route("POST", "/v3/lease/grant", "write", "Grant a lease", leases.post_grant),
-        _route("POST", "/v3/lease/keepalive", "write", "Renew a lease", leases.post_keep_alive),
+        *(
+            replace(route, path=prefix + route.path, handler=partial(_serve, route.handler))
+            for prefix in PREFIXES
+            for route in _api_routes()
+        ),
+    ]
+
+
+def _api_routes() -> list[Route]:
+    return [
+        _route("POST", "/kv/range", "read", "Read keys", keys.post_range),
+        _route("POST", "/kv/put", "write", "Write a key", keys.post_put),
+        _route("POST", "/kv/deleterange", "write", "Delete keys", keys.post_delete_range),
+        _route("POST", "/kv/txn", "read", "Run a transaction; one that writes needs the role write", keys.post_txn),
+        _route("POST", "/kv/compaction", "write", "Give up earlier revisions", compaction.post_compaction),
+        _route("POST", "/watch", "read", "Watch keys", watch.post_watch, long_lived=True),
+        _route("POST", "/lease/grant", "write", "Grant a lease", leases.post_grant),
+        _route("POST", "/lease/keepalive", "write", "Renew a lease", leases.post_keep_alive),
         *(
             route
-            for prefix in ("/v3/lease", "/v3/kv/lease")  # etcd has these three under both paths
+            for prefix in ("/lease", "/kv/lease")  # etcd has these three under both paths
             for route in (
                 _route("POST", f"{prefix}/revoke", "write", "Revoke a lease", leases.post_revoke),
                 _route("POST", f"{prefix}/timetolive", "read", "Describe a lease", leases.post_time_to_live),
                 _route("POST", f"{prefix}/leases", "read", "List the leases", leases.post_leases),
             )
         ),
-        _route("POST", "/v3/cluster/member/list", "read", "List the members", cluster.post_member_list),
-        _route("POST", "/v3/maintenance/status", "read", "The status of this node", cluster.post_status),
-        _route("POST", "/v3/auth/authenticate", "open", "Check a token", auth.post_authenticate),
-        _route("*", "/v3/{tail:.*}", "open", "Everything else", _refuse),
+        _route("POST", "/cluster/member/list", "read", "List the members", cluster.post_member_list),
+        _route("POST", "/maintenance/status", "read", "The status of this node", cluster.post_status),
+        _route("POST", "/auth/authenticate", "open", "Check a token", auth.post_authenticate),
+        _route("*", "/{tail:.*}", "open", "Everything else", _refuse),
     ]
+
+
+async def _serve(handler: Callable[[Call], Awaitable[web.StreamResponse]], call: Call) -> web.StreamResponse:
+    require_leader_if_asked(call)
+    return await handler(call)
 
 
 async def _refuse(call: Call) -> web.Response:

@@ -2,6 +2,9 @@
 
 Each JSON document is one HTTP chunk, because clients decode chunk by chunk. The events of one revision are in one
 document.
+
+As in etcd, a watch outlasts a loss of quorum, unless its client asks for a leader. Clients such as etcd3gw never open a
+watch again once it has ended.
 """
 
 from __future__ import annotations
@@ -18,6 +21,8 @@ from raftkit_core.types.keys import If, KeyChange, Keys
 from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.api.middleware import Call
 from raftkit_http.api.streams import POLL_SECONDS, STREAM_HEADERS, WRITE_BYTES, Stream, require_watch_slot
+from raftkit_http.etcd.compaction import require_uncompacted
+from raftkit_http.etcd.contact import require_leader_if_asked
 from raftkit_http.etcd.failures import stream_failure, unsupported
 from raftkit_http.etcd.keys import NO_END, keys_of
 from raftkit_http.etcd.requests import WatchCreateRequest, WatchRequest, enum_value, read_request
@@ -42,7 +47,7 @@ async def post_watch(call: Call) -> web.StreamResponse:
         return await stream.serve(sender.refuse_empty_range)
     keys = keys_of(request.key or b"\0", request.range_end)  # etcd takes an empty key as the lowest one
     require_watch_slot(call)
-    call.raft.check_contact()
+    call.raft.check_has_state()
     try:
         watch = await _open(call, keys, request.start_revision)
     except Compacted as error:
@@ -55,8 +60,9 @@ async def post_watch(call: Call) -> web.StreamResponse:
 async def _open(call: Call, keys: Keys, start_revision: int) -> RangeWatch:
     """Raises: Compacted."""
     if start_revision <= 0:
-        return call.raft.watch_range(keys)
-    return await call.raft.resume_watch_range(keys, start_revision)
+        return call.raft.watch_range(keys, needs_leader=False)
+    require_uncompacted(call, start_revision)
+    return await call.raft.resume_watch_range(keys, start_revision, needs_leader=False)
 
 
 async def _move_revision_to(call: Call, oldest: int) -> None:
@@ -116,9 +122,11 @@ class _Sender:
             if changes:
                 await asyncio.sleep(0)
             else:
-                call.raft.check_contact()
-        if self._request.progress_notify:
-            await self._send(min(watch.position, applied_revision(call.raft)))
+                call.raft.check_has_state()  # a removed node will never get another change
+                require_leader_if_asked(call)
+        # Clients resume after the reported revision. So a node that has not reached the watch's start reports none.
+        if self._request.progress_notify and watch.position <= applied_revision(call.raft):
+            await self._send(watch.position)
 
     def _event(self, change: KeyChange) -> Message:
         previous = key_value(change.previous) if self._request.prev_kv else None

@@ -62,6 +62,10 @@ def readiness_problem(call: Call) -> RaftError | None:
     if metrics.current_leader != call.raft.id and (age_ms is None or age_ms > config.election_timeout_max_ms):
         heard = "has not been heard since this node started" if age_ms is None else f"was last heard {age_ms} ms ago"
         return QuorumNotEnough(f"the leader {metrics.current_leader} {heard}", hint="see: raftkit status")
+    try:
+        call.raft.check_has_state()
+    except RaftError as error:
+        return error
     return None
 
 

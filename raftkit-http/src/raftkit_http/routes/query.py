@@ -37,5 +37,7 @@ def query_of(raft: Raft, data: Any) -> Any:
 async def ask(call: Call, query: Any, policy: ReadPolicy) -> QueryResult:
     """Run ``query`` on the state machine and return the data of the response. Raises: as ``Raft.read``."""
     call.require_response_budget()
+    if policy is ReadPolicy.STALE:
+        call.raft.check_has_state(accept_removed=True)
     found = await call.raft.read(query, policy, timeout=call.remaining)
     return QueryResult(**result_fields(found, accepts_msgpack(call.request.headers)))

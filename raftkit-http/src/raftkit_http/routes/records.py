@@ -113,9 +113,8 @@ async def get_lease(call: Call) -> web.Response:
 async def get_leases(call: Call) -> web.Response:
     require_kv(call.raft)
     after, limit = call.query.integer("after", minimum=0, maximum=MAX_SAFE_INT - 1) or 0, call.query.limit()
-    leases = await call.raft.lease_list(
-        after=after, limit=limit, consistency=call.query.consistency(), timeout=call.remaining
-    )
+    await confirm_position(call, call.query.consistency())
+    leases = await call.raft.lease_list(after=after, limit=limit, consistency=ReadPolicy.STALE, timeout=call.remaining)
     return success(call.request, "leases", LeasesAnswer(leases=leases, more=len(leases) == limit))
 
 

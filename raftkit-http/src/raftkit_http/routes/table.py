@@ -119,7 +119,7 @@ async def no_such_route(call: Call) -> web.Response:
         return response
     path = call.request.path
     hint = "GET /v1 lists what there is; /ui is the page"
-    if path == "/version" or path.startswith("/v3/"):
+    if path == "/version" or path.startswith(("/v3/", "/v3beta/")):
         hint = "to serve etcd's API, start the node with --etcd-api, or add ?etcd_api=true to its network URL"
     raise NotFound(f"there is no {quoted(path)}", hint=hint)
 

@@ -33,7 +33,7 @@ URL_BYTES_MAX = 32 * 1024
 """Size limit of a URL. It is enough for two percent-encoded keys of 4,096 bytes, because a request to list keys has
 both ``prefix`` and ``after``."""
 
-STREAMED_PREFIX = ("/raft/", "/v1/", "/v3/")
+STREAMED_PREFIX = ("/raft/", "/v1/", "/v3/", "/v3beta/")
 """Handlers of these paths read the body themselves, with deadlines of their own."""
 
 
