@@ -14,9 +14,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkit_cli.invocation import output
-from raftkit_cli.remote import key_files
+from raftkit_cli.remote import key_files, key_ranges
 from raftkit_core import Config, errors
 from raftkit_core.types.keys import MAX_KEYS_AT_ONCE
+from raftkit_core.types.kv import Delete, Put
 
 ETCD = Path(__file__).with_name("etcdctl-get.json").read_text()
 """Written by ``etcdctl get --prefix app/ -w json`` of etcd 3.4. The key app/leader has a lease."""
@@ -157,7 +158,8 @@ def test_files_are_read_as_editors_save_them(run, content: bytes) -> None:
         (b'{"key": "c", "value": 1}', "line 4: Expected `str`, got `int` - at `$.value`"),
         (b'{"key": "c", "value": "", "ttl": 5}', "line 4: Object contains unknown field `ttl`"),
         (b'{"key": "c", "value": "", "lease": 5}', "line 4: the key 'c' has a lease of unknown length"),
-        (b'{"key": "c"}', "line 4 needs exactly one of value"),
+        (b'{"key": "c"}', "line 4: the key 'c' has no value"),
+        (b'{"key": "c", "value": "", "value_b64": ""}', "line 4 needs exactly one of value"),
         (b'{"key": "", "value": ""}', "line 4: the key has 0 bytes"),
         pytest.param(b'{"key": "c", "value": "%s"}' % (b"v" * 65536), "line 4: the cluster refuses", id="too large"),
     ],
@@ -185,6 +187,64 @@ def test_the_output_of_etcdctl_is_imported(run) -> None:
     assert run("kv", "export", "app/leader").stdout == '{"key":"app/leader","value":"ann","ttl_ms":3600000}\n'
 
 
+def test_a_list_without_values_is_imported_only_on_request(run) -> None:
+    def etcd_list(**fields: str) -> str:
+        return json.dumps({"header": {}, "kvs": [{"key": "YQ==", "mod_revision": 2, **fields}], "count": 1})
+
+    fill(run, "a")
+    listed = run("kv", "list", "--keys-only", "--json").stdout
+    item = json.dumps(json.loads(listed)["data"]["items"][0])
+    for content in (etcd_list(), etcd_list(value="dg==") + etcd_list(), listed, item):
+        for flags in ((), ("--dry-run",), ("--yes",)):
+            refused = run("kv", "import", "-", *flags, stdin=content)
+            assert (refused.exit_code, "--empty-values" in refused.stderr) == (2, True)
+        assert stored(run) == {"a": b"v"}
+        assert run("kv", "import", "-", "--empty-values", stdin=content).exit_code == 0
+        assert stored(run) == {"a": b""}
+        assert run("kv", "import", "-", stdin=run("kv", "export").stdout).exit_code == 0
+        fill(run, "a")
+    for content in (etcd_list(Value="dg=="), listed.rstrip()[:-1], listed * 2, run("kv", "list", "--json").stdout):
+        assert run("kv", "import", "-", "--empty-values", stdin=content).exit_code == 2
+    assert stored(run) == {"a": b"v"}
+
+
+def test_keys_are_read_at_an_earlier_revision(run) -> None:
+    fill(run, "a", "b")
+    then = ("--revision", str(details(run, "a")["revision"]))
+    run("kv", "transaction", "put a new", "delete b", "put c new", "put d new")
+    assert run("kv", "list", "--keys-only", *then).stdout == "a\nb\n"
+    assert run("kv", "list", "--count", *then).stdout == "2\n"
+    assert run("kv", "get", "a", *then).stdout_bytes == b"v"
+    future = run("kv", "list", "--revision", "1000000")
+    assert (future.exit_code, "is in the future" in future.stderr) == (2, True)
+
+
+@pytest.mark.parametrize("refusal", [None, errors.Compacted("too old"), errors.LevelTooLow("an older node")])
+def test_an_export_is_of_one_revision_or_says_that_it_is_not(run, monkeypatch: pytest.MonkeyPatch, refusal) -> None:
+    read_range = key_ranges.read_range
+
+    async def read_and_change(client, query, consistency, revision=None):
+        if revision is not None and refusal is not None:
+            raise refusal
+        result = await read_range(client, query, consistency, revision)
+        if [record.key for record in result.records] == ["b"]:
+            await client.kv_transaction([Delete("z"), Put("a", b"v")])
+            await client.kv_put("renewed", b"2", ttl=7200)  # this ends the lease that the key had
+        return result
+
+    fill(run, "b", "z")
+    run("kv", "put", "renewed", "1", "--ttl", "1h")
+    monkeypatch.setattr(key_ranges, "read_range", read_and_change)
+    monkeypatch.setattr(key_ranges, "MAX_KEYS_AT_ONCE", 1)
+    done = run("kv", "export")
+    lines = [json.loads(line) for line in done.stdout.splitlines()]
+    assert [line["key"] for line in lines] == ["b", "renewed", *([] if refusal else ["z"])]
+    assert lines[1] == {"key": "renewed", "value": "2", "ttl_ms": 7_200_000}
+    assert ("not all of one moment" in done.stderr) == (refusal is not None)
+    exact = run("kv", "list", "--revision", str(details(run, "a")["revision"]))
+    assert (exact.exit_code == 0) == (refusal is None)
+
+
 @settings(max_examples=15, derandomize=True)
 @given(st.dictionaries(st.text(min_size=1), st.binary(), max_size=5), st.sampled_from([None, 2]), st.integers(20, 60))
 def test_both_formats_are_read_whatever_the_chunks_are(keys: dict[str, bytes], indent: int | None, chunk: int) -> None:
@@ -196,7 +256,7 @@ def test_both_formats_are_read_whatever_the_chunks_are(keys: dict[str, bytes], i
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(key_files, "CHUNK_CHARACTERS", chunk)
         for text in (document, lines):
-            assert {item.key: item.value for item in key_files.read_items(io.StringIO(text))} == keys
+            assert {item.key: item.value for item in key_files.read_items(io.StringIO(text), empty_values=True)} == keys
 
 
 def test_a_cluster_without_ranges_and_transactions_is_counted_exported_and_imported(raftkit) -> None:

@@ -1,6 +1,7 @@
 """The files of ``raftkit kv export`` and ``raftkit kv import``: JSON Lines, and the output of ``etcdctl get -w json``.
 
-Both are read as streams, so their size is not limited by memory.
+Both are read as streams, so their size is not limited by memory. A list of keys without their values would empty the
+existing values, so it is read only on request.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ ITEM_CHARACTERS_MAX = 7 * MAX_ENTRY_BYTES
 CHUNK_CHARACTERS = 64 * 1024
 
 _ETCD_START = re.compile(r'\s*\{\s*"(header|kvs|count|more)"\s*:')
+_LIST_START = re.compile(r'\s*\{\s*"schema"\s*:\s*"raftkit\.kv\.list/1"')
 _BLANKS = re.compile(r"[\s\ufeff]*")
 
 
@@ -40,6 +42,10 @@ class BadItem(ValueError):
     """A part of a file cannot be imported. The message begins with its position."""
 
 
+class NoValues(BadItem):
+    """A file lists keys without their values."""
+
+
 class _Line(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """One line. The numbers after ``ttl_ms`` are accepted because the command line prints them with a key."""
 
@@ -53,12 +59,16 @@ class _Line(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defau
     version: int = 0
 
 
-class _EtcdKey(msgspec.Struct):
-    """etcdctl leaves out an empty value. etcd's HTTP gateway writes numbers as text."""
+class _EtcdKey(msgspec.Struct, forbid_unknown_fields=True):
+    """etcdctl leaves out an empty value. etcd's HTTP gateway writes numbers as text. Unknown fields are refused,
+    because a misspelt ``value`` would read as an empty one."""
 
     key: bytes
     value: bytes = b""
     lease: int | str = 0
+    create_revision: int | str = 0
+    mod_revision: int | str = 0
+    version: int | str = 0
 
 
 _decode_line = msgspec.json.Decoder(_Line, strict=False).decode
@@ -74,13 +84,15 @@ def line_of(key: str, value: bytes, ttl_ms: int) -> bytes:
     return _encode(line) + b"\n"
 
 
-def read_items(text: TextIO) -> Iterator[Item]:
-    """Yield the keys of a file in either format. Raises: BadItem."""
+def read_items(text: TextIO, *, empty_values: bool = False) -> Iterator[Item]:
+    """Yield the keys of a file. With ``empty_values``, a key without a value has an empty one. Raises: BadItem."""
     source = _Source(text)
-    yield from _etcd_items(source) if _ETCD_START.match(source.ahead()) else _line_items(source)
+    start = source.ahead()
+    read = _etcd_items if _ETCD_START.match(start) else _listed_items if _LIST_START.match(start) else _line_items
+    yield from read(source, empty_values)
 
 
-def _line_items(source: _Source) -> Iterator[Item]:
+def _line_items(source: _Source, empty_values: bool) -> Iterator[Item]:
     while source.peek():
         position, text = f"line {source.line_number}", source.line()
         try:
@@ -92,21 +104,44 @@ def _line_items(source: _Source) -> Iterator[Item]:
         except (msgspec.DecodeError, RecursionError) as error:
             why = "it has null characters, as UTF-16 without a byte order mark" if "\0" in text else error
             raise BadItem(f"{position} is not one JSON object: {why}") from None
-        if isinstance(line.value, str) and line.value_b64 is UNSET:
-            value = line.value.encode()
-        elif isinstance(line.value_b64, bytes) and line.value is UNSET:
-            value = line.value_b64
-        else:
-            raise BadItem(f"{position} needs exactly one of value (text) and value_b64 (base64)")
-        yield _checked(Item(position, line.key, value, line.ttl_ms or (None if line.lease else 0)))
+        yield _item_of(position, line, empty_values)
 
 
-def _etcd_items(source: _Source) -> Iterator[Item]:
-    """Read one or more documents of ``etcdctl get -w json``."""
+def _item_of(position: str, line: _Line, empty_values: bool) -> Item:
+    values = [each for each in (line.value, line.value_b64) if not isinstance(each, UnsetType)]
+    if len(values) > 1:
+        raise BadItem(f"{position} needs exactly one of value (text) and value_b64 (base64)")
+    if not values and not empty_values:
+        raise NoValues(f"{position}: the key {line.key[:60]!r} has no value, as in a list made with --keys-only")
+    value = values[0] if values else b""
+    ttl_ms = line.ttl_ms or (None if line.lease else 0)
+    return _checked(Item(position, line.key, value.encode() if isinstance(value, str) else value, ttl_ms))
+
+
+def _listed_items(source: _Source, empty_values: bool) -> Iterator[Item]:
+    """Read the output of ``raftkit kv list --keys-only --json``. A list with values is refused, because it would pass
+    for an export, but lacks the times to live."""
+    numbers = count(1)
+    for _ in source.items_at("data", "items"):
+        position = f"line {source.line_number}, key number {next(numbers)}"
+        try:
+            item = _item_of(position, line := msgspec.convert(source.value(position), _Line), empty_values)
+        except (msgspec.ValidationError, UnicodeError) as error:
+            raise BadItem(f"{position}: {error}") from None
+        if line.value is not UNSET or line.value_b64 is not UNSET:
+            raise BadItem(f"{position}: kv list does not say when keys expire, so make the file with kv export")
+        yield item
+    if source.peek():
+        raise BadItem(f"line {source.line_number}: more text follows the output of kv list")
+
+
+def _etcd_items(source: _Source, empty_values: bool) -> Iterator[Item]:
+    """Read one or more documents of ``etcdctl get -w json``. One with only empty values cannot be told from one that
+    was made with ``--keys-only``."""
     numbers = count(1)
     while source.peek():
         fields: dict[Any, Any] = {}
-        listed = 0
+        listed, has_values = 0, False
         for _ in source.members("{", "}"):
             name = source.value()
             source.take(":")
@@ -118,12 +153,16 @@ def _etcd_items(source: _Source) -> Iterator[Item]:
             for _ in source.members("[", "]"):
                 listed += 1
                 position = f"line {source.line_number}, key number {next(numbers)}"
-                yield _etcd_item(position, source.value(position))
+                item = _etcd_item(position, source.value(position))
+                has_values |= bool(item.value)
+                yield item
         if fields.get("more") or str(fields.get("count", listed)) != str(listed):
             raise BadItem(
                 f"line {source.line_number}: etcd has {fields.get('count', 'more')} keys, but only {listed} are listed;"
                 " run etcdctl get without --limit and --count-only"
             )
+        if listed and not has_values and not empty_values:
+            raise NoValues(f"line {source.line_number}: no key has a value, as in a list made with --keys-only")
 
 
 def _etcd_item(position: str, data: Any) -> Item:
@@ -214,6 +253,19 @@ class _Source:
             yield
             if self.take("," + closing) == closing:
                 return
+
+    def items_at(self, *path: str) -> Iterator[None]:
+        """Consume nested objects, and yield before each item of the array that the field names ``path`` lead to."""
+        if not path:
+            yield from self.members("[", "]")
+            return
+        for _ in self.members("{", "}"):
+            name = self.value()
+            self.take(":")
+            if name == path[0]:
+                yield from self.items_at(*path[1:])
+            else:
+                self.value()
 
     def _is_cut_off(self, error: Exception) -> bool:
         if not isinstance(error, json.JSONDecodeError):

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import contextmanager
+from inspect import signature
 from typing import NamedTuple, cast
 
 from raftkit_cli.invocation.output import Output
 from raftkit_cli.node.offline import Meter
 from raftkit_core.admin.client import ClusterClient, Consistency
 from raftkit_core.client.calls import KeyCalls, WriteCalls
-from raftkit_core.errors import ConfigError, LevelTooLow, RaftError, TooManyKeys
+from raftkit_core.errors import CommandRejected, Compacted, ConfigError, LevelTooLow, RaftError, TooManyKeys
 from raftkit_core.offline.store import Progress
-from raftkit_core.types.keys import MAX_KEYS_AT_ONCE, KeyRange, KeyRecord, Range
+from raftkit_core.types.keys import MAX_KEYS_AT_ONCE, KeyRange, KeyRecord, Range, RangeResult
 from raftkit_core.types.kv import KeyList, KeyValue
 
 PAGE = 1000
+NO_RANGES = (LevelTooLow, CommandRejected, ConfigError)
+"""The errors of a node, a state machine and a client that cannot read a range, or not at a revision."""
 
 
 class RecordCalls(WriteCalls, KeyCalls):
@@ -55,20 +58,48 @@ class Page(NamedTuple):
     revision: int | None
 
 
+async def read_range(
+    client: ClusterClient, query: Range, consistency: Consistency, revision: int | None = None
+) -> RangeResult:
+    """Read ``query`` at ``revision`` (None: the present). Raises: one of ``NO_RANGES``; as ``kv_range``."""
+    kv_range = record_calls(client).kv_range
+    if revision is None:
+        return await kv_range(query, consistency=consistency)
+    if "revision" not in signature(kv_range).parameters:  # the client of a plugin for an earlier release
+        raise ConfigError(f"{type(client).__name__} cannot read at a revision", hint="talk to the cluster over http")
+    return await kv_range(query, revision=revision, consistency=consistency)
+
+
 async def pages(
-    client: ClusterClient, keys: Selection, consistency: Consistency, *, records: bool, limit: int | None = None
+    client: ClusterClient,
+    keys: Selection,
+    consistency: Consistency,
+    *,
+    records: bool = False,
+    limit: int | None = None,
+    revision: int | None = None,
 ) -> AsyncIterator[Page]:
-    """Yield the first ``limit`` (None: all) selected keys in order. With ``records`` or a range, the items are records,
-    which need level 3."""
+    """Yield the first ``limit`` (None: all) selected keys in order, as they were at ``revision``.
+
+    Without a ``revision``, a page is of the same revision as the one before it if the node can still read that, and
+    else of the present. The items are records if the cluster has ranges; ``records`` insists on that.
+    """
+    has_ranges, wanted = True, revision
     while limit is None or limit > 0:
-        if records or keys.needs_ranges:
+        if has_ranges:
             query = Range(keys.key_range(), limit=min(limit or MAX_KEYS_AT_ONCE, MAX_KEYS_AT_ONCE))
-            result = await record_calls(client).kv_range(query, consistency=consistency)
-            page, more = Page(result.records, result.revision), result.more
+            try:
+                result = await read_range(client, query, consistency, wanted)
+            except (Compacted, *NO_RANGES):
+                if revision is not None or (wanted is None and (records or keys.needs_ranges)):
+                    raise
+                has_ranges, wanted = wanted is not None, None
+                continue
+            page, more, wanted = Page(result.records, result.revision), result.more, result.revision
         else:
-            wanted = min(limit or PAGE, PAGE)
-            items = await client.kv_list(keys.prefix, limit=wanted, after=keys.after, consistency=consistency)
-            page, more = Page(items, items.revision if isinstance(items, KeyList) else None), len(items) >= wanted
+            most = min(limit or PAGE, PAGE)
+            items = await client.kv_list(keys.prefix, limit=most, after=keys.after, consistency=consistency)
+            page, more = Page(items, items.revision if isinstance(items, KeyList) else None), len(items) >= most
         yield page
         if not more or not page.items:
             return
@@ -76,20 +107,29 @@ async def pages(
         limit = None if limit is None else limit - len(page.items)
 
 
+def warn_if_mixed(out: Output, revisions: set[int | None]) -> None:
+    """Warn if the pages of one listing are of several ``revisions``."""
+    if len(revisions) > 1:
+        out.warn("the keys are not all of one moment, because the cluster has changed while they were read")
+
+
 async def counted_at_once(client: ClusterClient, keys: Selection, consistency: Consistency) -> int | None:
     """Return the number of selected keys; None if the cluster or the client does not support ranges."""
     try:
-        query = Range(keys.key_range(), count_only=True)
-        return (await record_calls(client).kv_range(query, consistency=consistency)).count
-    except (LevelTooLow, ConfigError):
+        return (await read_range(client, Range(keys.key_range(), count_only=True), consistency)).count
+    except NO_RANGES:
         return None
 
 
-async def count_keys(client: ClusterClient, keys: Selection, consistency: Consistency) -> int:
-    """Return the number of selected keys. A cluster without ranges has to send them all."""
+async def count_keys(
+    client: ClusterClient, keys: Selection, consistency: Consistency, revision: int | None = None
+) -> int:
+    """Return the number of selected keys at ``revision``. A cluster without ranges has to send them all."""
+    if revision is not None:
+        return (await read_range(client, Range(keys.key_range(), count_only=True), consistency, revision)).count
     if (count := await counted_at_once(client, keys, consistency)) is not None:
         return count
-    return sum([len(page.items) async for page in pages(client, keys, consistency, records=False)])
+    return sum([len(page.items) async for page in pages(client, keys, consistency)])
 
 
 class Deleted(NamedTuple):

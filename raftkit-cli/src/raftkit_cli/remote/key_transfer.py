@@ -17,12 +17,20 @@ from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.output import Output
 from raftkit_cli.node.offline import Meter, check_free
 from raftkit_cli.remote.key_files import BadItem, Item, line_of
-from raftkit_cli.remote.key_ranges import Selection, counted_at_once, pages, partly_done, record_calls
+from raftkit_cli.remote.key_ranges import (
+    Selection,
+    counted_at_once,
+    pages,
+    partly_done,
+    read_range,
+    record_calls,
+    warn_if_mixed,
+)
 from raftkit_core.admin.client import ClusterClient, Consistency
 from raftkit_core.errors import BadCommand, ConfigError, LevelTooLow, PreconditionFailed, RequestTooLarge
 from raftkit_core.offline.store import Progress
-from raftkit_core.types.keys import KeyRecord
-from raftkit_core.types.kv import MAX_TRANSACTION_COMMANDS, Put
+from raftkit_core.types.keys import KeyRecord, Range
+from raftkit_core.types.kv import MAX_TRANSACTION_COMMANDS, KeyValue, Put
 from raftkit_core.util.durable_files import sync_file, sync_folder
 
 WRITERS = 16
@@ -33,6 +41,8 @@ ROUND_BYTES = 4 * 1024 * 1024
 TRANSACTION_BYTES = 256 * 1024
 UNUSED_REVISION = 1
 """No key has this revision, because it is the log index of an entry of Raft itself."""
+LEASE_ATTEMPTS = 20
+"""How often an export tries to read both a key and its lease."""
 
 _LENGTH = struct.Struct(">I")
 
@@ -62,16 +72,40 @@ async def export_keys(
     """Write the keys with ``prefix`` to ``file``, and return their number."""
     keys, meter, done = Selection(prefix), Meter(out), 0
     total = await counted_at_once(client, keys, consistency)
+    revisions: set[int | None] = set()
     async for page in pages(client, keys, consistency, records=total is not None):
-        leases = [item.lease if isinstance(item, KeyRecord) else 0 for item in page.items]
-        ttls = await _ttls_of(client, set(leases), consistency)
-        # A lease that is gone has taken its keys with it.
-        kept = [(item, ttls[lease]) for item, lease in zip(page.items, leases, strict=True) if lease in ttls]
-        file.writelines(line_of(item.key, item.value, ttl_ms) for item, ttl_ms in kept)
-        done += len(kept)
+        lines = await _lines_of(client, page.items, consistency)
+        file.writelines(lines)
+        done += len(lines)
+        revisions.add(page.revision)
         meter(Progress("keys exported", done, total or 0))
     file.flush()
+    warn_if_mixed(out, revisions)
     return done
+
+
+async def _lines_of(
+    client: ClusterClient, items: Sequence[KeyValue | KeyRecord], consistency: Consistency
+) -> list[bytes]:
+    """Encode ``items`` with their times to live. If the lease of one has ended since it was read, the key is read
+    again: it has expired, or a later put has given it another lease. Raises: CliError."""
+    lines = dict.fromkeys((item.key for item in items), b"")
+    for _ in range(LEASE_ATTEMPTS):
+        leases = [item.lease if isinstance(item, KeyRecord) else 0 for item in items]
+        ttls = await _ttls_of(client, set(leases), consistency)
+        again: list[KeyRecord] = []
+        for item, lease in zip(items, leases, strict=True):
+            if lease in ttls:
+                lines[item.key] = line_of(item.key, item.value, ttls[lease])
+            else:
+                again += (await read_range(client, Range(item.key), consistency)).records
+        if not (items := again):
+            return [line for line in lines.values() if line]
+    raise CliError(
+        "LEASE_NOT_FOUND",
+        f"the key {items[0].key[:60]!r} gets new leases faster than their times to live can be read",
+        hint="run the same command again, or pause the program that writes the key",
+    )
 
 
 async def _ttls_of(client: ClusterClient, leases: set[int], consistency: Consistency) -> dict[int, int]:
@@ -95,7 +129,6 @@ class Spool:
         self._file = file
         self.count = 0
         self.skipped = 0
-        self.has_values = False
         self.largest: dict[bool, Item] = {}
         """The largest key that expires (True), and the largest that does not (False)."""
 
@@ -115,7 +148,6 @@ class Spool:
             encoded = msgspec.msgpack.encode(item)
             self._file.write(_LENGTH.pack(len(encoded)) + encoded)
             self.count += 1
-            self.has_values |= bool(item.value)
             if self.count % 1000 == 0:
                 meter(Progress("keys checked", self.count, 0))
 

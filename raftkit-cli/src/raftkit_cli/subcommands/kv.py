@@ -25,7 +25,16 @@ from raftkit_cli.invocation.output import beside, bytes_fields, cut, is_terminal
 from raftkit_cli.invocation.words import split_words
 from raftkit_cli.remote.client import FOREVER_S, with_client
 from raftkit_cli.remote.key_ranges import PAGE as PAGE
-from raftkit_cli.remote.key_ranges import Page, Selection, count_keys, delete_keys, pages, record_calls
+from raftkit_cli.remote.key_ranges import (
+    Page,
+    Selection,
+    count_keys,
+    delete_keys,
+    pages,
+    read_range,
+    record_calls,
+    warn_if_mixed,
+)
 from raftkit_core.errors import NotFound, PreconditionFailed
 from raftkit_core.types.ids import MAX_ENTRY_BYTES
 from raftkit_core.types.keys import (
@@ -84,6 +93,9 @@ _if_revision = click.option(
 
 
 _details = click.option("--details", is_flag=True, help="Also the create revision, the version and the lease.")
+_revision = click.option(
+    "--revision", type=click.IntRange(min=1), metavar="N", help="As it was at this recent revision. [default: now]"
+)
 _start = click.option("--start", type=_Text(), metavar="KEY", help="Only KEY and the keys after it.")
 _end = click.option("--end", type=_Text(), metavar="KEY", help="Only the keys before KEY.")
 _as_prefix = click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
@@ -115,14 +127,15 @@ def put(
 @kv.command("get")
 @click.argument("key", type=_Text(), shell_complete=keys)
 @_details
+@_revision
 @consistency_option
 @pass_invocation
-def get(invocation: Invocation, key: str, details: bool, consistency: Consistency) -> None:
+def get(invocation: Invocation, key: str, details: bool, consistency: Consistency, revision: int | None = None) -> None:
     """Print the value of KEY, byte for byte. Exit 3 if there is none."""
 
     async def work(client: ClusterClient) -> KeyValue | KeyRecord | None:
-        if details:
-            return next(iter((await record_calls(client).kv_range(key, consistency=consistency)).records), None)
+        if details or revision is not None:
+            return next(iter((await read_range(client, Range(key), consistency, revision)).records), None)
         return await client.kv_get(key, consistency=consistency)
 
     found = with_client(invocation, work)
@@ -371,6 +384,7 @@ def _compare_of(line: str) -> Compare:
 @click.option("-0", "--null", is_flag=True, help="Only keys, each ended by a NUL byte, as for xargs -0.")
 @click.option("--count", is_flag=True, help="Only the number of keys.")
 @_details
+@_revision
 @consistency_option
 @pass_invocation
 def list_keys(
@@ -382,6 +396,7 @@ def list_keys(
     count: bool,
     details: bool,
     consistency: Consistency,
+    revision: int | None = None,
     **given: Any,
 ) -> None:
     """Keys that begin with PREFIX, in order. With --json also the revision of the list, for kv watch --from."""
@@ -391,20 +406,25 @@ def list_keys(
     if count:
         if limit is not None or details:
             raise click.UsageError("--count cannot be combined with --limit or --details")
-        number = with_client(invocation, lambda client: count_keys(client, selected, consistency), limit_s=FOREVER_S)
+        number = with_client(
+            invocation, lambda client: count_keys(client, selected, consistency, revision), limit_s=FOREVER_S
+        )
         out.result("kv.list", {"prefix": selected.prefix, "count": number}, lambda: out.line(str(number)))
         return
 
     async def work(client: ClusterClient) -> list[Page]:
-        return [page async for page in pages(client, selected, consistency, records=details, limit=limit)]
+        return [
+            page async for page in pages(client, selected, consistency, records=details, limit=limit, revision=revision)
+        ]
 
     listed = with_client(invocation, work, limit_s=FOREVER_S)
     found = [item for page in listed for item in page.items]
+    warn_if_mixed(out, {page.revision for page in listed})
     if out.as_json:
         items = [_fields(item, details, has_value=not keys_only) for item in found]
         revisions = [page.revision for page in listed if page.revision is not None]
-        revision = {"revision": min(revisions)} if revisions else {}
-        out.result("kv.list", {"prefix": selected.prefix, "count": len(items), "items": items, **revision})
+        oldest = {"revision": min(revisions)} if revisions else {}
+        out.result("kv.list", {"prefix": selected.prefix, "count": len(items), "items": items, **oldest})
     elif null or (keys_only and not details):
         _show_names(invocation, [item.key for item in found], end="\0" if null else "\n")
     else:
@@ -458,8 +478,8 @@ def _show_keys(
 def export(invocation: Invocation, prefix: str, path: Path | None, consistency: Consistency) -> None:
     """Write the keys that begin with PREFIX as JSON Lines, for kv import.
 
-    Each line has key, value (or value_b64 if it is not text), and ttl_ms if the key expires. Keys are read in pages, so
-    writes in the meantime may be partly included. For a backup of one moment, use raftkit snapshot save.
+    Each line has key, value (or value_b64 if it is not text), and ttl_ms if the key expires. All keys are of one
+    revision. If the cluster changes too much meanwhile, the rest is of a later one, and a warning says so.
     """
     from raftkit_cli.remote.key_transfer import export_keys, new_file
 
@@ -478,9 +498,17 @@ def export(invocation: Invocation, prefix: str, path: Path | None, consistency: 
 @click.argument("path", metavar="FILE", type=click.Path(path_type=Path, exists=True, dir_okay=False, allow_dash=True))
 @click.option("--lease-ttl", type=Duration(), metavar="TIME", help="The time to live of etcd's keys that have a lease.")
 @click.option("--skip-leased", is_flag=True, help="Leave out the keys that expire.")
+@click.option("--empty-values", is_flag=True, help="Accept keys without values, and make their values empty.")
 @click.option("--dry-run", is_flag=True, help="Only check the file; ask no cluster.")
 @pass_invocation
-def import_keys(invocation: Invocation, path: Path, lease_ttl: float | None, skip_leased: bool, dry_run: bool) -> None:
+def import_keys(
+    invocation: Invocation,
+    path: Path,
+    lease_ttl: float | None,
+    skip_leased: bool,
+    dry_run: bool,
+    empty_values: bool = False,
+) -> None:
     """Put the keys of FILE (- reads standard input), from kv export or from etcdctl.
 
     \b
@@ -490,7 +518,7 @@ def import_keys(invocation: Invocation, path: Path, lease_ttl: float | None, ski
     The whole file is checked before anything is written. Existing keys are overwritten, and other keys stay. The import
     is not atomic; after a failure, run it again.
     """
-    from raftkit_cli.remote.key_files import BadItem, read_items
+    from raftkit_cli.remote.key_files import BadItem, NoValues, read_items
     from raftkit_cli.remote.key_transfer import Importer, Spool, UnknownTtl
 
     out, name = invocation.out, "standard input" if path == Path("-") else str(path)
@@ -501,17 +529,17 @@ def import_keys(invocation: Invocation, path: Path, lease_ttl: float | None, ski
         source = _standard_input() if path == Path("-") else stack.enter_context(path.open("rb"))
         spool = Spool(stack.enter_context(tempfile.TemporaryFile()))
         try:
-            items = read_items(stack.enter_context(text_stream(source)))
+            items = read_items(stack.enter_context(text_stream(source)), empty_values=empty_values)
             spool.fill(items, out, lease_ttl_ms=ttl_ms, skip_leased=skip_leased)
         except BadItem as error:
             remedy = 'each line is like {"key": "greeting", "value": "hello"}, or the file is from etcdctl get -w json'
             if isinstance(error, UnknownTtl):
                 remedy = "give such keys a time to live with --lease-ttl TIME, or leave them out with --skip-leased"
+            elif isinstance(error, NoValues):
+                remedy = "make the file with its values; or, to empty the values of these keys, add --empty-values"
             raise CliError("BAD_REQUEST", f"{name}, {error}", hint=f"nothing was written; {remedy}") from error
         if spool.count == 0 and spool.skipped == 0:
             out.warn(f"{name} has no keys")
-        elif spool.count > 1 and not spool.has_values:
-            out.warn(f"all values in {name} are empty; was it made with --keys-only?")
         if not dry_run:
             with_client(
                 invocation,
