@@ -46,6 +46,8 @@ class History:
     """What the responses so far have shown. Requests refer to it, so that comparisons are true as often as false."""
 
     changes: int = 0
+    compacted: int = 0
+    """The order of the change at which the last compaction was."""
     leases: int = 0
     live_leases: list[int] = field(default_factory=list)
     records: dict[bytes, Body] = field(default_factory=dict)
@@ -61,7 +63,9 @@ class Requests:
         """Return a path below ``/v3/`` and a body."""
         kinds = {
             ("kv/put", self._put): 26,
-            ("kv/range", self.range): 24,
+            ("kv/range", self.range): 18,
+            ("kv/range", self._past_range): 10,
+            ("kv/compaction", self._compaction): 0.5,
             ("kv/txn", self._txn): 28,
             ("kv/deleterange", self._delete): 5,
             ("lease/grant", self._grant): 3 if len(self._history.live_leases) < 6 else 0,
@@ -140,6 +144,12 @@ class Requests:
             if body.get("sort_order", ("NONE", 0))[0] == "NONE":
                 body.pop("limit", None)  # without an order, etcd applies the limit before it sorts
         return body
+
+    def _past_range(self) -> Body:
+        return self.range() | {"revision": self._pick(0, -1) if self._chance(0.05) else self._revision()}
+
+    def _compaction(self) -> Body:
+        return {"revision": self._revision()} | self._some(0.5, physical=True)
 
     def _put(self) -> Body:
         body = {"key": self._key()} | self._some(0.3, prev_kv=True)

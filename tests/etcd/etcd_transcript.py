@@ -46,14 +46,14 @@ class _Watch(NamedTuple):
 
 def transcript(ports: Sequence[int], seed: int, count: int) -> Generator[Exchange, None, None]:
     """Send ``count`` random requests to an empty server, and some more to read their watches to the end."""
-    with closing(_Client(ports[0], seed)) as client:
+    with closing(_Client(ports, seed)) as client:
         yield client.ask("kv/put", {"key": KEYS[0]})
         for number in range(count):
             if number % REQUESTS_PER_NODE == 0:
                 yield client.turn_to(ports[number // REQUESTS_PER_NODE % len(ports)])
             if number % REQUESTS_PER_WATCH == 0:
                 yield from client.finish_watches()
-                yield client.watch({"create_request": {"key": b"\0", "range_end": NO_END, "prev_kv": True}})
+                yield client.watch_everything()
             yield from client.ask_anything()
         yield from client.finish_watches()
 
@@ -68,10 +68,11 @@ def assert_equal(expected: Sequence[Exchange], actual: Generator[Exchange, None,
 
 
 class _Client:
-    def __init__(self, port: int, seed: int) -> None:
+    def __init__(self, ports: Sequence[int], seed: int) -> None:
+        self._ports = ports
         self._history = History()
         self._requests = Requests(seed, self._history)
-        self._connection = HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_SECONDS)
+        self._connection = HTTPConnection("127.0.0.1", ports[0], timeout=TIMEOUT_SECONDS)
         self._watches: list[_Watch] = []
         self._revisions: list[int] = []
         """The server's revision of each change."""
@@ -92,6 +93,11 @@ class _Client:
         path, body = self._requests.next()
         if path == "watch":
             yield self.watch(body)
+        elif path == "kv/compaction":
+            # etcd looks up a previous record when it sends an event, so a compaction would race with open watches.
+            yield from self.finish_watches()
+            yield self.compact(body)
+            yield self.watch_everything()
         elif path.endswith("revoke"):
             # The response to a revocation does not say whether keys were deleted, so ask for them first.
             before = self.ask("lease/timetolive", body | {"keys": True})
@@ -116,16 +122,40 @@ class _Client:
                 history.live_leases.remove(body["ID"].order)
         return Exchange(path, body, response.status, self._shared_form(document))
 
+    def compact(self, body: Body) -> Exchange:
+        """Send a compaction to every node, because raftkit's nodes do not pass it on."""
+        exchange = self.ask("kv/compaction", body)
+        for port in set(self._ports) - {self._connection.port}:
+            with closing(HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_SECONDS)) as connection:
+                connection.request("POST", "/v3/kv/compaction", json.dumps(self._server_form(body)).encode())
+                assert connection.getresponse().status == exchange.status
+        if exchange.status == 200:
+            self._history.compacted = body["revision"].order
+        return exchange
+
+    def watch_everything(self) -> Exchange:
+        return self.watch({"create_request": {"key": b"\0", "range_end": NO_END, "prev_kv": True}})
+
     def watch(self, body: Body) -> Exchange:
         request = body["create_request"]
+        is_compacted = False
         if "start_revision" in request:  # the future has no revisions that two servers agree on
-            request["start_revision"] = Revision(min(request["start_revision"].order, self._history.changes))
+            start = min(request["start_revision"].order, self._history.changes)
+            if start == self._history.compacted:  # etcd has lost the deletions and previous records of this revision
+                del request["start_revision"]
+            else:
+                request["start_revision"], is_compacted = Revision(start), start < self._history.compacted
         connection = HTTPConnection("127.0.0.1", self._connection.port, timeout=TIMEOUT_SECONDS)
         self._send(connection, "watch", body)
         response = connection.getresponse()
         lines = iter(response.readline, b"")
-        self._watches.append(_Watch(request, connection, lines))
-        return Exchange("watch", body, response.status, self._shared_form(json.loads(next(lines))))
+        documents = [json.loads(next(lines))]
+        if is_compacted and "canceled" not in documents[0]["result"]:
+            documents.append(json.loads(next(lines)))
+            connection.close()
+        else:
+            self._watches.append(_Watch(request, connection, lines))
+        return Exchange("watch", body, response.status, self._shared_form(documents))
 
     def finish_watches(self) -> Iterator[Exchange]:
         """Put and delete a key of each watch, read its events up to those two, and close it."""
@@ -187,7 +217,7 @@ class _Client:
                 return _integer(value) > 0
             case "revision":
                 return Revision(bisect_right(self._revisions, _integer(value)))
-            case "create_revision" | "mod_revision":
+            case "create_revision" | "mod_revision" | "compact_revision":
                 order = bisect_right(self._revisions, _integer(value))
                 return (
                     Revision(order) if self._revisions[order - 1] == int(value) else f"no change has revision {value}"

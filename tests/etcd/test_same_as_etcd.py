@@ -10,6 +10,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+from etcd_requests import Revision
 from etcd_servers import gateways, real_etcd
 from etcd_transcript import Exchange, assert_equal, transcript
 
@@ -67,6 +68,8 @@ def test_the_requests_reach_every_outcome(etcd_says: Expected) -> None:
         "key is not provided",
         "key not found",
         "lease is provided",
+        "mvcc: required revision has been compacted",
+        "mvcc: required revision is a future revision",
         "requested lease not found",
         "too large lease TTL",
         "value is provided",
@@ -76,6 +79,13 @@ def test_the_requests_reach_every_outcome(etcd_says: Expected) -> None:
     branches = Counter("succeeded" in each.response for each in served if each.request.get("compare"))
     assert min(branches[True], branches[False]) > FULL // 40
     assert sum("more" in exchange.response for exchange in served) > FULL // 200
+    past = [each for each in served if each.path == "kv/range" and isinstance(each.request.get("revision"), Revision)]
+    assert (
+        sum("kvs" in each.response and each.request["revision"] != each.response["header"]["revision"] for each in past)
+        > FULL // 50
+    )
+    assert sum(exchange.path == "kv/compaction" for exchange in served) > FULL // 500
+    assert any("compact_revision" in each.response[-1]["result"] for each in served if each.path == "watch")
     assert sum(len(exchange.response) for exchange in served if exchange.path == "events") > FULL // 2
 
 
@@ -91,8 +101,14 @@ def _events_lack_the_lease(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(watch, "key_value", without_lease)
 
 
+def _the_past_is_the_present(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr("raftkit_core.node.keys.read_at", lambda ring, query, revision, read_present: read_present(query))
+
+
 @pytest.mark.parametrize(
-    ("plant", "found_in"), [(_less_means_greater, "kv/txn"), (_events_lack_the_lease, "events")], ids=["txn", "watch"]
+    ("plant", "found_in"),
+    [(_less_means_greater, "kv/txn"), (_events_lack_the_lease, "events"), (_the_past_is_the_present, "kv/range")],
+    ids=["txn", "watch", "revision"],
 )
 async def test_a_short_run_finds_a_planted_difference(
     etcd_says: Expected, monkeypatch: pytest.MonkeyPatch, plant: Callable[[pytest.MonkeyPatch], None], found_in: str
