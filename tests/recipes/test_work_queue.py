@@ -2,16 +2,21 @@
 
 import asyncio
 import os
+import time
 from dataclasses import dataclass
 from itertools import count
+from operator import attrgetter
 from random import Random
 
 import pytest
 from driven import Driven
 
-from raftkit_core import Replicated
-from raftkit_core.errors import OutcomeUnknown, WaitTimeout
+from raftkit_core import Replicated, command
+from raftkit_core.errors import CommandRejected, LevelTooLow, OutcomeUnknown, RaftError, Unreachable, WaitTimeout
 from raftkit_core.recipes import DeadLetter, QueueCounts, QueueFull, WorkQueue, work_queue
+from raftkit_core.replicated.machine import machine_type
+from raftkit_core.state_machine.levels import Levels
+from raftkit_core.system.levels import ClusterLevels
 from raftkit_core.testing import rehearse
 from raftkit_core.testing.cluster import memory_cluster
 
@@ -80,7 +85,7 @@ async def test_random_operations_agree_with_a_model(seed):
     for step in range(300):
         delay_ms, visible_ms = random.choice((0, 0, 500, 2000)), random.choice((500, 1000, 3000))
         job = model.taken_with(receipt := random.choice(receipts[-4:]))
-        match random.randrange(12):
+        match random.randrange(13):
             case 0 | 1:
                 priority, attempts = random.choice((-100, 0, 0, 7)), random.randint(1, 3)
                 job_id = jobs.put(Job(step), priority=priority, delay=delay_ms / 1000, max_attempts=attempts).result()
@@ -116,6 +121,12 @@ async def test_random_operations_agree_with_a_model(seed):
                     model.offer(job, 0) if revives else model.jobs.remove(job)
             case 11 if random.random() < 0.2:
                 await driven.restart()
+            case 12 if model.jobs:
+                job = random.choice(model.jobs)
+                assert jobs.cancel(job.id).result() == (job.state in ("ready", "delayed"))
+                if job.state in ("ready", "delayed"):
+                    model.jobs.remove(job)
+                    assert not jobs.cancel(job.id).result()
         counts = [len(model.having(state)) for state in ("ready", "delayed", "taken", "dead")]
         assert jobs.counts().result() == QueueCounts(*counts, waiting=0), step
         assert driven.timer_count() == counts[1] + counts[2]
@@ -149,6 +160,97 @@ def test_limits_and_bad_arguments_are_refused_by_name(monkeypatch):
         with pytest.raises(error, match=text):
             call.result()
     assert small.counts().result().ready == 1
+
+
+def test_cancelled_ids_behind_a_ready_job_do_not_pile_up(monkeypatch):
+    monkeypatch.setattr(work_queue, "SPARE_CANCELLED", 3)
+    driven = Driven(App)
+    jobs = App(driven).jobs
+    kept = [jobs.put(Job(0)).result()]
+    for number in range(1, 60):
+        job_id = jobs.put(Job(number)).result()
+        kept.append(job_id) if number % 20 == 0 else jobs.cancel(job_id).result()
+        assert len(driven.machine.state.jobs._ready[0]) <= 2 * len(kept) + 4
+    assert [jobs.try_take().result().id for _ in kept] == kept
+    assert jobs.try_take().result() is None
+
+
+def test_a_subclass_keeps_its_own_meaning_of_cancel():
+    class Refunds:
+        @command
+        def cancel(self, reason: str) -> str:
+            return reason
+
+    class WithCommand(WorkQueue[int], Refunds):
+        pass
+
+    class WithAttribute(WorkQueue[int]):
+        cancel: bool
+
+    assert rehearse(WithCommand).cancel("late").result() == "late"
+    assert "command[cancel]" in Levels.of(machine_type(WithCommand)()).description(1)
+    assert "cancel" in WithAttribute.__raftkit__.attributes.keys() - WithAttribute.__raftkit__.methods.keys()
+
+
+class Cancelling(App):
+    @command
+    def cancel_now(self, job_id: int) -> bool:
+        return self.jobs.cancel(job_id).result()
+
+    @command
+    def cancel_later(self, job_id: int) -> None:
+        self.after(ms=1).jobs.cancel(job_id)
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(
+    ("name", "error"),
+    [("jobs.cancel", LevelTooLow), ("cancel_now", CommandRejected), ("cancel_later", CommandRejected)],
+)
+async def test_cancel_is_refused_at_the_level_of_0_1_14_and_lets_the_next_one_begin(name, error, monkeypatch):
+    monkeypatch.setattr(ClusterLevels, "to_begin_at", lambda self, founders: {"system/1": 4})
+    async with memory_cluster(3, machine=Cancelling) as cluster:
+        app = Cancelling(await cluster.leader())
+        job_id = await app.jobs.put(Job(1))
+        with pytest.raises(error, match=r"cancel\(\) needs level 5 of system/1"):
+            await attrgetter(name)(app)(job_id)
+        await asyncio.sleep(1)
+        assert (await app.jobs.counts()).ready == 1
+        await attrgetter(name)(app)(job_id)
+        await app.jobs.counts().until(lambda counts: counts.ready == 0, timeout=1)
+
+
+def test_cancel_is_no_part_of_the_description_that_nodes_compare():
+    class Later(Replicated, new_in={2: ["jobs"]}):
+        jobs: WorkQueue[Job]
+
+    described = Levels.of(machine_type(Later)()).description(2)
+    assert "command[jobs.put]" in described
+    assert not [path for path in described if "cancel" in path]
+
+
+@pytest.mark.virtual_time
+async def test_a_worker_that_retries_at_once_does_not_spin_while_its_node_is_down():
+    async with memory_cluster(1, machine=App) as cluster:
+        jobs = App(cluster.raft("n1")).jobs
+        await cluster.kill("n1")
+        began = cluster.clock.monotonic()
+        for timeout in (None, 60, 0.25, 0):
+            with pytest.raises(RaftError):
+                await jobs.take(timeout=timeout)
+        assert cluster.clock.monotonic() - began == pytest.approx(2 * work_queue.FAILURE_SECONDS + 0.25)
+
+
+def test_a_failing_take_also_pauses_without_an_event_loop(monkeypatch):
+    class Down:
+        def write(self, command):
+            raise Unreachable("no node answers")
+
+    monkeypatch.setattr(work_queue, "FAILURE_SECONDS", 0.02)
+    began = time.monotonic()
+    with pytest.raises(Unreachable):
+        App(Down()).jobs.take().result()
+    assert time.monotonic() - began >= 0.02
 
 
 def test_take_works_without_an_event_loop():

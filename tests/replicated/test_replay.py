@@ -1,7 +1,9 @@
 """A replay that changes an acknowledged result is reported, and a command that crashes every node can be skipped."""
 
 import asyncio
+import importlib
 import re
+import sys
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import dataclass
 from decimal import Decimal
@@ -14,7 +16,9 @@ from moody import Account, variant
 
 from raftkit_cli.main import cli
 from raftkit_core import Config, Node, command, open_raft
-from raftkit_core.errors import CommandRejected, Fatal, OutcomeUnknown, ReplayDiffers
+from raftkit_core.errors import CommandRejected, Fatal, OutcomeUnknown, ReplayDiffers, Stopped
+from raftkit_core.replicated.sources import Code
+from raftkit_core.runtime import replay_check
 from raftkit_core.runtime.replay_check import ReplayCheck
 from raftkit_core.storage import receipts
 from raftkit_core.types.operations import OpenSession
@@ -27,12 +31,15 @@ def opened(folder, kind=Account, name="n1", **settings):
 
 
 @asynccontextmanager
-async def running(folder, kind=Account, **settings):
+async def running(folder, kind=Account, *, crashes=True, **settings):
+    """Run the only member. By default it ends as in a crash, so that its next start replays the log."""
     async with opened(folder, kind, **settings) as raft:
         if raft.is_pristine:
             await raft.initialize(["n1"])
         await raft.wait(10).current_leader("n1")
         yield raft
+        if crashes:
+            raft.fail(Stopped("killed by its test"))
 
 
 async def pay(folder):
@@ -63,6 +70,89 @@ async def test_edited_code_that_changes_an_outcome_starts_only_if_that_is_accept
     assert await balance(tmp_path, variant(**edit)) == (after, [])
     with pytest.raises(ReplayDiffers):
         await balance(tmp_path, variant("Later", fee=5), accept_replay=accepted)
+
+
+async def test_the_value_that_accepts_a_replay_holds_although_writing_it_changes_the_code(tmp_path):
+    await pay(tmp_path)
+    with pytest.raises(ReplayDiffers) as refused:
+        await balance(tmp_path, variant(fee=1))
+    accepted = re.search(r"accept_replay=(\S+)", refused.value.hint)[1]
+    assert await balance(tmp_path, variant("WithTheSetting", fee=1), accept_replay=accepted) == (87, [])
+
+
+async def test_receipts_and_an_acceptance_from_0_1_14_keep_their_meaning(tmp_path, monkeypatch):
+    with monkeypatch.context() as older:
+        older.setattr(replay_check, "code_of", lambda schema: Code(schema.code_hash))
+        await pay(tmp_path)
+    with monkeypatch.context() as changed:
+        changed.setattr(Account, "fee", 1)
+        assert (await balance(tmp_path, Account))[1], "an alarm, not a refusal"
+    edited = variant(fee=1)
+    assert await balance(tmp_path, edited, accept_replay=f"code-{edited.__raftkit__.code_hash:08x}") == (87, [])
+
+
+SHOP = """
+from raftkit_core import Replicated, command
+from raftkit_core.recipes import WorkQueue
+{imports}
+
+class Shop(Replicated):
+    {attribute}
+
+    @command
+    def sell(self) -> None:
+        {body}
+"""
+
+
+async def sell(folder, monkeypatch, files):
+    """Write the modules of the package ``corner_shop``, import them anew, and run one command."""
+    for name, source in files.items():
+        (path := folder / "corner_shop" / name).parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(source)
+    monkeypatch.syspath_prepend(folder)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    try:
+        shop = importlib.import_module("corner_shop.app").Shop
+        async with running(folder, shop) as raft:
+            await shop(raft).sell()
+    finally:
+        for name in [name for name in sys.modules if name.startswith("corner_shop")]:
+            del sys.modules[name]
+
+
+@pytest.mark.parametrize(
+    ("imports", "body"),
+    [
+        ("from corner_shop.prices.today import PRICE", "self.income += PRICE"),
+        ("from . import rules", "self.income += rules.price()"),
+        ("", "from .rules import price; self.income += price()"),
+    ],
+)
+async def test_an_edited_helper_module_is_changed_code(tmp_path, monkeypatch, imports, body):
+    files = {
+        "app.py": SHOP.format(imports=imports, attribute="income: int", body=body),
+        "rules.py": "import corner_shop.prices.today\ndef price():\n    return corner_shop.prices.today.PRICE",
+        "prices/today.py": "PRICE = 1",
+    }
+    await sell(tmp_path, monkeypatch, files)
+    with pytest.raises(ReplayDiffers) as refused:
+        await sell(tmp_path, monkeypatch, {"prices/today.py": "PRICE = 2"})
+    assert "ids shift" not in refused.value.hint
+
+
+async def test_the_hint_warns_that_accepting_may_shift_the_ids_of_jobs(tmp_path, monkeypatch):
+    source = SHOP.format(imports="", attribute="mails: WorkQueue[str]", body="self.mails.put('thanks')")
+    await sell(tmp_path, monkeypatch, {"app.py": source})
+    edited = source.replace("self.mails", "self.after(seconds=9).sell(); self.mails")
+    with pytest.raises(ReplayDiffers, match="ids shift"):
+        await sell(tmp_path, monkeypatch, {"app.py": edited})
+
+
+async def test_a_run_of_a_moment_records_the_types_of_its_class(tmp_path):
+    async with running(tmp_path, crashes=False, heartbeat_interval_ms=250) as raft:
+        await Account(raft).pay(1)
+    assert "command[pay]" in raft._identity.current.levels["account/1"].places
 
 
 async def test_a_node_starts_after_a_harmless_code_edit_or_any_edit_after_a_snapshot(tmp_path):
@@ -106,11 +196,11 @@ async def test_a_replay_that_differs_with_the_same_code_is_an_alarm(tmp_path, mo
     assert await balance(tmp_path, Account) == await balance(tmp_path, Account) == (19, [alarm])
 
 
-async def test_the_alarm_of_a_replay_ends_when_its_cause_is_undone(tmp_path, monkeypatch):
+async def test_the_alarm_of_a_replay_outlasts_an_orderly_stop_and_ends_when_its_cause_is_undone(tmp_path, monkeypatch):
     await pay(tmp_path)
     with monkeypatch.context() as changed:
         changed.setattr(Account, "fee", 1)
-        async with running(tmp_path) as raft:
+        async with running(tmp_path, crashes=False) as raft:
             assert await Account(raft).pay(2) == 84
             assert (await raft.status()).diverged
     assert await balance(tmp_path, Account) == (87, [])

@@ -129,6 +129,68 @@ async def test_timers_and_ids_are_refused_until_the_cluster_follows_the_new_rule
         assert not await app.is_lent("a"), "a query sees the current time at every level"
 
 
+class Beats(Reminders):
+    @command
+    def start(self, name: str, ms: float) -> int:
+        self.every(ms=ms, key=name).beat(name)
+        return self.time_ms
+
+    @command
+    def beat(self, name: str) -> None:
+        self.ring(name)
+        if name == "twice" and len(self.fired) == 2:
+            self.cancel_timer(name)
+
+
+async def test_a_repeating_timer_keeps_its_beat_across_snapshots_and_restarts():
+    async with memory_cluster(3, machine=Beats) as cluster:
+        began = await Beats(cluster.raft("n1")).start("a", 997)
+        await asyncio.sleep(10)
+        for raft in cluster.rafts.values():
+            raft.trigger().snapshot()
+        await asyncio.sleep(1)
+        for node in ("n1", "n2", "n3"):
+            await cluster.restart(node)
+        await asyncio.sleep(20)
+        app = Beats(cluster.raft("n2"))
+        assert await app.cancel("a")
+        times = [at - began for _, at in (await cluster.leader()).machine.state.fired]
+        assert len(times) > 25
+        assert [at // 997 for at in times] == list(range(1, len(times) + 1))
+        assert times[-1] % 997 <= 50
+        await asyncio.sleep(3)
+        assert len(await app.names()) == len(times)
+        assert len({raft.machine.digest() for raft in cluster.rafts.values()}) == 1
+
+
+def test_a_repeating_timer_leaves_out_missed_beats_outlives_failures_and_ends_if_it_is_skipped():
+    machine = machine_type(Beats)()
+    machine.apply(Beats.__raftkit__.methods["start"].call(("bad", 100), {}))
+    machine.time_ms = 350
+    assert machine.fire(Fire()).refusal.raised == "ValueError"
+    assert (machine.fire(Fire()).timer, machine.next_due_ms()) == (None, 400)
+    machine.time_ms = 400
+    machine.fire(Fire(is_skipped=True))
+    assert machine.next_due_ms() is None
+
+
+def test_the_command_of_a_repeating_timer_can_cancel_it():
+    app = rehearse(Beats, step_ms=0)
+    app.start("twice", 100).result()
+    advance(app, seconds=1)
+    assert (app.names().result(), app.times().result()) == (["twice"] * 2, {"twice": 200})
+
+
+def test_a_repeating_timer_needs_a_period_and_its_level():
+    with pytest.raises(ValueError, match="at least 1 ms"):
+        rehearse(Beats).start("a", 0).result()
+    machine = machine_type(Beats)()
+    machine.system_level = 4
+    machine.reset()
+    with pytest.raises(CommandRejected, match=r"every\(\) needs level 5 of system/1"):
+        machine.apply(Beats.__raftkit__.methods["start"].call(("a", 100), {}))
+
+
 class Cache(Replicated):
     items: set[str]
 

@@ -157,7 +157,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     ``kv`` or a replicated class."""
     accept_replay: str = ""
     """Lets a node start although its code has changed so that replaying the log gives acknowledged commands a different
-    effect. Use the value from the ``REPLAY_DIFFERS`` error; it is valid for that version of the code only."""
+    effect. Use the value from the ``REPLAY_DIFFERS`` error; it is valid once, for that node."""
 
     def __post_init__(self) -> None:
         for name in _POSITIVE:

@@ -1,4 +1,4 @@
-"""``raftkit cluster``: initializes a cluster, and lists its events."""
+"""``raftkit cluster``: initializes a cluster, lists its events, and prepares it for an edit of its class."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ FOREVER_S = 10 * 365 * 86400.0
 
 @click.group(cls=SubcommandGroup, name="cluster", no_args_is_help=True)
 def cluster() -> None:
-    """Initialize a cluster, and list its events."""
+    """Initialize a cluster, list its events, or prepare an edit."""
 
 
 @cluster.command("init")
@@ -83,6 +83,36 @@ def init(
             f"(tolerates {tolerated} failed). Look at it: raftkit status"
         ),
     )
+
+
+@cluster.command("prepare-edit")
+@click.option("--cancel", is_flag=True, help="Resume commands and timers, without a restart.")
+@click.option("--wait", type=Duration(), default="60s", show_default=True, help="How long it may take.")
+@pass_invocation
+def prepare_edit(invocation: Invocation, cancel: bool, wait: float) -> None:
+    """Prepare all nodes for a stop and an edit of their replicated class.
+
+    Every member pauses commands and timers, and builds a snapshot, so that the edited code replays no old command.
+    Queries and locks go on working. Then stop all nodes, and start them with the edited code; the pause ends with the
+    restart. If a member cannot be prepared, the cluster goes on as before.
+    """
+    done = with_client(
+        invocation,
+        lambda client: client.prepare_edit(cancel=cancel, timeout=wait),
+        changes="the preparation",
+        hint="see whether commands are paused: raftkit status; the command can be repeated",
+        limit_s=wait,
+    )
+
+    def human() -> None:
+        nodes = ", ".join(done.nodes)
+        if cancel:
+            invocation.out.line(f"commands and timers are resumed on {nodes}")
+        else:
+            invocation.out.line(f"prepared {nodes}: snapshots up to {done.index}, commands and timers are paused")
+            invocation.out.note("stop all nodes, then start them with the edited code; to go on without, add --cancel")
+
+    invocation.out.result("cluster.prepare-edit", {"nodes": done.nodes, "index": done.index}, human)
 
 
 def _listed(invocation: Invocation, members: tuple[tuple[str, str], ...]) -> dict[str, Node]:

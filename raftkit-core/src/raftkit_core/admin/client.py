@@ -20,6 +20,7 @@ from raftkit_core.types.autopilot import AutopilotPolicy, AutopilotStatus, Disco
 from raftkit_core.types.kv import KeyList, KeyValue, KvCommand, KvEvent, WriteResult
 from raftkit_core.types.membership import Node
 from raftkit_core.types.methods import MethodList
+from raftkit_core.types.operations import EditPrepared
 
 Consistency = Literal["linearizable", "lease", "stale"]
 
@@ -115,6 +116,11 @@ class ClusterClient(LockClient, ABC):
         """Let the first node that answers resolve the peer address ``seed``, and ask the node at each of its addresses
         who it is."""
         raise ConfigError(f"{type(self).__name__} cannot discover nodes", hint="talk to the cluster over http")
+
+    async def prepare_edit(self, *, cancel: bool = False, timeout: float = 60.0) -> EditPrepared:
+        """Prepare all members for a stop and an edit of their replicated class: each pauses commands and timers until
+        its restart, and builds a snapshot. With ``cancel``, resume them instead."""
+        raise ConfigError(f"{type(self).__name__} cannot prepare an edit", hint="talk to the cluster over http")
 
     @abstractmethod
     async def transfer_leader(self, to: str | None = None) -> str:

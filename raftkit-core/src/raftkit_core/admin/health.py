@@ -303,6 +303,8 @@ def _troubles(cluster: ClusterStatus) -> list[str]:
             troubles.append(f"{member.id} cannot catch up: {node.refused_snapshot}")
         elif member.id in cluster.cut_off:
             troubles.append(f"{member.id} answers here, but the leader cannot reach it")
+        elif node.commands_paused:
+            troubles.append(f"{member.id} has paused commands for an edit")
         elif (warning := node.space.warning()) is not None:
             troubles.append(f"{member.id} {warning}")
     if cluster.leader_status is not None and cluster.leader_status.refuses_writes:

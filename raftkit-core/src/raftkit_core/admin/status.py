@@ -71,7 +71,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     this node has had contact with in the last 10 seconds.
 
     ``joining`` says why a node with ``join`` is not ready yet. ``autopilot`` is set only on the leader, while autopilot
-    is on.
+    is on. ``commands_paused`` is True from ``prepare_edit`` until the node's restart.
     """
 
     id: str
@@ -110,6 +110,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     other_clusters: list[OtherCluster] = []
     joining: str | None = None
     autopilot: AutopilotStatus | None = None
+    commands_paused: bool = False
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):

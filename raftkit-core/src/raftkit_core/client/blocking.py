@@ -82,6 +82,7 @@ class SyncAdmin(Blocking):
     set_autopilot = blocking(ClusterAdmin.set_autopilot)
     autopilot_status = blocking(ClusterAdmin.autopilot_status)
     discover = blocking(ClusterAdmin.discover)
+    prepare_edit = blocking(ClusterAdmin.prepare_edit)
 
 
 class BlockingSession(SyncWriteCalls):

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from raftkit_core.admin.status import MembershipResult, MemberStatus
@@ -14,10 +15,11 @@ from raftkit_core.types.membership import Node, RemoveNodes, ReplaceAllVoters
 from raftkit_core.types.operations import (
     AddLearner,
     ChangeMembership,
+    EditPrepared,
     GetAutopilot,
     IfMembership,
     MembershipDone,
-    Operation,
+    PrepareEdit,
     SetAutopilot,
     TransferDone,
     TransferLeader,
@@ -29,7 +31,7 @@ class ForwardingAdmin(ClusterAdmin):
     function that runs the operation on the leader."""
 
     def __init__(
-        self, call: Callable[[Operation], Awaitable[Any]], discover: Callable[[str], Awaitable[list[DiscoveredNode]]]
+        self, call: Callable[..., Awaitable[Any]], discover: Callable[[str], Awaitable[list[DiscoveredNode]]]
     ) -> None:
         self._call = call
         self._discover = discover
@@ -63,16 +65,14 @@ class ForwardingAdmin(ClusterAdmin):
     async def discover(self, seed: str) -> list[DiscoveredNode]:
         return await self._discover(seed)
 
+    async def prepare_edit(self, *, cancel: bool = False, timeout: float = 60.0) -> EditPrepared:
+        with _older_leader("cannot prepare an edit"):
+            prepared: EditPrepared = await self._call(PrepareEdit(bool(cancel)), timeout=timeout)
+        return prepared
+
     async def _autopilot(self, operation: SetAutopilot | GetAutopilot) -> AutopilotStatus:
-        try:
+        with _older_leader("has no autopilot"):
             status: AutopilotStatus = await self._call(operation)
-        except BadRequest as error:
-            if not error.message.startswith("unknown operation"):
-                raise
-            raise LevelTooLow(
-                "the leader runs an older raftkit, which has no autopilot",
-                hint="upgrade every node: raftkit status names their releases",
-            ) from error
         return status
 
     async def _change(self, change: AddLearner | ChangeMembership, if_membership: str | None) -> MembershipResult:
@@ -86,6 +86,20 @@ class ForwardingAdmin(ClusterAdmin):
             for node_id, node in done.membership.nodes.items()
         ]
         return MembershipResult(members=members, log_index=done.log_id.index, membership_id=str(done.log_id))
+
+
+@contextmanager
+def _older_leader(lack: str) -> Iterator[None]:
+    """Raises: LevelTooLow in place of the error with which an older leader refuses an operation that it lacks."""
+    try:
+        yield
+    except BadRequest as error:
+        if not error.message.startswith("unknown operation"):
+            raise
+        raise LevelTooLow(
+            f"the leader runs an older raftkit, which {lack}",
+            hint="upgrade every node: raftkit status names their releases",
+        ) from error
 
 
 def _node_ids(given: Iterable[str]) -> tuple[str, ...]:

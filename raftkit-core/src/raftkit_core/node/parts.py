@@ -29,6 +29,7 @@ from raftkit_core.runtime.recovery import recover
 from raftkit_core.runtime.replay_check import ReplayCheck
 from raftkit_core.runtime.stalls import StallDetector
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
+from raftkit_core.services.edits import EditService
 from raftkit_core.services.forwarding import Forwarder
 from raftkit_core.services.membership import MembershipChanges
 from raftkit_core.services.peer_rpc import PeerService
@@ -40,6 +41,7 @@ from raftkit_core.storage.memory import MemoryLogStorage
 from raftkit_core.storage.receipts import ReceiptFile
 from raftkit_core.system.levels import ClusterLevels, check_stored_levels
 from raftkit_core.system.machine import SystemMachine
+from raftkit_core.system.outcomes import HashingMachine
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.identity import STORE_FORMAT, StoreIdentity
 from raftkit_core.types.ids import NodeId
@@ -139,6 +141,9 @@ async def open_identity(
     for what, (stored, wanted) in expected.items():
         if stored != wanted:
             hint = f"start it with {what} {stored!r}, or give the node a data folder of its own"
+            if what == "state machine" and isinstance(machine, HashingMachine):
+                line = f'class {type(machine).__name__}(Replicated, name="{stored}")'
+                hint = f"if this is the same class, write {line}; otherwise give the node a data folder of its own"
             if identity.cluster_id is None:
                 hint += f"; the store has not joined a cluster, so an empty folder corrects a mistyped {what}"
             raise IdentityError(
@@ -179,6 +184,7 @@ async def close_node(
     members: MembershipChanges,
     forwarder: Forwarder,
     reads: LinearizableReads,
+    edits: EditService,
 ) -> None:
     node = f"node {core.engine.config.id}"
     if await _transfer_leadership(core, members) and forwarder.is_asked:
@@ -188,6 +194,7 @@ async def close_node(
     forwarder.stop()
     await _finish_writes(core, forwarder)
     await bounded(adapters.network.stop_serving(group), CLOSE_SECONDS, f"{node}: its listener")
+    await edits.prepare_at_stop()
     await core.shutdown()
     await reads.close()
     if adapters.owns_network:

@@ -1,4 +1,4 @@
-"""A queue of jobs for workers that may fail. It uses only raftkit's public API, so it is also an example of a part."""
+"""A queue of jobs for workers that may fail. It is also an example of a part."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ import msgspec
 from raftkit_core import Part, command, procedure, query
 from raftkit_core.errors import OutcomeUnknown, RaftError, WaitTimeout
 from raftkit_core.recipes.seconds import check_seconds
+from raftkit_core.replicated.context import is_blocking, since_system_level
 
 T = TypeVar("T")
 
@@ -32,6 +33,10 @@ CLAIM_ATTEMPTS = 4
 WITHDRAW_SECONDS = 1
 """How long a cancelled ``take`` waits for the cluster to withdraw it."""
 MAX_WITHDRAWN = 1000
+FAILURE_SECONDS = 0.5
+"""A ``take`` that fails lasts at least this long, so that a worker that tries again at once does not spin."""
+SPARE_CANCELLED = 1000
+"""A deque of ready jobs is rid of its cancelled ids once they are this many more than all ready jobs."""
 
 
 class QueueFull(Exception):
@@ -87,7 +92,8 @@ class WorkQueue(Part, Generic[T]):
     _jobs: dict[int, _Job[T]]
     """The ready, delayed and taken jobs by id. Each delayed or taken job has a timer whose key is its id."""
     _ready: defaultdict[int, deque[int]]
-    """The ids of the ready jobs by priority. No deque is empty."""
+    """The ids of the ready jobs by priority. A deque may also hold the ids of cancelled jobs, but begins with a ready
+    one."""
     _ready_count: int
     _taken: dict[str, int]
     """The id of each taken job, by the token of the call that took it."""
@@ -115,6 +121,19 @@ class WorkQueue(Part, Generic[T]):
         self._offer(job_id, delay)
         return job_id
 
+    @command(frees_space=True)
+    @since_system_level(5)
+    def cancel(self, job_id: int) -> bool:
+        """Remove a job that is ready or delayed, so that no worker gets it. Return False and do nothing if it is taken,
+        done, dead or unknown."""
+        job = self._jobs.get(job_id)
+        if job is None or (job.attempts > 0 and job_id in self._taken.values()):
+            return False
+        del self._jobs[job_id]
+        if not self.cancel_timer(job_id):
+            self._count_out(job.priority)
+        return True
+
     # --- workers ------------------------------------------------------------------------------------------------------
 
     @procedure
@@ -125,14 +144,24 @@ class WorkQueue(Part, Generic[T]):
         without counting the attempt. That needs one write, for which a cancellation waits at most a second.
 
         Raises: WaitTimeout after ``timeout``; QueueFull if too many workers wait; TypeError; ValueError; the errors of
-        a write.
+        a write, but no sooner than half a second or ``timeout`` after the call.
         """
         _check_visibility(visibility_timeout)
         if timeout is not None:
             check_seconds("timeout", timeout, may_be_zero=True)
-        token = uuid4().hex
+        token, began = uuid4().hex, _now()
         try:
             return await self._wait_and_claim(token, visibility_timeout, timeout)
+        except WaitTimeout:
+            raise
+        except RaftError:
+            least = FAILURE_SECONDS if timeout is None else min(timeout, FAILURE_SECONDS)
+            left = max(began + least - _now(), 0)
+            if is_blocking(self):
+                time.sleep(left)  # noqa: ASYNC251 - no event loop runs this call
+            else:
+                await asyncio.sleep(left)
+            raise
         except asyncio.CancelledError:
             with suppress(RaftError, TimeoutError):
                 async with asyncio.timeout(WITHDRAW_SECONDS):
@@ -307,14 +336,24 @@ class WorkQueue(Part, Generic[T]):
         """Remove the first job from the ready ones, count its attempt, and return its id."""
         priority = max(self._ready)
         job_id = self._ready[priority].popleft()
-        self._ready_count -= 1
-        if not self._ready[priority]:
-            del self._ready[priority]
-        if not self._ready:
-            self.cancel_timer("wake")
+        self._count_out(priority)
         job = self._jobs[job_id]
         self._jobs[job_id] = msgspec.structs.replace(job, attempts=job.attempts + 1)
         return job_id
+
+    def _count_out(self, priority: int) -> None:
+        """Note that a job of ``priority`` is no longer ready. Removing a cancelled id from the middle of a deque would
+        cost the deque's length, so such ids stay until they come first, or are many."""
+        self._ready_count -= 1
+        if len(self._ready[priority]) > 2 * self._ready_count + SPARE_CANCELLED:
+            self._ready[priority] = deque(each for each in self._ready[priority] if each in self._jobs)
+        ids = self._ready[priority]
+        while ids and ids[0] not in self._jobs:
+            ids.popleft()
+        if not ids:
+            del self._ready[priority]
+        if not self._ready:
+            self.cancel_timer("wake")
 
     def _hide(self, job_id: int, receipt: str, seconds: float) -> None:
         self.after(seconds=seconds, key=job_id).nack(receipt, reason="the visibility timeout has passed")

@@ -1,8 +1,8 @@
 """The timers and the id counter of a replicated object. Both are replicated state, kept beside its attributes.
 
 A command's changes are collected first, and take effect only when the command commits. The leader proposes a
-:class:`Fire` entry for each timer that is due. That entry removes the timer and runs its command, so a timer fires once
-however many such entries the leaders propose.
+:class:`Fire` entry for each timer that is due. That entry removes the timer, or moves one that repeats to its next
+due time, and runs its command. So a timer fires once however many such entries the leaders propose.
 """
 
 from __future__ import annotations
@@ -64,7 +64,13 @@ class Timer(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc
         return f"{self.due_ms:016x}{self.number:016x}{self.key.decode('latin-1')}"
 
     def hashed(self) -> int:
-        return crc32(_encode((self.key, self.due_ms, self.number)), self.call_hash) ** 2
+        period = (self.period_ms,) if self.period_ms else ()
+        return crc32(_encode((self.key, self.due_ms, self.number, *period)), self.call_hash) ** 2
+
+    def repeated(self, time_ms: int) -> Timer:
+        """This timer at its first due time after ``time_ms``. Due times that have passed are left out."""
+        periods = (time_ms - self.due_ms) // self.period_ms + 1
+        return msgspec.structs.replace(self, due_ms=self.due_ms + periods * self.period_ms)
 
 
 _decode_timers = msgspec.msgpack.Decoder(list[Timer]).decode
@@ -216,11 +222,14 @@ class Timers:
         return [Fire(None if has_space else _key_at(position)) for position in due]
 
     def take(self, fire: Fire, time_ms: int) -> Timer | None:
-        """Remove and return the timer that ``fire`` refers to, if it is due at ``time_ms``."""
+        """Remove and return the timer that ``fire`` refers to, if it is due at ``time_ms``. A timer that repeats is
+        set again before its command runs, so the command can cancel it, and does not end it by failing."""
         timer = self.earliest() if fire.key is None else self._timers.get(fire.key)
         if timer is None or timer.due_ms > time_ms:
             return None
         self._remove(timer.key)
+        if timer.period_ms and not fire.is_skipped:
+            self._insert(timer.repeated(time_ms))
         return timer
 
     # --- as a whole ---------------------------------------------------------------------------------------------------

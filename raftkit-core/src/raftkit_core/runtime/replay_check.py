@@ -10,11 +10,14 @@ from __future__ import annotations
 
 import logging
 from collections import deque
+from zlib import crc32
 
 from raftkit_core.errors import ReplayDiffers
+from raftkit_core.replicated.machine import ReplicatedMachine
+from raftkit_core.replicated.sources import Code, code_of
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.receipts import Receipt, ReceiptFile
-from raftkit_core.system.outcomes import HashingMachine, OutcomeHistory
+from raftkit_core.system.outcomes import OutcomeHistory
 from raftkit_core.types.divergence import REPLAY, Divergence
 from raftkit_core.types.ids import NodeId
 
@@ -32,8 +35,8 @@ class ReplayCheck:
     """Compares the replay of the log with the receipts (hashes of the results up to a log index) saved before the
     restart.
 
-    ``accepted`` is the setting ``accept_replay``, with which an operator allows one version of the code to give
-    different results. ``last_index`` is the end of the log at startup.
+    ``accepted`` is the setting ``accept_replay``, with which an operator discards these receipts if the replay
+    differs. ``last_index`` is the end of the log at startup.
     """
 
     def __init__(
@@ -42,7 +45,7 @@ class ReplayCheck:
         self._node_id = node_id
         self._file = file
         self._machine = machine
-        self._code_hash = machine.code_hash if isinstance(machine, HashingMachine) else 0
+        self._code = code_of(machine.schema) if isinstance(machine, ReplicatedMachine) else Code()
         self._accepted = accepted
         self._last_index = last_index
         receipts, unfinished = file.read()
@@ -98,23 +101,37 @@ class ReplayCheck:
         # Save no hashes during an alarm: they may be wrong, and a correct replay after the fix would then be reported
         # as differing.
         if index > self._receipted and not self._is_outvoted and self.alarm is None:
-            self._file.add(index, outcome_hash, self._code_hash)
+            self._file.add(index, outcome_hash, self._code.hash)
 
     def _differs(self, receipt: Receipt) -> None:
         found = Divergence(self._node_id, REPLAY, self._matched + 1, receipt.log_index)
-        code = f"code-{self._code_hash:08x}"
-        if self._accepted == code or not isinstance(self._machine, HashingMachine):
+        machine = self._machine
+        # The value for the setting names the receipt, not the new code, because writing it into a program changes that
+        # code. It is void once the receipts are discarded.
+        acceptance = f"code-{crc32(b'%d %d %d' % receipt):08x}"
+        # In 0.1.14, receipts and the value of the setting had ``machine.code_hash``, which covers fewer modules.
+        if not isinstance(machine, ReplicatedMachine) or self._accepted in (
+            acceptance,
+            f"code-{machine.code_hash:08x}",
+        ):
             log.warning("%s; it goes on with the new outcome", found)
             self._forget()
-        elif receipt.code_hash == self._code_hash:
+        elif receipt.code_hash in (self._code.hash, machine.code_hash):
             self.alarm = found
             self._expected.clear()
         else:
-            raise ReplayDiffers(
-                f"the code of {self._machine.name} has changed, and {found}",
-                hint="start the earlier code, run raftkit snapshot create for each node, then start this code;"
-                f" or let the new outcome stand, on every node: the setting accept_replay={code}",
-            )
+            raise ReplayDiffers(f"the code of {machine.name} has changed, and {found}", hint=self._ways_on(acceptance))
+
+    def _ways_on(self, acceptance: str) -> str:
+        shifted_ids = (
+            " (careful: if the edit adds or removes a timer, a job or a new_id(), later ids shift; ids that callers"
+            " hold then name something else, and finished jobs are queued again)"
+        )
+        return (
+            "start the earlier code and end it normally, which builds a snapshot (with several members, run raftkit"
+            " cluster prepare-edit first); then start this code. Or let the new outcome stand, with the setting"
+            f" accept_replay={acceptance}{shifted_ids * self._code.draws_ids}"
+        )
 
     def set_outvoted(self, is_outvoted: bool) -> None:
         """Set whether this node's state differs from the majority's. Such a node discards its saved hashes of results,

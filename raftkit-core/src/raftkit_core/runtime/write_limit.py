@@ -1,4 +1,4 @@
-"""Refuses writes before they enter the log, if the cluster has no space for them.
+"""Refuses writes before they enter the log, if the cluster has no space for them or its commands are paused.
 
 A node that cannot write stops, and disks of equal size fill up at the same time, which would stop the whole cluster. So
 the leader appends only as many bytes as a quorum has reported space for. Commands that free space are always accepted,
@@ -12,7 +12,7 @@ from math import inf
 from typing import NamedTuple
 
 from raftkit_core.engine.engine import Engine
-from raftkit_core.errors import NoSpace
+from raftkit_core.errors import NoSpace, RaftError
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.system.machine import SYSTEM_MACHINE, SystemMachine
 from raftkit_core.types.entry import decode_envelope
@@ -49,6 +49,8 @@ class WriteLimit:
         self._half_way = inf
         self.on_half_way: Callable[[], None] = lambda: None
         """Called when half of the reported space is used up, so that it is measured again."""
+        self.pause: Callable[[], RaftError] | None = None
+        """While this is set, every new command of the application is refused with the error that it returns."""
 
     def limit_of(self, node: NodeId, report: SpaceReport) -> Limit:
         """Compute the limit on log growth from the space report of ``node``. Entries that the node had not applied at
@@ -87,6 +89,9 @@ class WriteLimit:
 
     def refused(self, payloads: Sequence[bytes]) -> list[bool] | None:
         """For each of ``payloads`` whether it must be refused; None if all may be appended."""
+        if self.pause is not None and self._engine.is_leader:
+            paused = [self._new_command(payload) is not None for payload in payloads]
+            return paused if any(paused) else None
         total = self._engine.state.log_sizes.total
         if total + self._engine.config.max_uncommitted_bytes < self._half_way:
             return None
@@ -99,17 +104,24 @@ class WriteLimit:
             total += 0 if refused[-1] else len(payload)
         return refused if any(refused) else None
 
-    def error(self) -> NoSpace:
+    def error(self) -> RaftError:
+        if self.pause is not None:
+            return self.pause()
         rest = "" if self._limit.is_used_up else ", and this write with those in progress may take more than the rest"
         return NoSpace(f"there is no space for this write: {self._limit.reason}{rest}", hint=self._limit.hint)
 
     def _always_passes(self, payload: bytes) -> bool:
-        """Whether ``payload`` is accepted even without space: one of raftkit's own commands (sessions, locks), a
-        command that frees space, or a retry of an applied write, whose caller must learn its result."""
-        envelope = decode_envelope(payload)
-        if envelope.machine == SYSTEM_MACHINE or self._system.sessions.remembers(envelope.session, envelope.serial):
-            return True
+        """Whether ``payload`` is accepted even without space: it is no new command, or one that frees space."""
+        body = self._new_command(payload)
         try:
-            return self._machine.frees_space(self._machine.codec.decode_command(envelope.body))
+            return body is None or self._machine.frees_space(self._machine.codec.decode_command(body))
         except Exception:  # If the state machine's code raises, refuse the write instead of stopping the leader.
             return False
+
+    def _new_command(self, payload: bytes) -> bytes | None:
+        """The application's command in ``payload``. None for one of raftkit's own commands (sessions, locks), and for a
+        retry of an applied write, whose caller must learn its result."""
+        envelope = decode_envelope(payload)
+        if envelope.machine == SYSTEM_MACHINE or self._system.sessions.remembers(envelope.session, envelope.serial):
+            return None
+        return envelope.body

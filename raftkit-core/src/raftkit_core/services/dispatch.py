@@ -11,6 +11,7 @@ from raftkit_core.errors import ForwardToLeader
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.autopilot.driver import Autopilot
 from raftkit_core.services.divergence.member import Member
+from raftkit_core.services.edits import EditService
 from raftkit_core.services.leases import LeaseService
 from raftkit_core.services.locks import LockService
 from raftkit_core.services.membership import MembershipChanges
@@ -39,6 +40,8 @@ from raftkit_core.types.operations import (
     MembershipDone,
     OpenSession,
     Operation,
+    PauseCommands,
+    PrepareEdit,
     PrepareLevels,
     ReleaseLock,
     RequestLevel,
@@ -69,6 +72,7 @@ class OperationRunner:
         space: SpaceMonitor,
         leases: LeaseService,
         autopilot: Autopilot,
+        edits: EditService,
     ) -> None:
         self._core = core
         self._machine = machine
@@ -82,6 +86,7 @@ class OperationRunner:
         self._space = space
         self._leases = leases
         self._autopilot = autopilot
+        self._edits = edits
 
     async def run(self, operation: Operation, timeout: float) -> Any:
         match operation:
@@ -117,6 +122,10 @@ class OperationRunner:
                 return await self._leases.inspect(operation, timeout)
             case SetAutopilot() | GetAutopilot():
                 return await self._autopilot.run(operation, timeout)
+            case PrepareEdit():
+                return await self._edits.prepare(operation, timeout)
+            case PauseCommands():
+                return await self._edits.pause(operation, timeout)
             case PrepareLevels():
                 return await self._prepare_levels(operation)
             case RequestLevel():

@@ -39,7 +39,9 @@ from raftkit_core.types.operations import (
     ChangeMembership,
     ClientAddressSet,
     CloseSession,
+    CommandsPaused,
     CompareState,
+    EditPrepared,
     Evict,
     Evicted,
     GetAutopilot,
@@ -55,6 +57,8 @@ from raftkit_core.types.operations import (
     MembershipDone,
     OpenSession,
     Operation,
+    PauseCommands,
+    PrepareEdit,
     PrepareLevels,
     ReleaseLock,
     RequestLevel,
@@ -96,6 +100,8 @@ RESULTS: dict[type[Any], type[Any]] = {
     GetAutopilot: AutopilotStatus,
     KeepLease: LeaseStatus,
     InspectLease: LeaseStatus,
+    PrepareEdit: EditPrepared,
+    PauseCommands: CommandsPaused,
 }
 NAMES: dict[str, type[Any]] = {
     "write": Write,
@@ -119,6 +125,8 @@ NAMES: dict[str, type[Any]] = {
     "get_autopilot": GetAutopilot,
     "keep_lease": KeepLease,
     "inspect_lease": InspectLease,
+    "prepare_edit": PrepareEdit,
+    "pause_commands": PauseCommands,
 }
 _NAME_OF = {operation: name for name, operation in NAMES.items()}
 _encoder = msgspec.msgpack.Encoder()

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import Fatal, RaftError
@@ -21,10 +22,11 @@ from raftkit_core.services.store_identity import Identity
 from raftkit_core.system.commands import RaiseLevel
 from raftkit_core.system.levels import ClusterLevels
 from raftkit_core.system.machine import LOCKS_LEVEL, SYSTEM_MACHINE, system_payload
+from raftkit_core.system.outcomes import HashingMachine
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of, next_index
 from raftkit_core.types.operations import LevelsPrepared, PrepareLevels
-from raftkit_core.util.timeouts import within
+from raftkit_core.util.timeouts import bounded, within
 
 log = logging.getLogger("raftkit.runtime")
 
@@ -35,6 +37,8 @@ upgrade can go back to its former release."""
 RAISE_SECONDS = 5.0
 """Timeout in seconds for each step of raising a feature version; a failed attempt is retried."""
 WAIT_SECONDS = 0.02
+START_SECONDS = 60.0
+"""The longest time for which the start of a cluster's only member waits for its replay and its feature versions."""
 
 
 class LevelRaising:
@@ -53,6 +57,7 @@ class LevelRaising:
         self._task: asyncio.Task[None] | None = None
         self._found = core.engine.state.committed
         """Commit index at the start of this process."""
+        self._found_last = core.engine.state.log.last_index
         self._known_since: dict[str, float] = {}
         """For each of raftkit's own state machines, the time at which this leader first saw that all members support a
         higher feature version."""
@@ -62,9 +67,32 @@ class LevelRaising:
     def start(self) -> None:
         self._task = asyncio.ensure_future(self._run())
 
-    def stop(self) -> None:
+    async def close(self) -> None:
+        """End the task, and do what a program that ran for less than a heartbeat interval has left undone."""
         if self._task is not None:
             self._task.cancel()
+        await self.catch_up_alone(RAISE_SECONDS)
+        if self._can_record():
+            await bounded(self.record(), RAISE_SECONDS, f"node {self._core.engine.config.id}: saving its levels")
+
+    @property
+    def is_behind_alone(self) -> bool:
+        """Whether this node is its cluster's only member, and a feature version may rise now, or the replay of a
+        replicated class is unfinished, so that it may still refuse the code."""
+        worker = self._core.worker
+        is_replaying = isinstance(worker.machine, HashingMachine) and worker.applied_index < self._found_last
+        return self._core.leads_alone and (is_replaying or bool(self._due(self._levels.next())))
+
+    async def catch_up_alone(self, timeout: float = START_SECONDS) -> None:
+        """Raise the feature versions, and wait while :attr:`is_behind_alone`. The task must not run meanwhile."""
+        now = asyncio.get_running_loop().time
+        deadline = now() + timeout
+        with suppress(Fatal):
+            while self.is_behind_alone and now() < deadline:
+                is_replayed = self._core.worker.applied_index >= self._found_last
+                if self._core.engine.is_leader and is_replayed and (raised := self._due(self._levels.next())):
+                    await self._raise(raised, deadline - now())
+                await asyncio.sleep(WAIT_SECONDS)
 
     async def _run(self) -> None:
         """Once per heartbeat interval, take the next step of raising the feature versions, until no step is left."""
@@ -80,9 +108,24 @@ class LevelRaising:
 
     async def _is_done(self) -> bool:
         levels, engine = self._levels, self._core.engine
-        if not levels.are_stored and index_of(engine.state.committed) > index_of(self._found):
-            # Something was committed since this process started, so a quorum works with this code. Only now record the
-            # feature versions in the storage, since that can lock older releases out.
+        await self.record()
+        if engine.is_leader and (raised := self._due(levels.next())):
+            await self._raise(raised, RAISE_SECONDS)
+        return self._is_compacted() and levels.are_stored and levels.are_newest
+
+    def _can_record(self) -> bool:
+        """Whether there are unsaved feature versions, and a quorum works with this code: something was committed since
+        this process started. Saving them earlier could lock out the older release that the cluster still needs."""
+        core = self._core
+        has_committed = index_of(core.engine.state.committed) > index_of(self._found)
+        return core.fatal is None and has_committed and not self._levels.are_stored
+
+    async def record(self) -> None:
+        """Save the feature versions and this code's types in the storage, if that is due. Raises: Fatal."""
+        levels, engine = self._levels, self._core.engine
+        if self._can_record():
+            # The replay may still refuse this code, and the earlier code must then start again.
+            await self._core.worker.wait_applied(index_of(engine.state.committed))
             stored = levels.to_store()
             await self._core.writer.in_turn(lambda: self._identity.save_levels(stored))
             for name, level in levels.stored(stored).items():
@@ -92,14 +135,14 @@ class LevelRaising:
                 text = f"{name} has risen to level {level}; older releases no longer start on this data"
                 log.warning("node %s: %s", engine.config.id, text)
                 self._events.add("level", f"sees that {text}")
-        if engine.is_leader and (raised := self._due(levels.next())):
-            await self._raise(raised)
-        return self._is_compacted() and levels.are_stored and levels.are_newest
 
     def _due(self, raised: dict[str, int]) -> dict[str, int]:
         """Return those of the possible new feature versions in ``raised`` that may be proposed now. Raftkit's own state
         machines are left out until ``SETTLING_SECONDS`` have passed, unless a caller needs the new version."""
         levels, now = self._levels, self._core.clock.monotonic()
+        machine = self._core.worker.machine
+        if isinstance(machine, HashingMachine) and machine.wanted_system_level > machine.system_level:
+            levels.needed.add(SYSTEM_MACHINE)
         self._known_since = {name: self._known_since.get(name, now) for name in raised if name in levels.built_in}
         settling = {name for name, since in self._known_since.items() if now - since < SETTLING_SECONDS} - levels.needed
         return {name: level for name, level in raised.items() if name not in settling}
@@ -118,14 +161,14 @@ class LevelRaising:
             await asyncio.sleep(WAIT_SECONDS)
             self._core.check_running()
 
-    async def _raise(self, raised: dict[str, int]) -> None:
+    async def _raise(self, raised: dict[str, int], apply_timeout: float) -> None:
         members = tuple(self._core.engine.effective.nodes)
         try:
             await asyncio.gather(*(self._prepare(member, raised) for member in members))
             proposed = await self._core.external(lambda engine, now: self._propose(engine, members, raised, now))
             if proposed is not None:
                 applied = self._core.worker.wait_applied(proposed.index)
-                await within(applied, RAISE_SECONDS, "the raise of a level")
+                await within(applied, apply_timeout, "the raise of a level")
         except Fatal:
             raise
         except (RaftError, TimeoutError) as error:

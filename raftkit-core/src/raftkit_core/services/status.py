@@ -286,6 +286,7 @@ async def node_status(
         uptime_ms=int((core.clock.monotonic() - started_at) * 1000),
         membership_id=None if m.membership.log_id is None else str(m.membership.log_id),
         other_clusters=other_clusters,
+        commands_paused=core.write_limit.pause is not None,
     )
 
 

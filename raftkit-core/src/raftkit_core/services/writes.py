@@ -22,6 +22,8 @@ from raftkit_core.errors import (
     QuorumNotEnough,
     RaftError,
 )
+from raftkit_core.replicated.context import require_system_level
+from raftkit_core.replicated.machine import ReplicatedMachine
 from raftkit_core.runtime.inbox import ClientWrite
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.forwarding import OPERATION_SHARE, Forwarder
@@ -80,7 +82,7 @@ class Envelopes:
         self._machine_name = machine.name
         self._never_new = levels.never_new
         self._encode_unchecked = checked_encoder_of(machine.codec)
-        self.encode = levels.checking(self._encode_unchecked)
+        self.encode = _checking_recipes(machine, levels.checking(self._encode_unchecked))
         """Encodes a command; returns the body and the decoded command (None if the codec does not give it). Raises:
         BadCommand, LevelTooLow."""
         self.decode = levels.decode
@@ -133,6 +135,24 @@ class Envelopes:
                 hint="split it, or raise max_entry_bytes on every node",
             )
         return payload
+
+
+def _checking_recipes(
+    machine: RaftStateMachine, encode: Callable[[Any], tuple[bytes, Any]]
+) -> Callable[[Any], tuple[bytes, Any]]:
+    """Wrap ``encode`` so that it raises ``LevelTooLow`` for a command that raftkit has added to a recipe, while a
+    member may not know it."""
+    if not isinstance(machine, ReplicatedMachine):
+        return encode
+    newer = {each.call_type: each for each in machine.schema.commands.values() if each.system_level > 1}
+
+    def encode_checked(command: Any) -> tuple[bytes, Any]:
+        body, decoded = encode(command)
+        if (method := newer.get(type(decoded))) is not None:
+            require_system_level(machine, method.system_level, method.name, LevelTooLow)
+        return body, decoded
+
+    return encode_checked if newer else encode
 
 
 class Writes:

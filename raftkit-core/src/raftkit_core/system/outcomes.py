@@ -45,10 +45,13 @@ class HashingMachine(ABC):
     adapter that runs an application's class as a state machine implements this interface."""
 
     code_hash: ClassVar[int] = 0
-    """A hash of the application's code; it changes when that code changes."""
-    system_level = OUTCOMES_LEVEL
+    """A hash of the modules that define the application's class."""
+    system_level = 5
     """The feature version that the cluster has enabled for raftkit's built-in system machine. The node sets it before a
-    restore, and before it calls :meth:`reset` or :meth:`enter_level`."""
+    restore, and before it calls :meth:`reset` or :meth:`enter_level`. Without a node, it is the newest."""
+    wanted_system_level = 1
+    """The highest feature version of the system machine for lack of which a command was refused. The leader enables it
+    without the usual delay."""
     outcomes: Sequence[int] = ()
     """For each command of the last applied batch, a number that summarizes what it did. Nodes compare a hash of these
     numbers."""

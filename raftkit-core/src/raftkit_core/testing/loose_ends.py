@@ -20,7 +20,7 @@ class LooseEnds:
 
     def __init__(self) -> None:
         self._calls: list[tuple[Done[Any], str, int]] = []
-        self._delays: list[tuple[Any, int]] = []
+        self._delays: list[tuple[Any, str, int]] = []
 
     def note_call(self, method: Method, done: Done[Any]) -> None:
         """Note an inner call whose result matters. For a command, that is one whose result may be tested for None.
@@ -36,17 +36,19 @@ class LooseEnds:
             self._calls.append((done, method.name, frame.f_lineno))
 
     def note_return(self, frame: FrameType, result: Any) -> None:
-        """Note the result of a function, if that function is ``after``."""
-        if frame.f_code is Context.after.__code__ and result is not None and frame.f_back is not None:
-            self._delays.append((result, frame.f_back.f_lineno))
+        """Note the result of a function, if that function is ``after`` or ``every``."""
+        code = frame.f_code
+        is_delay = code is Context.after.__code__ or code is Context.every.__code__
+        if is_delay and result is not None and frame.f_back is not None:
+            self._delays.append((result, code.co_name, frame.f_back.f_lineno))
 
     def mistakes(self) -> Iterator[str]:
         for done, name, line in self._calls:
             if not done.is_read:
                 yield f"never reads the result of {name}() (line {line}): add .result()"
-        for later, line in self._delays:
+        for later, name, line in self._delays:
             if is_unused(later):
-                yield f"schedules nothing with after() (line {line}): call a command on it, as in after(…).retry(job)"
+                yield f"schedules nothing with {name}() (line {line}): call a command on it, as in {name}(…).retry(job)"
 
 
 @lru_cache(1024)

@@ -250,6 +250,33 @@ class GetAutopilot(msgspec.Struct, frozen=True, array_like=True, tag="get_autopi
     """Ask the leader for the status of autopilot. Result: ``AutopilotStatus``."""
 
 
+class PrepareEdit(msgspec.Struct, frozen=True, array_like=True, tag="prepare_edit"):
+    """Prepare all members for a stop and an edit of their replicated class; with ``cancel``, end that again. Result:
+    :class:`EditPrepared`."""
+
+    cancel: bool = False
+
+
+class EditPrepared(msgspec.Struct, frozen=True):
+    """The ``nodes`` have paused their commands, and have snapshots that cover the log up to ``index``. After a
+    cancellation, ``nodes`` are those that accept commands again, and ``index`` is None."""
+
+    nodes: list[NodeId]
+    index: int | None = None
+
+
+class PauseCommands(msgspec.Struct, frozen=True, array_like=True, tag="pause_commands"):
+    """Tell any member whether to refuse the application's commands while it leads. With ``snapshot_index``, it also
+    builds a snapshot that covers that entry. Result: :class:`CommandsPaused`."""
+
+    is_paused: bool
+    snapshot_index: int | None = None
+
+
+class CommandsPaused(msgspec.Struct, frozen=True, array_like=True):
+    """Response to :class:`PauseCommands`."""
+
+
 Operation = (
     Write
     | AddLearner
@@ -272,6 +299,8 @@ Operation = (
     | GetAutopilot
     | KeepLease
     | InspectLease
+    | PrepareEdit
+    | PauseCommands
 )
 
 
@@ -280,6 +309,7 @@ __all__ = [
     "AddLearner",
     "ChangeMembership",
     "CloseSession",
+    "EditPrepared",
     "Evict",
     "Evicted",
     "GetAutopilot",
@@ -288,6 +318,7 @@ __all__ = [
     "LockReleased",
     "MembershipDone",
     "OpenSession",
+    "PrepareEdit",
     "ReleaseLock",
     "SessionClosed",
     "SessionKept",

@@ -70,6 +70,7 @@ from raftkit_core.types.kv import (
 )
 from raftkit_core.types.membership import Node
 from raftkit_core.types.methods import MethodList
+from raftkit_core.types.operations import EditPrepared
 from raftkit_core.util.lasting_watch import LastingWatch
 from raftkit_http.client.download import download_snapshot
 from raftkit_http.client.endpoints import Endpoints
@@ -332,6 +333,11 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
     async def discover(self, seed: str) -> list[DiscoveredNode]:
         with _older_node_errors("discover nodes"):
             return (await self._call(json_post("/v1/discover", {"seed": seed}), DiscoveredAnswer)).nodes
+
+    async def prepare_edit(self, *, cancel: bool = False, timeout: float = 60.0) -> EditPrepared:
+        outgoing = json_post("/v1/prepare-edit", {"cancel": bool(cancel)})
+        with _older_node_errors("prepare an edit"):
+            return await self._call(outgoing, EditPrepared, changes=True, timeout=timeout)
 
     async def trigger_snapshot(self, address: str | None = None) -> None:
         await self._call(json_post("/v1/snapshot", {}), dict, changes=True, only=address)

@@ -11,8 +11,10 @@ from raftkit_core.types.membership import AddVoterIds, Node, RemoveNodes, Replac
 from raftkit_core.types.operations import (
     AddLearner,
     ChangeMembership,
+    EditPrepared,
     IfMembership,
     MembershipDone,
+    PrepareEdit,
     TransferDone,
     TransferLeader,
 )
@@ -29,6 +31,7 @@ from raftkit_http.protocol.schema import (
     LeaderAnswer,
     MembersAnswer,
     MoveMemberRequest,
+    PrepareEditRequest,
     PromoteRequest,
     RemoveMembersRequest,
     SetMembersRequest,
@@ -179,6 +182,12 @@ async def post_transfer(call: Call) -> web.Response:
     body = await call.json(TransferRequest)
     done: TransferDone = await call.change(call.raft.call(TransferLeader(body.to), timeout=call.remaining))
     return success(call.request, "transfer", TransferAnswer(leader=done.leader))
+
+
+async def post_prepare_edit(call: Call) -> web.Response:
+    body = await call.json(PrepareEditRequest)
+    done: EditPrepared = await call.change(call.raft.call(PrepareEdit(body.cancel), timeout=call.remaining))
+    return success(call.request, "prepare_edit", done)
 
 
 async def post_snapshot(call: Call) -> web.Response:

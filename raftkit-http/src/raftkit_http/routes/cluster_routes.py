@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from raftkit_core.admin.status import MembershipResult, NodeStatus, PlacesStatus
+from raftkit_core.types.operations import EditPrepared
 from raftkit_http.api.middleware import Route
 from raftkit_http.protocol import schema
 from raftkit_http.routes import cluster, overview, snapshot_file
@@ -160,6 +161,18 @@ def cluster_routes() -> list[Route]:
             body=schema.TransferRequest,
             example={},
             answers={"transfer": schema.TransferAnswer},
+        ),
+        Route(
+            "POST",
+            "/v1/prepare-edit",
+            "admin",
+            "Prepare all nodes for a stop and an edit of their class",
+            cluster.post_prepare_edit,
+            body=schema.PrepareEditRequest,
+            example={"cancel": True},
+            answers={"prepare_edit": EditPrepared},
+            about="Every member pauses commands and timers until its restart, and builds a snapshot. With cancel, they"
+            " are resumed.",
         ),
         Route(
             "POST",
