@@ -15,7 +15,7 @@ from raftkit_core.locks.state import MAX_LOCK_REQUESTS, LockRecord
 from raftkit_core.node.raft import Raft
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.inside import Inside
-from raftkit_core.types.keys import ALL_KEYS, Compare, Range
+from raftkit_core.types.keys import ALL_KEYS, Compare, KeyRange, Range
 from raftkit_core.types.kv import KeyValue, ListKeys, Put, WriteResult
 from raftkit_core.util.profiling import profiled
 
@@ -65,6 +65,11 @@ async def watch(raft: Raft) -> None:
         seen += len(await changes.take(256, timeout=1))
 
 
+async def kv_range(raft: Raft) -> None:
+    earlier = raft.kv_range(KeyRange("key00040000"), revision=raft.metrics().value.applied_index - 5_000)
+    await asyncio.gather(raft.kv_range(), raft.kv_range(Range(limit=10, sort_by="revision")), earlier)
+
+
 async def list_places(raft: Raft) -> None:
     places = Inside(raft).places
     for number in range(MAX_LOCK_REQUESTS):
@@ -101,7 +106,7 @@ OPERATIONS: dict[str, Callable[[Raft], Awaitable[Any]]] = {
     "list_places": list_places,
     "list_sessions": list_sessions,
     "kv_list": lambda raft: raft.kv_list(limit=KEYS),
-    "kv_range": lambda raft: asyncio.gather(raft.kv_range(), raft.kv_range(Range(limit=10, sort_by="revision"))),
+    "kv_range": kv_range,
     "kv_delete_range": lambda raft: asyncio.gather(*(raft.kv_delete_range(ALL_KEYS, limit=500) for _ in range(20))),
     "kv_if": lambda raft: all_of(lambda put: raft.kv_if([Compare(put.key, "version", "<", 9)], [put])),
     "lease_grant": lambda raft: all_of(lambda _: raft.lease_grant(60)),
@@ -132,6 +137,7 @@ CONSTANT = {
     "call",
     "change_membership",
     "check_contact",
+    "check_has_state",
     "cluster_id",
     "config",
     "check_readable",
