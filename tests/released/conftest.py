@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import sys
 from pathlib import Path
@@ -34,9 +35,9 @@ def python_0_1_14(tmp_path_factory: pytest.TempPathFactory) -> str:
     return installed("0.1.14", tmp_path_factory)
 
 
-@pytest.fixture(params=["python_0_1_9", "python_0_1_13", "python_0_1_14"])
+@pytest.fixture(params=["python_0_1_9", "python_0_1_14"])
 def previous_python(request: pytest.FixtureRequest) -> str:
-    """Python of each release that has locks."""
+    """Python of the first and of the last release that has locks."""
     return request.getfixturevalue(request.param)
 
 
@@ -46,4 +47,12 @@ def installed(version: str, tmp_path_factory: pytest.TempPathFactory) -> str:
         if os.environ.get("CI"):
             pytest.fail(reason, pytrace=False)
         pytest.skip(reason)
-    return str(old_version.install(tmp_path_factory.mktemp("released"), commit))
+    base = tmp_path_factory.getbasetemp()
+    folder = (base.parent if "PYTEST_XDIST_WORKER" in os.environ else base) / f"release-{version}"
+    folder.mkdir(exist_ok=True)
+    with (folder / "python.txt").open("a+") as record:  # the first worker installs it, and the others wait
+        fcntl.flock(record, fcntl.LOCK_EX)
+        record.seek(0)
+        if not (python := record.read()):
+            record.write(python := str(old_version.install(folder, commit)))
+    return python

@@ -45,7 +45,8 @@ def unpack(release: str, place: Path) -> Path:
     return place
 
 
-@pytest.fixture(scope="module", params=["0.1.0", "0.1.13", "0.1.14"])
+# The packages and examples of 0.1.13 differ from those of 0.1.14 only in comments and private names.
+@pytest.fixture(scope="module", params=["0.1.0", "0.1.14"])
 def folder(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Unpack a release's programs and packages into a folder, and install the packages into its subfolder ``site``."""
     place = unpack(request.param, tmp_path_factory.mktemp("written"))

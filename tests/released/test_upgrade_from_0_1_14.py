@@ -94,12 +94,12 @@ async def test_models_timers_and_jobs_outlast_the_upgrade(python_0_1_14, tmp_pat
         await shop.place(str(number), order)
         await shop.add_line(str(number), "bolt", 2)
         await shop.hurry(str(number))
-        await shop.reminders().until(lambda fired: fired == number, timeout=60)
+        await watched.reminders().until(lambda fired: fired == number, timeout=60)
         await shop.jobs.put(order, delay=0.05)
-        job = await shop.jobs.take(timeout=60)
+        job = await watched.jobs.take(timeout=60)
         assert job.item.email == f"{number - 1}@example.org"
         assert await shop.jobs.ack(job.receipt)
-        orders = json.loads(await shop.everything())["orders"]
+        orders = json.loads(await watched.everything())["orders"]
         assert [(name, fields["pieces"]) for name, (_, fields, _), _ in orders] == [
             (str(each + 1), "3") for each in range(number)
         ]
@@ -107,6 +107,6 @@ async def test_models_timers_and_jobs_outlast_the_upgrade(python_0_1_14, tmp_pat
     with started(tmp_path, *[Release(python_0_1_14, "import:mail_order:Shop")] * 3) as cluster:
         await eventually(cluster.leader)
         async with Client(cluster.addresses, timeout=60) as client, client.open_session() as session:
-            shop = Shop(session, timeout=60)
+            shop, watched = Shop(session, timeout=60), Shop(client, timeout=60)
             await shop.jobs.put(Order(email="0@example.org"))
             await upgrade(cluster, ["import:hasty:Shop"] * 3, check)
