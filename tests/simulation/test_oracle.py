@@ -458,3 +458,21 @@ def test_a_commit_that_was_never_announced_may_be_announced_in_a_later_term() ->
     world.leads("n1", 2, commit=log_id(1, 4))
     world.write("n3", ("committed", log_id(1, 4)))
     assert world.broken == []
+
+
+@pytest.mark.parametrize(("acknowledged", "broken"), [(5, []), (4, ["S5"])], ids=["its own entry", "an earlier entry"])
+def test_a_leader_commits_by_what_a_member_acknowledged_before_it_was_wiped(acknowledged: int, broken: list) -> None:
+    """The leader n1 has the entries 4 to 6, of which 4 is an earlier leader's. It applies 4 before it tells anybody."""
+    world, log = World(), [entry(2, 4, node="n3", kind=NORMAL), entry(3, 5), entry(3, 6)]
+    world.elect("n3", 2)
+    world.write("n1", ("entry", log[0]))
+    world.elect("n1", 3, log[0].log_id)
+    world.write("n1", *(("entry", each) for each in log[1:]))
+    for node in ("n2", "n3") if broken else ("n2",):
+        world.write(node, *(("entry", each) for each in log if each.index <= acknowledged))
+        request = AppendEntriesRequest(vote(3, granted=True), None, [], None, 0)
+        world.oracle.answers(node, "n1", Kind.APPEND_ENTRIES, request, Success("", world.disks[node].last_log_id))
+    world.disks["n2"] = SimDisk("n2", observer=world.oracle)
+    assert world.broken == []
+    world.oracle.applying("n1", 3, log[:1], {4: None})
+    assert world.broken == broken

@@ -224,7 +224,8 @@ class CommitRules(OracleRecords):
         """Yield entries with which the leader ``leader_id`` may have committed the entry ``since``.
 
         Committing an entry also commits all earlier ones. So this yields ``since`` itself, if that leader proposed it.
-        It also yields the leader's last entry on each disk, if that comes after ``since``.
+        Of the leader's later entries, it yields the last one on each disk, and the last one that each process has
+        acknowledged, whose disk may have been wiped since.
         """
         if since.leader_id == leader_id:
             yield since
@@ -235,6 +236,10 @@ class CommitRules(OracleRecords):
                 if entry.log_id.leader_id == leader_id:
                     yield entry.log_id
                     break
+        for acks in self.acks.values():
+            acknowledged = LogId(leader_id, acks.get(leader_id, -1))
+            if acknowledged.index > since.index and acknowledged in self.chain:
+                yield acknowledged
 
     def _committed_by_its_own(self, commit: LogId, leader: NodeId) -> bool:
         """Whether a quorum acknowledged ``commit`` to the leader that proposed it.
