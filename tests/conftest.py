@@ -7,6 +7,7 @@ asyncio's, patient with a machine that is slow or busy (``patient_loop.py``), or
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import signal
 import sys
@@ -26,6 +27,10 @@ sys.path.insert(0, str(Path(__file__).with_name("support")))
 import patient_loop
 
 from redis_storage.redis_servers import BINARIES, NO_SERVER
+
+# Without cached bytecode, every worker would rewrite all tests, and hundreds of processes would compile their imports.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+sys.dont_write_bytecode = False
 
 SystemClock.monotonic = staticmethod(patient_loop.monotonic)  # type: ignore[method-assign]
 
@@ -53,6 +58,19 @@ def pytest_configure(config: pytest.Config) -> None:
         patient_loop.install()
     if config.getoption("--require-redis") and not BINARIES:
         raise pytest.UsageError(f"--require-redis {NO_SERVER}")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[Any]:
+    """Keep the garbage collector away from the modules and tests, which live to the end. Each full collection would
+    spend tenths of a second on them, and the simulator runs one after every seed."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+        gc.collect()
+        gc.freeze()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

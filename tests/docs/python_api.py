@@ -110,24 +110,39 @@ def render(page: str) -> str:
             if inspect.ismodule(thing):
                 continue
             if not (inspect.isclass(thing) or inspect.isroutine(thing)) or not _is_ours(thing):
-                values += _value(module, name)
+                values.append(name)
             elif (home := homes.setdefault(id(thing), module.__name__)) != module.__name__:
                 elsewhere[home].append(f"`{name}`")
             elif inspect.isclass(thing) and issubclass(thing, RaftError) and thing is not RaftError:
                 elsewhere["[Errors](../errors.md)"].append(f"`{name}`")
             else:
-                described += [f"### {name}", "", *_described(name, thing)]
+                described.append((name, thing))
         if page_of(module) == page:
+            values = [line for name in values for line in _value(module, name)]
             lines += [f"## {module.__name__}", "", *(_code("\n".join(values)) if values else ())]
             for home, listed in elsewhere.items():
                 lines += [f"{', '.join(listed)}: see {home if home.startswith('[') else f'`{home}`'}.", ""]
-            lines += described
+            lines += [line for name, thing in described for line in (f"### {name}", "", *_described(name, thing))]
     return "\n".join(lines)
+
+
+@cache
+def _tree(module: ModuleType) -> ast.Module:
+    return ast.parse(inspect.getsource(module))
+
+
+@cache
+def _definition(cls: type) -> ast.ClassDef:
+    """Unlike ``inspect.getsource``, this does not parse the module again for each class."""
+    tree: Any = _tree(sys.modules[cls.__module__])
+    for name in cls.__qualname__.split("."):
+        tree = next(node for node in ast.walk(tree) if isinstance(node, ast.ClassDef) and node.name == name)
+    return tree
 
 
 def _value(module: ModuleType, name: str) -> list[str]:
     """A constant or a type alias as it is written, with its description."""
-    body = ast.parse(inspect.getsource(module)).body
+    body = _tree(module).body
     for each, after in zip(body, [*body[1:], None], strict=True):
         target = each.targets[0] if isinstance(each, ast.Assign) else getattr(each, "target", None)
         if target is not None and ast.unparse(target) == name:
@@ -226,8 +241,7 @@ def fields_of(cls: type) -> dict[str, tuple[str, str]]:
     for base in cls.__mro__:
         if not _is_ours(base):
             continue
-        (tree,) = ast.parse(textwrap.dedent(inspect.getsource(base))).body
-        assert isinstance(tree, ast.ClassDef)
+        tree = _definition(base)
         bodies = [tree.body, *(each.body for each in tree.body if getattr(each, "name", "") == "__init__")]
         for body in bodies:
             for each, after in zip(body, [*body[1:], None], strict=True):

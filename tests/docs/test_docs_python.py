@@ -12,6 +12,7 @@ from __future__ import annotations
 import re
 import shutil
 import textwrap
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -33,22 +34,27 @@ def pages() -> list[Path]:
     ]
 
 
+def paragraph_before(block: re.Match[str]) -> str:
+    return block.string[: block.start()].rstrip().rpartition("\n\n")[2]
+
+
 def blocks(language: str) -> list[tuple[str, str]]:
     """``(page:line, text)`` of every fenced block in ``language``."""
     found = []
     for page in pages():
         text = page.read_text() if page.name != "web-frameworks.md" else ""
         for match in FENCE.finditer(text):
-            if match["language"] == language and not NOT_RUN.search(text[: match.start()].rstrip("\n")):
+            if match["language"] == language and not NOT_RUN.search(paragraph_before(match)):
                 line = text.count("\n", 0, match.start()) + 1
                 found.append((f"{page.relative_to(ROOT)}:{line}", textwrap.dedent(match["body"])))
     return found
 
 
+@cache
 def saved_files() -> dict[str, str]:
     """The contents of the files that the pages tell the reader to save, by file name."""
     texts = [page.read_text() for page in pages()]
-    found = [(SAVED.search(text[: match.start()]), match) for text in texts for match in FENCE.finditer(text)]
+    found = [(SAVED.search(paragraph_before(match)), match) for text in texts for match in FENCE.finditer(text)]
     return {name[1]: textwrap.dedent(match["body"]) for name, match in found if name is not None}
 
 
