@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from raftkit_core.testing.simulation.engine_scenes import faults_of, staged
+from raftkit_core.testing.simulation.quiet_periods import with_quiet_periods
 from raftkit_core.testing.simulation.script import (
     LEADER,
     EngineAction,
@@ -118,6 +119,7 @@ def plan(seed: int, profile: str = "mixed", *, seconds: float = 15.0) -> EngineS
     if kind == "staged":
         actions = staged(draw, ids, seconds)
     actions.sort(key=lambda action: action.at_s)
+    actions, seconds, _ = with_quiet_periods(seed, actions, seconds, _OF_THE_LEADER)
     pre_vote = draw.random() < {"storm": 0.3, "staged": 0.4}.get(kind, 0.7)
     in_step = draw.random() < (0.25 if kind == "staged" else 0.35)
     endings: list[Any] = ["all", "all", "core_dead", "core_mute"]

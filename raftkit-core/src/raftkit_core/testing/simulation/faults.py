@@ -39,6 +39,7 @@ class FaultPlayer(SimOperator):
         self.missed_rejoin = MissedRejoin(self)
         self._armed: list[tuple[RuntimeAction, float]] = []
         """Pending ambushes (faults that wait for an election or a snapshot installation), with their deadlines."""
+        self._deposed: NodeId | None = None
         self._context = copy_context()
         sim.oracle.on_moment = self._spring
 
@@ -137,6 +138,8 @@ class FaultPlayer(SimOperator):
                     self.spawn(self._flap(src, dst, action.for_s), "flapping link")
             case "depose":
                 self._depose(action, node, random)
+            case "reinstate":
+                self.spawn(self._reinstate(action.for_s), "return of the deposed leader")
             case "deafen":
                 for other in sim.ids:
                     if other != node:
@@ -185,7 +188,7 @@ class FaultPlayer(SimOperator):
 
         Sometimes the disk of one of those other nodes also hangs, until shortly after the partition has healed.
         """
-        sim = self.sim
+        sim, self._deposed = self.sim, node
         companions = random.sample([each for each in sim.ids if each != node], self._companions(random))
         sim.partition([node, *companions], [each for each in sim.ids if each != node and each not in companions])
         self._later(action, sim.heal)
@@ -193,6 +196,15 @@ class FaultPlayer(SimOperator):
             sim.disk(companions[0]).hung = True
             longer = msgspec.structs.replace(action, for_s=action.for_s + random.uniform(0.2, 0.8))
             self._later(longer, self.calm_disks)
+
+    async def _reinstate(self, seconds: float) -> None:
+        """For ``seconds``, try to transfer the leadership to the node that was deposed last."""
+        sim, end = self.sim, self.sim.now + seconds
+        while sim.now < end and self._deposed not in (None, leader := sim.leader_now()):
+            if leader is not None:
+                with suppress(RaftError):
+                    sim.raft(leader).trigger().transfer_leader(self._deposed)
+            await asyncio.sleep(0.5)
 
     def _companions(self, random: Random) -> int:
         return random.randint(0, max(0, (len(self.sim.ids) - 1) // 2 - 1))

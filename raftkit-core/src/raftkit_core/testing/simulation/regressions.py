@@ -1,7 +1,7 @@
 """Random seeds whose simulations failed in the past. The test suite runs them again to catch regressions.
 
 If the code that generates faults and operations from a seed changes, a seed may no longer reproduce its bug. So bugs
-that must stay covered have a test or a planted bug as well.
+that must stay covered have a test or a planted bug as well. None of these seeds has quiet periods.
 """
 
 from __future__ import annotations

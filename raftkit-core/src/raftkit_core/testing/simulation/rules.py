@@ -91,7 +91,7 @@ _ALL = (
     _rule("S37", "a leader's deadline for a session, also an inherited one, is not before the client's", "oracle"),
     _rule("S40", "no alarm names a node whose state equals that of the majority", "oracle"),
     _rule("S50", "a timer fires at most once, and never after it was cancelled or undone; ids increase", "oracle"),
-    _rule("S51", "timers fire in the order of their due times, and never early", "oracle"),
+    _rule("S51", "timers fire in the order of their due times; neither they nor cluster time are early", "oracle"),
     _rule("S52", "the time that linearizable queries see is current and never goes back", "oracle"),
     _rule("S60", "key-value commands give the results and states that a simple model gives for the log", "oracle"),
     _rule(

@@ -8,7 +8,8 @@ from typing import Any, Literal
 import msgspec
 
 from raftkit_core.config import Config, LogsSinceLast
-from raftkit_core.testing.simulation.runtime_scenes import staged
+from raftkit_core.testing.simulation.quiet_periods import with_quiet_periods
+from raftkit_core.testing.simulation.runtime_scenes import RuntimeStage, deposed_after_quiet, staged
 from raftkit_core.testing.simulation.script import (
     LEADER,
     Disks,
@@ -109,6 +110,8 @@ _RATES: dict[str, dict[str, float]] = {
     "staged": {},
     "rejoins": {"transfer": 0.2, "elect": 0.3, "snapshot": 0.3, "purge": 0.2},
 }
+_WITHOUT_SCENES = ("calm", "rejoins")
+"""``calm`` has no faults, and a partition would undo the one that ``rejoins`` sets up."""
 _NEWER = {"put_counted": 2.0, "count": 1.0}
 """Rates per second of the commands that only newer releases understand, in the profile ``upgrades``."""
 _LOCKS = {"put": 1.0, "lock": 6.0, "evict": 0.3}
@@ -119,12 +122,33 @@ _FEW_OPERATIONS = {"put": 2.0, "get": 1.0}
 
 
 def plan(seed: int, profile: str = "mixed", *, seconds: float = 10.0) -> RuntimeScenario:
-    """Generate the timed actions and the settings for ``seed``, with the fault mix ``profile``."""
+    """Generate the timed actions and the settings for ``seed``, with the fault mix ``profile``. Quiet periods, which
+    some seeds have, come on top of ``seconds``."""
     draw = Random(f"runtime plan {profile} {seed}")
-    if profile == "autopilot":
-        return _plan_autopilot(draw, seed, seconds)
     rotation = _BURST_ROTATION if profile == "bursts" else _ROTATION
     kind = rotation[seed % len(rotation)] if profile in ("mixed", "bursts") else profile
+    busy = _plan_autopilot(draw, seed, seconds) if kind == "autopilot" else _plan(draw, seed, profile, kind, seconds)
+    return _with_quiet_periods(busy, kind)
+
+
+def _with_quiet_periods(scenario: RuntimeScenario, kind: str) -> RuntimeScenario:
+    """Add the seed's quiet periods. Before most, the clients close their sessions, so that even keep-alives end. After
+    most, the first requests meet a leader that has just been cut off."""
+    requests = {action.kind for action in scenario.actions if action.client}
+    actions, seconds, periods = with_quiet_periods(scenario.seed, scenario.actions, scenario.seconds, requests)
+    stage = RuntimeStage(Random(f"runtime quiet periods {scenario.seed}"), scenario.node_ids)
+    clients = sorted({action.client for action in actions if action.kind == "put_once"})
+    for period in periods:
+        if stage.chance(0.7):
+            stage.actions += [RuntimeAction(period.begin_s, "abandon", client=client) for client in clients]
+        if kind not in _WITHOUT_SCENES and stage.chance(0.7):
+            stage.begin = period.end_s
+            deposed_after_quiet(stage)
+    actions = sorted(actions + [each for each in stage.actions if each.at_s < seconds], key=lambda each: each.at_s)
+    return msgspec.structs.replace(scenario, actions=actions, seconds=seconds)
+
+
+def _plan(draw: Random, seed: int, profile: str, kind: str, seconds: float) -> RuntimeScenario:
     voters = draw.choice((3, 3, 4, 5)) if kind not in ("calm", "rejoins") else 5
     spares = draw.randint(0, 2) if kind in ("swarm", "members", "upgrades") else 0
     ids = [f"n{number}" for number in range(1, voters + spares + 1)]

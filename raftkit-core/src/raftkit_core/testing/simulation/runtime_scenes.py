@@ -107,4 +107,14 @@ def _slow_side(stage: RuntimeStage) -> float:
     return lasts + 0.8
 
 
+def deposed_after_quiet(stage: RuntimeStage) -> None:
+    """The leader is cut off just before a quiet period ends, so the first writes after it enter only a minority's logs.
+
+    Those entries are discarded. The deposed node then leads again.
+    """
+    lasts = stage.draw.uniform(1.5, 2.5)
+    stage.do(-0.01, "depose", LEADER, for_s=lasts)
+    stage.do(lasts + stage.draw.uniform(0.0, 0.6), "reinstate", LEADER, for_s=3.0)
+
+
 SCENES: tuple[Callable[[RuntimeStage], float], ...] = (_deposed, _deposed, _left_behind, _slow_side)

@@ -1,8 +1,8 @@
 """Shortens a failing scenario (the timed faults and operations of a simulation), so that its bug is easier to see.
 
-The removals that save most are tried first: the recovery phase, the time after the violation, all keys but one, whole
-kinds of actions, clients and nodes. Then come ever shorter stretches of actions (delta debugging), single actions, and
-settings.
+The removals that save most are tried first: the recovery phase, quiet periods, the time after the violation, all keys
+but one, whole kinds of actions, clients and nodes. Then come ever shorter stretches of actions (delta debugging),
+single actions, and settings.
 
 A shorter scenario is kept if ``fails`` returns true for it. Results are cached, and ``width`` candidates run at a time.
 """
@@ -16,6 +16,7 @@ from itertools import islice
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 SIMPLER: tuple[tuple[str, Any], ...] = (
     ("ends_early", True),
@@ -32,6 +33,8 @@ SIMPLER: tuple[tuple[str, Any], ...] = (
 """Settings that shrinking tries to reset, each with its simplest value. Fields that a scenario lacks are skipped."""
 TAIL_SECONDS = 0.5
 """The least time that a scenario continues after its last action."""
+PAUSES_SECONDS = (0.5, 5.0, 20.0)
+"""The lengths that are tried for a long pause between two actions."""
 
 
 class Shrunk(msgspec.Struct):
@@ -77,6 +80,7 @@ class _Shrinking:
         self._best = scenario
         try:
             self._try(ends_early=True)
+            self._shorten_pauses()
             self._cut_time()
             before = None
             while before != self._best:
@@ -100,7 +104,7 @@ class _Shrinking:
         """Adopt the first of these changes with which the scenario still fails. False if there is none."""
         left = iter(candidates)
         while some := list(islice(left, self._width)):
-            scenarios = [msgspec.structs.replace(self._best, **changes) for changes in some]
+            scenarios = [replace(self._best, **changes) for changes in some]
             for shorter, failed in zip(scenarios, self._run(scenarios), strict=True):
                 if failed:
                     self._best = shorter
@@ -135,6 +139,20 @@ class _Shrinking:
             else:
                 low = middle
 
+    def _shorten_pauses(self) -> None:
+        """Shorten each long pause between two actions, because a quiet period makes every later try slow."""
+        for position in range(len(self._best.actions)):
+            before, after = self._best.actions[:position], self._best.actions[position:]
+            pause_s = after[0].at_s - (before[-1].at_s if before else 0.0)
+            self._first(
+                {
+                    "actions": before + [replace(each, at_s=round(each.at_s - pause_s + kept_s, 3)) for each in after],
+                    "seconds": round(self._best.seconds - pause_s + kept_s, 3),
+                }
+                for kept_s in PAUSES_SECONDS
+                if pause_s > max(2 * kept_s, 4.0)
+            )
+
     def _simplify(self) -> None:
         """Reset conditions and settings to their simplest values."""
         for field, simplest in SIMPLER:
@@ -159,7 +177,7 @@ class _Shrinking:
         for name in held.__struct_fields__:
             held, value = getattr(self._best, field), getattr(plain, name)
             if getattr(held, name) != value:
-                self._try(**{field: msgspec.structs.replace(held, **{name: value})})
+                self._try(**{field: replace(held, **{name: value})})
 
     def _reachable(self, change: int) -> list[Any]:
         """Return the actions without those that name the cluster's last node. Callers pass -1 as ``change``."""

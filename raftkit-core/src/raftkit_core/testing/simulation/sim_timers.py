@@ -87,6 +87,8 @@ class SimTimers:
         self.judged_rows = 0
         """The number of journal rows that the model has followed."""
         self._last_token = 0
+        self._last_requested: Event | None = None
+        """The last row that a client's request has written."""
         self._latest_ms = 0
         """The greatest cluster time that a finished query has returned."""
 
@@ -148,6 +150,7 @@ class SimTimers:
 
     def _judge(self, node: NodeId, event: Event) -> None:
         sim = self._sim
+        self._judge_time(node, event)
         if event.kind == "ring":
             self._judge_ring(node, event)
             return
@@ -160,6 +163,15 @@ class SimTimers:
             self._last_token = event.token
             if not event.fails:  # a command that fails leaves no row in the journal
                 self._pending[event.token] = event
+
+    def _judge_time(self, node: NodeId, event: Event) -> None:
+        """S51: since an earlier command was sent, cluster time has not advanced by more than the real time."""
+        if (earlier := self._last_requested) is not None:
+            passed_ms, real_s = event.time_ms - earlier.time_ms, self._sim.now - self._sent_at[earlier.request]
+            if real_s < self._at_least(passed_ms):
+                self._sim.oracle.breach("S51", node, f"cluster time advances by {passed_ms} ms within {real_s:.3f} s")
+        if event.request:
+            self._last_requested = event
 
     def _judge_ring(self, node: NodeId, event: Event) -> None:
         sim = self._sim

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from raftkit_core.engine.leader import Leader
+from raftkit_core.engine.log_times import LogTimes
 from raftkit_core.replicated.machine import Fired, ReplicatedMachine
 from raftkit_core.replicated.timers import Fire, Timer, Timers
 from raftkit_core.services import reads
@@ -57,6 +58,11 @@ def _(patch: Patch) -> None:
 @_timer_mutant("election-moves-the-clock", "safety", "A new leader adds half a second to the cluster time.")
 def _(patch: Patch) -> None:
     time_ms: Any = patch.set(Leader, "time_ms", lambda self, now, last: max(last, time_ms(self, now, 0) + 500))
+
+
+@_timer_mutant("time-outlives-truncation", "safety", "A new leader continues from the time of a discarded entry.")
+def _(patch: Patch) -> None:
+    patch.set(LogTimes, "truncate", lambda self, since: None)
 
 
 @_timer_mutant("timers-stop-at-failover", "liveness", "A node fires timers only if it was the cluster's first leader.")
