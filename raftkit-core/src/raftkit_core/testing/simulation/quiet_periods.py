@@ -42,7 +42,7 @@ def with_quiet_periods(
     """
     if not has_quiet_periods(seed):
         return actions, seconds, []
-    draw = Random(f"quiet periods {seed}")
+    draw: Random = Random(f"quiet periods {seed}")
     lengths = [draw.uniform(*LONG_SECONDS), *(draw.uniform(*SHORT_SECONDS) for _ in range(draw.randint(0, 2)))]
     draw.shuffle(lengths)
     # The last quarter has none, so that there is time for its consequences. The first may come before any fault.
