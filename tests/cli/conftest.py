@@ -34,6 +34,7 @@ from raftkit_core.types.kv import KeyValue, KvEvent, Put, WriteResult
 from raftkit_core.types.membership import Node
 from raftkit_core.types.methods import MethodInfo, MethodList, ParameterInfo
 from raftkit_core.types.metrics import NodeEvent
+from raftkit_core.types.operations import EditPrepared
 
 
 class FakeCluster:
@@ -277,6 +278,10 @@ class FakeClient(ClusterClient, WriteCalls, KeyCalls):
         cluster = self._called("transfer_leader", to)
         cluster.leader = to or "n3"
         return cluster.leader
+
+    async def prepare_edit(self, *, cancel: bool = False, timeout: float = 60.0) -> EditPrepared:
+        cluster = self._called("prepare_edit", cancel)
+        return EditPrepared(["n1", "n2", "n3"], None if cancel else cluster.index)
 
     async def trigger_snapshot(self, address: str | None = None) -> None:
         cluster = self._called("trigger_snapshot", address)

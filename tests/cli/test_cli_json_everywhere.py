@@ -37,6 +37,7 @@ SUCCESS = {
     "health": [],
     "cluster init": ["n1=fake://n1", "n2=fake://n2", "n3=fake://n3"],
     "cluster events": [],
+    "cluster prepare-edit": [],
     "ui": [],
     "member list": [],
     "member add": ["n4", "fake://n4"],

@@ -105,6 +105,7 @@ CONSTANT = {
     ("POST", "/v1/members/remove"),
     ("DELETE", "/v1/members/{id}"),
     ("POST", "/v1/leader/transfer"),
+    ("POST", "/v1/prepare-edit"),
     ("POST", "/v1/snapshot"),
 }
 """The routes whose work does not depend on the amount of stored data, or is bounded as that of a measured route is."""

@@ -72,6 +72,7 @@ class EditService:
         core = self._core
         if (
             not core.leads_alone
+            or core.worker.is_prepared_for_edit
             or not isinstance(core.worker.machine, HashingMachine)
             or isinstance(core.config.snapshot_policy, Never)
         ):
