@@ -104,9 +104,15 @@ async def test_a_stop_gives_up_a_slow_snapshot_and_loses_nothing(caplog):
 
 
 @pytest.mark.parametrize(
-    "options", [{"voters": 3}, {"learners": ["n2"]}, {"config": Config(snapshot_policy=SnapshotPolicy.Never())}]
+    "options",
+    [
+        {"voters": 3},
+        {"learners": ["n2"]},
+        {"config": Config(snapshot_policy=SnapshotPolicy.Never())},
+        {"config": Config(hold_levels=True)},
+    ],
 )
-async def test_no_snapshot_is_built_at_a_stop_with_other_members_or_against_the_policy(options):
+async def test_no_snapshot_is_built_at_a_stop_with_other_members_against_the_policy_or_at_the_level_of_0_1_13(options):
     async with memory_cluster(**{"voters": 1, "machine": Meter} | options) as cluster:
         await Meter(cluster.raft("n1")).add()
         await cluster.stop("n1")

@@ -125,7 +125,7 @@ async def sell(folder, monkeypatch, files):
     ("imports", "body"),
     [
         ("from corner_shop.prices.today import PRICE", "self.income += PRICE"),
-        ("from . import rules", "self.income += rules.price()"),
+        ("from . import (\n    rules,\n)", "self.income += rules.price()"),
         ("", "from .rules import price; self.income += price()"),
     ],
 )

@@ -181,7 +181,14 @@ def test_the_command_of_a_repeating_timer_can_cancel_it():
     assert (app.names().result(), app.times().result()) == (["twice"] * 2, {"twice": 200})
 
 
-def test_a_repeating_timer_needs_a_period_and_its_level():
+def test_a_repeating_timer_needs_a_command_a_period_and_its_level():
+    class Forgetful(Replicated):
+        @command
+        def start(self) -> None:
+            self.every(seconds=1, key="a")
+
+    with pytest.raises(AssertionError, match=r"schedules nothing with every\(\)"):
+        rehearse(Forgetful).start().result()
     with pytest.raises(ValueError, match="at least 1 ms"):
         rehearse(Beats).start("a", 0).result()
     machine = machine_type(Beats)()

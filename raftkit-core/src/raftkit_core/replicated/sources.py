@@ -7,13 +7,12 @@ installed library only the imported files count, not what they import in turn.
 
 from __future__ import annotations
 
-import ast
 import importlib.util
 import inspect
+import re
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 from zlib import crc32
@@ -21,6 +20,10 @@ from zlib import crc32
 from raftkit_core.replicated.schema import Schema
 
 _LIBRARY_FOLDERS = frozenset(("site-packages", "dist-packages"))
+_LEFT_OUT = sys.stdlib_module_names | {f"raftkit_{each}" for each in ("core", "http", "sqlite", "redis", "cli")}
+_IMPORT = re.compile(r"(?:^|[;:])[ \t]*(?:from +([\w.]+) +)?import\b *(\([^)]*\)|(?:\\\r?\n|[^\n#;])*)", re.MULTILINE)
+"""An import statement: the module after ``from``, and what follows ``import``. Parsing a large project instead would
+delay each start by seconds."""
 
 
 class Code(NamedTuple):
@@ -49,7 +52,7 @@ def _sources(roots: Sequence[str]) -> list[bytes]:
     while names:
         name = names.pop()
         package = name.partition(".")[0]
-        if name in seen or package in sys.stdlib_module_names or package == "raftkit_core":
+        if name in seen or package in _LEFT_OUT:
             continue
         seen.add(name)
         try:
@@ -88,20 +91,13 @@ def _package_of(name: str, path: Path) -> str:
     return name if path.stem == "__init__" else name.rpartition(".")[0]
 
 
-@lru_cache(256)
-def _imported(source: bytes, package: str) -> tuple[str, ...]:
-    """The names of all modules that ``source`` may import. In ``from a import b``, ``a.b`` may be a module too."""
-    try:
-        return tuple(name for node in ast.walk(ast.parse(source)) for name in _names_in(node, package))
-    except (SyntaxError, ValueError, RecursionError):  # compiled code
-        return ()
-
-
-def _names_in(node: ast.AST, package: str) -> Iterator[str]:
-    if isinstance(node, ast.Import):
-        for each in node.names:
-            yield from (each.name, each.name.partition(".")[0])
-    elif isinstance(node, ast.ImportFrom):
+def _imported(source: bytes, package: str) -> Iterator[str]:
+    """Yield the names of all modules that ``source`` may import. Names that are no modules do no harm."""
+    for parent, listed in _IMPORT.findall(source.decode(errors="replace")):
+        names = re.findall(r"\w[\w.]*", listed)
+        if not parent:
+            yield from (*names, *(name.partition(".")[0] for name in names))
+            continue
         with suppress(ImportError):
-            module = importlib.util.resolve_name("." * node.level + (node.module or ""), package)
-            yield from (module, *(f"{module}.{each.name}" for each in node.names))
+            module = importlib.util.resolve_name(parent, package)
+            yield from (module, *(f"{module}.{name}" for name in names))

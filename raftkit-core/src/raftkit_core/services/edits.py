@@ -74,6 +74,7 @@ class EditService:
             not core.leads_alone
             or core.worker.is_prepared_for_edit
             or not isinstance(core.worker.machine, HashingMachine)
+            or not core.worker.system.hashes_outcomes  # under the rules of 0.1.13, a snapshot may lose values
             or isinstance(core.config.snapshot_policy, Never)
         ):
             return
